@@ -6,8 +6,8 @@
 #     batch.size=16 steps=16 evaluate.every=16 checkpoint.every=16 seed=4 runs_dir=./runs/miniature_students name=camopd
 #
 # and the merged weights are the study's own.
+include: _miniature.yaml
 name: eval_miniature
-device: cpu
 systems:
   instruct: &small
     kind: serve
@@ -20,7 +20,3 @@ systems:
   camopd: {<<: *small, path: ./runs/miniature_students/camopd/export}
   gkd: {<<: *small, path: ./runs/miniature_students/gkd/export}
 baseline: medical_sft
-benchmarks:
-  ifeval: {max_tokens: 512}
-shards: {concurrency: 2, block: 64}
-cluster: {partition: main, exclusive: false, cpus_per_node: 1, time_minutes: 120, signal_seconds: 60}

@@ -1,0 +1,7 @@
+# yaml-language-server: $schema=../schemas/eval.json
+# What the evaluations of docs/studies share: the whole of IF-Eval, with answers of up to 512 tokens, on a CPU.
+device: cpu
+benchmarks:
+  ifeval: {max_tokens: 512}
+shards: {concurrency: 2, block: 64}
+cluster: {partition: main, exclusive: false, cpus_per_node: 1, time_minutes: 120, signal_seconds: 60}

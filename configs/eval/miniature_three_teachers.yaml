@@ -1,0 +1,13 @@
+# yaml-language-server: $schema=../schemas/eval.json
+# Students of docs/studies/miniature_three_teachers.md, which has the command that makes them.
+include: _miniature.yaml
+name: eval_miniature_three_teachers
+systems:
+  merged: &small
+    kind: serve
+    path: ./runs/merged_specialists
+    max_model_len: 1024
+    engine: {max_num_seqs: 192, kv_cache_gib: 4}
+  mixed: {<<: *small, path: ./runs/students/miniature_three_teachers/runs/mixed-kept-s0/export}
+  decoupled: {<<: *small, path: ./runs/students/miniature_three_teachers/runs/decoupled-kept-s0/export}
+baseline: merged
