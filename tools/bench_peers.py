@@ -1,4 +1,4 @@
-"""The other sides of bench_step.py: TRL's trainer, vLLM alone, torch alone. Each is a process of its own.
+"""The other sides of bench_step.py: TRL's trainer, vLLM, torch and gloo alone. Each is a process of its own.
 
 It reads its task as one line of JSON, and prints its findings as lines of JSON.
 """
@@ -17,6 +17,12 @@ PRECISIONS = {
     "autocast": ("float32", True),
     "fp32": ("float32", False),
 }
+
+
+def wait_for_others() -> None:
+    """Until all that are measured at once are ready."""
+    print(json.dumps("ready"), flush=True)
+    sys.stdin.readline()
 
 
 def sample(task: dict[str, Any]) -> None:
@@ -45,8 +51,7 @@ def sample(task: dict[str, Any]) -> None:
         for count in task["lengths"]
     ]
     engine.generate(prompts[:1], params[:1], use_tqdm=False)
-    print(json.dumps("ready"), flush=True)
-    sys.stdin.readline()  # until the others are ready, too
+    wait_for_others()
     begun = time.perf_counter()
     engine.generate(prompts, params, use_tqdm=False)
     sampled = time.perf_counter()
@@ -98,15 +103,32 @@ def passes(task: dict[str, Any]) -> None:
         return scored - begun, time.perf_counter() - scored
 
     step(sequences[-together:])
-    print(json.dumps("ready"), flush=True)
-    sys.stdin.readline()
+    wait_for_others()
     cuts = range(0, len(sequences), together)
     spent = [step(sequences[cut : cut + together]) for cut in cuts]
     print(json.dumps([sum(seconds) for seconds in zip(*spent, strict=True)]), flush=True)
 
 
+def broadcast(task: dict[str, Any]) -> None:
+    """One buffer goes from rank 0 to the others, which do nothing with it: the quickest of five times."""
+    import torch  # noqa: PLC0415
+    import torch.distributed as dist  # noqa: PLC0415
+
+    dist.init_process_group("gloo", task["store"], rank=task["rank"], world_size=task["size"])
+    buffer = torch.zeros(int(task["bytes"]), dtype=torch.uint8)
+    wait_for_others()
+    spent = []
+    for _ in range(5):
+        dist.barrier()
+        begun = time.perf_counter()
+        dist.broadcast(buffer, 0)
+        spent.append(time.perf_counter() - begun)
+    print(json.dumps(min(spent)), flush=True)
+    dist.destroy_process_group()
+
+
 def train(task: dict[str, Any]) -> None:
-    """Seconds and tokens of each step of TRL's `DistillationTrainer`, which samples by itself."""
+    """Seconds and tokens of each step of TRL's `DistillationTrainer`, which samples by itself or by vLLM."""
     sys.path.insert(0, task["trl"])
     from datasets import Dataset  # noqa: PLC0415
     from transformers import AutoTokenizer, TrainerCallback  # noqa: PLC0415
@@ -138,6 +160,9 @@ def train(task: dict[str, Any]) -> None:
         learning_rate=1e-4,
         use_cpu=not task["gpu"],
         bf16=autocast,
+        use_vllm=task["vllm"],
+        vllm_mode="colocate",
+        vllm_max_model_length=task["context"],
         gradient_checkpointing=False,
         shuffle_dataset=False,
         logging_steps=1,
@@ -159,4 +184,5 @@ def train(task: dict[str, Any]) -> None:
 
 
 if __name__ == "__main__":
-    {"vllm": sample, "torch": passes, "trl": train}[sys.argv[1]](json.loads(sys.stdin.readline()))
+    sides = {"vllm": sample, "torch": passes, "gloo": broadcast, "trl": train}
+    sides[sys.argv[1]](json.loads(sys.stdin.readline()))

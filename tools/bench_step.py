@@ -19,6 +19,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +47,10 @@ ROOT = Path(__file__).resolve().parents[1]
 SWITCHES = {
     "trainers keep their memory from step to step": "parallel.keep_heap=false",
     "weights go from memory to memory": "rollout.publish=files",
+    "equal prefixes are computed once": "batch.share_prefixes=false",
+    # It needs a pass before the step, and weighs as `mask` does as long as no token is masked.
+    "one pass of the student": "algorithm.importance.kind=mis",
+    "engines take prompts in turns, not from a queue": "rollout.dealing=queue",
 }
 """A device -> the setting that is without it."""
 PHASES = ("rollout", "score", "train", "publish")
@@ -81,7 +86,7 @@ class Bench:
                 "kind": "mopd",
                 "branches": {"general": {"pool": "general", "teacher": "general"}},
             },
-            "batch": {"size": prompts, "micro_batch_tokens": 1024},
+            "batch": {"size": prompts, "micro_batch_tokens": 1024, "share_prefixes": True},
             "optimizer": {"lr": 1e-4},
             "parallel": {} if self.gpus else {"dp": 2},
             "rollout": {
@@ -246,9 +251,10 @@ def switch_off(bench: Bench, file: Path, rows: Rows, found: Findings) -> None:
         _, without, _ = few_steps(bench, file, setting)
         ratio = without[2]["time/step"] / rows[2]["time/step"]
         publish = without[2]["time/publish"], rows[2]["time/publish"]
-        equal = all(without[step]["loss"] == rows[step]["loss"] for step in (1, 2))
+        apart = [abs(without[step]["loss"] - rows[step]["loss"]) for step in (1, 2)]
+        losses = f"differ by {apart[0]:.0e}, then {apart[1]:.0e}" if any(apart) else "equal"
         told = f"step {ratio:.2f} x, publishing {publish[0]:.2f} s instead of {publish[1]:.2f} s"
-        found.note(f"without: {device}", f"{told}, losses {'equal' if equal else 'differ'}")
+        found.note(f"without: {device}", f"{told}, losses {losses}")
 
 
 # --- the other sides ---
@@ -281,6 +287,9 @@ def compare(
     )
     told = f"{publishing_s / reading_s:.2f}"
     found.note(f"{shape}: publishing / vLLM alone reading its weights again", told)
+    if not bench.gpus:
+        told = f"{bare_broadcast(config, step['publish/gb'] * 1e9) / copy_s:.1f}"
+        found.note(f"{shape}: gloo's broadcast alone / copying the bytes once", told)
     messages = [
         rollout.prompt.messages
         for number in (1, 2)
@@ -289,7 +298,7 @@ def compare(
     for mode in modes(bench):
         best = max(trl_step(bench, trl, config, messages, mode), key=lambda one: one[1])
         goal = GOALS[mode == "bf16"][bool(found.columns)]
-        told = f"{best[0]:.1f} s, {best[1]:.0f} tokens/s, {best[2]:.1f} GiB, {best[3]} at a time"
+        told = f"{best[0]:.1f} s, {best[1]:.0f} tokens/s, {best[2]:.1f} GiB, {best[3]}"
         found.note(f"{shape}: TRL's, {mode}", told)
         found.note(f"{shape}: faster than TRL's, {mode}", f"{speed / best[1]:.2f} x", goal)
         columns[f"TRL, {mode}"] = [0.0] * 5 + [best[0]]
@@ -327,12 +336,26 @@ def least(
     sampling_s, reading_s = map(max, zip(*found, strict=True))
     spec = read_spec(model)
     flops = sum(forward_flops(spec, len(ids) + length - 1, length) for ids, length in sampled)
+    if config.batch.share_prefixes:  # what need not be computed is no part of the least
+        prefixes = [tuple(ids[:end]) for ids, _ in sampled for end in range(1, len(ids))]
+        flops -= (len(prefixes) - len(set(prefixes))) * forward_flops(spec, 1, 0)
     if bench.gpus:
         rate = product_rate(spec, config.precision, 16384, gpu=True) * (bench.gpus - count or 1)
         return sampling_s, reading_s, LEAST_PASSES * flops / rate, num_bytes / 450e9
     machine = measured_cpu(spec, config.precision, config.batch.micro_batch_tokens)
     products_s = LEAST_PASSES * flops / (machine.flops * machine.cores)
     return sampling_s, reading_s, products_s, 2 * num_bytes / machine.bandwidth
+
+
+def bare_broadcast(config: RunConfig, num_bytes: float) -> float:
+    """Seconds in which gloo brings so many bytes to as many processes as there are engines."""
+    assert config.rollout is not None
+    size = config.rollout.engines + 1
+    with tempfile.TemporaryDirectory() as folder:
+        task = {"store": f"file://{folder}/store", "size": size, "bytes": num_bytes, "gpu": False}
+        tasks = [task | {"rank": rank} for rank in range(size)]
+        found: list[float] = at_once("gloo", tasks, {"GLOO_SOCKET_IFNAME": "lo"})
+    return max(found)
 
 
 def torch_passes(bench: Bench, run: RunDir, config: RunConfig) -> tuple[float, float]:
@@ -377,12 +400,14 @@ def at_once(
 
 def trl_step(
     bench: Bench, trl: Path, config: RunConfig, messages: Sequence[Any], mode: str
-) -> list[tuple[float, float, float, int]]:
-    """Seconds, tokens a second, GiB and batch of TRL's last step, with a third of the prompts at a time and with all."""
+) -> list[tuple[float, float, float, str]]:
+    """Seconds, tokens a second, GiB and settings of TRL's last step, with a third of the prompts at a time and with all."""
     assert config.rollout is not None
     found = []
     size, steps = config.batch.size, 2 if config.rollout.max_tokens < 128 else 1
-    for batch in dict.fromkeys((8, size)) if steps > 1 else (8,):
+    batches = dict.fromkeys((8, size)) if steps > 1 or bench.gpus else (8,)
+    # TRL cannot give new weights to vLLM on a CPU, which has packed its own.
+    for batch, vllm in product(batches, (False, True) if bench.gpus else (False,)):
         task = {
             "trl": str(trl),
             "folder": str(bench.folder / "trl-out"),
@@ -393,14 +418,17 @@ def trl_step(
             "tokens": config.rollout.max_tokens,
             "batch": batch,
             "mode": mode,
+            "vllm": vllm,
+            "context": config.context,
             "gpu": bool(bench.gpus),
         }
         threads = {"OMP_NUM_THREADS": str(len(os.sched_getaffinity(0)))}
         with Memory() as memory, peer("trl", threads) as side:
             tell(side, task)
             seconds, tokens = [hear(side) for _ in range(steps)][-1]
-        found.append((seconds, tokens / seconds, memory.most(), batch))
-        print(f"TRL, {mode}, {batch} at a time: {seconds:.1f} s, {tokens} tokens", flush=True)
+        way = f"{batch} at a time{', by vLLM' if vllm else ''}"
+        found.append((seconds, tokens / seconds, memory.most(), way))
+        print(f"TRL, {mode}, {way}: {seconds:.1f} s, {tokens} tokens", flush=True)
     return found
 
 
