@@ -37,7 +37,7 @@ BUDGETS = {
     "refine": 1542,
     "report": 1043,
     "rollout": 1493,
-    "study": 488,
+    "study": 491,
     "verify": 1280,
 }
 """Package -> most lines of code; "" are the modules beside the packages."""

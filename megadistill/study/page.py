@@ -20,7 +20,7 @@ from megadistill.evaluate.tables import ABSENT, RENDERERS, Table, cell_texts
 from megadistill.launch.attempts import run_state
 from megadistill.metrics import read_metrics
 from megadistill.plots import Curves, Heat, Mark, Plane, Point, Series, save_png
-from megadistill.report.curves import FAMILIES
+from megadistill.report.curves import FAMILIES, METRICS
 from megadistill.report.page import render, write_page
 from megadistill.report.tradeoff import pareto_front
 from megadistill.rundir import RunDir
@@ -29,6 +29,8 @@ from megadistill.study.results import START, Cell
 
 FORMATS = ("md", "csv", "tex")
 NATS = "nats per token, less is better"
+GAP = "gap_absolute"
+"""Every step has it, on new responses: it shows whether runs were long enough where they are seldom evaluated."""
 
 
 def write_study(root: Path, config: StudyConfig) -> str:
@@ -42,11 +44,12 @@ def write_study(root: Path, config: StudyConfig) -> str:
     if any(cell.done for cell in cells):
         table = results.table_of(cells, config)
         plane, maps = trade(table, config), list(heat_maps(table, config))
-        panels = [plane, *maps, *curves(cells, table, config)]
+        by_step = list(curves(cells, table, config))
         for suffix in FORMATS:
             write_atomic(folder / f"table.{suffix}", RENDERERS[suffix](table))
         with_legend = replace(plane, width=2 * plane.width)
         save_png(folder / "trade.png", [with_legend], config.name)
+        save_png(folder / "curves.png", by_step, config.name)
         if maps:
             save_png(folder / "heat.png", maps, config.name)
         text = RENDERERS["md"](table)
@@ -56,7 +59,7 @@ def write_study(root: Path, config: StudyConfig) -> str:
             "heads": heads.title.tolist(),
             "rows": rows_of(table),
             "note": table.note,
-            "panels": panels,
+            "panels": [plane, *maps, *by_step],
             "costs": results.costs(cells),
             "power": results.power(cells, quantities),
         }
@@ -152,13 +155,14 @@ def heat_maps(table: Table, config: StudyConfig) -> Iterator[Heat]:
 
 
 def curves(cells: Sequence[Cell], table: Table, config: StudyConfig) -> Iterator[Curves]:
-    """The traded quantities by step, and what was probed of the gradients; means over finished runs."""
+    """By step the traded quantities, each branch's gap and what was probed; means over finished runs."""
     titles = table.frame.drop_duplicates("benchmark").set_index("benchmark").title
     wanted = {f"heldout/{name}": f"{titles[name]}, nats per token" for name in config.trade}
     logged = {key: None for c in cells for run in c.done.values() for key in metrics_of(run)}
-    for pattern in PROBED:
+    families = {f"*/{GAP}": METRICS[GAP]} | {pattern: FAMILIES[pattern] for pattern in PROBED}
+    for pattern, title in families.items():
         for key in filter(partial(fnmatchcase, pat=pattern), logged):
-            wanted[key] = f"{key.removeprefix('probe/').split('/')[0]}: {FAMILIES[pattern]}"
+            wanted[key] = f"{key.removeprefix('probe/').split('/')[0]}: {title}"
     for key, title in wanted.items():
         drawn = [(c.name, list(results.trajectory(c, key)), n) for n, c in enumerate(cells)]
         series = [Series(name, [Point(*at) for at in path], n) for name, path, n in drawn if path]

@@ -11,7 +11,8 @@ from megadistill.config import StudyConfig
 from megadistill.config.study import cell_name
 from megadistill.rundir import RunDir
 from megadistill.study import results
-from megadistill.study.page import write_study
+from megadistill.study.page import curves, write_study
+from tests.report.runs import step_row, write_rows
 from tests.study.made import STEPS, TRADE, finish_run, make_study
 
 MEANS = {"vanilla-low": (0.40, 0.02), "vanilla-high": (0.30, 0.10), "camopd-low": (0.2, 0.05)}
@@ -87,8 +88,21 @@ def test_the_page_links_every_number_to_its_runs(tmp_path: Path) -> None:
         *(f"#{cell}" for cell in cells),
     }
     assert set(re.findall(r'<tr id="([^"]+)"', page)) == cells
-    for name in ("table.md", "table.tex", "table.csv", "tuned.md", "trade.png", "heat.png"):
+    pictures = "trade.png", "curves.png", "heat.png"
+    for name in ("table.md", "table.tex", "table.csv", "tuned.md", *pictures):
         assert (root / "report" / name).stat().st_size > 100
+
+
+def test_each_branch_has_a_curve_of_its_gap(study: tuple[Path, StudyConfig]) -> None:
+    root, config = study
+    cells = results.read_cells(root, config)
+    write_rows(cells[0].runs[1], [step_row(2, "general", **{"general/gap_absolute": 0.25})])
+    drawn = {
+        one.title: one.series for one in curves(cells, results.table_of(cells, config), config)
+    }
+    assert [one.name for one in drawn["general: mean |gap|, nats"]] == list(MEANS)
+    assert drawn["general: mean |gap|, nats"][0].points == [(2, (0.5 + 0.25) / 2, 0)]
+    assert drawn["domain: mean |gap|, nats"][0].points == [(4, 0.5, 0)]
 
 
 def test_cells_may_measure_more_than_others_and_on_other_texts(
