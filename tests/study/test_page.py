@@ -20,7 +20,9 @@ MEANS = {"vanilla-low": (0.40, 0.02), "vanilla-high": (0.30, 0.10), "camopd-low"
 
 
 @pytest.fixture
-def study(tmp_path: Path) -> tuple[Path, StudyConfig]:
+def study(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, StudyConfig]:
+    """Its runs get no pages of their own, which take a second each."""
+    monkeypatch.setattr("megadistill.study.page.page_of", lambda run: run.path.name)
     config = make_study(tmp_path, tuned="lr")
     root = tmp_path / "runs" / "small"
     for name, (levels, seed) in config.runs().items():

@@ -33,6 +33,9 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(Gang, "run_here", run_here)
     monkeypatch.setattr("megadistill.study.page.page_of", lambda run: run.path.name)
+    # Pictures would take most of the time here; test_page.py draws them.
+    monkeypatch.setattr("megadistill.study.page.save_png", lambda *_: None)
+    monkeypatch.setattr("megadistill.report.page.svg", lambda _: "")
     return names
 
 
