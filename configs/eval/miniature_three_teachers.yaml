@@ -3,11 +3,10 @@
 include: _miniature.yaml
 name: eval_miniature_three_teachers
 systems:
-  merged: &small
+  mixed: &small
     kind: serve
-    path: ./runs/merged_specialists
+    path: ./runs/students/miniature_three_teachers/runs/mixed-kept-s0/export
     max_model_len: 1024
     engine: {max_num_seqs: 192, kv_cache_gib: 4}
-  mixed: {<<: *small, path: ./runs/students/miniature_three_teachers/runs/mixed-kept-s0/export}
   decoupled: {<<: *small, path: ./runs/students/miniature_three_teachers/runs/decoupled-kept-s0/export}
-baseline: merged
+baseline: mixed
