@@ -36,6 +36,8 @@ class Lengths:
     longest: float
     answer: float = 0.0
     """Of the reference answers, where they are trained on."""
+    prefix: float = 0.0
+    """That all prompts begin with, such as a system prompt."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,7 +145,8 @@ def _pass_s(job: Job, spec: ModelSpec, prompt: float, response: float, passes: f
     longest = (prompt + max(response, job.lengths.longest)) / tokens
     load = max(job.sequences / job.replicas, longest)
     model_ranks = parallel.tp * parallel.pp * parallel.cp
-    flops = passes * load * forward_flops(spec, tokens, response) / model_ranks
+    saved = _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
+    flops = passes * load * (forward_flops(spec, tokens, response) - saved) / model_ranks
     waiting = math.pow(WAIT_SHARE, math.log2(parallel.pp * parallel.cp))
     speed = hardware.pass_share * math.pow(SPLIT_SHARE, math.log2(parallel.tp)) * waiting
     product_s = flops / (speed * hardware.flops * _trainer_cores(job))
@@ -155,6 +158,16 @@ def _pass_s(job: Job, spec: ModelSpec, prompt: float, response: float, passes: f
     keys = 2 * (parallel.cp - 1) * spec.num_kv_heads * spec.head_dim / parallel.tp
     moved = passes * layers * rank_tokens * (reduced + keys) * job.weight_bytes
     return (product_s + moved / hardware.node_link) * bubble
+
+
+def _shared_tokens(job: Job, prompt: float, response: float) -> float:
+    """Of a sequence's, on average, those that another of its micro-batch has computed for it."""
+    batch, prefix = job.config.batch, min(job.lengths.prefix, prompt)
+    if not batch.share_prefixes or job.config.parallel.cp > 1:
+        return 0.0
+    fitting = batch.micro_batch_tokens // (prompt + response)
+    together = max(1, min(job.sequences / job.replicas, fitting))
+    return prompt - prefix / together - (prompt - prefix) / min(batch.responses, together)
 
 
 def _update_s(job: Job) -> float:

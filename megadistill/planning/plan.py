@@ -2,6 +2,7 @@
 
 import statistics
 from collections.abc import Mapping
+from itertools import takewhile
 
 from rich.console import Console
 from rich.table import Table
@@ -102,29 +103,33 @@ def _lengths(
         raise ValueError(
             f"--response-tokens: found {response_tokens:.0f}, expected at most {cap} (rollout.max_tokens)"
         )
-    prompt, answer = _in_data(config)
+    prompt, answer, prefix = _in_data(config)
     return Lengths(
         prompt=prompt_tokens or prompt,
         response=response_tokens or (cap if cap <= SHORT else max(SHORT, cap / 4)),
         longest=cap,
         answer=answer,
+        prefix=prefix,
     )
 
 
-def _in_data(config: RunConfig) -> tuple[float, float]:
-    """Mean tokens of prompts and of answers, where data and tokenizer are on this machine."""
+def _in_data(config: RunConfig) -> tuple[float, float, int]:
+    """Mean tokens of prompts and of answers, and those that all prompts begin with, where data and tokenizer are
+    on this machine."""
     if data_problems(config):
-        return USUAL_PROMPT, USUAL_PROMPT
+        return USUAL_PROMPT, USUAL_PROMPT, 0
     try:
         tokenizer = load_tokenizer(resolve("model", config.student.path, download=False))
         names = set(config.algorithm.pools.values())
         found = make_pools(config.data, tokenizer, config.seed, names).values()
     except (ValueError, OSError):
-        return USUAL_PROMPT, USUAL_PROMPT
+        return USUAL_PROMPT, USUAL_PROMPT, 0
     prompts = [prompt for pool in found for prompt in pool.train]
     answers = [len(answer_ids(prompt, tokenizer)) for prompt in prompts if prompt.answer]
     length = statistics.fmean(len(prompt.token_ids) for prompt in prompts)
-    return length, statistics.fmean(answers or [0])
+    places = zip(*(prompt.token_ids for prompt in prompts), strict=False)
+    prefix = list(takewhile(lambda ids: len(set(ids)) == 1, places))
+    return length, statistics.fmean(answers or [0]), len(prefix)
 
 
 def _headline(job: Job) -> str:

@@ -120,6 +120,21 @@ def test_adapters_alone_have_gradients_and_a_frozen_student_teaches_itself() -> 
     assert adapted["train"] < 0.7 * full["train"]
 
 
+@pytest.mark.parametrize(("responses", "computed"), [(1, 40 + 8 * 60), (4, 40 + 2 * 40 + 8 * 20)])
+def test_a_shared_prefix_counts_once_a_micro_batch(responses: int, computed: int) -> None:
+    """Eight sequences of 100 tokens, of which 40 are a system prompt and 40 a question."""
+
+    def scoring_s(*, shares: bool) -> float:
+        batch = {"micro_batch_tokens": 800, "responses": responses, "share_prefixes": shares}
+        lengths = Lengths(prompt=80, response=20, longest=20, prefix=40)
+        return step_seconds(replace(job(1, 2, batch=batch), lengths=lengths))["score"]
+
+    # Attention and the head stay.
+    assert scoring_s(shares=True) / scoring_s(shares=False) == pytest.approx(
+        computed / 800, abs=0.015
+    )
+
+
 def test_the_layout_that_is_suggested_fits_and_is_no_slower() -> None:
     for nodes, recompute in ((1, "none"), (4, "full")):
         asked = job(nodes, 8, parallel={"recompute": recompute})
