@@ -177,7 +177,10 @@ def main() -> None:
             compare(bench, run, rows, found, (f"{prompts} x {tokens}", gib, trl))
             write(options.output, kind, found)
             runs.append((file, rows))
-        switch_off(bench, *runs[0], found)
+        try:
+            switch_off(bench, *runs[0], found)
+        finally:
+            write(options.output, kind, found)
     found.note("all of these measurements", f"{(time.time() - begun) / 60:.0f} min")
     write(options.output, kind, found)
 
@@ -249,11 +252,12 @@ def switch_off(bench: Bench, file: Path, rows: Rows, found: Findings) -> None:
     """The second step without each device, against the same step with all of them."""
     for device, setting in SWITCHES.items():
         _, without, _ = few_steps(bench, file, setting)
-        ratio = without[2]["time/step"] / rows[2]["time/step"]
+        # By the token: after a step that rounds otherwise, responses are others.
+        off, on = (own[2]["time/step"] / own[2]["train/tokens"] for own in (without, rows))
         publish = without[2]["time/publish"], rows[2]["time/publish"]
         apart = [abs(without[step]["loss"] - rows[step]["loss"]) for step in (1, 2)]
         losses = f"differ by {apart[0]:.0e}, then {apart[1]:.0e}" if any(apart) else "equal"
-        told = f"step {ratio:.2f} x, publishing {publish[0]:.2f} s instead of {publish[1]:.2f} s"
+        told = f"step {off / on:.2f} x, publishing {publish[0]:.2f} s instead of {publish[1]:.2f} s"
         found.note(f"without: {device}", f"{told}, losses {losses}")
 
 

@@ -30,7 +30,7 @@ from megadistill.study.results import START, Cell
 FORMATS = ("md", "csv", "tex")
 NATS = "nats per token, less is better"
 GAP = "gap_absolute"
-"""Every step has it, on new responses: it shows whether runs were long enough where they are seldom evaluated."""
+"""Every step measures it on new responses, so that it has a curve even where runs are seldom evaluated."""
 
 
 def write_study(root: Path, config: StudyConfig) -> str:
