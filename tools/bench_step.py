@@ -4,10 +4,12 @@
     python tools/bench_step.py --gpus 2       # fills the GPU column (not yet run)
 
 Vanilla MOPD with one teacher, the same prompts on all sides. Writes docs/measurements/step.json, .md and .png; what is
-not measured stays as it was. TRL is downloaded, unpacked into a folder of its own and not installed.
+not measured stays as it was. TRL is downloaded, unpacked into a folder of its own and not installed; it needs
+the packages of tools/setup_env.sh --dev.
 """
 
 import argparse
+import importlib.util
 import json
 import os
 import subprocess
@@ -164,6 +166,8 @@ def main() -> None:
     )
     parser.add_argument("--output", type=Path, default=ROOT / "docs/measurements/step")
     options = parser.parse_args()
+    if importlib.util.find_spec("accelerate") is None:
+        parser.error("found no accelerate, which TRL needs; run tools/setup_env.sh --dev")
     kind = "gpu" if options.gpus else "cpu" if multiplies_bf16() else "cpu_fp32"
     found, begun = Findings(), time.time()
     with tempfile.TemporaryDirectory(prefix="megadistill-", ignore_cleanup_errors=True) as name:
