@@ -158,7 +158,7 @@ def _phases(seconds: Mapping[str, float], measured: Mapping[str, float]) -> Tabl
     total = sum(seconds[name] for name in measured or seconds)
     for name, value in {**seconds, "sum": total}.items():
         found = known.get(name, 0.0)
-        error = (f"{found:.2f}", f"{value / found - 1:+.0%}") if found and value else ()
+        error = (f"{found:.2f}", f"{value / found - 1:+.0%}") if round(found, 2) else ()
         table.add_row(name, f"{value:.2f}", *error)
     return table
 

@@ -28,6 +28,7 @@ from megadistill.planning.estimate import (
     trainer_memory,
 )
 from megadistill.planning.hardware import GPUS, product_rate
+from megadistill.planning.plan import _phases
 from megadistill.planning.suggest import differences, numbers, problems, quickest
 from megadistill.planning.utilisation import Utilisation
 from megadistill.types import Sample, TokenSpan
@@ -133,6 +134,12 @@ def test_a_shared_prefix_counts_once_a_micro_batch(responses: int, computed: int
     assert scoring_s(shares=True) / scoring_s(shares=False) == pytest.approx(
         computed / 800, abs=0.015
     )
+
+
+def test_a_phase_has_an_error_where_it_took_time_even_if_none_was_planned() -> None:
+    planned = {"rollout": 0.0, "publish": 0.0, "train": 3.0}
+    table = _phases(planned, {"rollout": 2.0, "publish": 1e-6, "train": 2.0})
+    assert list(table.columns[-1].cells) == ["-100%", "", "+50%", "-25%"]
 
 
 def test_the_layout_that_is_suggested_fits_and_is_no_slower() -> None:
