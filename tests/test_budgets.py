@@ -30,7 +30,7 @@ BUDGETS = {
     "launch": 3403,
     "losses": 195,
     "megatron": 2984,
-    "planning": 758,
+    "planning": 766,
     "prepare": 469,
     "publish": 318,
     "recipes": 79,

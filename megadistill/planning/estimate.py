@@ -75,6 +75,11 @@ class Job:
         return num_trained(self.student, self.config.student.lora) / self.student.num_parameters
 
     @property
+    def keeps_graphs(self) -> bool:
+        """Whether a whole step's activations wait for the choice of samples."""
+        return getattr(self.config.algorithm, "selection", "") == "kept_graph"
+
+    @property
     def weight_bytes(self) -> int:
         """Of one parameter."""
         return 4 if self.config.precision == "fp32" else 2
@@ -92,16 +97,19 @@ def step_seconds(job: Job) -> dict[str, float]:
     passes += {"none": 0, "selective": 0.75, "full": 1}[config.parallel.recompute]
     found["train"] = _update_s(job)
     if algorithm.longest_answered is not None:
-        found["train"] += _pass_s(job, job.student, lengths.prompt, lengths.answer, passes)
+        found["train"] += passes * _pass_s(job, job.student, lengths.prompt, lengths.answer)
     if algorithm.needs_rollouts:
         teacher = max(job.teachers.values(), key=lambda spec: spec.num_parameters)
         shown = lengths.prompt + algorithm.answers_in_context * lengths.answer
         found["rollout"] = _rollout_s(job)
         found["score"] = _pass_s(job, teacher, shown, lengths.response)
+        read = lengths.prompt, lengths.response
+        forward_s = _pass_s(job, job.student, *read, alone=job.keeps_graphs)
         if scores_student(config):
-            found["score"] += _pass_s(job, job.student, lengths.prompt, lengths.response)
-        passes *= job.kept
-        found["train"] += _pass_s(job, job.student, lengths.prompt, lengths.response, passes)
+            found["score"] += forward_s
+        if job.keeps_graphs:  # the step goes back through the forward that scored
+            passes -= 1
+        found["train"] += job.kept * passes * forward_s
         memory = hardware.node_link if hardware.cores else hardware.network
         rate = hardware.storage if config.publishes_files else memory
         lora, published = config.student.lora, float(job.student.num_parameters)
@@ -137,16 +145,18 @@ def _own_parameters(spec: ModelSpec, parallel: ParallelConfig) -> float:
     return ((spec.num_parameters - experts) / parallel.tp + experts / parallel.ep) / parallel.pp
 
 
-def _pass_s(job: Job, spec: ModelSpec, prompt: float, response: float, passes: float = 1) -> float:
-    """Seconds of so many forward passes' products over the step's sequences."""
+def _pass_s(
+    job: Job, spec: ModelSpec, prompt: float, response: float, *, alone: bool = False
+) -> float:
+    """Seconds of one forward pass over the step's sequences; `alone`: each in a micro-batch of its own."""
     parallel, hardware = job.config.parallel, job.hardware
     tokens = prompt + response
     # The replica with the longest response has at least that.
     longest = (prompt + max(response, job.lengths.longest)) / tokens
     load = max(job.sequences / job.replicas, longest)
     model_ranks = parallel.tp * parallel.pp * parallel.cp
-    saved = _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
-    flops = passes * load * (forward_flops(spec, tokens, response) - saved) / model_ranks
+    saved = 0 if alone else _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
+    flops = load * (forward_flops(spec, tokens, response) - saved) / model_ranks
     waiting = math.pow(WAIT_SHARE, math.log2(parallel.pp * parallel.cp))
     speed = hardware.pass_share * math.pow(SPLIT_SHARE, math.log2(parallel.tp)) * waiting
     product_s = flops / (speed * hardware.flops * _trainer_cores(job))
@@ -156,7 +166,7 @@ def _pass_s(job: Job, spec: ModelSpec, prompt: float, response: float, passes: f
     layers, rank_tokens = spec.num_layers / parallel.pp, load * tokens / parallel.cp
     reduced = 4 * (parallel.tp - 1) / parallel.tp * spec.hidden_size
     keys = 2 * (parallel.cp - 1) * spec.num_kv_heads * spec.head_dim / parallel.tp
-    moved = passes * layers * rank_tokens * (reduced + keys) * job.weight_bytes
+    moved = layers * rank_tokens * (reduced + keys) * job.weight_bytes
     return (product_s + moved / hardware.node_link) * bubble
 
 
@@ -240,7 +250,7 @@ def trainer_memory(job: Job) -> dict[str, float]:
     taught = sum(sizes) if job.hardware.cores else max(sizes, default=0)
     lengths = job.lengths
     filled = job.sequences / job.replicas * (lengths.prompt + max(lengths.response, lengths.answer))
-    if getattr(config.algorithm, "selection", "") != "kept_graph":  # which holds a whole step's
+    if not job.keeps_graphs:
         filled = min(filled, config.batch.micro_batch_tokens)
     tokens = max(lengths.prompt + lengths.longest, filled)
     return {

@@ -136,6 +136,17 @@ def test_a_shared_prefix_counts_once_a_micro_batch(responses: int, computed: int
     )
 
 
+def test_a_kept_graph_goes_backward_alone_and_shares_nothing() -> None:
+    def passes_s(selection: str, *, shares: bool) -> float:
+        algorithm = camopd_tree()["algorithm"] | {"selection": selection}
+        asked = job(1, 2, algorithm=algorithm, batch={"responses": 4, "share_prefixes": shares})
+        asked = replace(asked, lengths=Lengths(prompt=80, response=20, longest=20))
+        return step_seconds(asked)["train"] - step_seconds(replace(asked, kept=0))["train"]
+
+    backward_s = passes_s("scored", shares=False) * 2 / 3
+    assert passes_s("kept_graph", shares=True) == pytest.approx(backward_s)
+
+
 def test_a_phase_has_an_error_where_it_took_time_even_if_none_was_planned() -> None:
     planned = {"rollout": 0.0, "publish": 0.0, "train": 3.0}
     table = _phases(planned, {"rollout": 2.0, "publish": 1e-6, "train": 2.0})
