@@ -1,7 +1,7 @@
 """Seconds of scoring and training a step, by how often the student reads its responses and their prompts.
 
-One process, the small models of the embedded run (`megadistill prepare-model` and its medical SFT), 24
-responses of 48 tokens that are made up. `OMP_NUM_THREADS=2 python tools/bench_passes.py`, or with the
+One thread, the small models of the embedded run (`megadistill prepare-model` and its medical SFT), 24
+responses of 48 tokens that are made up. `python tools/bench_passes.py`, or with the
 argument `prefixes` what `batch.share_prefixes` saves.
 """
 

@@ -434,6 +434,7 @@ def trl_step(
         with Memory() as memory, peer("trl", threads) as side:
             tell(side, task)
             seconds, tokens = [hear(side) for _ in range(steps)][-1]
+            side.communicate()  # it still prints its log
         way = f"{batch} at a time{', by vLLM' if vllm else ''}"
         found.append((seconds, tokens / seconds, memory.most(), way))
         print(f"TRL, {mode}, {way}: {seconds:.1f} s, {tokens} tokens", flush=True)
