@@ -173,16 +173,16 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="megadistill-", ignore_cleanup_errors=True) as name:
         bench = Bench(folder=Path(name), gpus=options.gpus, overrides=options.overrides)
         trl = options.trl or download_trl(bench.folder / "trl")
-        runs: list[tuple[Path, Rows]] = []
+        files: list[Path] = []
         for shape in options.shapes:
             prompts, tokens = map(int, shape.split("x"))
             file = bench.file(prompts, tokens)
-            run, rows, gib = few_steps(bench, file) if runs else whole_run(bench, file, found)
+            run, rows, gib = few_steps(bench, file) if files else whole_run(bench, file, found)
             compare(bench, run, rows, found, (f"{prompts} x {tokens}", gib, trl))
             write(options.output, kind, found)
-            runs.append((file, rows))
+            files.append(file)
         try:
-            switch_off(bench, *runs[0], found)
+            switch_off(bench, files[0], found)
         finally:
             write(options.output, kind, found)
     found.note("all of these measurements", f"{(time.time() - begun) / 60:.0f} min")
@@ -252,9 +252,15 @@ def few_steps(
     return begun.run, read_metrics(begun.run.metrics_file), memory.most()
 
 
-def switch_off(bench: Bench, file: Path, rows: Rows, found: Findings) -> None:
-    """The second step without each device, against the same step with all of them."""
+def switch_off(bench: Bench, file: Path, found: Findings) -> None:
+    """The second step without each device, against the same step with all of them.
+
+    That is taken anew before each, since a machine's speed drifts by as much as a device saves.
+    """
+    seconds = []
     for device, setting in SWITCHES.items():
+        _, rows, _ = few_steps(bench, file)
+        seconds.append(f"{rows[2]['time/step']:.1f}")
         _, without, _ = few_steps(bench, file, setting)
         # By the token: after a step that rounds otherwise, responses are others.
         off, on = (own[2]["time/step"] / own[2]["train/tokens"] for own in (without, rows))
@@ -263,6 +269,7 @@ def switch_off(bench: Bench, file: Path, rows: Rows, found: Findings) -> None:
         losses = f"differ by {apart[0]:.0e}, then {apart[1]:.0e}" if any(apart) else "equal"
         told = f"step {off / on:.2f} x, publishing {publish[0]:.2f} s instead of {publish[1]:.2f} s"
         found.note(f"without: {device}", f"{told}, losses {losses}")
+    found.note("with all devices: the same step before each of these", f"{', '.join(seconds)} s")
 
 
 # --- the other sides ---
