@@ -107,8 +107,8 @@ def step_seconds(job: Job) -> dict[str, float]:
         forward_s = _pass_s(job, job.student, *read, alone=job.keeps_graphs)
         if scores_student(config):
             found["score"] += forward_s
-        if job.keeps_graphs:  # the step goes back through the forward that scored
-            passes -= 1
+            if job.keeps_graphs:  # the step goes back through that forward
+                passes -= 1
         found["train"] += job.kept * passes * forward_s
         memory = hardware.node_link if hardware.cores else hardware.network
         rate = hardware.storage if config.publishes_files else memory
