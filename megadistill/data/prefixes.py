@@ -6,7 +6,7 @@ the sequences whole (`megatron/self_attention.py`). Shape legend: A tokens of al
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import pairwise, starmap
 
 import numpy as np
 import torch
@@ -37,6 +37,12 @@ def num_computed(spans: Sequence[TokenSpan], max_tokens: int) -> int:
         len(spans[first].token_ids_N) - 1 + sum(spans[other].num_scored for other in others)
         for first, *others in groups(spans, max_tokens)
     )
+
+
+def num_repeated(spans: Sequence[TokenSpan]) -> int:
+    """Tokens that sharing would save if all `spans` lay in one micro-batch."""
+    prompts = [span.token_ids_N[: -span.num_scored - 1, None] for span in spans]
+    return sum(starmap(_num_common, pairwise(sorted(prompts, key=np.ndarray.tobytes))))
 
 
 def share_prefixes(batch: MicroBatch, multiple: int) -> MicroBatch:
@@ -74,7 +80,12 @@ def _originals(batch: MicroBatch) -> Int64Array:
     originals_A = np.arange(len(inputs))
     # In a dictionary's order a prompt has most in common with the one before it.
     for before, own in pairwise(sorted(prompts, key=lambda prompt: inputs[prompt].tobytes())):
-        most = min(before.stop - before.start, own.stop - own.start)
-        common = (inputs[before][:most] == inputs[own][:most]).all(1).cumprod().sum()
+        common = _num_common(inputs[before], inputs[own])
         originals_A[own][:common] = originals_A[before][:common]
     return originals_A
+
+
+def _num_common(first: np.ndarray, second: np.ndarray) -> int:
+    """Rows that two matrices begin with alike."""
+    most = min(len(first), len(second))
+    return int((first[:most] == second[:most]).all(1).cumprod().sum())

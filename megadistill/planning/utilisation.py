@@ -8,6 +8,7 @@ import torch
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
 from megadistill.data.packing import num_inputs
+from megadistill.data.prefixes import num_repeated
 from megadistill.planning.estimate import forward_flops
 from megadistill.planning.hardware import product_rate
 from megadistill.resolve import resolve
@@ -30,9 +31,15 @@ class Utilisation:
         self.flops = rate * num_trainers * (1 if gpu else torch.get_num_threads())
         """Operations a second of all trainers together; of fp8 students in bf16."""
         self._passes = 3 if student.lora is None else 2  # frozen weights need no gradient
+        self._shares = config.batch.share_prefixes
 
     def of(self, samples: Sequence[Sample], seconds: float) -> float:
-        """Share of the rate at which a step on `samples` multiplied; recomputed activations do not count."""
+        """Share of the rate at which a step on `samples` multiplied.
+
+        Recomputed activations do not count, and with `batch.share_prefixes` a prefix counts once.
+        """
         spans = [sample.span for sample in samples]
         flops = sum(forward_flops(self._spec, num_inputs(span), span.num_scored) for span in spans)
+        if self._shares:
+            flops -= num_repeated(spans) * forward_flops(self._spec, 1, 0)
         return self._passes * flops / (self.flops * seconds)

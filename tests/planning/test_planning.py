@@ -234,6 +234,15 @@ def test_utilisation_is_the_share_of_the_rate_that_is_measured(
     products = 8 * 2 * 256 * 512 * (3 * 1024 + 1280) + 8 * 2 * 512 * 256**2
     assert found == pytest.approx(3 * products / (2e9 * torch.get_num_threads() * 10), rel=0.01)
 
+    # Of three sequences one is all the same as the first, and one for 100 tokens.
+    other = replace(span, token_ids_N=(np.arange(257) >= 100).astype(np.int32))
+    samples = [sample, replace(sample, span=other), sample]
+    assert Utilisation(config, 2, gpu=False).of(samples, 10.0) == pytest.approx(3 * found)
+    batch = config.batch.model_copy(update={"share_prefixes": True})
+    sharing = Utilisation(config.model_copy(update={"batch": batch}), 2, gpu=False)
+    saved = 8 * 2 * (256 + 100) * 512 * (3 * 1024 + 1280) / products
+    assert sharing.of(samples, 10.0) == pytest.approx((3 - saved) * found, rel=1e-3)
+
 
 @pytest.fixture
 def files(tmp_path: Path) -> Path:
