@@ -29,7 +29,7 @@ BUDGETS = {
     "inference": 628,
     "launch": 3403,
     "losses": 195,
-    "megatron": 2984,
+    "megatron": 3035,
     "planning": 770,
     "prepare": 469,
     "publish": 318,

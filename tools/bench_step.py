@@ -12,6 +12,7 @@ import argparse
 import importlib.util
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -49,6 +50,7 @@ ROOT = Path(__file__).resolve().parents[1]
 SWITCHES = {
     "trainers keep their memory from step to step": "parallel.keep_heap=false",
     "weights go from memory to memory": "rollout.publish=files",
+    "weights are sent, not mapped": "rollout.publish=ipc",
     "equal prefixes are computed once": "batch.share_prefixes=false",
     # It needs a pass before the step, and weighs as `mask` does as long as no token is masked.
     "one pass of the student": "algorithm.importance.kind=mis",
@@ -204,10 +206,7 @@ Rows = list[dict[str, Any]]  # lines of metrics
 
 
 def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, float]:
-    """A run with a checkpoint after its second step, killed after its third, which is then taken again.
-
-    Another run takes the same three steps without a checkpoint.
-    """
+    """A run with a checkpoint after its second step, killed after its third, which is then taken again."""
     with Memory() as memory:
         with trial(file, bench.overrides, bench.folder) as first:
             run = first.run
@@ -226,9 +225,6 @@ def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, 
     added = memory.most(begun, ended) - memory.most(0, begun)
     costs = cost_ledger(run, config).loc["all"]
     outside = (costs["other s"] + costs["save s"]) / costs["total s"]
-    _, unsaved, _ = few_steps(bench, file, "checkpoint.every=4", steps=3)
-    assert unsaved[3]["loss"] == rows[3]["loss"]
-    slower = rows[3]["time/step"] / unsaved[3]["time/step"]
     found.note("from the start to the first step's end", f"{start_s:.1f} s")
     found.note("from the start after a kill to the next step's end", f"{resume_s:.1f} s")
     found.note("a checkpoint: waited for", f"{freed - begun:.2f} s")
@@ -237,9 +233,24 @@ def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, 
     found.note(
         "a checkpoint: on top of a step's memory", f"{max(added, 0) / trainers:.2f} GiB a trainer"
     )
-    found.note("the step after a save / the same without one", f"{slower:.2f}", "1.1")
+    found.note("the step after a save / the same without one", after_saves(bench, file), "1.1")
     found.note("a run's time beside sampling, passes, update, publishing", f"{outside:.1%}", "5 %")
     return run, rows, peak_gib
+
+
+def after_saves(bench: Bench, file: Path) -> str:
+    """How much longer the steps after three checkpoints take than in a run without any.
+
+    The machine's speed drifts from run to run, so each is measured in units of the step before it.
+    """
+    runs = [
+        few_steps(bench, file, "steps=8", f"checkpoint.every={every}", steps=7)[1]
+        for every in (2, 8)
+    ]
+    saved, unsaved = ({row["step"]: row["time/step"] for row in rows[1:]} for rows in runs)
+    assert runs[0][7]["loss"] == runs[1][7]["loss"]
+    ratios = [saved[n] / saved[n - 1] / (unsaved[n] / unsaved[n - 1]) for n in (3, 5, 7)]
+    return f"{statistics.mean(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
 
 
 def few_steps(

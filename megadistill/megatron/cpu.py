@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from megatron.core import optimizer as megatron_optimizer
 from megatron.core.distributed import param_and_grad_buffer
-from megatron.core.optimizer import distrib_optimizer
+from megatron.core.optimizer import clip_grads, distrib_optimizer
 from megatron.core.tensor_parallel import random as megatron_random
 from megatron.core.transformer.moe import moe_utils, token_dispatcher
 from torch import library
@@ -120,6 +120,13 @@ def _on_host(tensor: Any, as_numpy: bool = False, record_stream: bool = False) -
     return tensor.numpy() if as_numpy and isinstance(tensor, torch.Tensor) else tensor
 
 
+def _scale_in_place(_chunk: int, _flag: Any, lists: Sequence[Any], factor: float) -> None:
+    """Clip gradients where they lie; Megatron's own stand-in for its kernel makes each anew."""
+    sources, targets = lists
+    assert sources is targets
+    torch._foreach_mul_(targets, factor)
+
+
 # (owner, attribute, stand-in). The optimizer rows make Megatron believe in a FusedAdam, which
 # `GroupStepAdam` is in all that matters; see adam.py for what goes wrong otherwise.
 _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
@@ -140,6 +147,7 @@ _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
     (megatron_random, "_set_cuda_rng_state", _set_rng_state),
     (megatron_optimizer, "Adam", GroupStepAdam),
     (megatron_optimizer, "USING_PYTORCH_OPTIMIZER", False),
+    (clip_grads, "multi_tensor_scale_impl", _scale_in_place),
     (distrib_optimizer, "Adam", GroupStepAdam),
     (distrib_optimizer, "HAVE_APEX_OR_TE", True),
     (distrib_optimizer, "USING_APEX_OPTIMIZER", True),

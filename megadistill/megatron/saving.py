@@ -1,14 +1,15 @@
 """Writes a checkpoint while the run goes on: in a process that has the memory as it was at that moment.
 
 Each rank forks a writer. The two share all pages, and what the trainer changes later is copied then, page
-by page; mostly the writer is done before the next optimizer step. Whoever has written leaves a receipt. With
-the receipts of all ranks the writer of rank 0 adds what makes the files a checkpoint, so that the trainers
-need not meet again for it.
+by page, so that the writer has no lower priority: it should be done before the next optimizer step. Whoever
+has written leaves a receipt. With the receipts of all ranks the writer of rank 0 adds what makes the files a
+checkpoint, so that the trainers need not meet again for it.
 """
 
+import ctypes
 import os
 import pickle
-import queue
+import platform
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
@@ -19,15 +20,15 @@ from typing import Any
 
 import torch
 from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
+from torch.distributed.checkpoint.filesystem import SerializationFormat, _write_item
 
 from megadistill.atomic import atomic_file
 from megadistill.convert.safe_metadata import MetadataUnpickler
-from megadistill.rundir import hash_files
+from megadistill.megatron.direct_file import DirectFile
 
 Complete = Callable[[Mapping[str, str]], None]
 """Called by rank 0's writer when all is written, with the CRC-32 of the files that hold tensors."""
 
-LOWEST_PRIORITY = 19
 POLL_S = 0.05
 
 
@@ -75,12 +76,10 @@ class Saving:
 def _write(plan: Plan, complete: Complete, report: connection.Connection) -> None:
     """The writer's life."""
     try:
-        os.nice(LOWEST_PRIORITY)
+        _leave_free_memory()
         torch.set_num_threads(1)  # others died in the fork
         torch.serialization.set_crc32_options(False)  # the marks have them
-        results = [_write_file(plan, number) for number in range(len(plan.buckets))]
-        names = [name for _, name, _ in plan.buckets]
-        receipt = [result for one in results for result in one], hash_files(plan.directory, names)
+        receipt = _write_files(plan)
         with atomic_file(plan.receipt(plan.rank)) as made:
             made.write_bytes(pickle.dumps(receipt))
         if plan.rank == 0:
@@ -90,19 +89,25 @@ def _write(plan: Plan, complete: Complete, report: connection.Connection) -> Non
         raise
 
 
-def _write_file(plan: Plan, number: int) -> Any:
-    """Where in the file each tensor lies."""
-    transforms = [plan.writer.transforms] if hasattr(plan.writer, "transforms") else []
-    results: queue.Queue[Any] = queue.Queue()
-    working: queue.Queue[int] = queue.Queue()
-    working.put(number)
-    FileSystemWriterAsync.write_preloaded_data(
-        transforms, number, plan.buckets[number], results, working, use_fsync=True
-    )
-    _, found = results.get_nowait()
-    if isinstance(found, Exception):
-        raise found
-    return found
+def _leave_free_memory() -> None:
+    """Give up the pages of the heap that hold nothing, so that they are the trainer's alone again.
+
+    Its next activations lie there: shared, they would be copied 4 KiB at a time and be no huge pages after.
+    """
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def _write_files(plan: Plan) -> tuple[list[Any], dict[str, str]]:
+    """Where in its file each item lies, as torch says it, and the files' CRC-32 by name."""
+    places, crc32 = [], {}
+    for path, name, (texts, tensors) in plan.buckets:
+        with DirectFile(Path(path)) as stream:
+            for item, data in (*texts, *tensors):
+                how = name, SerializationFormat.TORCH_SAVE
+                places.append(_write_item(plan.writer.transforms, stream, data, item, *how))
+            crc32[name] = stream.finish()
+    return places, crc32
 
 
 def _finish(plan: Plan, complete: Complete) -> None:
