@@ -107,7 +107,11 @@ def bootstrap(
     confidence: float = 0.95,
     draws: int = DRAWS,
 ) -> Interval:
-    """Percentile interval of the weighted mean; of few seeds as wide as Student's t says."""
+    """Percentile interval of the weighted mean; of few seeds at least as wide as Student's t says.
+
+    What varies from seed to seed and from item to item at once is counted with both, so that it is up to
+    twice as wide where there is nothing else (Owen 2007, The pigeonhole bootstrap).
+    """
     weights_I = np.ones(values_SI.shape[1]) if weights_I is None else weights_I
     weights_I, values_SI = _counted(weights_I, values_SI)
     tails = [(1 - confidence) / 2, (1 + confidence) / 2]
@@ -197,8 +201,11 @@ def detectable_difference(first_SI: Array, second_SI: Array) -> float:
     """The true difference of means that such a paired comparison would find in four of five cases.
 
     (t(1 - 0.05 / 2) + t(0.8)) standard errors, which are the bootstrap's, with the degrees of freedom of
-    the seeds; of one seed each it knows nothing of how others would differ.
+    the seeds; of one seed each it knows nothing of how others would differ. NaN for so few items that
+    the test finds none.
     """
+    if 2.0 ** (1 - first_SI.shape[1]) > 0.05:
+        return math.nan
     ones_I = np.ones(first_SI.shape[1])
     one, other = bootstrap_means([first_SI, second_SI], ones_I, seed=0)
     several = [values_SI for values_SI in (first_SI, second_SI) if len(values_SI) > 1]

@@ -18,13 +18,13 @@ MOST_LINES = 400
 """Of a module, all counted."""
 MOST_FUNCTION_LINES = 60
 BUDGETS = {
-    "": 2786,
-    "algorithms": 1040,
-    "cli": 779,
-    "config": 1644,
+    "": 2788,
+    "algorithms": 1041,
+    "cli": 782,
+    "config": 1652,
     "convert": 1918,
     "data": 1323,
-    "evaluate": 3199,
+    "evaluate": 3208,
     "head": 1212,
     "inference": 628,
     "launch": 3403,
@@ -37,7 +37,7 @@ BUDGETS = {
     "refine": 1542,
     "report": 1043,
     "rollout": 1493,
-    "study": 491,
+    "study": 533,
     "verify": 1280,
 }
 """Package -> most lines of code; "" are the modules beside the packages."""

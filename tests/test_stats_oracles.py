@@ -115,3 +115,11 @@ def test_of_few_seeds_only_large_differences_are_detectable() -> None:
     freedom = 2 * sum(variances) ** 2 / sum(variance**2 for variance in variances)
     power = scipy_stats.nct.sf(scipy_stats.t.ppf(0.975, freedom), freedom, found / spread)
     assert power == pytest.approx(0.8, abs=0.1)
+
+
+def test_of_five_items_no_difference_is_detectable() -> None:
+    first = np.random.default_rng(0).normal(size=(2, 6))
+    for items, is_found in ((5, False), (6, True)):
+        pair = first[:, :items], first[:, :items] + 100
+        assert (ours.paired_bootstrap(*pair, np.ones(items)) < 0.05) == is_found
+        assert np.isfinite(ours.detectable_difference(*pair)) == is_found

@@ -47,6 +47,7 @@ def size_matched_gain(
 def branch_coherence(gradients_NP: Array, selected: Sequence[int]) -> dict[str, float]:
     """Metrics of a branch's samples, all and selected; no gains where every gradient is 0."""
     found = {
+        "samples": float(len(gradients_NP)),
         "coherence": coherence(gradients_NP),
         "selected_coherence": coherence(gradients_NP[list(selected)]),
         "selected_fraction": len(selected) / len(gradients_NP),

@@ -92,7 +92,7 @@ def report(
 def probe(
     run: Run,
     overrides: Overrides = None,
-    samples: Annotated[int, Option(min=1, help="Most samples of a branch.")] = 32,
+    samples: Annotated[int, Option(min=1, help="Most responses of a branch's last batch.")] = 32,
     every: Annotated[bool, Option("--every", help="At every checkpoint that is kept.")] = False,
     jobs: Annotated[bool, Option("--jobs", help="As a Slurm array, a task a checkpoint.")] = False,
     exact: Annotated[

@@ -31,10 +31,13 @@ def run(
     ] = None,
 ) -> int:
     """Submit what is not done, and the page behind it; without Slurm, run it here."""
+    from megadistill.cli.check import check_run
     from megadistill.study.work import Study
 
     chosen = Study.load(config, overrides or ())
     check_stages(chosen.campaign)
+    for stage in chosen.ready():
+        check_run(str(stage.config), stage.args)
     if local or minutes or (shutil.which("sbatch") is None and not chosen.campaign.was_submitted):
         return 0 if chosen.run_here(minutes) else 1
     chosen.submit()

@@ -201,6 +201,8 @@ def _describe(problem: Any, tree: Any) -> list[str]:
         message = "expected another value"
     if kind in ("model_type", "model_attributes_type", "dict_type"):
         message = "expected a mapping of settings"
+    if kind == "string_type" and isinstance(found, int | float):
+        message = "expected text: put it in quotes"
     if kind == "union_tag_not_found":
         message = "kind is missing, which says what this is"
     if isinstance(found, dict | list) or kind == "missing":

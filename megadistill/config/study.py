@@ -76,12 +76,19 @@ class StudyConfig(Config):
             yield f"tuned: found {self.tuned!r}, expected one of {list(self.factors)}"
         if len(set(self.seeds)) < len(self.seeds):
             yield f"seeds: found {self.seeds}, expected each once"
-        names = [cell_name(cell) for cell in self.cells()]
-        if not names or len(set(names)) < len(names):
-            yield f"factors: found the cells {names}, expected some, each with a name of its own"
+        yield from self._wrong_cells()
         if own := sorted(self.before.keys() & {PAGE, *self.runs()}):
             yield f"before: found {own}, which are the study's own names; expected others"
         yield from wrong_needs(self.before, "before")
+
+    def _wrong_cells(self) -> Iterator[str]:
+        names = [cell_name(cell) for cell in self.cells()]
+        if empty := [name for name, own in self.factors.items() if not own]:
+            yield f"factors.{empty[0]}: found no level, expected at least one"
+        elif self.methods and not names:
+            yield "without: found every cell left out, expected one that stays"
+        if len(set(names)) < len(names):
+            yield f"factors: found the cells {names}, expected each with a name of its own"
 
     def cells(self) -> list[Levels]:
         """Every combination of levels but those left out, the last factor changing first."""

@@ -8,7 +8,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from rich.console import Console
 from rich.table import Table
@@ -17,6 +16,7 @@ from megadistill.atomic import link_or_copy
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
+from megadistill.convert.families import parallel_problems, read_spec
 from megadistill.json_files import read_json
 from megadistill.launch.node import gpus_per_node
 from megadistill.launch.processes import say
@@ -24,8 +24,10 @@ from megadistill.launch.ranks import num_ranks, run_ranks
 from megadistill.launch.shards import KnownFile, Runtime, Shard, ShardArguments
 from megadistill.launch.staged_work import StagedWork
 from megadistill.metrics import read_metrics
-from megadistill.plots import save_png
+from megadistill.plots import Curves, Series, save_png
+from megadistill.preflight import model_paths
 from megadistill.report.curves import run_curves
+from megadistill.resolve import resolve
 from megadistill.rundir import WHOLE, RunDir
 
 FOUND = "probe.json"
@@ -123,6 +125,10 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
             "probe has no optimizer and may fit a smaller one, e.g. parallel.pp=1, and evaluate.probe.every "
             "probes on all nodes while a run trains"
         )
+    for key, path in model_paths(config).items():
+        spec = read_spec(resolve("model", path, key=f"{key}.path"))
+        for problem in parallel_problems(spec, config.parallel, gpu=config.on_gpu):
+            raise ValueError(f"{problem} ({key})")
     label = f"step {arguments.step}"
     return Shard(function=probe_checkpoint, arguments=arguments, label=label, gpus=gpus)
 
@@ -140,17 +146,20 @@ def finish(run: RunDir, work: StagedWork) -> str:
 
 def draw(run: RunDir) -> Path:
     """CaMOPD's figures of the run's probes, those that were made while it trained among them."""
-    curves = run_curves(list(probed_rows(run)))
-    return save_png(run.report / "probe.png", [curves[name] for name in IN_PICTURE], run.path.name)
+    return save_png(run.report / "probe.png", list(probe_curves(run)), run.path.name)
 
 
-def probed_rows(run: RunDir) -> Iterator[Mapping[str, Any]]:
-    """Metrics `probe/...` by step: of the reports, else as the run logged them."""
-    rows = {r["step"]: r for r in read_metrics(run.metrics_file) if any("probe/" in k for k in r)}
-    reports = [read_json(file) or {} for file in run.report.glob("probe-step-*.json")]
-    rows |= {report["step"]: report for report in reports}
-    for step in sorted(rows):
-        yield rows[step]
+def probe_curves(run: RunDir) -> Iterator[Curves]:
+    """Probes of checkpoints have curves of their own: their samples are others, which were trained on."""
+    reports = [read_json(file) or {} for file in sorted(run.report.glob("probe-step-*.json"))]
+    during, after = run_curves(read_metrics(run.metrics_file)), run_curves(reports)
+    for name in IN_PICTURE:
+        series = [*during[name].series]
+        series += [
+            Series(f"{one.name}, checkpoints", one.points, len(series) + one.colour)
+            for one in after[name].series
+        ]
+        yield Curves(title=during[name].title, series=series)
 
 
 def table(report: Mapping[str, float]) -> Table:

@@ -12,9 +12,10 @@ from megadistill.atomic import write_atomic
 from megadistill.json_files import read_json
 from megadistill.launch.stages import BEGUN, StageRecord
 from megadistill.rundir import RunDir
+from megadistill.study.results import read_heldout
 
 HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
-"""What a finished run leaves that can be made again; as long as it has the last, there is some of it."""
+"""What a finished run leaves that can be made again."""
 
 
 def are_kept(stage: StageRecord, folder: Path) -> bool:
@@ -33,7 +34,7 @@ def keep(stage: StageRecord, folder: Path) -> None:
     """Copy a finished run's figures to `folder`, and delete its weights and rollouts."""
     assert stage.run is not None
     run, kept = RunDir(stage.run), folder / stage.name
-    if stage.state({}).status != "done" or not (run.path / HEAVY[-1]).exists():
+    if stage.state({}).status != "done":
         return
     if not are_kept(stage, folder):
         kept.mkdir(parents=True, exist_ok=True)
@@ -46,15 +47,27 @@ def keep(stage: StageRecord, folder: Path) -> None:
 
 
 def restore(stage: StageRecord, folder: Path) -> None:
-    """Put a run's figures where they came from, if there is nothing; errors as in `are_kept`."""
+    """Put a run's figures where they came from, unless it was trained there.
+
+    Raises `ValueError` as `are_kept` does, and for held-out values that are damaged.
+    """
     assert stage.run is not None
     run, kept = RunDir(stage.run), folder / stage.name
-    if not are_kept(stage, folder) or run.config_file.exists():
+    if not are_kept(stage, folder) or run.num_attempts:
         return
+    measured = [run.report / file.name for file in sorted(kept.glob("heldout-step-*.json"))]
+    for file in measured:
+        read_heldout(kept / file.name, kept / run.heldout_file(0).name)
     run.make_directories()
-    for file in kept.glob("heldout-step-*.json"):
-        shutil.copyfile(file, run.report / file.name)
     stage.root.mkdir(mode=0o700, exist_ok=True)
-    shutil.copyfile(kept / BEGUN, stage.root / BEGUN)
-    for file in (run.metrics_file, run.progress_file, run.config_file):  # by the last it is known
-        write_atomic(file, (kept / file.name).read_text(encoding="utf-8"))
+    # The run's page is older than what is written anew; by its progress it is known as done.
+    for file in (
+        *measured,
+        stage.root / BEGUN,
+        run.metrics_file,
+        run.config_file,
+        run.progress_file,
+    ):
+        text = (kept / file.name).read_text(encoding="utf-8")
+        if not file.exists() or file.read_text(encoding="utf-8") != text:
+            write_atomic(file, text)

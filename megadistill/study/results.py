@@ -4,20 +4,21 @@ Shape legend: S seeds, I texts.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
 import pandas as pd
+from pydantic import Field
 
 from megadistill import stats
 from megadistill.config import RunConfig, StudyConfig
 from megadistill.config.study import cell_name
 from megadistill.evaluate.tables import Table, mark
-from megadistill.json_files import read_json
+from megadistill.json_files import read_as
 from megadistill.metrics import read_metrics
 from megadistill.report.ledger import cost_ledger
 from megadistill.rundir import RunDir
@@ -28,6 +29,8 @@ START = "before training"
 CONFIDENCE = 0.95
 ROUNDING = 0.01
 """Nats by which a text's value differs at most where processors round differently."""
+Measured = dict[str, Annotated[list[float], Field(min_length=1)]]
+"""A file of held-out values."""
 TITLES = {
     "forward_kl": "KL({teacher} ‖ student), {name}",
     "reverse_kl": "KL(student ‖ {teacher}), {name}",
@@ -52,7 +55,10 @@ class Cell:
     @cached_property
     def values(self) -> dict[str, Array]:
         """`NAME/QUANTITY` -> `[S, I]` after the last step of the finished runs."""
-        found = [read_values(run, run.read_progress().step) for run in self.done.values()]
+        runs = list(self.done.values())
+        found = [read_values(run, run.read_progress().step) for run in runs]
+        for run, own in zip(runs, found, strict=True):
+            _check_texts(run.path, own, runs[0].path, found[0])
         return {key: np.stack([one[key] for one in found]) for key in (found or [{}])[0]}
 
     @property
@@ -72,17 +78,33 @@ def read_cells(root: Path, config: StudyConfig) -> list[Cell]:
 
 def read_values(run: RunDir, step: int) -> dict[str, Array]:
     """`NAME/QUANTITY` -> what a run measured after `step` steps on each held-out text."""
-    file = run.heldout_file(step)
-    found = read_json(file)
-    if found is None:
+    return read_heldout(run.heldout_file(step), run.heldout_file(0))
+
+
+def read_heldout(file: Path, start: Path) -> dict[str, Array]:
+    """The values of one file. Raises `ValueError` unless they are numbers, of the texts that `start` has."""
+    found, first = (read_as(Measured, one) for one in (file, start))
+    if found is None or first is None:
         raise ValueError(
-            f"{run.path}: found no held-out values of step {step}, expected evaluate.every above 0 and "
+            f"{start if found else file}: found no held-out values, expected evaluate.every above 0 and "
             "something in evaluate.heldout or evaluate.answers"
         )
-    values = {name: np.asarray(each, dtype=float) for name, each in found.items()}
+    values = {name: np.asarray(each) for name, each in found.items()}
     if wrong := [name for name, each in values.items() if not np.isfinite(each).all()]:
         raise ValueError(f"{file}: {wrong[0]}: found values that are no numbers; run it again")
+    _check_texts(file, found, start, first)
     return values
+
+
+def _check_texts(
+    file: Path, found: Mapping[str, Sized], other: Path, expected: Mapping[str, Sized]
+) -> None:
+    for name in {**expected, **found}:
+        own, known = (len(values.get(name, ())) for values in (found, expected))
+        if own != known:
+            raise ValueError(
+                f"{file}: {name}: found values of {own} texts, expected {known} as in {other}"
+            )
 
 
 def title_of(config: RunConfig, quantity: str) -> str:
@@ -171,7 +193,7 @@ def _score(system: str, values_SI: Array | None, state: str) -> dict[str, Any]:
         "is_share": False,
         "higher_is_better": False,
         "score": interval.value,
-        "low": interval.low,
+        "low": np.maximum(interval.low, 0.0),  # as no KL and no NLL is
         "high": interval.high,
         "answers": 0 if values_SI is None else values_SI.size,
         "holes": 0,

@@ -18,6 +18,7 @@ from megadistill.config.campaign import StageConfig
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
 from megadistill.launch.campaign import Campaign, load_begun
+from megadistill.launch.gang import Gang
 from megadistill.launch.processes import say
 from megadistill.launch.slurm import gone_if_refused
 from megadistill.launch.staged_work import Stage, cancel, read_plan, run_each, submit_stages
@@ -92,6 +93,24 @@ class Study:
     def root(self) -> Path:
         return self.campaign.root
 
+    @property
+    def runs(self) -> list[Gang]:
+        """The stages of the grid, in order."""
+        stages = self.campaign.stages
+        return [run for name in self.config.runs() if isinstance(run := stages[name], Gang)]
+
+    def ready(self) -> list[StageConfig]:
+        """Of each cell a run that is still to do, once the shared work is done that may make its inputs."""
+        stages, kept = self.campaign.stages, self.config.kept
+        if not all(stages[name].is_done for name in self.config.before):
+            return []
+        left = {
+            run.name.rpartition("-s")[0]: self.campaign.config.stages[run.name]
+            for run in self.runs
+            if not (run.is_done or (kept and figures.are_kept(run.record, kept)))
+        }
+        return list(left.values())
+
     def begin(self, *, keeps_plan: bool = False) -> list[Stage]:
         """Make the directory with what is known of finished runs, and return the stages, the page last.
 
@@ -106,12 +125,14 @@ class Study:
                 f"{self.root}: holds another study, with runs such as {min(begun)}; change `name`, or delete "
                 "that directory"
             )
+        runs = self.runs
+        for run in runs:
+            run.check_inputs()
         if not (keeps_plan and (self.root / FILE).exists()):
             self.campaign.begin()
             write_atomic(self.root / FILE, dump(self.config))
         stages = self.campaign.stages
         page = stages.pop(PAGE)
-        runs = [stages[name] for name in self.config.runs()]
         if self.config.kept is not None:
             for run in runs:
                 figures.restore(run.record, self.config.kept)

@@ -11,7 +11,7 @@ from megadistill.collect import Batch
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
 from megadistill.evaluate import probe
-from megadistill.evaluate.probe_runs import probe_run
+from megadistill.evaluate.probe_runs import probe_curves, probe_run
 from megadistill.megatron.engine import Engine
 from megadistill.report.rollouts import store_rollouts
 from megadistill.rundir import RunDir
@@ -20,6 +20,7 @@ from megadistill.types import Sample, TokenSpan
 from megadistill.verify.small_run import make_models, write_run
 from tests.e2e.local_slurm import local_cluster, used_here, wait_until
 from tests.megatron.ranks import nll, scored_by
+from tests.report.runs import write_rows
 from tests.test_cli import run_cli
 from tests.tiny import camopd_of
 
@@ -78,6 +79,7 @@ def test_a_run_is_probed_alike_in_every_layout(
     run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = probed(run)
+    assert found["general/samples"] == 5
     assert 0 < found["general/selected_fraction"] < 1
     assert 0 < found["general/coherence"] < found["general/selected_coherence"] < 1
     assert found["general/gain_percent"] > found["general/size_matched_gain_percent"]
@@ -113,6 +115,23 @@ def test_the_norm_of_a_branch_is_that_of_a_step_on_all_its_samples(run: RunDir) 
 def test_a_layout_beyond_one_node_is_refused(run: RunDir) -> None:
     with pytest.raises(ValueError, match="found a layout of 2 GPUs, expected at most the 1 of"):
         probe_run(run, ["device=auto", "cluster.gpus_per_node=1", "parallel.tp=2"])
+
+
+def test_a_layout_that_does_not_divide_the_model_starts_no_rank(run: RunDir) -> None:
+    with pytest.raises(ValueError, match=r"^parallel\.tp: found 3, .*\(student\)$"):
+        probe_run(run, ["parallel.tp=3"])
+
+
+def test_probes_of_checkpoints_are_not_joined_with_those_of_training(tmp_path: Path) -> None:
+    run = RunDir(tmp_path)
+    run.make_directories()
+    key = "probe/general/gain_percent"
+    write_rows(run, [{"step": 2, key: 1.0}, {"step": 4, key: 2.0}])
+    (run.report / "probe-step-000004.json").write_text(json.dumps({"step": 4, key: 9.0}))
+    assert next(probe_curves(run)).series == [
+        ("general", [(2, 1.0, 0), (4, 2.0, 0)], 0),
+        ("general, checkpoints", [(4, 9.0, 0)], 1),
+    ]
 
 
 def test_a_run_without_rollouts_or_checkpoints_cannot_be_probed(

@@ -47,7 +47,9 @@ def test_cells_can_be_left_out(tmp_path: Path) -> None:
         ({"seeds": [1, 1]}, "seeds: found"),
         ({"tuned": "rate"}, "tuned: found 'rate'"),
         ({"factors": {"seed": {"a": []}}}, "factors: found"),
-        ({"factors": {"lr": {}}}, "factors: found the cells"),
+        ({"factors": {"lr": {}}}, "factors.lr: found no level"),
+        ({"factors": {"lr": {1: []}}}, "found 1, expected text: put it in quotes"),
+        ({"without": [{"lr": "low"}, {"lr": "high"}]}, "without: found every cell left out"),
         ({"before": {"page": {"verb": "eval"}}}, "before: found"),
         (
             {"before": {"a": {"verb": "eval", "needs": ["page"]}}},

@@ -51,7 +51,14 @@ def test_the_table_has_means_tests_and_what_is_not_finished(
 
 @pytest.mark.parametrize(
     ("content", "problem"),
-    [("[[", "damaged, found no JSON"), ('{"a/nll": [1, NaN]}', "a/nll: found values that are no")],
+    [
+        ("[[", "damaged, found no JSON"),
+        ('{"a/nll": [1, NaN]}', "a/nll: found values that are no"),
+        ('{"a/nll": ["x"]}', "damaged, a/nll.0: found 'x'"),
+        ('{"a/nll": []}', "damaged, a/nll: found"),
+        ("{}", "general/forward_kl: found values of 0 texts, expected 12 as in .*000000.json"),
+        ('{"general/forward_kl": [1]}', "general/forward_kl: found values of 1 texts, expected 12"),
+    ],
 )
 def test_held_out_values_that_cannot_be_are_named(
     study: tuple[Path, StudyConfig], content: str, problem: str
@@ -60,6 +67,18 @@ def test_held_out_values_that_cannot_be_are_named(
     file.write_text(content)
     with pytest.raises(ValueError, match=f"{file}: {problem}"):
         write_study(*study)
+
+
+def test_seeds_on_other_texts_are_named(study: tuple[Path, StudyConfig]) -> None:
+    finish_run(RunDir(study[0] / "runs/vanilla-low-s1"), 1, 0.4, 0.1, num_texts=9)
+    with pytest.raises(ValueError, match=r"low-s1: .* of 9 texts, expected 12 as in .*low-s0"):
+        write_study(*study)
+
+
+def test_no_interval_reaches_below_zero(study: tuple[Path, StudyConfig]) -> None:
+    finish_run(RunDir(study[0] / "runs/vanilla-low-s1"), 1, 0.4, 0.9)
+    frame = results.table_of(results.read_cells(*study), study[1]).frame
+    assert frame.low.min() == 0
 
 
 def test_the_best_level_of_the_tuned_factor_is_chosen_for_each(

@@ -1,5 +1,6 @@
 """A study at work on this machine, its runs done by hand: in parts, and on machines that do not last."""
 
+import json
 import shutil
 from pathlib import Path
 
@@ -15,7 +16,8 @@ from megadistill.rundir import RunDir
 from megadistill.study import work
 from megadistill.study.figures import HEAVY
 from megadistill.study.work import Study, campaign_of, write_report
-from tests.study.made import finish_run, make_study, study_tree
+from tests.study.made import STEPS, TRADE, finish_run, make_study, study_tree
+from tests.test_cli import run_cli
 from tests.tiny import make_config
 
 
@@ -97,6 +99,55 @@ def test_figures_alone_make_the_page(tmp_path: Path, trained: list[str]) -> None
     assert {one: one.read_text() for one in plan} == plan, "a report changes no plan"
     with pytest.raises(ValueError, match="figures: found no study, expected its configuration"):
         write_report(tmp_path / "figures")
+
+
+def test_figures_that_were_lost_are_kept_again(tmp_path: Path, trained: list[str]) -> None:
+    config = make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures"))
+    study_of(config).run_here()
+    shutil.rmtree(kept := tmp_path / "figures" / trained[0])
+    study_of(config).run_here()
+    assert (kept / "metrics.jsonl").exists()
+    assert trained.count(trained[0]) == 1
+
+
+def test_kept_figures_are_named_where_damaged_and_count_when_mended(
+    tmp_path: Path, trained: list[str]
+) -> None:
+    study = study_of(make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures")))
+    study.run_here()
+    shutil.rmtree(study.root)
+    study.begin()
+    kept = max((tmp_path / "figures" / trained[0]).glob("heldout-*"))
+    mended = json.dumps(dict.fromkeys(TRADE, [0.25] * 12))
+    kept.write_text(mended[:20])
+    with pytest.raises(ValueError, match=f"{kept}: damaged"):
+        study.begin()
+    kept.write_text(mended)
+    study.begin()
+    assert study.runs[0].run.heldout_file(STEPS).read_text() == mended
+
+
+def test_a_changed_study_is_not_reported_with_the_old_runs(
+    tmp_path: Path, trained: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(study_tree(tmp_path, seeds=[0])))
+    Study.load(file).run_here()
+    monkeypatch.setattr(RunDir, "num_attempts", 1)  # as runs have that were not made by hand
+    assert "vanilla-low" in write_report(file)
+    with pytest.raises(ValueError, match="low-s0 holds a run that was made from other inputs"):
+        write_report(file, ["factors.lr.low=[optimizer.lr=1e-7]"])
+
+
+def test_a_model_that_nothing_will_make_is_missed_before_any_run(
+    tmp_path: Path, trained: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    tree = study_tree(tmp_path, args=["student.path=./nowhere"])
+    (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(tree))
+    assert run_cli("study", str(file), "--local") == 2
+    assert capsys.readouterr().err.count("student.path: ") == 1
+    assert not trained
+    assert len(Study.load(file).ready()) == 4
+    assert not Study.load(file, ["before.model.verb=prepare-model"]).ready()
 
 
 def test_a_directory_that_holds_a_run_is_left_alone(tmp_path: Path) -> None:
