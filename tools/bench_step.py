@@ -90,7 +90,8 @@ class Bench:
                 "kind": "mopd",
                 "branches": {"general": {"pool": "general", "teacher": "general"}},
             },
-            "batch": {"size": prompts, "micro_batch_tokens": 1024, "share_prefixes": True},
+            # A rank's share of the batch at once, which TRL is tried with, too.
+            "batch": {"size": prompts, "micro_batch_tokens": 2560, "share_prefixes": True},
             "optimizer": {"lr": 1e-4},
             "parallel": {} if self.gpus else {"dp": 2},
             "rollout": {

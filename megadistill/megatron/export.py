@@ -92,7 +92,7 @@ def _hf_parts(name: str, shards: list[Tensor], spec: ModelSpec) -> Iterator[tupl
         wholes = {renumbered(name, r * each + own): [shard] for r, shard in enumerate(shards)}
     for whole, parts in wholes.items():
         entry = find_entry(spec, whole)
-        full = entry.layout.unshard(parts)
+        full = parts[0] if len(parts) == 1 else entry.layout.unshard(parts)  # which copies
         yield from zip(entry.hf, entry.layout.split(spec, full), strict=True)
 
 
