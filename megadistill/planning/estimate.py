@@ -110,8 +110,7 @@ def step_seconds(job: Job) -> dict[str, float]:
             if job.keeps_graphs:  # the step goes back through that forward
                 passes -= 1
         found["train"] += job.kept * passes * forward_s
-        memory = hardware.node_link if hardware.cores else hardware.network
-        rate = hardware.storage if config.publishes_files else memory
+        rate = hardware.storage if config.publishes_files or hardware.cores else hardware.network
         lora, published = config.student.lora, float(job.student.num_parameters)
         if lora is not None and lora.publish == "adapter":
             published *= job.trained

@@ -39,7 +39,8 @@ class Hardware:
     network: float
     """To another node, one way."""
     storage: float
-    """Of the shared file system, where it carries the new weights."""
+    """Of the shared file system, where it carries the new weights. Of a CPU however they come: its
+    engines' packing of them takes longer than their way."""
     process_bytes: float
     """What a trainer takes beside all that is counted: libraries, buffers, fragments."""
     cores: int = 0
@@ -92,6 +93,7 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
         node_link=bandwidth / 12,  # gloo sums through the loopback device
         network=1e9,
         cores=cores,
+        decode_s=CPU_DECODE_S[precision != "fp32" and multiplies_bf16()],
         **CPU_SHARES,
     )
 
@@ -133,12 +135,13 @@ def product_rate(
 CPU_SHARES = {
     "pass_share": 0.7,
     "decode_share": 0.6,
-    "decode_s": 6e-2,
     "reduce_s": 1e-4,
     "storage": 0.25e9,
     "process_bytes": 1.2e9,
 }
 """Set by the embedded runs of docs/measurements/plan.md."""
+CPU_DECODE_S = {False: 6e-2, True: 1e-2}
+"""So is this, by whether products are in bf16: those read their weights while they multiply."""
 
 
 def _seconds(work: Callable[[], object], clock: Callable[[], float]) -> list[float]:
