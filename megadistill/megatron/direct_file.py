@@ -23,7 +23,7 @@ class DirectFile(io.RawIOBase):
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("wb", buffering=0)
-        # Mapped memory begins at a page, as direct writes need; a shared one would count as a file.
+        # Mapped memory begins at a page, as direct writes need.
         self._block = memoryview(mmap.mmap(-1, BLOCK_BYTES, flags=mmap.MAP_PRIVATE))
         self._size = self._crc32 = 0
         with suppress(OSError):  # the file system has no such thing

@@ -60,7 +60,7 @@ def restore(stage: StageRecord, folder: Path) -> None:
         read_heldout(kept / file.name, kept / run.heldout_file(0).name)
     run.make_directories()
     stage.root.mkdir(mode=0o700, exist_ok=True)
-    # The run's page is older than what is written anew; by its progress it is known as done.
+    # Its progress last, by which it is done; only what differs, or its page would be made again.
     for file in (
         *measured,
         stage.root / BEGUN,
