@@ -5,6 +5,7 @@ import inspect
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from multiprocessing import get_context
 from multiprocessing.queues import Queue
 from typing import TypeAlias, TypeVar
@@ -25,13 +26,14 @@ Found = TypeVar("Found")
 
 def tensors() -> list[tuple[str, torch.Tensor]]:
     """Of several types and odd sizes, one larger than a piece, one that is no whole block of memory."""
-    torch.manual_seed(0)
+    # Threads call this at once, and would take each other's numbers from torch's own generator.
+    randn = partial(torch.randn, generator=torch.Generator().manual_seed(0))
     return [
-        ("odd", torch.randn(7).bfloat16()),
+        ("odd", randn(7).bfloat16()),
         ("bytes", torch.arange(5, dtype=torch.uint8)),
-        ("double", torch.randn(3, 2, dtype=torch.float64)),
-        ("large", torch.randn(40, 5)),
-        ("turned", torch.randn(4, 6).t()),
+        ("double", randn(3, 2, dtype=torch.float64)),
+        ("large", randn(40, 5)),
+        ("turned", randn(4, 6).t()),
         ("number", torch.tensor(2.5)),
     ]
 
@@ -91,10 +93,10 @@ def test_every_worker_has_the_trainers_tensors_version_after_version(
 ) -> None:
     all_have_it = threading.Barrier(3)
 
-    def twice(link: Link) -> list[tuple[str, torch.Tensor]]:
-        assert checksum(receive(link)) == checksum(reversed(tensors()))
+    def twice(link: Link) -> tuple[str, list[tuple[str, torch.Tensor]]]:
+        first = checksum(receive(link))
         all_have_it.wait(20)
-        return list(receive(link))
+        return first, list(receive(link))
 
     def trainer(link: Link) -> Sent:
         send(link, iter(reversed(tensors())), lambda: None)
@@ -102,7 +104,8 @@ def test_every_worker_has_the_trainers_tensors_version_after_version(
         return send(link, iter(tensors()), lambda: None)
 
     sent, found = on_all(store, maps, trainer, twice)
-    for own in found:
+    for first, own in found:
+        assert first == checksum(reversed(tensors()))
         assert [name for name, _ in own] == [name for name, _ in tensors()]
         assert all(
             torch.equal(tensor, expected) and tensor.dtype == expected.dtype
