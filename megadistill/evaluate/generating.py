@@ -148,8 +148,7 @@ def write_all(
         text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
         text = open_thought(opening, text)
         row = answer_row(text, response.finish_reason, len(response.token_ids))
-        if blocks.add(response.key, row):
-            log.info("generating: a block of answers is saved")
+        blocks.add(response.key, row)
     engine.close()
 
 

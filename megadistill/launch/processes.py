@@ -52,10 +52,14 @@ class Exit:
 
     def tail(self) -> str:
         """The last lines of its log."""
-        with self.log.open("rb") as stream:
-            stream.seek(max(0, self.log.stat().st_size - TAIL_BYTES))
-            lines = stream.read().decode(errors="replace").splitlines()
-        return "\n".join(lines[-TAIL_LINES:])
+        return "\n".join(last_lines(self.log))
+
+
+def last_lines(log: Path) -> list[str]:
+    """The end of a log, however large that is."""
+    with log.open("rb") as stream:
+        stream.seek(max(0, log.stat().st_size - TAIL_BYTES))
+        return stream.read().decode(errors="replace").splitlines()[-TAIL_LINES:]
 
 
 @dataclass(slots=True)

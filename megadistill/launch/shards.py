@@ -23,8 +23,9 @@ import time
 import typing
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, Self, TypeVar
@@ -41,11 +42,14 @@ from megadistill.atomic import write_atomic
 from megadistill.hashing import content_hash, fingerprint
 from megadistill.json_files import read_json, read_json_lines
 from megadistill.launch.locks import held_lock, is_locked
-from megadistill.launch.processes import Exit, Processes, say
+from megadistill.launch.processes import Exit, Processes, last_lines, say
 from megadistill.launch.roles import visible_gpus
 from megadistill.launch.stopping import STOPPED, StopRequest
 
 POLL_S = 0.2
+REPORT_S = 60.0
+"""So often a worker says what its running shards have printed last."""
+REPORT_CHARS = 160
 GRACE_S = 30.0
 """A try that is ended has this long to save what it has, after SIGINT, unless its job says otherwise."""
 LOCK_WAIT_S = 30.0
@@ -284,6 +288,27 @@ def load_entry(entry: str) -> tuple[Callable[[Path, ShardArguments], object], ty
 
 
 @dataclass(slots=True, kw_only=True)
+class Try:
+    """A shard at work."""
+
+    folder: ShardFolder
+    slot: int
+    log: Path
+    begun: float = field(default_factory=time.monotonic)
+    reports: int = 0
+
+    def report(self, name: str) -> None:
+        """Say its last line, or where its lines will be, when that is due."""
+        seconds = time.monotonic() - self.begun
+        if seconds // REPORT_S > self.reports:
+            self.reports = int(seconds // REPORT_S)
+            last = f"its log is {self.log}"
+            with suppress(OSError, IndexError):  # no work ends for want of a line
+                last = [line for line in last_lines(self.log) if line.strip()][-1][:REPORT_CHARS]
+            say(f"{name}, after {timedelta(seconds=int(seconds))}: {last}")
+
+
+@dataclass(slots=True, kw_only=True)
 class Worker:
     """Works shards off on this machine: `slots` at a time, each with its tries."""
 
@@ -298,8 +323,8 @@ class Worker:
     grace_s: float = GRACE_S
     """So long a try that is ended has to save what it has."""
     _processes: Processes = field(default_factory=Processes)
-    _running: dict[str, tuple[ShardFolder, int]] = field(default_factory=dict)
-    """Name of the process -> its shard and its slot."""
+    _running: dict[str, Try] = field(default_factory=dict)
+    """By the name of the process."""
 
     def work(self, folders: Sequence[ShardFolder]) -> None:
         """Until every shard is done or has failed `tries` times, or until asked to stop."""
@@ -313,12 +338,14 @@ class Worker:
                         self.start(waiting.popleft())
                     if exited := self._processes.next_exit(POLL_S):
                         waiting.extend(self.finish(exited))
+                    for name, running in self._running.items():
+                        running.report(name)
             finally:
                 self._processes.end(self.grace_s)
                 self._processes.close()
 
     def start(self, folder: ShardFolder) -> None:
-        taken = {slot for _, slot in self._running.values()}
+        taken = {running.slot for running in self._running.values()}
         slot = next(slot for slot in range(self.slots) if slot not in taken)
         values = folder.read()
         name = values["name"]
@@ -330,12 +357,13 @@ class Worker:
             own = tuple(range(slot * self.gpus, (slot + 1) * self.gpus))
             environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(own)
         command = [sys.executable, "-m", "megadistill", "shard", str(folder.path)]
-        self._processes.start(name, command, environment, folder.next_log())
-        self._running[name] = (folder, slot)
+        log = folder.next_log()
+        self._processes.start(name, command, environment, log)
+        self._running[name] = Try(folder=folder, slot=slot, log=log)
 
     def finish(self, exited: Exit) -> list[ShardFolder]:
         """Note a failed try; the shard again when it has tries left."""
-        folder, _ = self._running.pop(exited.name)
+        folder = self._running.pop(exited.name).folder
         if folder.done_file.exists():
             say(f"{exited.name}: done")
             return []

@@ -6,7 +6,10 @@ of shards or one more row of input repeat nothing. A row that failed has no key,
 """
 
 import json
+import logging
+import time
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -18,11 +21,15 @@ from megadistill.hashing import content_hash
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
 
+log = logging.getLogger(__name__)
+
 Item = TypeVar("Item")
 Row = dict[str, Any]  # values of several types, as its columns say
 Columns = Mapping[str, Any]
 """Column name -> pyarrow's name of a simple type, or a pyarrow type."""
 KEY = "key"
+PROGRESS_S = 5.0
+"""Least time between two lines of progress in a shard's log."""
 EXTENT = {
     *("records", "rewrites", "similarities", "items", "answers"),
     *("part", "of", "block", "limit", "tau", "benchmark"),
@@ -62,6 +69,8 @@ class Blocks:
         remove_torn(directory)
         (directory / FAILED).unlink(missing_ok=True)
         self._take_what_is_there()
+        self._wanted, self._made = len(self.missing()), 0
+        self._begun = self._said = time.monotonic()
 
     def __enter__(self) -> Self:
         return self
@@ -78,21 +87,30 @@ class Blocks:
         positions = range(len(self._labels))
         return [p for p in positions if p // self.size not in self._saved and p not in taken]
 
-    def add(self, position: int, row: Row, *, failed: bool = False) -> bool:
-        """Take the row of a position; returns whether that completed a block."""
+    def add(self, position: int, row: Row, *, failed: bool = False) -> None:
+        """Take the new row of a position, and now and then log how far the shard is."""
+        self._keep(position, row, failed=failed)
+        self._made += 1
+        if (now := time.monotonic()) - self._said >= PROGRESS_S:
+            self._said, left = now, self._wanted - self._made
+            eta = timedelta(seconds=round((now - self._begun) / self._made * left))
+            # An engine works on many rows at once, so that its first ones say nothing of its pace.
+            ahead = f", ETA {eta}" if 10 * self._made >= self._wanted else ""
+            log.info("%d of %d rows%s", len(self._labels) - left, len(self._labels), ahead)
+
+    def _keep(self, position: int, row: Row, *, failed: bool = False) -> None:
         number = position // self.size
         pending = self._pending.setdefault(number, {})
         assert position not in pending, f"position {position} came twice"
         pending[position] = {**row, **self._labels[position], **({KEY: None} if failed else {})}
         if len(pending) < min(self.size, len(self._labels) - number * self.size):
-            return False
+            return
         rows = [pending[p] for p in sorted(pending)]
         if any(row[KEY] is None for row in rows):
             (self.directory / FAILED).touch()
         write_rows(self._file(number), rows, self._columns)
         del self._pending[number]
         self._saved.add(number)
-        return True
 
     def join(self, name: str) -> None:
         """Make one file of all blocks, in their place unless some rows are to be made again."""
@@ -118,7 +136,7 @@ class Blocks:
             if wanted.keys() & set(_keys_in(file)):
                 for row in read_rows_of(file):
                     for position in wanted.pop(row[KEY], ()):
-                        self.add(position, row)
+                        self._keep(position, row)
 
     def _sources(self) -> list[Path]:
         """Files of this shard, and of those that its stage has no more."""

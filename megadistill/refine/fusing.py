@@ -4,7 +4,6 @@ The story of a record is `fuse_record`; the rest keeps many under way and saves 
 """
 
 import asyncio
-import logging
 import math
 import re
 from collections.abc import Mapping, Sequence
@@ -26,8 +25,6 @@ from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments, load_records
 from megadistill.refine.similarity import passes
 from megadistill.rollout.seeds import seed_for
-
-log = logging.getLogger(__name__)
 
 FUSE_FIELDS = ("question", "answer", "rewrite")
 JUDGE_FIELDS = ("question", "answer", "candidate")
@@ -222,8 +219,7 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
 
         async def fuse_one(position: int) -> None:
             row = await fuser.fuse_record(*work[position])
-            if blocks.add(position, row, failed=row["reason"] in PASSING):
-                log.info("fusion: a block of %d records is saved", blocks.size)
+            blocks.add(position, row, failed=row["reason"] in PASSING)
 
         # As many at a time as keep the models busy.
         most = 2 * max(model.config.concurrency for model in models.values())

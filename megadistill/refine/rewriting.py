@@ -205,7 +205,6 @@ def rewrite_all(
             records[response.key], response.token_ids, response.finish_reason
         )
         num_tokens += len(response.token_ids)
-        if blocks.add(response.key, finished):
-            log.info("rewriting: a block of %d records is saved", blocks.size)
+        blocks.add(response.key, finished)
     seconds = time.monotonic() - begun
     return {"records": len(positions), "tokens": num_tokens, "seconds": seconds}

@@ -53,6 +53,15 @@ def always_fails(directory: Path, arguments: LedgerArguments) -> None:
     raise RuntimeError("bad luck, always")
 
 
+def talks_when_asked(directory: Path, arguments: LedgerArguments) -> None:
+    """Print a line once the ledger is there, and end once it is gone."""
+    while not arguments.ledger.exists():
+        time.sleep(0.02)
+    sys.stdout.write("loading\n3 of 7 rows\n\n")
+    while arguments.ledger.exists():
+        time.sleep(0.02)
+
+
 class GpusArguments(ShardArguments):
     part: int
     pause_s: float

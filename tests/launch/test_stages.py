@@ -27,6 +27,7 @@ from tests.launch.fake_shard import (
     add_items,
     always_fails,
     show_gpus,
+    talks_when_asked,
 )
 
 ROOT = Path(__file__).parents[2]
@@ -80,6 +81,26 @@ def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path
     assert "1 of 2 shards are done" in str(raised.value)
     run(tmp_path, [bad], tries=1)  # called again, it has its tries again
     assert (tmp_path / "bad").read_text() == "tried\n" * 3
+
+
+@pytest.mark.timeout(120)
+def test_a_shard_at_work_is_heard_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, said = tmp_path / "asked", []
+
+    def hear(line: str) -> None:
+        said.append(line)
+        if line.endswith("try-0.log"):
+            asked.touch()
+        elif line.endswith("3 of 7 rows"):
+            asked.unlink(missing_ok=True)
+
+    monkeypatch.setattr("megadistill.launch.shards.say", hear)
+    monkeypatch.setattr("megadistill.launch.shards.REPORT_S", 0.01)
+    shard = Shard(function=talks_when_asked, arguments=LedgerArguments(ledger=asked), label="slow")
+    run(tmp_path, [shard]).check()
+    assert said[0].startswith(f"{shard.name}, after 0:00:0")
+    assert any(line.endswith(": 3 of 7 rows") for line in said)
+    assert said[-1] == f"{shard.name}: done"
 
 
 def test_a_shard_is_named_by_what_it_computes_not_by_how(tmp_path: Path) -> None:

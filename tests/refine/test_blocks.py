@@ -1,0 +1,28 @@
+"""What a shard's log says of its rows."""
+
+import logging
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from megadistill.refine import blocks
+from megadistill.refine.blocks import KEY, Blocks
+
+
+def test_rows_of_an_earlier_try_count_as_done_but_not_for_the_pace(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(blocks, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    caplog.set_level(logging.INFO, blocks.__name__)
+    directory = tmp_path / "stage/shards/one/output"
+    directory.mkdir(parents=True)
+    labels = [{KEY: str(number)} for number in range(30)]
+    with Blocks(directory, {}, labels, size=4) as first:
+        for position in range(10):
+            first.add(position, {})
+    second = Blocks(directory, {}, labels, size=4)
+    for position, clock.now in zip(second.missing(), (30, 31, 60), strict=False):
+        second.add(position, {})
+    assert caplog.messages == ["11 of 30 rows", "13 of 30 rows, ETA 0:05:40"]
