@@ -1,0 +1,27 @@
+# yaml-language-server: $schema=../schemas/study.json
+# Is miniature.yaml's one learning rate fair to both? Vanilla MOPD and CaMOPD at half of it, at it, and at twice it.
+# embedded/_real_prompts.yaml says how to get the prompts.
+#
+#   megadistill study configs/studies/miniature_rates.yaml --local --minutes 110
+include: _embedded.yaml
+name: miniature_rates
+methods:
+  vanilla: [configs/mopd/medical.yaml]
+  camopd: [configs/camopd/medical.yaml]
+factors:
+  lr:
+    half: [optimizer.lr=5.0e-5]
+    same: [optimizer.lr=1.0e-4]
+    twice: [optimizer.lr=2.0e-4]
+tuned: lr
+args:
+  - configs/embedded/_medical.yaml
+  - configs/embedded/_real_prompts.yaml
+  - configs/embedded/_one_core.yaml
+  - batch.size=16
+  - steps=16
+  - evaluate.every=16
+  - checkpoint.every=16
+  - checkpoint.export=false
+seeds: [0, 1, 2, 3, 4]
+figures: docs/studies/miniature_rates
