@@ -1,5 +1,6 @@
 """The whole run, as a user starts it: resumed after kills, and in other layouts."""
 
+import gzip
 import math
 import sys
 from pathlib import Path
@@ -129,10 +130,13 @@ def test_a_profile_is_all_that_is_left_of_the_run_it_is_taken_of(folder: Path) -
     output = finish(
         start([sys.executable, "-m", "megadistill", "profile", str(config), "--steps=1"])
     )
-    assert "aten::mm" in output
+    assert (
+        "aten::" in output
+    )  # which are the slowest of so small a model is up to the machine's load
     assert {"rollout", "score", "train", "publish"} <= set(output.split())
     left = folder / "runs" / "tried.profile"
     assert sorted(file.name for file in left.iterdir()) == ["summary.txt", "trace.json.gz"]
+    assert b'"aten::mm"' in gzip.decompress((left / "trace.json.gz").read_bytes())
     assert not [path for path in left.parent.iterdir() if "tried" in path.name and path != left]
 
 
