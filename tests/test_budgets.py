@@ -27,7 +27,7 @@ BUDGETS = {
     "evaluate": 3207,
     "head": 1212,
     "inference": 628,
-    "launch": 3425,
+    "launch": 3432,
     "losses": 195,
     "megatron": 3035,
     "planning": 770,

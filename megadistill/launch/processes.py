@@ -82,16 +82,15 @@ class Processes:
         """Start a role with both its outputs in `log`, on all cores or on these. Only from the main thread."""
         with shielded(), log.open("wb") as stream:
             self._guard = self._guard or start_guard()
-            process = subprocess.Popen(
-                command,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=stream,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-        if cores:
-            os.sched_setaffinity(process.pid, cores)
+            with _pinned(cores):
+                process = subprocess.Popen(
+                    command,
+                    env=environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=stream,
+                    stderr=subprocess.STDOUT,
+                    start_new_session=True,
+                )
         self._tell_guard("add", process.pid)
         self.running[name] = process
         waiter = threading.Thread(target=self._wait_for, args=(name, process.pid, log), daemon=True)
@@ -169,6 +168,17 @@ def shielded() -> Iterator[None]:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+@contextmanager
+def _pinned(cores: Sequence[int]) -> Iterator[None]:
+    """What is started inside inherits these cores: given later, they would miss its first threads."""
+    own = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cores or own)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, own)
 
 
 def answer_with_stacks(file: Path) -> None:

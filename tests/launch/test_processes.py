@@ -1,8 +1,10 @@
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -28,13 +30,38 @@ def test_slurms_signals_reach_neither_roles_nor_guard_not_even_while_they_start(
     processes.close()
 
 
+def test_a_role_has_its_cores_from_its_first_moment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, every = tmp_path / "log", os.sched_getaffinity(0)
+    command = [sys.executable, "-S", "-c", "import os; print(*os.sched_getaffinity(0))"]
+
+    class Overtaken(subprocess.Popen[bytes]):
+        """The role has ended before the one who started it runs again."""
+
+        def __init__(self, words: list[str], **options: Any) -> None:
+            super().__init__(words, **options)
+            if words == command:
+                os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOWAIT)
+
+    monkeypatch.setattr(subprocess, "Popen", Overtaken)
+    running = Processes()
+    running.start("trainer-0", command, os.environ, log, [max(every)])
+    running.end(grace_s=10)
+    running.close()
+    assert log.read_text() == f"{max(every)}\n"
+    assert os.sched_getaffinity(0) == every
+
+
 def test_exits_come_in_their_order_with_the_last_lines(tmp_path: Path) -> None:
     processes = Processes()
-    for name, wait in (("late", 0.6), ("early", 0.0)):
-        code = f"import sys, time; time.sleep({wait}); print('\\n'.join('abc')); sys.exit(5)"
-        command = [sys.executable, "-S", "-c", code]
-        processes.start(name, command, os.environ, tmp_path / name)
-    exits = [processes.next_exit(20), processes.next_exit(20)]
+    go = tmp_path / "go"
+    for name, awaited in (("late", go), ("early", tmp_path)):
+        code = f"until [ -e {awaited} ]; do sleep 0.02; done; printf 'a\\nb\\nc\\n'; exit 5"
+        processes.start(name, ["sh", "-c", code], os.environ, tmp_path / name)
+    exits = [processes.next_exit(20)]
+    go.touch()
+    exits.append(processes.next_exit(20))
     processes.close()
     assert [exited.name for exited in exits if exited] == ["early", "late"]
     assert exits[0] is not None
