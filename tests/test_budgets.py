@@ -24,7 +24,7 @@ BUDGETS = {
     "config": 1652,
     "convert": 1918,
     "data": 1323,
-    "evaluate": 3207,
+    "evaluate": 3208,
     "head": 1212,
     "inference": 628,
     "launch": 3432,

@@ -262,7 +262,8 @@ def _kill(process: subprocess.Popen[bytes], *, confined: bool) -> int:
     if confined:
         # Without process 1 of the box the kernel ends the others, and bubblewrap waits for that.
         for child in psutil.Process(process.pid).children():
-            child.kill()
+            with suppress(psutil.NoSuchProcess):  # it has ended by itself just now
+                child.kill()
         with suppress(subprocess.TimeoutExpired):
             return process.wait(PATIENCE_S)
     os.killpg(process.pid, signal.SIGKILL)

@@ -76,15 +76,28 @@ def test_no_right_can_be_had_back() -> None:
 
 def test_a_fork_bomb_ends_with_its_time_and_leaves_no_process() -> None:
     begun = time.monotonic()
+    name = f"bomb-of-{os.getpid()}"  # these tests may run twice on a machine
     bomb = (
-        "import os, sys\nif sys.argv[-1] != 'bomb':\n"
-        "    os.execv(sys.executable, [sys.executable, '-I', '/box/program.py', 'bomb'])\n"
+        f"import os, sys\nif sys.argv[-1] != '{name}':\n"
+        f"    os.execv(sys.executable, [sys.executable, '-I', '/box/program.py', '{name}'])\n"
         "while True:\n    try:\n        os.fork()\n    except OSError:\n        pass"
     )
     found = run(bomb, limits=Limits(wall_s=1.5, cpu_s=5))
     assert found.timed_out
     assert time.monotonic() - begun < 15
-    assert [pid for pid in psutil.pids() if "/box/program.py bomb" in command(pid)] == []
+    assert [pid for pid in psutil.pids() if command(pid).endswith(name)] == []
+
+
+def test_a_program_may_end_by_itself_while_it_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+    kill = psutil.Process.kill
+
+    def too_late(process: psutil.Process) -> None:
+        kill(process)
+        process.wait(20)
+        kill(process)
+
+    monkeypatch.setattr(psutil.Process, "kill", too_late)
+    assert run("import time; time.sleep(60)", limits=Limits(wall_s=1)).timed_out
 
 
 def command(pid: int) -> str:
