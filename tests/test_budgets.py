@@ -37,7 +37,7 @@ BUDGETS = {
     "refine": 1552,
     "report": 1043,
     "rollout": 1493,
-    "study": 533,
+    "study": 544,
     "verify": 1280,
 }
 """Package -> most lines of code; "" are the modules beside the packages."""

@@ -8,7 +8,7 @@ RUNS/NAME/stages...        as of any campaign: `campaign status` and `campaign c
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,6 +30,14 @@ FILE = "study.yaml"
 ONE_CORE = ResourcesConfig(nodes=1, gpus_per_node=0, cpus_per_node=1, exclusive=False)
 
 
+def _words(config: StudyConfig, cell: Mapping[str, str]) -> list[str]:
+    """The file of a cell's runs, and what is merged over it."""
+    file, *changes = config.methods[cell[METHOD]]
+    for factor, levels in config.factors.items():
+        changes += levels[cell[factor]]
+    return [file, *config.args, *changes]
+
+
 def campaign_of(config: StudyConfig) -> CampaignConfig:
     """The stages of a study. Those of a lane run one after another, however each ends."""
     root = Path(config.runs_dir) / config.name
@@ -37,15 +45,13 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
     stages = dict(config.before)
     lanes = [f"lane-{number}" for number in range(config.concurrency)]
     for index, (name, (cell, seed)) in enumerate(config.runs().items()):
-        file, *changes = config.methods[cell[METHOD]]
-        for factor, levels in config.factors.items():
-            changes += levels[cell[factor]]
+        file, *changes = _words(config, cell)
         own = {"name": name, "runs_dir": root / "runs", "evaluate.texts": texts}
         settings = [f"{key}={value}" for key, value in own.items()]
         stages[name] = StageConfig(
             verb="train",
             config=file,
-            args=[*config.args, *changes, *settings, f"seed={seed}"],
+            args=[*changes, *settings, f"seed={seed}"],
             needs=list(config.before),
             lanes=[lanes[index % len(lanes)]],
         )
@@ -189,7 +195,15 @@ def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
         raise ValueError(
             f"{source}: found no study, expected its configuration file, or a directory with its {FILE}"
         )
-    config = load(StudyConfig, root / FILE, overrides)
+    begun, config = (load(StudyConfig, root / FILE, changes) for changes in ((), overrides))
+    made = {cell_name(cell): _words(begun, cell) for cell in begun.cells()}
+    for cell in config.cells():
+        name, asked = cell_name(cell), _words(config, cell)
+        if made.get(name, asked) != asked:
+            raise ValueError(
+                f"{root}: the runs of {name} are of `{' '.join(made[name])}`, not of "
+                f"`{' '.join(asked)}`; a report runs nothing, so start a study of another `name`"
+            )
     if config.kept is not None:
         plan = read_plan(root)
         for stage in plan.stages:
