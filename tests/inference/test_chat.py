@@ -130,13 +130,13 @@ def test_a_thought_without_an_answer_is_an_empty_answer(serve: Serve, reason: st
         (200, '{"choices": [{"message": {"role": "assistant", "content": null}}]}'),
         (200, "[]"),
         (200, ""),
-        10.0,
+        60.0,
     ],
 )
 def test_a_troubled_answer_is_asked_for_again(serve: Serve, trouble: Any) -> None:
     server = serve(lambda number, body: trouble if number == 0 else "A fig")
     usage = Usage()
-    limit_s = 1.5 if isinstance(trouble, float) else 30
+    limit_s = 3 if isinstance(trouble, float) else 30
     assert ask(server, usage, timeout_s=limit_s) == [ChatResponse(text="A fig", cut=False)]
     assert (usage.requests, usage.retries, usage.failed) == (2, 1, 0)
 
@@ -148,8 +148,8 @@ def test_the_time_limit_holds_for_an_endpoint_that_sends_something_all_the_time(
     server = serve(lambda number, body: ("drip", "") if number == 0 else "A fig")
     usage = Usage()
     begun = time.monotonic()
-    assert ask(server, usage, timeout_s=0.5) == [ChatResponse(text="A fig", cut=False)]
-    assert time.monotonic() - begun < 5
+    assert ask(server, usage, timeout_s=3) == [ChatResponse(text="A fig", cut=False)]
+    assert time.monotonic() - begun < 40  # the blanks would last for 50 s
     assert usage.retries == 1
 
 
@@ -224,13 +224,16 @@ def test_a_dead_endpoint_ends_the_work_with_its_own_words(serve: Serve) -> None:
 
 
 def test_requests_under_way_are_bounded(serve: Serve) -> None:
+    three_at_once = threading.Barrier(3)
+
     def slow(*_: Any) -> str:
-        threading.Event().wait(0.02)
+        three_at_once.wait(20)
+        time.sleep(0.02)  # in which a fourth could come
         return "A fig"
 
     server = serve(slow)
     assert len(ask(server, Usage(), count=12, concurrency=3)) == 12
-    assert 1 < server.most_busy <= 3
+    assert server.most_busy == 3
 
 
 def test_coroutines_alive_are_bounded() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -65,7 +66,7 @@ class Attempt:
     mine: Heartbeats
     theirs: Heartbeats
 
-    def until(self, own: Heartbeat, patience_s: float = 3.0) -> AttemptOutcome:
+    def until(self, own: Heartbeat, patience_s: float = 30.0) -> AttemptOutcome:
         deadline = time.monotonic() + patience_s
         while time.monotonic() < deadline:
             if end := self.referee.outcome(own):
@@ -254,7 +255,8 @@ def test_the_earliest_failure_of_all_nodes_is_the_cause(attempt: Attempt) -> Non
 
 
 def test_a_node_that_never_appears_is_given_up(attempt: Attempt) -> None:
-    assert "node 1 (beta) has not appeared within 0 s" in attempt.until(Heartbeat()).message
+    said = attempt.until(Heartbeat()).message
+    assert re.fullmatch(r"node 1 \(beta\) has not appeared within \d+ s", said)
 
 
 def test_a_node_that_stops_changing_its_notice_is_given_up(attempt: Attempt) -> None:

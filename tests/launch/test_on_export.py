@@ -1,7 +1,6 @@
 """What starts for an export, and which exports are left."""
 
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -144,13 +143,13 @@ def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
     assert not exports.is_at_work(run.step_export(10))
 
 
-def test_a_look_costs_nothing_between_two(run: RunDir) -> None:
+def test_a_look_costs_nothing_between_two(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(on_export, "LOOK_EVERY_S", 3600)
     exports = watch(run, keep=1)
     exports.look()
     write_exports(run, 10, 20)
-    begun = time.monotonic()
     exports.look()
-    assert left(run) == [10, 20] or time.monotonic() - begun > 1
+    assert left(run) == [10, 20]
     exports.look(at_once=True)
     assert left(run) == [20]
 

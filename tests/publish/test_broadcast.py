@@ -123,10 +123,8 @@ def test_a_worker_does_not_wait_for_ever_for_a_silent_trainer(store: Store, maps
         return str(caught.value)
 
     silent = Sent(num_bytes=0, checksum="")
-    _, messages = on_all(store, maps, lambda _: silent, worker, timeout_s=0.5)
-    assert all(
-        "did not come from the trainer, which may be silent for 0.5 s" in m for m in messages
-    )
+    _, messages = on_all(store, maps, lambda _: silent, worker, timeout_s=3)
+    assert all("did not come from the trainer, which may be silent for 3 s" in m for m in messages)
 
 
 @both_ways

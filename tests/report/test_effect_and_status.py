@@ -2,8 +2,9 @@
 
 import io
 import json
-import threading
+import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -234,20 +235,39 @@ def test_the_status_shows_memory_and_how_the_last_attempts_ended(run: RunDir) ->
     assert "reason 1" not in text
 
 
-def test_watching_prints_each_step_once_until_the_run_is_done(run: RunDir) -> None:
+class Clock:
+    """The watcher's, which goes only while that sleeps; `meanwhile` is what the run does then."""
+
+    def __init__(self) -> None:
+        self.begun, self.slept_s = time.time(), 0.0
+        self.meanwhile: Callable[[], object] = lambda: None
+
+    def time(self) -> float:
+        return self.begun + self.slept_s
+
+    def sleep(self, seconds: float) -> None:
+        self.slept_s += seconds
+        self.meanwhile()
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    monkeypatch.setattr(status, "time", own := Clock())
+    return own
+
+
+def test_watching_prints_each_step_once_until_the_run_is_done(run: RunDir, clock: Clock) -> None:
     write_rows(run, ROWS[:2])
     progress(run, 1)
     console, stream = text_console()
 
     def train_on() -> None:
-        time.sleep(0.1)
-        write_rows(run, ROWS)
-        progress(run, 8, done=True)
+        if clock.slept_s == 3:
+            write_rows(run, ROWS)
+            progress(run, 8, done=True)
 
-    trainer = threading.Thread(target=train_on)
-    trainer.start()
-    watch(run, console, interval_s=0.01, give_up_s=20)
-    trainer.join()
+    clock.meanwhile = train_on
+    watch(run, console, interval_s=1, give_up_s=20)
     first, *lines = stream.getvalue().splitlines()
     assert first == "tiny: not started; waits for its first process"
     assert [line.split()[1] for line in lines] == ["0", "1", "2", "3", "4"]
@@ -268,45 +288,36 @@ def test_watching_gives_up_on_a_silent_run(run: RunDir) -> None:
         watch(run, console, interval_s=0.01, give_up_s=0.05)
 
 
-def test_watching_is_patient_while_any_role_writes(run: RunDir) -> None:
+def test_watching_is_patient_while_any_role_writes(run: RunDir, clock: Clock) -> None:
     engine = run.path / "logs" / "engine-0.0.log"
-    stop = time.monotonic() + 1.0
 
     def load() -> None:
-        while time.monotonic() < stop:
+        if clock.slept_s <= 100:
             engine.write_text("loading")
-            time.sleep(0.01)
+            os.utime(engine, (clock.time(), clock.time()))
 
-    thread = threading.Thread(target=load)
-    thread.start()
+    clock.meanwhile = load
+    with pytest.raises(ValueError, match="nothing was written for 25 s"):
+        watch(run, text_console()[0], interval_s=10, give_up_s=25)
+    assert clock.slept_s == 130
+
+
+def test_watching_is_patient_with_the_queue(
+    run: RunDir, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queued, started = ("queued", "PENDING"), ("not started", "")
+    monkeypatch.setattr(status, "run_state", lambda _: queued if clock.slept_s <= 100 else started)
     with pytest.raises(ValueError, match="nothing was written"):
-        watch(run, text_console()[0], interval_s=0.01, give_up_s=0.3)
-    assert time.monotonic() > stop
-    thread.join()
+        watch(run, text_console()[0], interval_s=10, give_up_s=25)
+    assert clock.slept_s == 130
 
 
-def test_watching_is_patient_with_the_queue(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
-    states = [("queued", "PENDING")] * 20 + [("not started", "")] * 20
-    monkeypatch.setattr(status, "run_state", lambda _: states.pop(0) if states else ("silent", ""))
-    with pytest.raises(ValueError, match="nothing was written"):
-        watch(run, text_console()[0], interval_s=0.02, give_up_s=0.05)
-    assert len(states) < 20
-
-
-def test_watching_a_run_that_fails_ends_with_the_cause(run: RunDir) -> None:
-    console, _ = text_console()
+def test_watching_a_run_that_fails_ends_with_the_cause(run: RunDir, clock: Clock) -> None:
     failure = {"node": 1, "what": "engine 0", "when": 0.0, "detail": "out of memory"}
     end = {"status": "failed", "message": "engine 0 on node-1 ended", "failure": failure}
-
-    def fail() -> None:
-        time.sleep(0.1)
-        write_end(run, 0, end)
-
-    launcher = threading.Thread(target=fail)
-    launcher.start()
+    clock.meanwhile = lambda: write_end(run, 0, end)
     with pytest.raises(ValueError, match="engine 0 on node-1 ended\nout of memory"):
-        watch(run, console, interval_s=0.01, give_up_s=20)
-    launcher.join()
+        watch(run, text_console()[0], interval_s=1, give_up_s=20)
 
 
 def watched(run: RunDir) -> list[str]:

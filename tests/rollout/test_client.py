@@ -177,7 +177,7 @@ def test_a_failure_reported_midway_is_an_error() -> None:
 def test_a_silent_engine_times_out() -> None:
     def hang(handler: BaseHTTPRequestHandler) -> None:
         send(handler, sequence(0))
-        time.sleep(3)
+        time.sleep(60)
 
     with (
         scripted(hang) as port,
@@ -189,7 +189,7 @@ def test_a_silent_engine_times_out() -> None:
 def test_an_engine_that_never_ends_times_out_although_it_is_alive() -> None:
     def alive(handler: BaseHTTPRequestHandler) -> None:
         send(handler)
-        for _ in range(40):
+        for _ in range(1200):
             handler.wfile.write(wire.LINE.dump_json(wire.Alive()) + b"\n")
             time.sleep(0.05)
 
@@ -221,13 +221,14 @@ def test_nobody_listening_is_tried_again_and_then_an_error() -> None:
     assert time.monotonic() - begun > 0.4
 
 
-def test_an_engine_that_listens_a_little_later_is_found() -> None:
+def test_an_engine_that_listens_a_little_later_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "CONNECT_RETRIES", 7)  # half a minute, for a busy machine
     port = free_port()
     answers: list[wire.Line] = [sequence(0), sequence(1), wire.End(count=2)]
 
     def begin() -> None:
         with scripted(lambda handler: send(handler, *answers), port):
-            served.wait(5)
+            served.wait(60)
 
     served = threading.Event()
     threading.Timer(0.2, begin).start()
@@ -288,7 +289,7 @@ def test_engines_take_from_the_queue_when_they_have_room() -> None:
 def test_an_engine_that_takes_no_further_prompts_is_named() -> None:
     def refuse(handler: BaseHTTPRequestHandler) -> None:
         if handler.path == "/more":
-            time.sleep(1.5)
+            time.sleep(60)
         else:
             send(handler, sequence(0))
 
