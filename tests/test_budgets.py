@@ -36,7 +36,7 @@ BUDGETS = {
     "recipes": 79,
     "refine": 1552,
     "report": 1043,
-    "rollout": 1493,
+    "rollout": 1497,
     "study": 544,
     "verify": 1280,
 }

@@ -29,6 +29,9 @@ REQUEST_TIMEOUT_S = 60
 LAST_ANSWER_S = 10
 """Seconds an engine that ends gives its clients to take their answers."""
 
+WAKE_EVERY_S = 0.5
+"""Seconds that an idle engine sleeps at a time: a signal that another thread took does not wake it."""
+
 
 More = queue.SimpleQueue[wire.More]
 """What comes for a batch while it is in work."""
@@ -113,7 +116,10 @@ class EngineServer:
     def work(self) -> None:
         """Do jobs in order, in the calling thread; an engine that fails ends the process."""
         while True:
-            job = self._job = self._jobs.get()
+            try:
+                job = self._job = self._jobs.get(timeout=WAKE_EVERY_S)
+            except queue.Empty:
+                continue
             try:
                 for line in self._answers(job):
                     job.answer(line)

@@ -197,3 +197,16 @@ def test_more_requests_without_a_batch_are_refused() -> None:
     with serving(EchoEngine()) as port:
         status, content = ask(port, "POST", "/more", b'{"requests": [], "last": true}')
         assert (status, b"no batch is in work" in content) == (409, True)
+
+
+def test_an_idle_engine_heeds_a_signal_that_another_thread_took() -> None:
+    """As any may, where a stopped process is signalled and then goes on."""
+    code = (
+        "import signal, sys, threading\n"
+        "from megadistill.rollout.serve import EngineServer\n"
+        "server = EngineServer(None, 'token', '127.0.0.1')\n"
+        "signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))\n"
+        "threading.Timer(0.5, signal.raise_signal, [signal.SIGTERM]).start()\n"
+        "server.work()\n"
+    )
+    assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 143
