@@ -201,8 +201,8 @@ def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
         name, asked = cell_name(cell), _words(config, cell)
         if made.get(name, asked) != asked:
             raise ValueError(
-                f"{root}: the runs of {name} are of `{' '.join(made[name])}`, not of "
-                f"`{' '.join(asked)}`; a report runs nothing, so start a study of another `name`"
+                f"{root}: found that `{' '.join(overrides)}` changes the runs of {name}, expected only "
+                "changes of what is shown, such as `seeds`; other runs are a study of another `name`"
             )
     if config.kept is not None:
         plan = read_plan(root)

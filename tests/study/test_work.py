@@ -137,7 +137,7 @@ def test_a_changed_study_is_not_reported_with_the_old_runs(
     with pytest.raises(ValueError, match="low-s0 holds a run that was made from other inputs"):
         write_report(file, ["factors.lr.low=[optimizer.lr=1e-7]"])
     for change in ("factors.lr.low=[optimizer.lr=1e-7]", "args=[optimizer.lr=1e-7]"):
-        with pytest.raises(ValueError, match=r"runs of \S+ are of `.*`, not of `.*lr=1e-7"):
+        with pytest.raises(ValueError, match=r"lr=1e-7\]` changes the runs of \w+-\w+, expected"):
             write_report(tmp_path / "runs/small", [change])
     assert "vanilla-low" in write_report(tmp_path / "runs/small", ["seeds=[0,1]"])
 
