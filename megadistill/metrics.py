@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
-from megadistill.atomic import write_atomic
 from megadistill.config.schema import LogConfig
-from megadistill.json_files import read_json_lines
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_json_lines
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from megadistill.atomic import move_directory, sync_tree, write_atomic
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
-from megadistill.json_files import read_as
+from megadistill.support.atomic import move_directory, sync_tree, write_atomic
+from megadistill.support.json_files import read_as
 
 WHOLE = "WHOLE"
 """Written last into a checkpoint, with size and CRC-32 of every file: without it, it is torn."""

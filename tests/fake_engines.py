@@ -10,8 +10,6 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
-from megadistill.publish.broadcast import Sent
-from megadistill.publish.checksum import checksum
 from megadistill.rollout import wire
 from megadistill.rollout.protocol import Finished
 from megadistill.rollout.responses import go_on, not_begun
@@ -26,6 +24,8 @@ from megadistill.types import (
     TokenSpan,
     TopK,
 )
+from megadistill.weight_sync.broadcast import Sent
+from megadistill.weight_sync.checksum import checksum
 from tests.tiny import float32
 
 Value = TypeVar("Value")

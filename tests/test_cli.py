@@ -550,7 +550,7 @@ def test_what_the_system_refuses_is_one_line(
         def refuse(*_: object, number: int = number, **__: object) -> None:
             raise OSError(number, os.strerror(number), str(tmp_path / "runs"))
 
-        monkeypatch.setattr("megadistill.launch.campaign.write_atomic", refuse)
+        monkeypatch.setattr("megadistill.launch.workflow.campaign.write_atomic", refuse)
         assert run_cli("campaign", str(config), "--local", f"runs_dir={tmp_path}") == 2
         (said,) = capsys.readouterr().err.splitlines()
         assert said.startswith(f"megadistill: {tmp_path}/runs: {os.strerror(number)}; {advice}")

@@ -9,20 +9,20 @@ import torch
 from transformers import Qwen3Config, Qwen3ForCausalLM
 
 from megadistill.algorithms import Mopd, make_algorithm
-from megadistill.assemble import Parts
-from megadistill.collect import OnPolicyCollector
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.metrics import MetricWriter, read_metrics
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
-from megadistill.state import RunState
-from megadistill.train import train
+from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.loop import train
+from megadistill.trainer.setup import Parts
+from megadistill.trainer.state import RunState
 from megadistill.types import Rollout
 from tests.fake_engines import FakeRolloutEngine
-from tests.test_train import make_pool
 from tests.tiny import make_tokenizer
+from tests.trainer.test_loop import make_pool
 
 pytestmark = pytest.mark.megatron
 

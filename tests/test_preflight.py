@@ -26,7 +26,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.tokenizer_files import read_vocabulary
 from megadistill.preflight import machine_problems
 from megadistill.rundir import RunDir
-from megadistill.startup import (
+from megadistill.trainer.startup import (
     check_equal_start,
     check_first_batch,
     check_pools,

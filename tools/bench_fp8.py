@@ -17,11 +17,11 @@ from transformers import AutoModelForCausalLM
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from megadistill.algorithms.fp8_budget import gap_errors, rank_flips
 from megadistill.algorithms.gaps import mean_absolute_gap
 from megadistill.config.schema import PackagedSource, PoolConfig, Precision
 from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import load_tokenizer
-from megadistill.fp8_budget import gap_errors, rank_flips
 from megadistill.megatron.frozen import FrozenModels
 from megadistill.resolve import resolve
 from megadistill.types import FloatArray, TokenSpan

@@ -15,10 +15,10 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import Mopd, make_algorithm
-from megadistill.collect import OnPolicyCollector
 from megadistill.config import RunConfig, load
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.types import Prompt, Rollout
 
 CONFIGS = Path(__file__).parents[1] / "configs"

@@ -34,17 +34,17 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from megadistill.cli.sets import SMALL_MODEL
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
-from megadistill.launch.trial import trial
+from megadistill.launch.runtime.trial import trial
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import forward_flops
 from megadistill.planning.hardware import measured_cpu, product_rate
-from megadistill.plots import Columns, save_png
-from megadistill.processor import multiplies_bf16
 from megadistill.report.ledger import cost_ledger, save_times
+from megadistill.report.plots import Columns, save_png
 from megadistill.resolve import resolve
 from megadistill.rollout.store import read_rollouts
 from megadistill.rollout.vllm_arguments import vllm_environment
 from megadistill.rundir import RunDir, is_whole
+from megadistill.support.processor import multiplies_bf16
 
 ROOT = Path(__file__).resolve().parents[1]
 SWITCHES = {

@@ -15,7 +15,7 @@ from importlib import metadata
 from pathlib import Path
 
 import megadistill
-from megadistill import installation
+from megadistill.support import installation
 
 LOCK = Path(__file__).resolve().parents[1] / "requirements" / "gpu.txt"
 LIBRARIES = (
@@ -32,7 +32,7 @@ import transformer_engine.pytorch
 import transformer_engine_torch
 from megatron.core.extensions import transformer_engine as layers
 assert layers.HAVE_TE, "Megatron-Core did not find Transformer Engine"
-import megadistill.train
+import megadistill.trainer.loop
 
 from pathlib import Path
 mapped = {line.split()[-1] for line in Path("/proc/self/maps").read_text().splitlines()}

@@ -12,7 +12,7 @@ from megadistill.launch.layout import layout
 from megadistill.planning.estimate import Job, Lengths, step_seconds
 from megadistill.planning.hardware import GPUS
 from megadistill.planning.suggest import quickest
-from megadistill.plots import Columns, save_png
+from megadistill.report.plots import Columns, save_png
 
 QWEN3_8B = {
     "model_type": "qwen3",

@@ -202,7 +202,7 @@ fi
 # This also shows that both can be imported.
 unset PYTHONDONTWRITEBYTECODE
 quiet='import logging; logging.disable(logging.WARNING)' # Without a GPU, vLLM and torch log misleading warnings.
-"$venv/bin/python" -c "$quiet; import megadistill.train" &
+"$venv/bin/python" -c "$quiet; import megadistill.trainer.loop" &
 trainer=$!
 "$venv/bin/python" -c "$quiet; import megadistill.rollout.vllm_engine"
 wait $trainer

@@ -9,7 +9,7 @@ from typer import Argument, Option
 from megadistill.cli.verbs import Overrides, Source, check_words, family, verb
 
 if TYPE_CHECKING:
-    from megadistill.launch.campaign import Campaign
+    from megadistill.launch.workflow.campaign import Campaign
 
 campaign = family(
     "campaign",
@@ -32,7 +32,7 @@ def check_stages(chosen: "Campaign") -> None:
 @verb(campaign, example="campaign submit configs/campaign/embedded_table.yaml")
 def submit(config: Source, overrides: Overrides = None, local: Local = False) -> int:
     """Submit what is not done of a campaign; without Slurm, run it here unless it was submitted."""
-    from megadistill.launch.campaign import Campaign
+    from megadistill.launch.workflow.campaign import Campaign
 
     chosen = Campaign.load(config, overrides or ())
     check_stages(chosen)
@@ -54,7 +54,7 @@ def status(directory: Directory) -> None:
     """What each stage has done, and its last trouble. Also of a refinement or an evaluation."""
     from rich.console import Console
 
-    from megadistill.launch import staged_work
+    from megadistill.launch.workflow import staged_work
 
     staged_work.show(Path(directory).absolute(), Console())
 
@@ -62,7 +62,7 @@ def status(directory: Directory) -> None:
 @verb(campaign, example="campaign cancel runs/embedded_table")
 def cancel(directory: Directory) -> None:
     """Cancel what is in the queue. Also of a refinement or an evaluation."""
-    from megadistill.launch import staged_work
+    from megadistill.launch.workflow import staged_work
 
     plan = staged_work.read_plan(Path(directory).absolute())
     jobs = staged_work.cancel([stage.root for stage in plan.stages])

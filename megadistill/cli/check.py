@@ -27,10 +27,10 @@ from megadistill.config.rows import Location
 from megadistill.data.files import files_of
 from megadistill.data.sources import check_pool
 from megadistill.launch.allowed_paths import check_run_roots
-from megadistill.launch.commands import work_shards
 from megadistill.launch.layout import layout
-from megadistill.launch.node import gpus_per_node
-from megadistill.launch.node_context import NodeContext
+from megadistill.launch.runtime.node import gpus_per_node
+from megadistill.launch.runtime.node_context import NodeContext
+from megadistill.launch.workflow.commands import work_shards
 from megadistill.preflight import check_model, machine_problems, setting_problems, used_pools
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
@@ -74,7 +74,7 @@ def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Callable[[], 
         return
     from megadistill.data.pools import PromptPool, make_pools
     from megadistill.data.tokenizer import load_tokenizer
-    from megadistill.startup import check_pools
+    from megadistill.trainer.startup import check_pools
 
     tokenizer = load_tokenizer(config.student.path)
     answered = config.algorithm.answered_pools

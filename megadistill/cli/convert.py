@@ -24,8 +24,8 @@ def own(target: str) -> str:
 
     The stage is called again when it was killed before that was noted, or when what it needs is another.
     """
-    from megadistill.hashing import content_hash
-    from megadistill.launch.shards import OUTPUT
+    from megadistill.launch.workflow.shards import OUTPUT
+    from megadistill.support.hashing import content_hash
 
     if output := os.environ.get(OUTPUT):
         place = Path(target).absolute()

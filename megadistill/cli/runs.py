@@ -12,8 +12,8 @@ from megadistill.cli.verbs import Overrides, Run, RunOrSource, app, existing_run
 def train(config: RunOrSource, overrides: Overrides = None) -> int:
     """Run here, all roles on this machine."""
     from megadistill.cli.check import check_run
-    from megadistill.launch.node import run_here
-    from megadistill.launch.node_context import local_context
+    from megadistill.launch.runtime.node import run_here
+    from megadistill.launch.runtime.node_context import local_context
 
     check_run(config, overrides or (), local_context())
     return run_here(config, overrides or ())
@@ -23,8 +23,8 @@ def train(config: RunOrSource, overrides: Overrides = None) -> int:
 def node(config: RunOrSource, overrides: Overrides = None) -> int:
     """This node's part of a Slurm job."""
     from megadistill.cli.check import check_run
-    from megadistill.launch.node import run_under_slurm
-    from megadistill.launch.node_context import slurm_context
+    from megadistill.launch.runtime.node import run_under_slurm
+    from megadistill.launch.runtime.node_context import slurm_context
 
     check_run(config, overrides or (), slurm_context())
     return run_under_slurm(config, overrides or ())
@@ -57,7 +57,7 @@ def status(
 ) -> None:
     """Where a run stands: nodes, attempts, last steps, time left. Or the stages of other work."""
     from megadistill.cli import campaigns
-    from megadistill.launch.staged_work import PLAN
+    from megadistill.launch.workflow.staged_work import PLAN
     from megadistill.report import status as reporting
     from megadistill.rundir import RunDir
 
@@ -117,8 +117,8 @@ def profile(
 ) -> None:
     """Where the time of a run's first steps goes. They are real; the run is given up after them."""
     from megadistill.cli.check import check_run
-    from megadistill.launch.node_context import local_context
-    from megadistill.launch.trial import record_steps
+    from megadistill.launch.runtime.node_context import local_context
+    from megadistill.launch.runtime.trial import record_steps
 
     check_run(config, overrides or (), local_context())
     summary = record_steps(config, overrides or (), steps)
@@ -140,7 +140,7 @@ def doctor(
     from rich.console import Console
 
     from megadistill.config.campaign import load_cluster
-    from megadistill.launch.doctor import examine, table, with_default_gpus
+    from megadistill.verify.doctor import examine, table, with_default_gpus
 
     settings = load_cluster(config, cluster)
     if config is None:
@@ -155,6 +155,6 @@ def doctor(
 @verb(app, example="shard runs/NAME/stages/STAGE/shards/KEY    (in a job)")
 def shard(directory: Annotated[str, Argument(help="as in the example")]) -> None:
     """One try of one shard. Its directory holds what it is to do."""
-    from megadistill.launch.shards import run_shard
+    from megadistill.launch.workflow.shards import run_shard
 
     run_shard(Path(directory))

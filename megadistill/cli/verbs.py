@@ -14,7 +14,7 @@ from typer import Argument, Option
 from typer.core import TyperCommand, TyperGroup
 
 import megadistill
-from megadistill.imports import explained_imports
+from megadistill.support.imports import explained_imports
 
 if TYPE_CHECKING:
     from megadistill.rundir import RunDir

@@ -8,7 +8,6 @@ from pathlib import Path
 import torch
 from rich.progress import DownloadColumn, Progress
 
-from megadistill.atomic import atomic_directory, remove_torn
 from megadistill.convert.checkpoint import CheckpointReader, write_checkpoint
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.hf_files import SafetensorsReader, copy_companions, writing_model
@@ -16,6 +15,7 @@ from megadistill.convert.mapping import Entry, check_names, entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
 from megadistill.convert.weight_files import check_weights
 from megadistill.resolve import resolve
+from megadistill.support.atomic import atomic_directory, remove_torn
 
 HF_DIR = "hf"
 """Subdirectory of a converted checkpoint that keeps `config.json`, the tokenizer and a card."""

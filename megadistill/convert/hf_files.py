@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 
-from megadistill.atomic import atomic_directory, remove_torn
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, open_weights, weight_map
 from megadistill.resolve import read_settings, resolve
+from megadistill.support.atomic import atomic_directory, remove_torn
 
 _COPIED = ("generation_config.json", "LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*")
 """What belongs to a model beside weights, `config.json` and tokenizer; its terms go with it, too."""

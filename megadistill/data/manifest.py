@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.schema import DataConfig
 from megadistill.data.files import files_of
 from megadistill.data.pools import PromptPool
-from megadistill.hashing import file_bytes, hash_of
+from megadistill.support.hashing import file_bytes, hash_of
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

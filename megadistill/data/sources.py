@@ -18,7 +18,7 @@ from megadistill.config.schema import (
 from megadistill.data.files import Row, files_of, read_all
 from megadistill.data.formats import to_record
 from megadistill.data.records import Record
-from megadistill.imports import explained_imports
+from megadistill.support.imports import explained_imports
 
 COMPOSITE = "composite"
 """The task of reasoning-gym that is others together, which it must be told."""

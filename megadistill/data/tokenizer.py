@@ -17,8 +17,8 @@ import jinja2
 
 from megadistill.config.rows import Message
 from megadistill.data.tokenizer_files import check_ids
-from megadistill.imports import explained_imports
 from megadistill.resolve import resolve
+from megadistill.support.imports import explained_imports
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -12,15 +12,15 @@ from typing import Any
 
 import numpy as np
 
-from megadistill import stats
-from megadistill.atomic import write_atomic
 from megadistill.evaluate import results
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.protocol import Benchmark
 from megadistill.evaluate.results import Rules
 from megadistill.evaluate.tables import RENDERERS, Table, draw, mark
-from megadistill.json_files import read_json
 from megadistill.refine.blocks import read_rows_of
+from megadistill.report import stats
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_json
 
 NO_INTERVAL = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
 """Stands in a frame where there is no score."""

@@ -10,12 +10,12 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from megadistill.atomic import atomic_directory, atomic_file, remove_torn, write_atomic
 from megadistill.config.refine import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.serving import open_models
-from megadistill.json_files import read_json_lines
-from megadistill.launch.shards import FAILED, KnownFile, Runtime, ShardArguments
+from megadistill.launch.workflow.shards import FAILED, KnownFile, Runtime, ShardArguments
+from megadistill.support.atomic import atomic_directory, atomic_file, remove_torn, write_atomic
+from megadistill.support.json_files import read_json_lines
 
 RELEASE = "2024-11-25"
 COMMAND = Path("livebench/run_livebench.py")

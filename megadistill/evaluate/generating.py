@@ -22,7 +22,7 @@ from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams, open_thought
 from megadistill.inference.serving import open_models
-from megadistill.launch.shards import KnownFile, Runtime, ShardArguments
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for

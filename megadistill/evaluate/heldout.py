@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.atomic import write_atomic
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool, answer_ids
-from megadistill.json_files import read_as
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_as
 from megadistill.types import FloatArray, Prompt, Rollout, Scorer, TokenSpan, TrainingEngine
 
 if TYPE_CHECKING:

@@ -24,15 +24,15 @@ from megadistill.data.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
-from megadistill.hashing import fingerprint
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from megadistill.launch.shards import Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.support.hashing import fingerprint
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

@@ -3,7 +3,6 @@
 import json
 from pathlib import Path
 
-from megadistill.atomic import write_atomic
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.protocol import (
     LONGEST,
@@ -12,8 +11,9 @@ from megadistill.evaluate.protocol import (
     items_of_rows,
     published_in,
 )
-from megadistill.hashing import content_hash, fingerprint
-from megadistill.launch.shards import KnownFile
+from megadistill.launch.workflow.shards import KnownFile
+from megadistill.support.atomic import write_atomic
+from megadistill.support.hashing import content_hash, fingerprint
 
 
 def known_items(benchmark: Benchmark, path: Path) -> KnownFile:

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from megadistill.atomic import link_or_copy, write_atomic
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.evaluate import (
     compare,
@@ -29,9 +28,10 @@ from megadistill.evaluate.protocol import Fields
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
-from megadistill.launch.shards import KnownFile, Shard, Upstream
-from megadistill.launch.staged_work import StagedWork
+from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.refine.blocks import write_rows
+from megadistill.support.atomic import link_or_copy, write_atomic
 
 Pair = tuple[str, str]
 """A system, and a benchmark or a signal."""

@@ -12,23 +12,23 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from megadistill.atomic import link_or_copy
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.convert.families import parallel_problems, read_spec
-from megadistill.json_files import read_json
-from megadistill.launch.node import gpus_per_node
-from megadistill.launch.processes import say
-from megadistill.launch.ranks import num_ranks, run_ranks
-from megadistill.launch.shards import KnownFile, Runtime, Shard, ShardArguments
-from megadistill.launch.staged_work import StagedWork
+from megadistill.launch.runtime.node import gpus_per_node
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.runtime.ranks import num_ranks, run_ranks
+from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.metrics import read_metrics
-from megadistill.plots import Curves, Series, save_png
 from megadistill.preflight import model_paths
 from megadistill.report.curves import run_curves
+from megadistill.report.plots import Curves, Series, save_png
 from megadistill.resolve import resolve
 from megadistill.rundir import WHOLE, RunDir
+from megadistill.support.atomic import link_or_copy
+from megadistill.support.json_files import read_json
 
 FOUND = "probe.json"
 """Output of a shard."""
@@ -65,7 +65,7 @@ class ProbeArguments(ShardArguments):
 def probe_checkpoint(directory: Path, arguments: ProbeArguments) -> None:
     """The shard: all ranks of the layout on this machine."""
     words = [arguments.model_dump_json(), str(directory / FOUND)]
-    command = [sys.executable, "-m", "megadistill.evaluate.probe", *words]
+    command = [sys.executable, "-m", "megadistill.trainer.probe", *words]
     run_ranks(arguments.config(), command, directory)
 
 

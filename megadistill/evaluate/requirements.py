@@ -9,7 +9,7 @@ from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.evaluate import external, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark, recorded
 from megadistill.evaluate.protocol import Benchmark, benchmark_file
-from megadistill.hashing import content_hash, fingerprint
+from megadistill.support.hashing import content_hash, fingerprint
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,11 @@ from typing import Any
 
 import numpy as np
 
-from megadistill import stats
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.protocol import SHORTENED
 from megadistill.refine.blocks import Row, read_rows_of
-from megadistill.stats import Array, Interval
+from megadistill.report import stats
+from megadistill.report.stats import Array, Interval
 
 SUMMARY = "summary.json"
 SEED = 0

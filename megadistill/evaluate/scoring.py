@@ -27,7 +27,7 @@ from megadistill.inference.chat import (
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, without_thinking
 from megadistill.inference.serving import open_models
-from megadistill.launch.shards import FAILED, Runtime, Upstream
+from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 
 log = logging.getLogger(__name__)

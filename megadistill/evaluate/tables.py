@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from megadistill import plots, stats
 from megadistill.evaluate.protocol import Block
+from megadistill.report import plots, stats
 
 BLOCKS: dict[Block, str] = {
     "general": "General",

@@ -13,7 +13,7 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import Tensor
 
-from megadistill.processor import multiplies_bf16
+from megadistill.support.processor import multiplies_bf16
 
 # Rows of W upcast or multiplied at a time: a block of 2048 rows stays in the CPU's cache.
 CPU_BLOCK_ROWS = 2048

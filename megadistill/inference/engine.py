@@ -5,9 +5,9 @@ import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
-from megadistill.imports import quick_imports
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.rollout.vllm_arguments import EngineSettings, unused_by_vllm, vllm_environment
+from megadistill.support.imports import quick_imports
 
 
 class BatchEngine(Protocol):

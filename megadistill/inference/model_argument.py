@@ -3,9 +3,9 @@
 from typing import Any, Self
 
 from megadistill.config.refine import ChatModelConfig, EndpointConfig, ServedConfig
-from megadistill.hashing import fingerprint
-from megadistill.launch.shards import Runtime, ShardArguments
+from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.resolve import HUB_NAME, local, locate, split_hub_name
+from megadistill.support.hashing import fingerprint
 
 
 class ModelArgument(ShardArguments):

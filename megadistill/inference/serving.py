@@ -19,9 +19,9 @@ import httpx2
 from megadistill.config.refine import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.data.tokenizer import answer_opening, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
-from megadistill.launch.node_context import free_port
-from megadistill.launch.processes import Processes
-from megadistill.launch.roles import visible_gpus
+from megadistill.launch.runtime.node_context import free_port
+from megadistill.launch.runtime.processes import Processes
+from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.resolve import resolve
 from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments, vllm_environment
 

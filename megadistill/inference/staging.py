@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from megadistill.atomic import write_atomic
 from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.refine import StagedConfig
 from megadistill.launch.allowed_paths import check_root
-from megadistill.launch.shards import Arguments, Shard
-from megadistill.launch.staged_work import StagedWork
+from megadistill.launch.workflow.shards import Arguments, Shard
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.rollout.vllm_arguments import vllm_environment
+from megadistill.support.atomic import write_atomic
 
 FORMAT = 2
 """Changes when a shard computes something else from the same settings."""

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from megadistill.config.rows import Message
-from megadistill.hashing import hash_of
 from megadistill.resolve import resolve
+from megadistill.support.hashing import hash_of
 
 _TURN = re.compile(r"^=== (system|user|assistant) ===\n", re.MULTILINE)
 _NAME = re.compile(r"\{([a-z_]+)\}")

@@ -5,6 +5,6 @@
 """
 
 from megadistill.launch.gang import Submitted, submit
-from megadistill.launch.node import run_here, run_under_slurm
+from megadistill.launch.runtime.node import run_here, run_under_slurm
 
 __all__ = ["Submitted", "run_here", "run_under_slurm", "submit"]

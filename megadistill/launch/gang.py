@@ -14,16 +14,15 @@ from typing import Any
 import submitit
 from pydantic_core import to_jsonable_python
 
-from megadistill.atomic import write_atomic
 from megadistill.config import RunConfig
 from megadistill.config.fields import Config
-from megadistill.json_files import read_json
-from megadistill.launch.attempts import queue_state
-from megadistill.launch.heartbeats import create_run
 from megadistill.launch.layout import describe, layout
-from megadistill.launch.node import gpus_per_node, open_run, run_node
-from megadistill.launch.node_context import slurm_context
-from megadistill.launch.processes import start_guard
+from megadistill.launch.runtime.attempts import queue_state
+from megadistill.launch.runtime.heartbeats import create_run
+from megadistill.launch.runtime.node import gpus_per_node, open_run, run_node
+from megadistill.launch.runtime.node_context import slurm_context
+from megadistill.launch.runtime.processes import start_guard
+from megadistill.launch.runtime.stopping import DONE, STOPPED, stop_requests
 from megadistill.launch.slurm import (
     PERSON_PATIENCE_S,
     SlurmSilentError,
@@ -33,9 +32,10 @@ from megadistill.launch.slurm import (
     submit_task,
     wait_for,
 )
-from megadistill.launch.stages import BEGUN, StageRecord, add_job, read_jobs
-from megadistill.launch.stopping import DONE, STOPPED, stop_requests
+from megadistill.launch.workflow.stages import BEGUN, StageRecord, add_job, read_jobs
 from megadistill.rundir import MAY_CHANGE, RunDir
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_json
 
 POLL_S = 0.2
 PLACES = ("runs_dir.", "evaluate.texts.")

@@ -18,17 +18,22 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType
 
-from megadistill.atomic import write_atomic
-from megadistill.installation import compiler_problem
-from megadistill.json_files import read_json
-from megadistill.launch.locks import is_locked, try_lock
-from megadistill.launch.network import (
+from megadistill.launch.runtime.network import (
     INTERFACE_VARIABLE,
     NodeAddress,
     connection_problem,
     node_address,
 )
-from megadistill.launch.node_context import NodeContext, own_job, rendezvous_port, slurm_context
+from megadistill.launch.runtime.node_context import (
+    NodeContext,
+    own_job,
+    rendezvous_port,
+    slurm_context,
+)
+from megadistill.support.atomic import write_atomic
+from megadistill.support.installation import compiler_problem
+from megadistill.support.json_files import read_json
+from megadistill.support.locks import is_locked, try_lock
 
 PATIENCE_S = 120.0
 """NFS may take 60 s to show another node's new file."""
@@ -245,7 +250,7 @@ def probe_all_reduce(folder: Path, context: NodeContext, probe: Probe) -> None:
         INTERFACE_VARIABLE: address.interface,
         "OMP_NUM_THREADS": "1",
     }
-    command = [sys.executable, "-m", "megadistill.megatron.all_reduce"]
+    command = [sys.executable, "-m", "megadistill.verify.all_reduce"]
     try:
         done = subprocess.run(
             command,

@@ -6,8 +6,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from megadistill.launch.node_context import answer_of
 from megadistill.launch.placement import Placement
+from megadistill.launch.runtime.node_context import answer_of
 
 USUAL_QOS = "normal"
 """The QOS of a job if neither it nor its association names one."""

@@ -19,8 +19,8 @@ from submitit.core.utils import FailedJobError
 
 from megadistill import recipes
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.node_context import OUTPUT_SETTINGS, answer_of, ask_slurm
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
+from megadistill.launch.runtime.node_context import OUTPUT_SETTINGS, answer_of, ask_slurm
 from megadistill.launch.sbatch_options import python_words, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy

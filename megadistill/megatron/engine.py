@@ -18,9 +18,10 @@ from megadistill.data.packing import PackingRules, num_inputs
 from megadistill.head import VocabularyHead
 from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import checkpoint, export
+from megadistill.megatron.checkpoint.saving import Complete, Saving
 from megadistill.megatron.kept import KeptGraphs
-from megadistill.megatron.model import output_weight
-from megadistill.megatron.models import (
+from megadistill.megatron.layers.model import output_weight
+from megadistill.megatron.loading import (
     checked_specs,
     load_student,
     load_teachers,
@@ -30,7 +31,6 @@ from megadistill.megatron.models import (
 )
 from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.samples import check_samples
-from megadistill.megatron.saving import Complete, Saving
 from megadistill.megatron.schedule import Loss as RowLoss
 from megadistill.megatron.scoring import (
     Scorable,

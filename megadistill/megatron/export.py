@@ -9,7 +9,7 @@ from torch import Tensor
 from megadistill.convert.adapters import PART, find_entry, with_adapters
 from megadistill.convert.families import ModelSpec
 from megadistill.convert.mixtures import renumbered
-from megadistill.megatron.model import own_experts, stage_layers
+from megadistill.megatron.layers.model import own_experts, stage_layers
 from megadistill.megatron.world import World
 
 LAYERS = "decoder.layers."

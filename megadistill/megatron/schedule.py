@@ -18,9 +18,9 @@ from megatron.core.tensor_parallel import (
 from megatron.core.utils import get_model_config
 from torch import Tensor
 
-from megadistill.megatron.model import output_weight
-from megadistill.megatron.routing import replay_routing
-from megadistill.megatron.self_attention import Sequences
+from megadistill.megatron.layers.model import output_weight
+from megadistill.megatron.layers.routing import replay_routing
+from megadistill.megatron.layers.self_attention import Sequences
 from megadistill.megatron.world import World
 from megadistill.types import MicroBatch
 

@@ -25,10 +25,10 @@ from megadistill.data.packing import (
     unweighted,
 )
 from megadistill.head import VocabularyHead, divergences, score
-from megadistill.megatron.adapters import without_adapters
-from megadistill.megatron.fp8 import without_fp8
-from megadistill.megatron.megatron_call import calls_megatron
-from megadistill.megatron.model import output_weight
+from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.layers.adapters import without_adapters
+from megadistill.megatron.layers.fp8 import without_fp8
+from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.schedule import Result, forward
 from megadistill.megatron.world import World
 from megadistill.types import (

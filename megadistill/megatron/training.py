@@ -18,9 +18,9 @@ from torch import Tensor
 
 from megadistill.config.schema import OptimizerConfig
 from megadistill.losses.divergence_rows import LOGPROBS
-from megadistill.megatron.cpu import sum_gradients_quickly
-from megadistill.megatron.megatron_call import calls_megatron
-from megadistill.megatron.routing import expert_load, observe_routers
+from megadistill.megatron.compat.cpu import sum_gradients_quickly
+from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
     Loss,
     Result,

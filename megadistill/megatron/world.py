@@ -16,10 +16,10 @@ from megatron.core.tensor_parallel.random import model_parallel_cuda_manual_seed
 
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.mixtures import check_ep
-from megadistill.megatron.cpu import multiply_bf16_in_fp32
-from megadistill.megatron.megatron_call import calls_megatron
-from megadistill.processor import multiplies_bf16
-from megadistill.rendezvous import open_store
+from megadistill.megatron.compat.cpu import multiply_bf16_in_fp32
+from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.support.processor import multiplies_bf16
+from megadistill.support.rendezvous import open_store
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

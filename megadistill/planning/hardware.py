@@ -10,7 +10,7 @@ import psutil
 
 from megadistill.config.schema import Precision
 from megadistill.convert.families import ModelSpec
-from megadistill.processor import multiplies_bf16
+from megadistill.support.processor import multiplies_bf16
 
 HardwareName = Literal["h100", "h200", "cpu"]
 

@@ -19,11 +19,11 @@ from megadistill.data.files import files_of, read_all
 from megadistill.data.pools import is_heldout
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
-from megadistill.hashing import content_hash
 from megadistill.planning.hardware import HardwareName
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems, quickest
 from megadistill.resolve import resolve
+from megadistill.support.hashing import content_hash
 
 Kind = Literal["camopd", "mopd", "raft", "sft"]
 TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"

@@ -12,7 +12,7 @@ from megadistill.convert.families import read_spec
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
-from megadistill.launch.node import gpus_per_node
+from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import GIB, Job, Lengths, step_seconds, trainer_memory
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu

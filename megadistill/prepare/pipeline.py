@@ -8,7 +8,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from megadistill.atomic import atomic_files, remove_torn
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
 from megadistill.data.pools import is_heldout
@@ -20,6 +19,7 @@ from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped
 from megadistill.prepare.overlap import BenchmarkItems
 from megadistill.refine.answer_measures import words_of
+from megadistill.support.atomic import atomic_files, remove_torn
 
 log = logging.getLogger(__name__)
 NO_MIRROR = (

@@ -11,17 +11,17 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from megadistill.atomic import write_atomic
 from megadistill.config import RefineConfig
 from megadistill.data.records import Record
 from megadistill.inference.chat import Usage, cost_of
-from megadistill.launch.shards import KnownFile, ShardArguments, Upstream
-from megadistill.launch.stages import ShardedStage
+from megadistill.launch.workflow.shards import KnownFile, ShardArguments, Upstream
+from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.refine.blocks import Row, read_blocks, write_rows
 from megadistill.refine.fusing import COLUMNS as FUSION_COLUMNS
 from megadistill.refine.fusing import PASSING
 from megadistill.refine.records import load_records
 from megadistill.refine.similarity import passes
+from megadistill.support.atomic import write_atomic
 
 MESSAGES = pa.list_(pa.struct([("role", pa.string()), ("content", pa.string())]))
 REFINED_COLUMNS = {

@@ -16,10 +16,10 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from megadistill.atomic import atomic_file, remove_torn
-from megadistill.hashing import content_hash
 from megadistill.inference.staging import FORMAT
-from megadistill.launch.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
+from megadistill.launch.workflow.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
+from megadistill.support.atomic import atomic_file, remove_torn
+from megadistill.support.hashing import content_hash
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from megadistill import stats
 from megadistill.config.refine import DiagnoseConfig, EngineConfig, FilterConfig, RewriteConfig
 from megadistill.data.pools import stable_hash
 from megadistill.data.records import Record
@@ -32,7 +31,7 @@ from megadistill.inference.requests import (
     open_thought,
     without_thinking,
 )
-from megadistill.launch.shards import FAILED, Runtime
+from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
@@ -40,6 +39,7 @@ from megadistill.refine.fusing import PASSING
 from megadistill.refine.records import load_records
 from megadistill.refine.report import write_report
 from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, embed
+from megadistill.report import stats
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings

@@ -19,7 +19,7 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, SamplingParams, without_thinking
 from megadistill.inference.serving import open_models
 from megadistill.inference.templates import Template, load_template
-from megadistill.launch.shards import Upstream
+from megadistill.launch.workflow.shards import Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments, load_records

@@ -19,12 +19,11 @@ from typing import Any
 
 from megadistill.config import RefineConfig
 from megadistill.data.records import Record
-from megadistill.hashing import content_hash, fingerprint
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
 from megadistill.inference.staging import FORMAT, ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import load_template
-from megadistill.launch.shards import KnownFile, Shard
-from megadistill.launch.stages import ShardedStage
+from megadistill.launch.workflow.shards import KnownFile, Shard
+from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.refine import assembly, diagnosing, fusing, rewriting, similarity
 from megadistill.refine.assembly import RefinedArguments
 from megadistill.refine.blocks import part_of
@@ -37,6 +36,7 @@ from megadistill.refine.records import (
     write_records,
 )
 from megadistill.resolve import resolve
+from megadistill.support.hashing import content_hash, fingerprint
 
 
 @dataclass(frozen=True, slots=True)

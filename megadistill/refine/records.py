@@ -18,7 +18,7 @@ from megadistill.config.rows import Location
 from megadistill.data.files import BadRowError, Row, files_of, read_all
 from megadistill.data.formats import to_record
 from megadistill.data.records import Record
-from megadistill.launch.shards import KnownFile, Runtime, ShardArguments
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
 from megadistill.refine.blocks import part_of, read_rows_of, write_rows
 
 EXCERPT = 200

@@ -7,7 +7,7 @@ from typing import Any
 
 import pandas as pd
 
-from megadistill.plots import Histogram, save_png
+from megadistill.report.plots import Histogram, save_png
 
 Values = Mapping[str, Any]  # the JSON of the diagnostics
 MOST_CHARACTERS = 1500

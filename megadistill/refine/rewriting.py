@@ -29,7 +29,7 @@ from megadistill.inference.requests import (
     without_thinking,
 )
 from megadistill.inference.templates import Template, load_template
-from megadistill.launch.shards import Runtime
+from megadistill.launch.workflow.shards import Runtime
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer
 from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from megadistill.config.refine import FilterConfig
-from megadistill.launch.shards import Runtime, Upstream
+from megadistill.launch.workflow.shards import Runtime, Upstream
 from megadistill.refine.blocks import KEY, Blocks, RowNamer, read_blocks
 from megadistill.refine.records import PartArguments
 from megadistill.resolve import resolve

@@ -5,16 +5,16 @@ from pathlib import Path
 
 import pandas as pd
 
-from megadistill.atomic import write_atomic
-from megadistill.launch.attempts import run_state
+from megadistill.launch.runtime.attempts import run_state
 from megadistill.metrics import read_metrics
 from megadistill.report.curves import compared_curves
 from megadistill.report.effect import effects
 from megadistill.report.groups import grouped, unique_names
 from megadistill.report.page import render, shown
+from megadistill.report.stats import mean_with_ci
 from megadistill.report.tradeoff import forgetting_curves, trade_curves, trade_table
 from megadistill.rundir import RunDir
-from megadistill.stats import mean_with_ci
+from megadistill.support.atomic import write_atomic
 
 HEADS = ("runs", "held out", "nats per token", "n", "before", "after", "after less before")
 

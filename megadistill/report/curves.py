@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from megadistill.plots import Columns, Curves, Point, Series
 from megadistill.report.ledger import SECONDS, spent
+from megadistill.report.plots import Columns, Curves, Point, Series
 
 Row = Mapping[str, Any]  # one line of metrics
 

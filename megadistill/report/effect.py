@@ -5,8 +5,8 @@ from pathlib import Path
 import pandas as pd
 
 from megadistill.metrics import read_metrics
-from megadistill.plots import save_png
 from megadistill.report.curves import heldout_names, measured_rows, run_curves
+from megadistill.report.plots import save_png
 from megadistill.rundir import RunDir
 
 QUANTITIES = {

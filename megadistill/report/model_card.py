@@ -4,9 +4,9 @@ from megadistill.config import RunConfig
 from megadistill.config.schema import DatasetSource
 from megadistill.convert.model_card import Origin, shown
 from megadistill.data.manifest import FILE
-from megadistill.json_files import read_json
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir, leaves
+from megadistill.support.json_files import read_json
 
 SETTINGS = {"seed", "precision", "algorithm", "batch", "optimizer"}
 """Those that decide what is learnt, and name no place of the machine."""

@@ -8,22 +8,22 @@ from typing import Any
 import jinja2
 import yaml
 
-from megadistill.atomic import write_atomic
-from megadistill.launch.attempts import (
+from megadistill.launch.runtime.attempts import (
     last_error,
     last_writes,
     read_attempts,
     read_nodes,
     run_state,
 )
-from megadistill.launch.on_export import read_evaluations
+from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
-from megadistill.plots import Columns, Curves, svg
 from megadistill.report.curves import phase_timeline, run_curves
 from megadistill.report.effect import effect_table, effects
 from megadistill.report.ledger import cost_ledger, ledger_table
+from megadistill.report.plots import Columns, Curves, svg
 from megadistill.report.samples import SHADE_BOUNDS, sample_groups
 from megadistill.rundir import RunDir
+from megadistill.support.atomic import write_atomic
 
 TEMPLATES = Path(__file__).parent / "templates"
 MOST_ATTEMPTS = 100

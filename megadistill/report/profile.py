@@ -9,8 +9,8 @@ from rich.console import Console
 from rich.table import Table
 from torch.profiler import profile, schedule
 
-from megadistill.atomic import atomic_directory
 from megadistill.metrics import ACTIVITIES
+from megadistill.support.atomic import atomic_directory
 
 TRACE = "trace.json.gz"
 PRODUCTS = re.compile(r"aten::\w*mm$|gemm|nvjet", re.IGNORECASE)

@@ -13,7 +13,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from megadistill.launch.attempts import (
+from megadistill.launch.runtime.attempts import (
     NodeSign,
     last_error,
     last_sign,
@@ -23,7 +23,7 @@ from megadistill.launch.attempts import (
     read_nodes,
     run_state,
 )
-from megadistill.launch.on_export import read_evaluations
+from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 

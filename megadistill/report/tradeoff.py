@@ -12,11 +12,11 @@ from pathlib import Path
 import pandas as pd
 
 from megadistill.metrics import read_metrics
-from megadistill.plots import Curves, Point, Series, save_png
 from megadistill.report.curves import measured_rows
 from megadistill.report.groups import grouped, unique_names
+from megadistill.report.plots import Curves, Point, Series, save_png
+from megadistill.report.stats import MeanWithCI, mean_with_ci
 from megadistill.rundir import RunDir
-from megadistill.stats import MeanWithCI, mean_with_ci
 
 Trajectory = list[tuple[float, float]]
 """(gain, cost) at each measurement, from (0, cost at the start)."""

@@ -17,7 +17,6 @@ import torch
 from pydantic import ValidationError
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.publish.broadcast import Link, Sent, send
 from megadistill.rollout import wire
 from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.dealing import Hands, PromptQueue, by_load, in_turns, longest_first
@@ -26,6 +25,7 @@ from megadistill.rollout.responses import go_on, not_begun
 from megadistill.rollout.store import response_lengths
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout
+from megadistill.weight_sync.broadcast import Link, Sent, send
 
 Value = TypeVar("Value")
 Cancelled = Callable[[], bool]

@@ -6,8 +6,8 @@ from typing import Protocol
 
 import torch
 
-from megadistill.publish.broadcast import Sent
 from megadistill.types import Prompt, Rollout
+from megadistill.weight_sync.broadcast import Sent
 
 Finished = Callable[[int, Rollout], bool]
 """Takes a prompt's index and the response to it; whether the others may be cut now."""

@@ -11,11 +11,11 @@ import numpy as np
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.publish.broadcast import Sent
-from megadistill.publish.files import Published
 from megadistill.rollout.protocol import RolloutEngine
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt, Rollout
+from megadistill.weight_sync.broadcast import Sent
+from megadistill.weight_sync.files import Published
 
 
 class Arrivals:

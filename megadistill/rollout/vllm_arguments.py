@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from megadistill.config.refine import EngineConfig, ServedConfig
-from megadistill.processor import multiplies_bf16
 from megadistill.resolve import resolve
 from megadistill.rollout.model_files import kv_bytes_per_token, read_model_config
+from megadistill.support.processor import multiplies_bf16
 
 CPU_BLOCK = 128
 """Tokens in one block of vLLM's key/value cache on a CPU."""

@@ -25,14 +25,14 @@ from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.config import RunConfig
 from megadistill.convert.families import num_shared_ids
-from megadistill.gloo import GlooOfOneDevice
-from megadistill.publish.checksum import file_checksum
 from megadistill.resolve import ADAPTER_WEIGHTS, resolve
 from megadistill.rollout import wire
 from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.serve import More, RequestError
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rollout.vllm_worker import BACKEND, WorkerExtension
+from megadistill.support.gloo import GlooOfOneDevice
+from megadistill.weight_sync.checksum import file_checksum
 
 log = logging.getLogger(__name__)
 

@@ -19,14 +19,14 @@ from pathlib import Path
 
 import psutil
 
-from megadistill.atomic import write_atomic
 from megadistill.config import RunConfig
-from megadistill.imports import quick_imports
-from megadistill.listening import listen_address
 from megadistill.rollout import wire
 from megadistill.rollout.serve import EngineServer, HostedEngine
 from megadistill.rollout.vllm_arguments import unused_by_vllm, vllm_environment
 from megadistill.rundir import RunDir
+from megadistill.support.atomic import write_atomic
+from megadistill.support.imports import quick_imports
+from megadistill.support.listening import listen_address
 
 log = logging.getLogger("megadistill.rollout.vllm_server")
 

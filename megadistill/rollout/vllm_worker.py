@@ -20,9 +20,9 @@ from vllm.model_executor.model_loader.reload.layerwise import (
     initialize_layerwise_reload,
 )
 
-from megadistill.publish.broadcast import Link, receive
-from megadistill.publish.checksum import Checksum, read_tensors
 from megadistill.rollout.wire import Meeting
+from megadistill.weight_sync.broadcast import Link, receive
+from megadistill.weight_sync.checksum import Checksum, read_tensors
 
 BACKEND = "megadistill"
 

@@ -77,7 +77,7 @@ class Weights(Message):
     version: int
     files: Annotated[list[str], Field(min_length=1)]
     checksum: str
-    """`megadistill.publish.checksum` of the files' tensors."""
+    """`megadistill.weight_sync.checksum` of the files' tensors."""
 
 
 class Meeting(Message):

@@ -8,11 +8,11 @@ import json
 import shutil
 from pathlib import Path
 
-from megadistill.atomic import write_atomic
-from megadistill.json_files import read_json
-from megadistill.launch.stages import BEGUN, StageRecord
+from megadistill.launch.workflow.stages import BEGUN, StageRecord
 from megadistill.rundir import RunDir
 from megadistill.study.results import read_heldout
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_json
 
 HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
 """What a finished run leaves that can be made again."""

@@ -12,20 +12,20 @@ import numpy as np
 from rich.console import Console
 from rich.progress import track
 
-from megadistill.atomic import write_atomic
 from megadistill.config import StudyConfig
 from megadistill.config.study import METHOD, cell_name
 from megadistill.evaluate.probe_runs import IN_PICTURE as PROBED
 from megadistill.evaluate.tables import ABSENT, RENDERERS, Table, cell_texts
-from megadistill.launch.attempts import run_state
+from megadistill.launch.runtime.attempts import run_state
 from megadistill.metrics import read_metrics
-from megadistill.plots import Curves, Heat, Mark, Plane, Point, Series, save_png
 from megadistill.report.curves import FAMILIES, METRICS
 from megadistill.report.page import render, write_page
+from megadistill.report.plots import Curves, Heat, Mark, Plane, Point, Series, save_png
 from megadistill.report.tradeoff import pareto_front
 from megadistill.rundir import RunDir
 from megadistill.study import results
 from megadistill.study.results import START, Cell
+from megadistill.support.atomic import write_atomic
 
 FORMATS = ("md", "csv", "tex")
 NATS = "nats per token, less is better"

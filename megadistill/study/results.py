@@ -14,15 +14,15 @@ import numpy as np
 import pandas as pd
 from pydantic import Field
 
-from megadistill import stats
 from megadistill.config import RunConfig, StudyConfig
 from megadistill.config.study import cell_name
 from megadistill.evaluate.tables import Table, mark
-from megadistill.json_files import read_as
 from megadistill.metrics import read_metrics
+from megadistill.report import stats
 from megadistill.report.ledger import cost_ledger
+from megadistill.report.stats import Array
 from megadistill.rundir import RunDir
-from megadistill.stats import Array
+from megadistill.support.json_files import read_as
 
 START = "before training"
 """Names the student as all runs begin; it is in the table, and no test."""

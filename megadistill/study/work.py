@@ -12,19 +12,25 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.atomic import write_atomic
 from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
-from megadistill.launch.campaign import Campaign, load_begun
 from megadistill.launch.gang import Gang
-from megadistill.launch.processes import say
+from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import gone_if_refused
-from megadistill.launch.staged_work import Stage, cancel, read_plan, run_each, submit_stages
-from megadistill.launch.stages import ShardedStage
+from megadistill.launch.workflow.campaign import Campaign, load_begun
+from megadistill.launch.workflow.staged_work import (
+    Stage,
+    cancel,
+    read_plan,
+    run_each,
+    submit_stages,
+)
+from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.study import figures
 from megadistill.study.page import write_study
+from megadistill.support.atomic import write_atomic
 
 FILE = "study.yaml"
 ONE_CORE = ResourcesConfig(nodes=1, gpus_per_node=0, cpus_per_node=1, exclusive=False)

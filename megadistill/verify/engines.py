@@ -14,17 +14,17 @@ import torch
 
 from megadistill.config import RunConfig, load
 from megadistill.config.checks import ChecksConfig
-from megadistill.launch.doctor import Finding
-from megadistill.launch.node_context import LOCALHOST, free_port
-from megadistill.launch.roles import visible_gpus
+from megadistill.launch.runtime.node_context import LOCALHOST, free_port
+from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.publish.files import publish_files
 from megadistill.rollout.client import EnginePool
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt
+from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_least, at_most, figure, needs_gpu
 from megadistill.verify.parity import nll, random_samples, random_spans
 from megadistill.verify.small_run import QWEN3_0_6B, make_model, make_models, write_run
+from megadistill.weight_sync.files import publish_files
 
 ENGINE = (sys.executable, "-m", "megadistill.rollout.vllm_server")
 START_TIMEOUT_S = {"cpu": 150, "cuda": 600}

@@ -12,20 +12,20 @@ from pathlib import Path
 import torch
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.installation import (
+from megadistill.launch.node_checks import gpu_lines, probe_node
+from megadistill.launch.runtime.node_context import answer_of, local_context
+from megadistill.planning.hardware import H100
+from megadistill.rollout.vllm_arguments import has_flashinfer_kernels
+from megadistill.support.installation import (
     MIN_CUDNN,
     cudnn_folders,
     cudnn_release,
     describe_conflicts,
     file_conflicts,
 )
-from megadistill.launch.doctor import Finding, check_probes, check_versions, judge
-from megadistill.launch.node_checks import gpu_lines, probe_node
-from megadistill.launch.node_context import answer_of, local_context
-from megadistill.megatron.all_reduce import bus_bandwidth
-from megadistill.planning.hardware import H100
-from megadistill.processor import multiplies_bf16
-from megadistill.rollout.vllm_arguments import has_flashinfer_kernels
+from megadistill.support.processor import multiplies_bf16
+from megadistill.verify.all_reduce import bus_bandwidth
+from megadistill.verify.doctor import Finding, check_probes, check_versions, judge
 from megadistill.verify.findings import StageContext, at_least, figure, needs_gpu
 from megadistill.verify.ranks import run_ranks
 from megadistill.verify.timing import best_seconds

@@ -11,13 +11,13 @@ from functools import partial
 
 import numpy as np
 
+from megadistill.algorithms.fp8_budget import PREFIX, gap_errors, rank_flips
 from megadistill.config import RunConfig
 from megadistill.config.checks import ChecksConfig
 from megadistill.config.schema import ModelConfig, Precision
-from megadistill.fp8_budget import PREFIX, gap_errors, rank_flips
-from megadistill.launch.doctor import Finding
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import FloatArray, Sample
+from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import Device, StageContext, at_least, at_most, figure, needs_gpu
 from megadistill.verify.parity import nll, random_samples, run_config
 from megadistill.verify.small_run import QWEN3_0_6B, make_model, make_models

@@ -12,9 +12,9 @@ from typing import Any, Literal, get_args
 import numpy as np
 import torch
 
-from megadistill.launch.doctor import Finding
-from megadistill.launch.node_context import free_port
+from megadistill.launch.runtime.node_context import free_port
 from megadistill.types import Sample
+from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_most, needs_gpu
 from megadistill.verify.hugging_face import measure_oracle
 from megadistill.verify.parity import (

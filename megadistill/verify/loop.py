@@ -7,10 +7,10 @@ from typing import Any
 import torch
 
 from megadistill.config import RunConfig, load
-from megadistill.launch.doctor import Finding, judge
 from megadistill.metrics import ACTIVITIES, read_metrics
 from megadistill.report.ledger import cost_ledger
 from megadistill.rundir import RunDir, is_whole
+from megadistill.verify.doctor import Finding, judge
 from megadistill.verify.findings import StageContext, at_most, figure, needs_gpu
 from megadistill.verify.small_run import (
     finish,

@@ -7,7 +7,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from megadistill.launch.node_context import LOCALHOST, free_port
+from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 
 
 def run_ranks(function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240) -> Any:

@@ -15,8 +15,8 @@ from rich.text import Text
 
 import megadistill
 from megadistill.convert.model_card import versions_of
-from megadistill.launch.doctor import COLOURS, STACK, Finding
 from megadistill.launch.node_checks import gpu_lines
+from megadistill.verify.doctor import COLOURS, STACK, Finding
 from megadistill.verify.findings import Device
 from megadistill.verify.stages import Outcome
 

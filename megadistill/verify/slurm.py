@@ -6,9 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.doctor import Finding, judge, refusal_of
-from megadistill.launch.node_context import complaint_of, requeue, slurm_context
 from megadistill.launch.placement import placement_of
+from megadistill.launch.runtime.node_context import complaint_of, requeue, slurm_context
 from megadistill.launch.site_checks import check_cpu_jobs
 from megadistill.launch.site_policy import read_policy
 from megadistill.launch.slurm import (
@@ -18,6 +17,7 @@ from megadistill.launch.slurm import (
     submit_task,
     wait_for,
 )
+from megadistill.verify.doctor import Finding, judge, refusal_of
 from megadistill.verify.findings import StageContext, figure
 
 JOB = ClusterConfig(time_minutes=2, signal_seconds=60, exclusive=False, cpus_per_node=1)

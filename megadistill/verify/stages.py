@@ -20,9 +20,9 @@ from pathlib import Path
 
 import psutil
 
-from megadistill.json_files import as_kind, read_json_lines
-from megadistill.launch.doctor import Finding, Verdict
-from megadistill.launch.processes import Exit, kill_group
+from megadistill.launch.runtime.processes import Exit, kill_group
+from megadistill.support.json_files import as_kind, read_json_lines
+from megadistill.verify.doctor import Finding, Verdict
 from megadistill.verify.findings import Device, StageContext
 
 LIMITS_S: Mapping[str, Mapping[Device, float]] = {

@@ -13,8 +13,8 @@ from megadistill.config.schema import ParallelConfig
 from megadistill.convert.families import read_spec
 from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import load_shard
-from megadistill.megatron.megatron_call import calls_megatron
-from megadistill.megatron.model import build_model, own_experts, stage_layers
+from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.layers.model import build_model, own_experts, stage_layers
 from megadistill.megatron.world import World, connect, disconnect
 
 Models = Sequence[tuple[Path, Path]]

@@ -11,7 +11,7 @@ from megadistill.config import RunConfig
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.rundir import RunDir
-from megadistill.startup import check_data
+from megadistill.trainer.startup import check_data
 from tests.tiny import CHAT_TEMPLATE, camopd_tree, make_config, make_tokenizer
 
 WORDS = [f"word{number}" for number in range(40)]

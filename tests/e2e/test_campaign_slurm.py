@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from megadistill.launch import gang
-from megadistill.launch.campaign import Campaign
-from megadistill.launch.node import open_run
-from megadistill.launch.staged_work import cancel, read_states
-from megadistill.launch.stages import read_jobs
+from megadistill.launch.runtime.node import open_run
+from megadistill.launch.workflow.campaign import Campaign
+from megadistill.launch.workflow.staged_work import cancel, read_states
+from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import settings
 from tests.launch.fake_node import fake_task

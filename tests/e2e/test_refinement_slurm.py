@@ -14,7 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.config import RefineConfig, dump, parse
-from megadistill.launch.stages import read_jobs
+from megadistill.launch.workflow.stages import read_jobs
 from tests.e2e.local_slurm import ROOT, Cluster, local_cluster, wait_until
 from tests.inference.scripted import Endpoint, endpoint_tree
 from tests.refine.test_pipeline import good_model

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch import doctor, slurm
-from megadistill.launch.node import open_run
+from megadistill.launch import slurm
+from megadistill.launch.runtime.node import open_run
+from megadistill.verify import doctor
 from megadistill.verify.findings import StageContext
 from megadistill.verify.slurm import requeue_job
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until

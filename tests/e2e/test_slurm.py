@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from megadistill.launch import slurm
-from megadistill.launch.node import open_run
+from megadistill.launch.runtime.node import open_run
 from megadistill.rundir import RunDir
 from tests.e2e.local_slurm import (
     ROOT,

@@ -10,9 +10,9 @@ import pytest
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
-from megadistill.launch.shards import Shard
-from megadistill.launch.staged_work import cancel
-from megadistill.launch.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow.shards import Shard
+from megadistill.launch.workflow.staged_work import cancel
+from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.inference.serving_shard import ServeArguments, serve_two
 from tests.launch.fake_shard import WaitsArguments, waits

@@ -8,7 +8,7 @@ import functools
 import os
 from pathlib import Path
 
-from megadistill.processor import multiplies_bf16
+from megadistill.support.processor import multiplies_bf16
 from tests.emulator import devices
 from tests.emulator.environment import STATE
 

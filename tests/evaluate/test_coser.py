@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from megadistill.config import EvaluateConfig, parse
-from megadistill.evaluate import coser_gca
-from megadistill.evaluate.benchmarks import coser, read_items
-from megadistill.evaluate.coser_gca import Line
+from megadistill.evaluate.benchmarks import coser, coser_gca, read_items
+from megadistill.evaluate.benchmarks.coser_gca import Line
 from megadistill.evaluate.requirements import check
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import Endpoint, endpoint_tree

@@ -9,8 +9,8 @@ from megadistill.config import RunConfig, load
 from megadistill.data.pools import is_heldout
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
+from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.benchmarks.medical import score
-from megadistill.evaluate.letters import final_letter
 
 STYLES: list[tuple[str, str | None]] = [
     ("Final answer: A", "A"),

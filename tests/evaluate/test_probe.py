@@ -7,15 +7,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.collect import Batch
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
-from megadistill.evaluate import probe
 from megadistill.evaluate.probe_runs import probe_curves, probe_run
 from megadistill.megatron.engine import Engine
-from megadistill.report.rollouts import store_rollouts
 from megadistill.rundir import RunDir
-from megadistill.state import RunState, save
+from megadistill.trainer import probe
+from megadistill.trainer.collect import Batch
+from megadistill.trainer.rollout_log import store_rollouts
+from megadistill.trainer.state import RunState, save
 from megadistill.types import Sample, TokenSpan
 from megadistill.verify.small_run import make_models, write_run
 from tests.e2e.local_slurm import local_cluster, used_here, wait_until

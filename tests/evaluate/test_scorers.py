@@ -10,11 +10,16 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.evaluate import coser_gca
-from megadistill.evaluate.benchmarks import arena_hard, get_benchmark, read_items, zebralogic
+from megadistill.evaluate.benchmarks import (
+    arena_hard,
+    coser_gca,
+    get_benchmark,
+    read_items,
+    zebralogic,
+)
+from megadistill.evaluate.benchmarks.coser_gca import Line
 from megadistill.evaluate.benchmarks.recorded import read_recorded
 from megadistill.evaluate.benchmarks.verified import by_mathematics, decision
-from megadistill.evaluate.coser_gca import Line
 from megadistill.evaluate.protocol import Item, Score
 from megadistill.evaluate.results import summarise
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from megadistill import plots
 from megadistill.evaluate import tables
 from megadistill.evaluate.compare import make_table, parse_systems
 from megadistill.evaluate.results import SUMMARY, Rules, load_scores
 from megadistill.evaluate.tables import Table, comma_separated, hypertext, latex, mark, markdown
 from megadistill.refine.blocks import write_rows
+from megadistill.report import plots
 
 SYSTEMS = ("base", "a_b & <c>", "best")
 SCORES = {
@@ -75,7 +75,9 @@ def test_the_radar_has_what_all_systems_have_and_more_of_is_better(
 ) -> None:
     shown: list[Any] = []
     monkeypatch.setattr(tables, "RADAR_FROM", 1)
-    monkeypatch.setattr("megadistill.plots.save_png", lambda file, panels: shown.extend(panels))
+    monkeypatch.setattr(
+        "megadistill.report.plots.save_png", lambda file, panels: shown.extend(panels)
+    )
     tables.draw(table, tmp_path / "table.png")
     assert shown[-1].heads == ["exam, 1%"]
     assert shown[-1].series == {"base": [50.0], "a_b & <c>": [75.0], "best": [90.0]}

@@ -25,4 +25,4 @@ def _die_once(train):
     train.take_step = take_step_or_die
 
 
-after_import("megadistill.train", _die_once)
+after_import("megadistill.trainer.loop", _die_once)

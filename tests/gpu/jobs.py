@@ -13,12 +13,13 @@ from torch.nn import functional
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
-from megadistill.megatron import adam, cpu, model
+from megadistill.megatron.compat import adam, cpu
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.publish import broadcast
-from megadistill.publish.checksum import checksum
+from megadistill.megatron.layers import model
 from megadistill.rollout.wire import Meeting
 from megadistill.verify.parity import measure_engine
+from megadistill.weight_sync import broadcast
+from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
 from tests.gpu.mistakes import plant_all

@@ -10,9 +10,11 @@ from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSys
 from megatron.core.distributed import DistributedDataParallel
 
 from megadistill.megatron import engine as engine_module
-from megadistill.megatron import models, offload, saving, schedule, world
+from megadistill.megatron import loading as models
+from megadistill.megatron import offload, schedule, world
+from megadistill.megatron.checkpoint import saving
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.publish import checksum
+from megadistill.weight_sync import checksum
 from tests.megatron.ranks import nll, run_config
 from tests.megatron.reference import random_samples
 from tests.megatron.worlds import renew_world

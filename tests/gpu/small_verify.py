@@ -35,7 +35,7 @@ def _shrink_head(head):
     head.LENGTHS = (16,)
 
 
-after_import("megadistill.megatron.model", _unfuse_permutation)
+after_import("megadistill.megatron.layers.model", _unfuse_permutation)
 after_import("megadistill.head.backend", _prefer_torch_head)
 after_import("megadistill.verify.environment", _shrink_matmuls)
 after_import("megadistill.verify.fp8", _pack_fp8_samples)

@@ -7,11 +7,11 @@ from safetensors.torch import load_file
 
 from megadistill.convert.conversion import hf_to_megatron
 from megadistill.megatron.engine import Engine
-from megadistill.publish.checksum import checksum
 from megadistill.verify.hugging_face import measure_oracle
 from megadistill.verify.layers import BF16_SHARE, gaps
 from megadistill.verify.parity import measure_engine
 from megadistill.verify.small_run import make_model, save_model
+from megadistill.weight_sync.checksum import checksum
 from tests.emulator.environment import NEWEST_MEGATRON
 from tests.gpu import jobs
 from tests.gpu.conftest import emulated_gpus

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from megadistill.config.refine import ServedConfig
 from megadistill.inference import serving
-from megadistill.launch.shards import ShardArguments
+from megadistill.launch.workflow.shards import ShardArguments
 
 SERVER = """
 import os, sys

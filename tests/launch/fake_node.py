@@ -9,9 +9,14 @@ from pathlib import Path
 
 from megadistill.launch.gang import leave_unless_done
 from megadistill.launch.layout import Role
-from megadistill.launch.node import run_node
-from megadistill.launch.node_context import LOCALHOST, NodeContext, local_context, slurm_context
-from megadistill.launch.supervisor import Timeouts
+from megadistill.launch.runtime.node import run_node
+from megadistill.launch.runtime.node_context import (
+    LOCALHOST,
+    NodeContext,
+    local_context,
+    slurm_context,
+)
+from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.rundir import RunDir
 
 QUICK = Timeouts(

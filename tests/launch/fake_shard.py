@@ -7,8 +7,14 @@ import time
 from pathlib import Path
 from typing import Literal
 
-from megadistill.launch.shards import MAY_WAIT, Runtime, ShardArguments, ShardFolder, Upstream
-from megadistill.launch.stopping import STOPPED
+from megadistill.launch.runtime.stopping import STOPPED
+from megadistill.launch.workflow.shards import (
+    MAY_WAIT,
+    Runtime,
+    ShardArguments,
+    ShardFolder,
+    Upstream,
+)
 
 
 class ItemsArguments(ShardArguments):

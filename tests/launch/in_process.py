@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
 
-from megadistill.launch.shards import run_shard
-from megadistill.launch.stages import ShardedStage
+from megadistill.launch.workflow.shards import run_shard
+from megadistill.launch.workflow.stages import ShardedStage
 
 
 @contextmanager

@@ -19,8 +19,8 @@ def trainer(run: RunDir, rank: int) -> None:
     import torch
     import torch.distributed as dist
 
-    from megadistill.rendezvous import open_store
     from megadistill.rollout.client import EnginePool
+    from megadistill.support.rendezvous import open_store
 
     store = open_store(rank, 2, timedelta(seconds=120))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=2)
@@ -53,9 +53,9 @@ def main(verb: str, path: Path, number: int) -> int:
     if verb in ("trainer", "engine"):
         {"trainer": trainer, "engine": engine}[verb](RunDir(path), number)
         return 0
-    from megadistill.launch.node import run_node
     from megadistill.launch.node_checks import Probe, probe_network
-    from megadistill.launch.node_context import NodeContext
+    from megadistill.launch.runtime.node import run_node
+    from megadistill.launch.runtime.node_context import NodeContext
     from tests.launch.fake_node import QUICK
 
     context = NodeContext(node=number, num_nodes=2, hosts=("node1", "node2"), launch_id="test")

@@ -4,7 +4,7 @@ import pytest
 
 from megadistill.config.refine import StagedConfig
 from megadistill.inference.staging import begin
-from megadistill.launch.node import open_run
+from megadistill.launch.runtime.node import open_run
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config, write_config
 from tests.test_cli import run_cli

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.launch.heartbeats import (
+from megadistill.launch.layout import layout
+from megadistill.launch.runtime.heartbeats import (
     AttemptOutcome,
     Failure,
     Heartbeat,
@@ -19,9 +20,8 @@ from megadistill.launch.heartbeats import (
     launch_file,
     sole_owner,
 )
-from megadistill.launch.layout import layout
-from megadistill.launch.node import begin_launch, check_restarts
-from megadistill.launch.node_context import (
+from megadistill.launch.runtime.node import begin_launch, check_restarts
+from megadistill.launch.runtime.node_context import (
     NodeContext,
     local_context,
     own_job,
@@ -29,7 +29,7 @@ from megadistill.launch.node_context import (
     requeue,
     slurm_context,
 )
-from megadistill.launch.supervisor import Follower, Leader, Timeouts
+from megadistill.launch.runtime.supervisor import Follower, Leader, Timeouts
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config
 from tests.launch.test_submit import make_command

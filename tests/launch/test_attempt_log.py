@@ -2,8 +2,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.launch.attempt_log import error_text, note_failure, read_ended
-from megadistill.launch.heartbeats import Failure
+from megadistill.launch.runtime.attempt_log import error_text, note_failure, read_ended
+from megadistill.launch.runtime.heartbeats import Failure
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config
 

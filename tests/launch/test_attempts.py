@@ -7,20 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.launch import attempts
-from megadistill.launch.attempt_log import LOST
-from megadistill.launch.attempts import (
+from megadistill.launch.layout import layout
+from megadistill.launch.runtime import attempts
+from megadistill.launch.runtime.attempt_log import LOST
+from megadistill.launch.runtime.attempts import (
     last_error,
     last_writes,
     read_attempts,
     read_nodes,
     run_state,
 )
-from megadistill.launch.layout import layout
-from megadistill.launch.node import begin_launch
-from megadistill.launch.node_context import local_context
-from megadistill.launch.on_export import read_evaluations
-from megadistill.launch.stages import StageRecord
+from megadistill.launch.runtime.node import begin_launch
+from megadistill.launch.runtime.node_context import local_context
+from megadistill.launch.workflow.on_export import read_evaluations
+from megadistill.launch.workflow.stages import StageRecord
 from megadistill.rundir import RunDir
 from tests.report.runs import make_run, write_end
 from tests.tiny import camopd_tree

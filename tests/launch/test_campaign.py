@@ -17,12 +17,12 @@ from megadistill.cli import main
 from megadistill.config import read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import WorkConfig
-from megadistill.launch import staged_work
-from megadistill.launch.campaign import Campaign, inherit
-from megadistill.launch.commands import with_resources
 from megadistill.launch.gang import Gang, computed
-from megadistill.launch.staged_work import read_states
-from megadistill.launch.stages import add_job
+from megadistill.launch.workflow import staged_work
+from megadistill.launch.workflow.campaign import Campaign, inherit
+from megadistill.launch.workflow.commands import with_resources
+from megadistill.launch.workflow.staged_work import read_states
+from megadistill.launch.workflow.stages import add_job
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
 

@@ -14,13 +14,14 @@ from typing import Any
 import pytest
 import yaml
 
-from megadistill.atomic import link_or_copy
-from megadistill.launch import attempts, node_context, staged_work, stages
-from megadistill.launch.attempt_log import close_attempts, read_ended
-from megadistill.launch.heartbeats import attempt_directory
-from megadistill.launch.node_context import requeue
-from megadistill.launch.shards import run_shard
+from megadistill.launch.runtime import attempts, node_context
+from megadistill.launch.runtime.attempt_log import close_attempts, read_ended
+from megadistill.launch.runtime.heartbeats import attempt_directory
+from megadistill.launch.runtime.node_context import requeue
+from megadistill.launch.workflow import staged_work, stages
+from megadistill.launch.workflow.shards import run_shard
 from megadistill.rundir import RunDir
+from megadistill.support.atomic import link_or_copy
 from tests.launch.configs import make_config, settings
 from tests.launch.test_campaign import write_campaign
 from tests.launch.test_staged_work import CLUSTER, FakeSlurm, make_work
@@ -104,8 +105,8 @@ def test_a_job_that_waits_is_released_when_the_controller_answers_again(
 ORPHANS = """
 import os, signal, sys
 from pathlib import Path
-from megadistill.launch.processes import Processes
-from megadistill.launch.shards import ShardFolder, Worker
+from megadistill.launch.runtime.processes import Processes
+from megadistill.launch.workflow.shards import ShardFolder, Worker
 Processes._tell_guard = lambda *_: os.kill(os.getpid(), signal.SIGKILL)
 Worker(slots=1, tries=1).work([ShardFolder(Path(sys.argv[1]))])
 """
@@ -132,7 +133,7 @@ def test_a_shard_waits_for_the_orphan_of_a_killed_worker(tmp_path: Path) -> None
 LOCAL_RUN = """
 import sys
 from pathlib import Path
-from megadistill.launch.campaign import Campaign
+from megadistill.launch.workflow.campaign import Campaign
 sys.executable = sys.argv[2]
 Campaign.load(sys.argv[1]).stages["train"].run_here()
 """

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.launch.network import LOOPBACK, node_address
-from megadistill.launch.node_context import NodeContext
+from megadistill.launch.runtime.network import LOOPBACK, node_address
+from megadistill.launch.runtime.node_context import NodeContext
 from tests.launch.configs import write_config
 
 ROOT = Path(__file__).parents[2]

@@ -7,9 +7,9 @@ import pytest
 
 from megadistill.config import read_tree
 from megadistill.config.work import WorkConfig
-from megadistill.launch import on_export
-from megadistill.launch.on_export import ExportWatch, evaluation, export_watch, log_file
-from megadistill.launch.shards import ShardFolder
+from megadistill.launch.workflow import on_export
+from megadistill.launch.workflow.on_export import ExportWatch, evaluation, export_watch, log_file
+from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config
 from tests.launch.test_staged_work import FakeSlurm

@@ -11,7 +11,7 @@ from megadistill.config import ConfigError, read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import WorkConfig
 from megadistill.launch import slurm
-from megadistill.launch.commands import with_resources
+from megadistill.launch.workflow.commands import with_resources
 from tests.launch.configs import make_config
 from tests.launch.test_submit import ROOT, make_command
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from megadistill.launch import processes
-from megadistill.launch.processes import LogFollower, Processes
+from megadistill.launch.runtime import processes
+from megadistill.launch.runtime.processes import LogFollower, Processes
 
 SLEEP = [sys.executable, "-S", "-c", "import time; print('up', flush=True); time.sleep(600)"]
 
@@ -85,7 +85,7 @@ def test_a_role_that_is_ended_for_anothers_failure_says_where_it_stood(tmp_path:
     log, stacks = tmp_path / "log", tmp_path / "stacks"
     code = (
         "import pathlib, time\n"
-        "from megadistill.launch.processes import answer_with_stacks\n"
+        "from megadistill.launch.runtime.processes import answer_with_stacks\n"
         "def wait_for_the_others(): time.sleep(600)\n"
         f"answer_with_stacks(pathlib.Path({str(stacks)!r}))\n"
         "print('up', flush=True)\n"

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from megadistill.launch.ranks import run_ranks
+from megadistill.launch.runtime.ranks import run_ranks
 from tests.launch.configs import make_config
 
 

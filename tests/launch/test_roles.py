@@ -5,7 +5,7 @@ import os
 import pytest
 
 from megadistill.launch.layout import layout
-from megadistill.launch.roles import Launch, role_environment
+from megadistill.launch.runtime.roles import Launch, role_environment
 from tests.launch.configs import make_config
 
 

@@ -11,11 +11,11 @@ import pytest
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
-from megadistill.launch.commands import command_shard
 from megadistill.launch.placement import Placement
 from megadistill.launch.site_checks import check_cpu_jobs, check_memory, check_preemption
 from megadistill.launch.site_policy import Policy, read_policy
-from megadistill.launch.stages import ShardedStage
+from megadistill.launch.workflow.commands import command_shard
+from megadistill.launch.workflow.stages import ShardedStage
 from tests.launch.test_submit import make_command
 
 PARTITIONS = """\

@@ -11,10 +11,10 @@ from megadistill.config import RefineConfig, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.inference.staging import begin
-from megadistill.launch import staged_work, stages
-from megadistill.launch.shards import MAY_WAIT, OUTPUT, Shard, ShardFolder
-from megadistill.launch.staged_work import StagedWork, read_states
-from megadistill.launch.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow import staged_work, stages
+from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, Shard, ShardFolder
+from megadistill.launch.workflow.staged_work import StagedWork, read_states
+from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from tests.launch.fake_shard import LedgerArguments, SumArguments, add_up, always_fails
 from tests.launch.test_stages import items_shard, ledger
 from tests.launch.test_submit import REFUSED

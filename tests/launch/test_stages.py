@@ -15,11 +15,12 @@ from typing import Any
 import pytest
 
 from megadistill.config.work import LimitsConfig
-from megadistill.launch import node_checks, slurm, stages
-from megadistill.launch.commands import command_shard
+from megadistill.launch import node_checks, slurm
 from megadistill.launch.node_checks import count_gpus
-from megadistill.launch.shards import Shard, ShardFolder, lock_shard, run_shard
-from megadistill.launch.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow import stages
+from megadistill.launch.workflow.commands import command_shard
+from megadistill.launch.workflow.shards import Shard, ShardFolder, lock_shard, run_shard
+from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from tests.launch.fake_shard import (
     GpusArguments,
     ItemsArguments,
@@ -94,8 +95,8 @@ def test_a_shard_at_work_is_heard_of(tmp_path: Path, monkeypatch: pytest.MonkeyP
         elif line.endswith("3 of 7 rows"):
             asked.unlink(missing_ok=True)
 
-    monkeypatch.setattr("megadistill.launch.shards.say", hear)
-    monkeypatch.setattr("megadistill.launch.shards.REPORT_S", 0.01)
+    monkeypatch.setattr("megadistill.launch.workflow.shards.say", hear)
+    monkeypatch.setattr("megadistill.launch.workflow.shards.REPORT_S", 0.01)
     shard = Shard(function=talks_when_asked, arguments=LedgerArguments(ledger=asked), label="slow")
     run(tmp_path, [shard]).check()
     assert said[0].startswith(f"{shard.name}, after 0:00:0")
@@ -223,7 +224,7 @@ def test_two_processes_do_not_work_on_one_shard(
 ) -> None:
     from contextlib import ExitStack
 
-    from megadistill.launch import shards
+    from megadistill.launch.workflow import shards
 
     monkeypatch.setattr(shards, "LOCK_WAIT_S", 0.1)
     shard = items_shard(tmp_path, 0)
@@ -245,7 +246,7 @@ def test_a_killed_stage_leaves_no_process_and_goes_on(tmp_path: Path) -> None:
     folders = [str(folder.path) for folder in found.folders.values()]
     code = (
         "import sys; from pathlib import Path\n"
-        "from megadistill.launch.shards import ShardFolder, Worker\n"
+        "from megadistill.launch.workflow.shards import ShardFolder, Worker\n"
         "Worker(slots=2, tries=1).work([ShardFolder(Path(p)) for p in sys.argv[1:]])\n"
     )
     process = subprocess.Popen([sys.executable, "-c", code, *folders], cwd=ROOT)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.launch.trial import Trial
+from megadistill.launch.runtime.trial import Trial
 from megadistill.rundir import RunDir
 
 

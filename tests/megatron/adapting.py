@@ -13,9 +13,9 @@ from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import StudentConfig
-from megadistill.megatron.adapters import Adapters
+from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.megatron.megatron_call import calls_megatron
+from megadistill.megatron.layers.adapters import Adapters
 from megadistill.types import FloatArray, Sample, TokenSpan
 from tests.megatron.ranks import (
     Layout,

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from megadistill.atomic import atomic_directory
-from megadistill.launch.locks import held_lock
+from megadistill.support.atomic import atomic_directory
+from megadistill.support.locks import held_lock
 from tests.megatron import oracle
 
 LENGTHS = (7, 30, 12, 33, 70, 5)

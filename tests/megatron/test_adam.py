@@ -4,7 +4,7 @@ from typing import Any
 import pytest
 import torch
 
-from megadistill.megatron.adam import GroupStepAdam
+from megadistill.megatron.compat.adam import GroupStepAdam
 
 pytestmark = pytest.mark.megatron
 

@@ -1,8 +1,8 @@
 import pytest
 import torch
 
-from megadistill.megatron import cpu
-from megadistill.megatron.cpu import emulated_cuda
+from megadistill.megatron.compat import cpu
+from megadistill.megatron.compat.cpu import emulated_cuda
 
 pytestmark = [
     pytest.mark.megatron,

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from megadistill.megatron import direct_file
-from megadistill.megatron.direct_file import DirectFile
+from megadistill.megatron.checkpoint import direct_file
+from megadistill.megatron.checkpoint.direct_file import DirectFile
 
 BLOCK = 2 * mmap.PAGESIZE
 

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from megadistill.megatron.engine import STUDENT
-from megadistill.megatron.fp8 import Emulation, round_blocks, round_tensor
+from megadistill.megatron.layers.fp8 import Emulation, round_blocks, round_tensor
 from megadistill.types import FloatArray
 from tests.megatron.ranks import nll
 from tests.megatron.reference import random_samples, random_spans

@@ -31,7 +31,7 @@ def test_gpus_that_torch_does_not_see_are_an_error(
 LISTENER = """
 import os, sys, torch
 from datetime import timedelta
-from megadistill.rendezvous import open_store
+from megadistill.support.rendezvous import open_store
 rank = int(os.environ["RANK"])
 store = open_store(rank, 2, timedelta(seconds=60))
 store.set(f"here-{rank}", "yes")

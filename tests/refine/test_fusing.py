@@ -17,7 +17,7 @@ from megadistill.config.refine import EndpointConfig, FusionConfig
 from megadistill.data.records import Record
 from megadistill.inference.chat import open_endpoint
 from megadistill.inference.templates import load_template
-from megadistill.launch.shards import ShardFolder
+from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.refine.assembly import describe
 from megadistill.refine.blocks import read_blocks
 from megadistill.refine.checking import Rules

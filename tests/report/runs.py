@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.algorithms import Mopd
-from megadistill.atomic import write_atomic
-from megadistill.collect import Batch
-from megadistill.report.rollouts import store_rollouts
 from megadistill.rundir import RunDir
+from megadistill.support.atomic import write_atomic
+from megadistill.trainer.collect import Batch
+from megadistill.trainer.rollout_log import store_rollouts
 from tests.tiny import Tree, decisions, make_config, make_scored, make_tokenizer
 
 Row = dict[str, Any]

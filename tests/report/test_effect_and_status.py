@@ -16,15 +16,15 @@ from matplotlib import image
 from rich.console import Console
 
 from megadistill.algorithms import Mopd
-from megadistill.collect import Batch
-from megadistill.launch import attempts
+from megadistill.launch.runtime import attempts
 from megadistill.report import status
 from megadistill.report.curves import heldout_names
 from megadistill.report.effect import effect_picture, effect_table, effects
 from megadistill.report.page import write_page
-from megadistill.report.rollouts import store_rollouts
 from megadistill.report.status import show, watch
 from megadistill.rundir import RunDir
+from megadistill.trainer.collect import Batch
+from megadistill.trainer.rollout_log import store_rollouts
 from megadistill.types import Scored
 from tests.launch.test_submit import make_command
 from tests.report.runs import ROWS, Row, make_run, step_row, write_end, write_rows

@@ -9,10 +9,10 @@ import torch
 from rich.table import Table
 from torch.autograd.profiler_util import FunctionEvent
 
-from megadistill.collect import timed
-from megadistill.megatron.cpu import multiply_bf16_in_fp32
+from megadistill.megatron.compat.cpu import multiply_bf16_in_fp32
 from megadistill.report import profile
 from megadistill.report.profile import Recorder, tables
+from megadistill.trainer.collect import timed
 
 
 def step(size: int) -> None:

@@ -13,13 +13,13 @@ import torch
 import torch.distributed as dist
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.publish.broadcast import Link, receive
-from megadistill.publish.checksum import Checksum
 from megadistill.rollout import wire
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import Connection
 from megadistill.rollout.serve import EngineServer, More, RequestError
 from megadistill.types import Prompt
+from megadistill.weight_sync.broadcast import Link, receive
+from megadistill.weight_sync.checksum import Checksum
 
 TOKEN = "right"
 

@@ -11,13 +11,13 @@ import pytest
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.publish.checksum import checksum
 from megadistill.rollout import connection, wire
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import EngineError, EngineTimeoutError
 from megadistill.rollout.protocol import RolloutEngine
 from megadistill.rollout.serve import RequestError
 from megadistill.rundir import RunDir
+from megadistill.weight_sync.checksum import checksum
 from tests.rollout.fakes import (
     TOKEN,
     EchoEngine,

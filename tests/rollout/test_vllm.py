@@ -14,13 +14,13 @@ import torch
 from transformers import PreTrainedModel
 
 from megadistill.config.lora import LoraConfig
-from megadistill.publish.checksum import checksum
-from megadistill.publish.files import publish_adapter, publish_files
 from megadistill.rollout import wire
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import EngineError
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout
+from megadistill.weight_sync.checksum import checksum
+from megadistill.weight_sync.files import publish_adapter, publish_files
 from tests.rollout.fakes import prompt, trainers_store, wait_until
 from tests.rollout.tiny_models import (
     EOS,

@@ -14,8 +14,8 @@ from typing import Any
 import yaml
 
 from megadistill.config.rows import Message
-from megadistill.evaluate import coser_gca
-from megadistill.evaluate.coser_gca import DIMENSIONS, ENVIRONMENT, Line
+from megadistill.evaluate.benchmarks import coser_gca
+from megadistill.evaluate.benchmarks.coser_gca import DIMENSIONS, ENVIRONMENT, Line
 from megadistill.evaluate.protocol import (
     Benchmark,
     Chat,

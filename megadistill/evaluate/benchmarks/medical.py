@@ -7,7 +7,7 @@ from megadistill.config.rows import RowConfig
 from megadistill.data.formats import FORMATS
 from megadistill.data.pools import is_heldout
 from megadistill.data.records import Record
-from megadistill.evaluate.letters import final_letter
+from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, Score, user
 
 INSTRUCTION = "Reason step by step, then end with a line `Final answer: <letter>`."

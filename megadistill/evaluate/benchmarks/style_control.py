@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from scipy.special import expit
 
-from megadistill.stats import Array, Interval
+from megadistill.report.stats import Array, Interval
 
 FEATURES = ("length", "headers", "lists", "bold")
 PREFIX = "style/"

@@ -1,0 +1,1 @@
+"""The code that runs on each node of a job: it starts, watches and stops the processes."""

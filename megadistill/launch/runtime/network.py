@@ -1,0 +1,126 @@
+"""The address at which the other nodes of a job reach this one.
+
+A node's own name is a poor guide: on a multi-homed node it may resolve to a management network, and many
+distributions map it to a loopback address. So each node uses the source address of its route to another node of
+the job, and publishes that address instead of its name. GLOO_SOCKET_IFNAME overrides the choice.
+"""
+
+import os
+import re
+import socket
+import time
+from dataclasses import dataclass
+
+import psutil
+
+from megadistill.launch.runtime.node_context import LOCALHOST, NodeContext, answer_of
+
+INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
+ADVICE = f"set {INTERFACE_VARIABLE} to an interface that connects all nodes of the job"
+CONNECT_TIMEOUT_S = 10.0
+CONNECT_TRIES = 3
+DISCARD_PORT = 9
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeAddress:
+    """An IP address of this node, and the network interface that has it."""
+
+    ip: str
+    interface: str
+
+
+LOOPBACK = NodeAddress(ip=LOCALHOST, interface="lo")
+
+
+def node_address(context: NodeContext, master_address: str = "") -> NodeAddress:
+    """Choose the address that this node listens on; loopback in a job of one node.
+
+    The other nodes pass the address that node 0 has published, so that all end up on one network.
+    Raises `ValueError` if no interface leads to the other nodes.
+    """
+    if context.num_nodes == 1:
+        return LOOPBACK
+    if configured := configured_address():
+        return configured
+    # The last node: in a heterogeneous job, its network is the one that both components share.
+    peer = master_address or context.hosts[-1 if context.node == 0 else 0]
+    ip = _source_address(peer) or _source_address(_slurm_address(peer))
+    if ip is None:
+        raise ValueError(f"{context.host}: found no route to {peer}; {ADVICE}")
+    interface = next((one.interface for one in _local_addresses() if one.ip == ip), "lo")
+    return NodeAddress(ip=ip, interface=interface)
+
+
+def configured_address() -> NodeAddress | None:
+    """Return the address of the first interface in GLOO_SOCKET_IFNAME that this node has; None if it is unset."""
+    wanted = os.environ.get(INTERFACE_VARIABLE)
+    if not wanted or wanted == "lo":  # loopback is meant for single nodes and leads to no other
+        return None
+    addresses = _local_addresses()
+    for name in wanted.split(","):
+        for address in addresses:
+            if address.interface == name:
+                return address
+    available = ", ".join(sorted({address.interface for address in addresses}))
+    raise ValueError(
+        f"{INTERFACE_VARIABLE}: found {wanted}, expected an interface of {socket.gethostname()} "
+        f"that has an address: {available}"
+    )
+
+
+def connection_problem(ip: str, port: int, *, must_listen: bool = False) -> str | None:
+    """Return why `ip` cannot be reached on `port`, or None.
+
+    A refused connection shows that the host is reachable, which is enough unless it `must_listen` already.
+    """
+    problem = None
+    for attempt in range(CONNECT_TRIES):
+        time.sleep(attempt)
+        try:
+            socket.create_connection((ip, port), timeout=CONNECT_TIMEOUT_S).close()
+        except OSError as error:
+            if isinstance(error, ConnectionRefusedError) and not must_listen:
+                return None
+            problem = f"cannot reach {ip} on port {port} ({error.strerror or error})"
+        else:
+            return None
+    return problem
+
+
+def _source_address(host: str) -> str | None:
+    """Return the local address from which the kernel would send to `host`, or None without a route."""
+    try:
+        candidates = socket.getaddrinfo(host, DISCARD_PORT, type=socket.SOCK_DGRAM)
+    except socket.gaierror:
+        return None
+    routes = []
+    for family, kind, _, _, target in candidates:
+        try:
+            with socket.socket(family, kind) as probe:
+                probe.connect(target)  # only selects a route; no packet is sent
+                source: str = probe.getsockname()[0]
+        except OSError:
+            continue
+        # An address that this node has too, such as a container bridge's, does not lead to the peer.
+        # Engines listen on IPv4 only.
+        routes.append(((source == target[0], family != socket.AF_INET), source))
+    return min(routes, key=lambda route: route[0])[1] if routes else None
+
+
+def _slurm_address(node: str) -> str:
+    """Return the node's NodeAddr, for sites where Slurm's node names are not host names."""
+    found = re.search(r"\bNodeAddr=(\S+)", answer_of(["scontrol", "--all", "show", "node", node]))
+    return found[1] if found else node
+
+
+def _local_addresses() -> list[NodeAddress]:
+    """List this node's addresses, IPv4 first, without link-local IPv6 ones."""
+    interfaces = psutil.net_if_addrs()
+    return [
+        NodeAddress(ip=entry.address, interface=name)
+        for family in (socket.AF_INET, socket.AF_INET6)
+        for name, entries in interfaces.items()
+        for entry in entries
+        if entry.family == family and "%" not in entry.address
+    ]

@@ -1,0 +1,1 @@
+"""Work that consists of several jobs: shards, stages and campaigns."""

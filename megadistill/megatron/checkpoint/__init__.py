@@ -1,0 +1,183 @@
+"""Checkpoints of the student: weights, optimizer and random states, readable at another layout."""
+
+import json
+import queue
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from megatron.core import __version__ as megatron_version
+from megatron.core import dist_checkpointing
+from megatron.core.dist_checkpointing.mapping import (
+    LocalNonpersistentObject,
+    ShardedObject,
+    ShardedStateDict,
+)
+from megatron.core.dist_checkpointing.serialization import get_default_save_sharded_strategy
+from megatron.core.dist_checkpointing.strategies import filesystem_async
+from megatron.core.dist_checkpointing.strategies.async_utils import AsyncRequest
+from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
+from megatron.core.dist_checkpointing.strategies.fully_parallel import (
+    FullyParallelSaveStrategyWrapper,
+)
+from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+from packaging.version import Version
+
+from megadistill.convert.adapters import PART
+from megadistill.megatron.checkpoint.optimizer_state import owned_state
+from megadistill.megatron.checkpoint.saving import Plan
+from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.layers.adapters import sharded_adapters
+from megadistill.megatron.training import Student
+from megadistill.megatron.world import World
+
+Extra = Mapping[str, Any]  # JSON: whatever the caller must find again
+
+
+@calls_megatron
+def plan(student: Student, directory: Path, extra: Extra) -> Plan:
+    """What this rank writes of the student's whole state and `extra`, into an empty or new directory.
+
+    Collective; rank 0's `directory` and `extra` count, and all ranks must reach that directory.
+    `extra` must survive JSON. Most tensors are the student's own, not copies.
+    """
+    if student.world.rank == 0:
+        directory.mkdir(parents=True, exist_ok=True)
+    texts = [str(directory), json.dumps(extra)]
+    dist.broadcast_object_list(texts, src=0)
+    state = _sharded_state(student, is_loading=False)
+    state["extra"] = texts[1]
+    state["random_states"] = _gather_random_states(student.world)
+    # Else Megatron starts a process for the queue of its own writing, which nobody uses here.
+    filesystem_async._results_queue = filesystem_async._results_queue or queue.SimpleQueue()
+    strategy = get_default_save_sharded_strategy()
+    strategy.thread_count = 1  # and files of a rank
+    found: list[Any] = []
+
+    def keep(writer: FileSystemWriterAsync, planned: Any, *_: Any) -> AsyncRequest:
+        """In place of Megatron's own writing, which begins here."""
+        found.extend((writer, planned[1]))
+        return AsyncRequest(None, (), [])
+
+    strategy._get_save_and_finalize_callbacks = keep
+    # Copies of a weight on several data-parallel ranks: each rank writes its share of them.
+    spread = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
+    dist_checkpointing.save(state, texts[0], spread, content_metadata=_stored_metadata())
+    writer, metadata = found
+    buckets = FileSystemWriterAsync.preload_tensors(writer.write_buckets, non_blocking=False)
+    return Plan(
+        directory=Path(texts[0]),
+        rank=student.world.rank,
+        num_ranks=student.world.size,
+        buckets=buckets,
+        writer=writer,
+        metadata=metadata,
+    )
+
+
+@calls_megatron
+def load(student: Student, directory: Path) -> dict[str, Any]:
+    """Restore what `save` wrote, at this layout, and return `extra`; collective. Without an optimizer the
+    weights alone are read.
+
+    Random states return to ranks of the same number if there are as many ranks as when saving;
+    else they stay as they are: nothing in a step draws from them but the dropout of adapters.
+    """
+    if not (directory / "metadata.json").is_file():
+        raise ValueError(f"{directory}: found no metadata.json, expected a Megatron checkpoint")
+    if not (directory / "common.pt").is_file() and Version(megatron_version) < Version("0.19"):
+        raise ValueError(
+            f"{directory} was written by a newer Megatron-Core than the installed one, which is "
+            "the last for Python 3.11. Open it in an environment with Python 3.12 or later."
+        )
+    wanted = _sharded_state(student, is_loading=True)
+    state = dist_checkpointing.load(wanted, str(directory))
+    # Beside adapters, which are all that a checkpoint has, nothing changes.
+    has_adapters = any(PART in name for name in state["model"])
+    student.model.load_state_dict(state["model"], strict=not has_adapters)
+    if student.optimizer is not None:
+        with torch.no_grad():
+            # Main parameters are leaves that want gradients; they are written in place.
+            student.optimizer.load_state_dict(state["optimizer"])
+        for part in student.optimizer.chained_optimizers:
+            _complete_settings(part.optimizer)
+    _restore_random_states(student.world, state["random_states"])
+    extra: dict[str, Any] = json.loads(state["extra"])
+    return extra
+
+
+def _complete_settings(optimizer: torch.optim.Optimizer | None) -> None:
+    """Those that its parameter groups lack: a checkpoint has the groups of the optimizer that wrote it.
+
+    Transformer Engine's on GPUs and this project's on CPUs do not have the same ones.
+    """
+    if optimizer is not None:
+        for group in optimizer.param_groups:
+            group |= optimizer.defaults | group
+
+
+def _sharded_state(student: Student, *, is_loading: bool) -> ShardedStateDict:
+    metadata = {**_stored_metadata(), "dp_cp_group": student.world.groups.dp_cp}
+    model: ShardedStateDict = sharded_adapters(student.model, student.world.groups)
+    if not model:
+        model = student.model.sharded_state_dict(metadata=metadata)
+    if is_loading:
+        model = _without_extra_state(model)
+    if student.optimizer is None:
+        return {"model": model}
+    for part in student.optimizer.chained_optimizers:
+        part.sharded_param_state_fully_reshardable = partial(owned_state, part)
+    optimizer = student.optimizer.sharded_state_dict(
+        model, is_loading=is_loading, metadata=metadata
+    )
+    return {"model": model, "optimizer": optimizer}
+
+
+def _without_extra_state(model: ShardedStateDict) -> ShardedStateDict:
+    """Keep each module's `_extra_state` as it is instead of reading it from the checkpoint.
+
+    Transformer Engine gives one to more modules than the CPU layers do, so a checkpoint from CPUs
+    lacks some. They only matter for delayed FP8 scaling, which is not among our recipes.
+    """
+    return {
+        name: LocalNonpersistentObject(entry.data) if isinstance(entry, ShardedObject) else entry
+        for name, entry in model.items()
+    }
+
+
+def _stored_metadata() -> dict[str, Any]:
+    return {
+        # The one format that can be read at another tensor- or pipeline-parallel size.
+        "distrib_optim_sharding_type": "fully_reshardable",
+        "singleton_local_shards": False,
+        "chained_optim_avoid_prefix": True,
+    }
+
+
+def _gather_random_states(world: World) -> list[dict[str, Any]]:
+    """Every rank's states, in rank order: all ranks must save the same common part."""
+    own: dict[str, Any] = {
+        "torch": torch.get_rng_state(),
+        "tracker": dict(get_cuda_rng_tracker().get_states()),
+    }
+    if world.device.type == "cuda":
+        own["cuda"] = torch.cuda.get_rng_state()
+    states: list[dict[str, Any]] = [{}] * world.size
+    dist.all_gather_object(states, own)
+    return states
+
+
+def _restore_random_states(world: World, states: list[dict[str, Any]]) -> None:
+    if len(states) != world.size:
+        return
+    own = states[world.rank]
+    torch.set_rng_state(own["torch"])
+    on_gpu = world.device.type == "cuda"
+    if on_gpu != ("cuda" in own):  # the run has moved between CPUs and GPUs
+        return
+    get_cuda_rng_tracker().set_states(own["tracker"])
+    if on_gpu:
+        torch.cuda.set_rng_state(own["cuda"])

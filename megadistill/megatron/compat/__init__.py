@@ -1,0 +1,1 @@
+"""Workarounds that let Megatron-Core run on a machine without CUDA."""

@@ -1,0 +1,155 @@
+"""The layer specification: plain torch modules, or Transformer Engine's, which need a GPU.
+
+Both have Transformer Engine's parameter names (a linear layer owns the norm before it), so that
+one conversion table and one set of checkpoint keys serve both.
+"""
+
+from collections.abc import Mapping
+from importlib.util import find_spec
+from typing import Any
+
+import torch
+from megatron.core.extensions.transformer_engine import TEColumnParallelLinear, TERowParallelLinear
+from megatron.core.fusions.fused_bias_dropout import get_bias_dropout_add
+from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_with_transformer_engine_spec
+from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
+from megatron.core.transformer.attention import SelfAttentionSubmodules
+from megatron.core.transformer.enums import AttnMaskType
+from megatron.core.transformer.identity_op import IdentityOp
+from megatron.core.transformer.mlp import MLP, MLPSubmodules
+from megatron.core.transformer.spec_utils import ModuleSpec
+from megatron.core.transformer.transformer_block import (
+    TransformerBlockSubmodules,
+    get_num_layers_to_build,
+)
+from megatron.core.transformer.transformer_config import TransformerConfig
+from megatron.core.transformer.transformer_layer import TransformerLayer, TransformerLayerSubmodules
+from torch import Tensor
+
+from megadistill.convert.families import ModelSpec
+from megadistill.megatron.layers.attention import CoreAttention
+from megadistill.megatron.layers.experts import torch_mixture
+from megadistill.megatron.layers.norms import ShardedParameters, normalised
+from megadistill.megatron.layers.self_attention import SelfAttention
+
+HOPPER = (9, 0)
+"""The first compute capability on which cuDNN attends over packed sequences."""
+MAX_FUSED_HEAD_DIM = 256
+
+
+class RMSNorm(torch.nn.RMSNorm):
+    """Root-mean-square norm that may run on a sequence-parallel shard.
+
+    Megatron's torch norm refuses sequence parallelism; all that it takes is the mark by which
+    Megatron finds the gradients to sum over the tensor-parallel group.
+    """
+
+    def __init__(
+        self, config: TransformerConfig, hidden_size: int, eps: float = 1e-5, **unused: Any
+    ) -> None:
+        device = torch.cuda.current_device()
+        super().__init__(hidden_size, eps=eps, dtype=config.params_dtype, device=device)
+        self.config = config
+        self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+
+    def forward(self, x: Tensor) -> Tensor:
+        """`x` normalised along its last dimension."""
+        return normalised(x, self.weight, self.config)
+
+
+class RMSNormColumnParallelLinear(ShardedParameters, ColumnParallelLinear):  # type: ignore[misc]
+    """Norm and column-parallel linear in one module: twin of TELayerNormColumnParallelLinear."""
+
+    axes: Mapping[str, int] = {"weight": 0, "bias": 0}  # the norm is the same on every rank
+
+    def __init__(
+        self, input_size: int, output_size: int, *, config: TransformerConfig, **linear: Any
+    ) -> None:
+        super().__init__(input_size, output_size, config=config, **linear)
+        weight = torch.ones(
+            input_size, dtype=config.params_dtype, device=torch.cuda.current_device()
+        )
+        self.layer_norm_weight = torch.nn.Parameter(weight)
+        self.layer_norm_weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
+
+    def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
+        """Output and, if it is not added yet, the bias; arguments as in the parent.
+
+        The norm sees plain rows: a batch dimension of one may have any stride, and with an unusual
+        one torch multiplies token by token where the weight is frozen, slower and rounded otherwise.
+        """
+        rows = x.reshape(-1, x.size(-1))
+        normed = normalised(rows, self.layer_norm_weight, self.config)
+        result: tuple[Tensor, Tensor | None] = super().forward(
+            normed.view(x.shape), *args, **kwargs
+        )
+        return result
+
+
+def block_spec(
+    spec: ModelSpec, config: TransformerConfig, *, transformer_engine: bool
+) -> TransformerBlockSubmodules | ModuleSpec:
+    """What a decoder is made of: all layers of this stage and the final norm."""
+    if transformer_engine:
+        layer = get_gpt_layer_with_transformer_engine_spec(
+            num_experts=config.num_moe_experts,
+            moe_grouped_gemm=True,
+            qk_layernorm=config.qk_layernorm,
+        )
+    else:
+        layer = _torch_layer(config)
+    attention = layer.submodules.self_attention
+    attention.module = SelfAttention
+    attention.params = {**attention.params, "model": spec}
+    if transformer_engine and not has_fused_attention(config):
+        attention.submodules.core_attention = CoreAttention
+    if spec.norms == "after":
+        column, row = ColumnParallelLinear, RowParallelLinear
+        if transformer_engine:
+            column, row = TEColumnParallelLinear, TERowParallelLinear
+        attention.submodules.linear_qkv = column
+        mlp = MLPSubmodules(linear_fc1=column, linear_fc2=row)
+        layer.submodules.mlp = ModuleSpec(module=MLP, submodules=mlp)
+    if transformer_engine:
+        return layer
+    layers = [layer] * get_num_layers_to_build(config)
+    return TransformerBlockSubmodules(layer_specs=layers, layer_norm=RMSNorm)
+
+
+def has_fused_attention(config: TransformerConfig) -> bool:
+    """Return whether Transformer Engine has a fused attention kernel for this model on this GPU.
+
+    Without one it silently pads all packed sequences to the longest and stores every attention
+    score, which takes 4 GiB per head and sequence at 32K tokens in fp32.
+    """
+    head_dim = config.kv_channels
+    if config.params_dtype == torch.float32 or head_dim % 8 or head_dim > MAX_FUSED_HEAD_DIM:
+        return False
+    return torch.cuda.get_device_capability() >= HOPPER or find_spec("flash_attn") is not None
+
+
+def _torch_layer(config: TransformerConfig) -> ModuleSpec:
+    head_norm = RMSNorm if config.qk_layernorm else IdentityOp
+    attention = SelfAttentionSubmodules(
+        linear_qkv=RMSNormColumnParallelLinear,
+        core_attention=CoreAttention,
+        linear_proj=RowParallelLinear,
+        q_layernorm=head_norm,
+        k_layernorm=head_norm,
+    )
+    dense = MLPSubmodules(linear_fc1=RMSNormColumnParallelLinear, linear_fc2=RowParallelLinear)
+    has_experts = config.num_moe_experts is not None  # then router and experts share one norm
+    return ModuleSpec(
+        module=TransformerLayer,
+        submodules=TransformerLayerSubmodules(
+            self_attention=ModuleSpec(
+                module=SelfAttention,
+                params={"attn_mask_type": AttnMaskType.causal},
+                submodules=attention,
+            ),
+            self_attn_bda=get_bias_dropout_add,
+            pre_mlp_layernorm=RMSNorm if has_experts else IdentityOp,
+            mlp=torch_mixture() if has_experts else ModuleSpec(module=MLP, submodules=dense),
+            mlp_bda=get_bias_dropout_add,
+        ),
+    )

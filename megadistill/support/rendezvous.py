@@ -1,0 +1,39 @@
+"""The store through which processes find each other, in training and in `verify` and `doctor` alike."""
+
+import os
+import socket
+from datetime import timedelta
+
+import torch.distributed as dist
+
+from megadistill.support.listening import listen_address
+
+JOIN_TIMEOUT = timedelta(minutes=20)
+"""For all ranks to join. They start together, so only their imports can differ by minutes."""
+
+
+def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # type: ignore[name-defined]
+    """Open the store at MASTER_ADDR and MASTER_PORT; rank 0 hosts it.
+
+    The engines' workers connect to it later to receive weights (`publish.broadcast`). The store has no
+    authentication, so it binds only MASTER_ADDR where it can; torch's default is every address.
+    """
+    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    local_size = os.environ.get("LOCAL_WORLD_SIZE")
+    if local_size == str(size):  # keeps gloo's own listeners off the network, too
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+    listener = None
+    spans_nodes = local_size not in (None, str(size))
+    if rank == 0 and (address := listen_address(host, spans_nodes=spans_nodes)):
+        family, *_, target = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)[0]
+        listener = socket.create_server(target, family=family, backlog=size + 16)
+    store = dist.TCPStore(  # type: ignore[attr-defined]
+        host,
+        port,
+        size,
+        is_master=rank == 0,
+        timeout=min(timeout, JOIN_TIMEOUT),
+        master_listen_fd=None if listener is None else listener.detach(),
+    )
+    store.set_timeout(timeout)
+    return store

@@ -1,0 +1,1 @@
+"""The trainer process: setup, the training loop, and the features around it."""

@@ -1,0 +1,44 @@
+"""Which steps are left out, and when the run ends by them."""
+
+import logging
+import math
+
+import pytest
+
+from megadistill.config.checks import ChecksConfig
+from megadistill.trainer.guard import WINDOW, Guard
+
+pytestmark = pytest.mark.megatron
+
+USUAL = [(1.0 + 0.1 * (step % 3), 5.0 + step % 4) for step in range(WINDOW)]
+
+
+def test_without_settings_the_first_number_that_is_not_finite_ends_the_run() -> None:
+    guard = Guard(ChecksConfig(), {})
+    assert guard.accepts("all", 1e9, 1e9)
+    assert guard.state() == {}
+    with pytest.raises(FloatingPointError, match="loss, summed over the batch, is nan, expected"):
+        guard.accepts("all", math.nan, 1.0)
+
+
+def test_a_spike_is_judged_by_its_own_branch_and_left_out(caplog: pytest.LogCaptureFixture) -> None:
+    config = ChecksConfig(max_skipped_steps=2, max_spike=10)
+    guard = Guard(config, {})
+    for loss, norm in USUAL:
+        assert guard.accepts("general", loss, norm)
+        assert guard.accepts("domain", 100 * loss, norm)
+    guard = Guard(config, guard.state())  # as after a resume
+    assert guard.accepts("general", 1.9, 14.0)
+    assert guard.accepts("domain", 190.0, 14.0)
+    with caplog.at_level(logging.WARNING):
+        assert not guard.accepts("general", 190.0, 6.0)
+    assert "the step's loss is 190, but that of branch general was 1.1 +- 0.1" in caplog.text
+    assert not guard.accepts("general", 1.1, 60.0)
+    with pytest.raises(FloatingPointError, match=r"more than checks\.max_spike = 10 times"):
+        guard.accepts("general", 1.1, 60.0)
+
+
+def test_a_step_that_is_taken_forgives_those_before() -> None:
+    guard = Guard(ChecksConfig(max_skipped_steps=1), {})
+    for norm in (math.inf, 1.0, math.inf, 1.0):
+        assert guard.accepts("all", 1.0, norm) == math.isfinite(norm)

@@ -1,0 +1,662 @@
+"""The training loop with fake engines and real everything else: order, metrics, stop, resume, end."""
+
+import itertools
+import json
+import math
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from megadistill.algorithms import Mopd, make_algorithm
+from megadistill.config.schema import OptimizerConfig
+from megadistill.data.pools import PromptPool
+from megadistill.evaluate.heldout import Heldout, teacher_texts
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.training import Accepts
+from megadistill.metrics import MetricWriter, read_metrics
+from megadistill.planning.utilisation import Utilisation
+from megadistill.rollout import wire
+from megadistill.rollout.sampler import Sampler
+from megadistill.rundir import RunDir
+from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.loop import learning_rate, train
+from megadistill.trainer.setup import Parts, publish_student
+from megadistill.trainer.state import RunState, restore, restore_ahead
+from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
+from megadistill.weight_sync.checksum import checksum
+from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.tiny import (
+    Tree,
+    camopd_tree,
+    float32,
+    make_config,
+    make_prompt,
+    make_tokenizer,
+    write_model_config,
+)
+
+pytestmark = pytest.mark.megatron  # the loop names the real engine's type
+
+
+@dataclass
+class FakeTrainer(FakeTrainingEngine):
+    """An engine whose single weight follows the token weights that it is trained on."""
+
+    rates: list[float] = field(default_factory=list)
+    norms: dict[int, float] = field(default_factory=dict)
+    """Call of `step` (from 0) -> gradient norm, where it is no ordinary one."""
+    before_step: Callable[[], None] = lambda: None
+
+    def step(
+        self, samples: Sequence[Sample], loss: object, *, learning_rate: float, accepts: Accepts
+    ) -> StepResult:
+        self.before_step()
+        usual = 2.0 if samples[0].span.token_ids_N[-1] % 2 else 0.5
+        norm = self.norms.get(len(self.rates), usual)
+        self.rates.append(learning_rate)
+        tails = [sample.span.token_ids_N[-sample.span.num_scored :] for sample in samples]
+        logprobs = [float32(self.weights - tail_R) for tail_R in tails]
+        total = sum(float(sample.weights_R.sum()) for sample in samples)
+        taken = accepts(total, norm)
+        self.weights += learning_rate * total if taken else 0
+        return StepResult(
+            loss=total,
+            grad_norm=norm,
+            taken=taken,
+            learning_rate=learning_rate,
+            num_tokens=sum(len(sample.span.token_ids_N) for sample in samples),
+            metrics={"train/entropy_sum": 6.0, "train/rows": 4.0},
+            logprobs=logprobs,
+        )
+
+    def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:
+        scores = super().score(model, spans)
+        return [one + np.float32(self.weights) for one in scores] if model == "student" else scores
+
+    def sketch(self, samples: Sequence[Sample], loss: object, *, exact: bool = False) -> FloatArray:
+        """A direction that follows samples and weight, so that any cosine occurs."""
+        total = sum(float(sample.weights_R.sum()) for sample in samples)
+        angle = 9 * total * (1 + 50 * self.weights)
+        return float32([np.cos(angle), np.sin(angle)])
+
+    def measure(self, samples: Sequence[Sample], loss: object) -> dict[str, float]:
+        raise AssertionError("no algorithm here asks for sums before the step")
+
+    def hf_tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
+        yield "model.weight", torch.tensor([self.weights], dtype=torch.float64)
+
+    def memory_gib(self) -> float:
+        return 1.5
+
+    def weights_gib(self) -> tuple[float, float]:
+        return 0.5, 1.0
+
+
+class AgreeingEngine(FakeRolloutEngine):
+    """Its log-probs are those of the trainer, so that nothing is masked."""
+
+    def __init__(self, trainer: FakeTrainer) -> None:
+        super().__init__()
+        self.trainer = trainer
+        self.weight = 0.0
+        self.error = 0.0
+
+    def respond(self, seed: int, cut: bool) -> wire.Sequence:
+        found = super().respond(seed, cut)
+        logprobs = [self.weight - token + self.error for token in found.token_ids]
+        return found.model_copy(update={"logprobs": logprobs})
+
+    def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
+        super().publish(version, files, checksum)
+        self.weight = self.trainer.weights
+
+
+def make_pool(name: str) -> PromptPool:
+    prompts = [make_prompt(f"{name}-{index}", pool=name) for index in range(10)]
+    return PromptPool(name=name, train=prompts[2:], heldout=prompts[:2], num_dropped=0, seed=0)
+
+
+POOLS = {name: make_pool(name) for name in ("general", "medical")}
+
+
+@dataclass
+class Stage:
+    """One attempt at a run, with its fakes at hand."""
+
+    parts: Parts
+    state: RunState
+    trainer: FakeTrainer
+    engines: AgreeingEngine
+
+    @property
+    def run(self) -> RunDir:
+        return self.parts.run
+
+    def train(self) -> "Stage":
+        train(self.parts, self.state)
+        return self
+
+    @property
+    def rows(self) -> list[dict[str, Any]]:
+        return read_metrics(self.run.metrics_file)
+
+
+def attempt(folder: Path, **changes: Any) -> Stage:
+    """Assemble a run in `folder` as `assemble` does, around fake engines."""
+    teachers: Tree = {name: {"path": str(folder / name)} for name in ("general", "domain")}
+    for name in teachers:
+        (write_model_config(folder / name) / "model.safetensors").touch()
+    heldout = {"all": {"pool": "medical", "teacher": "domain", "prompts": 2}}
+    settings: Tree = {
+        "runs_dir": str(folder / "runs"),
+        "student": teachers["domain"],
+        "teachers": teachers,
+        "evaluate": {"every": 2, "heldout": heldout},
+        "checkpoint": {"every": 2, "keep": 1},
+        "optimizer": {"lr": 0.01, "warmup_steps": 1},
+        "steps": 5,
+    }
+    config = make_config(camopd_tree(**settings | changes))
+    run = RunDir.of(config)
+    run.create(config)
+    run.begin_attempt()
+    trainer = FakeTrainer({"general": 0.5, "domain": 0.25})
+    state = restore(run, trainer, config)
+    engines = AgreeingEngine(trainer)
+    assert config.rollout is not None
+    sampler = Sampler(engines, config.rollout, seed=config.seed, num_steps=config.steps)
+    if ahead := restore_ahead(run, state):
+        sampler.restore_pending(state.step, ahead, config.batch.size)
+    algorithm = make_algorithm(config, make_tokenizer([]), state.algorithm)
+    assert isinstance(algorithm, Mopd)
+    parts = Parts(run=run, config=config, engine=cast(Engine, trainer))
+    parts.sampler = sampler
+    parts.algorithm = algorithm
+    parts.collector = OnPolicyCollector(algorithm, POOLS, trainer, sampler, state.cursors)
+    parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+
+    def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
+        return sampler.generate(prompts, [0] * len(prompts), max_tokens)
+
+    file = run.path / "state" / "heldout.json"
+    texts = teacher_texts(config.evaluate.heldout, POOLS, file, sample, trainer)
+    parts.heldout = Heldout(texts=texts, teachers={"all": "domain"})
+    if parts.published != state.step:
+        publish_student(parts, state.step)
+    return Stage(parts, state, trainer, engines)
+
+
+def numbers(row: Mapping[str, Any]) -> dict[str, Any]:
+    """A row of metrics without what depends on the clock."""
+    return {
+        key: value
+        for key, value in row.items()
+        if not key.startswith(("time/", "switch/")) and not key.endswith("per_s")
+    }
+
+
+def test_a_run_takes_all_steps_and_says_that_it_is_done(tmp_path: Path) -> None:
+    stage = attempt(tmp_path).train()
+    assert len(stage.trainer.rates) == 5
+    progress = stage.run.read_progress()
+    assert (progress.step, progress.steps, progress.done) == (5, 5, True)
+
+
+def test_a_step_without_a_finite_gradient_is_left_out_and_the_run_goes_on(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, checks={"max_skipped_steps": 1})
+    stage.trainer.norms = {1: math.nan}
+    rows = stage.train().rows
+    assert [row.get("skipped") for row in rows] == [None, None, 1.0, None, None, None]
+    first, second, third, *_ = [checksum for _, _, checksum in stage.engines.published]
+    assert first == second != third
+
+
+def test_a_run_that_ends_by_bad_steps_has_saved_its_state_and_goes_on_from_there(
+    tmp_path: Path,
+) -> None:
+    """Two of three may be left out; the run began to save every second step."""
+    checks = {"max_skipped_steps": 1}
+    stage = attempt(tmp_path, checks=checks)
+    stage.trainer.norms = dict.fromkeys((2, 3), math.inf)
+    with pytest.raises(FloatingPointError, match="gradient norm before clipping is inf") as ended:
+        stage.train()
+    assert ended.value.__notes__ == [
+        "1 steps before it were left out, as many as checks.max_skipped_steps allows"
+    ]
+    weights, again = stage.trainer.weights, attempt(tmp_path, checks=checks)
+    assert (again.state.step, again.trainer.weights) == (3, weights)
+    assert again.state.guard == {"skipped": 1}
+    assert again.train().run.read_progress().done
+
+
+def test_every_step_samples_from_the_weights_that_the_last_one_made(tmp_path: Path) -> None:
+    stage = attempt(tmp_path).train()
+    for step in range(5):
+        rows = pq.read_table(stage.run.rollout_file(step + 1)).to_pylist()
+        assert {row["policy_version"] for row in rows} == {step}
+    assert [version for version, _, _ in stage.engines.published] == [1, 2, 3, 4, 5]
+    assert stage.engines.published[-1][2] == checksum(stage.trainer.hf_tensors())
+
+
+def test_weights_go_to_the_engines_as_files_where_that_is_asked_for(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, rollout={"publish": "files"}).train()
+    _, files, found = stage.engines.published[-1]
+    assert float(load_file(files[0])["model.weight"]) == stage.trainer.weights
+    assert found == checksum(stage.trainer.hf_tensors())
+    assert stage.rows[-1]["publish/gb"] == files[0].stat().st_size / 1e9
+
+
+def test_a_teacher_that_a_measurement_displaced_is_fetched_again(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, steps=4)
+    stage.train()
+    # For the step that would follow: while the last one trains, and after it was measured.
+    assert stage.trainer.fetched == ["general", "general"]
+
+
+def test_a_probe_shows_gradients_and_changes_nothing_else(tmp_path: Path) -> None:
+    plain = attempt(tmp_path / "plain", steps=4).train().rows
+    heldout = {"all": {"pool": "medical", "teacher": "domain", "prompts": 2}}
+    probe = {"every": 2, "prompts": 3}
+    evaluate = {"every": 2, "heldout": heldout, "probe": probe}
+    probed = attempt(tmp_path / "probed", steps=4, evaluate=evaluate).train().rows
+    for row, expected in zip(probed, plain, strict=True):
+        found = {key: value for key, value in numbers(row).items() if key.startswith("probe/")}
+        assert numbers(row) == numbers(expected) | found
+        assert bool(found) == (row["step"] in (2, 4))
+    assert 0 < probed[4]["probe/general/coherence"] < 1.001
+    assert probed[4]["probe/general_domain_conflict"] == 0.25
+
+
+def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    # All gaps of these models are alike, so that rounding alone decides on their order.
+    checks = {"fp8_every": 2, "fp8_prompts": 3, "fp8_rank_flips": 1.0}
+    stage = attempt(tmp_path, steps=8, checks=checks)
+    stage.trainer.scores_fp8, stage.trainer.fp8_error = True, 0.015625
+    stage.engines.before_generate = lambda: (
+        setattr(stage.trainer, "fp8_error", -0.5) if stage.engines.version == 3 else None
+    )
+    stage.train()
+    errors = {r["step"]: r["fp8/mean_gap_error"] for r in stage.rows if "fp8/mean_gap_error" in r}
+    assert errors == pytest.approx({1: 0.015625, 3: 0.015625, 5: -0.5}, abs=1e-5)
+    assert "mean_gap_error is -0.5000, checks.fp8_mean_gap_error allows 0.02" in caplog.text
+    assert not stage.trainer.scores_fp8
+    assert not attempt(tmp_path, steps=8, checks=checks).state.scores_fp8, "nor after a resume"
+
+
+def test_a_run_may_rather_end_than_score_in_bf16(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, checks={"fp8_over_budget": "refuse"})
+    stage.trainer.scores_fp8, stage.trainer.fp8_error = True, 0.5
+    with pytest.raises(RuntimeError, match=r"allows 0\.02.*checks\.fp8_over_budget=bf16 would"):
+        stage.train()
+    assert not stage.trainer.rates
+
+
+def test_metrics_begin_before_training_and_have_a_line_for_every_step(tmp_path: Path) -> None:
+    rows = attempt(tmp_path).train().rows
+    assert [row["step"] for row in rows] == [0, 1, 2, 3, 4, 5]
+    assert [row["branch"] for row in rows] == [
+        "start", "general", "general", "general", "domain", "general",
+    ]  # fmt: skip
+    for row in rows[1:]:
+        assert row["entropy"] == 1.5
+        assert row["clipped"] == float(row["grad_norm"] > 1)
+        assert row["memory/trainer_gib"] == 1.5
+        assert {"time/step", "time/rollout", "time/score", "time/train", "time/publish"} <= set(row)
+    assert {row["clipped"] for row in rows[1:]} == {0.0, 1.0}
+
+
+def test_heldout_is_measured_first_last_and_between(tmp_path: Path) -> None:
+    stage = attempt(tmp_path).train()
+    measured = {row["step"]: row.get("heldout/all/forward_kl") for row in stage.rows}
+    assert [step for step, value in measured.items() if value is not None] == [0, 2, 4, 5]
+    assert measured[0] == 0.0
+    assert measured[5] == pytest.approx(stage.trainer.weights)
+
+
+def test_checkpoints_come_as_configured_and_at_the_end(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, checkpoint={"every": 2, "keep": 9}).train()
+    assert [step for step, _ in stage.run.whole_checkpoints()] == [2, 4, 5]
+
+
+def test_a_stop_request_saves_and_leaves_the_rest_for_later(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, checkpoint={"every": 100})
+    stage.engines.before_generate = lambda: (
+        stage.run.request_stop("time limit") if len(stage.rows) == 3 else None
+    )
+    stage.train()
+    assert [step for step, _ in stage.run.whole_checkpoints()] == [3]
+    assert not stage.run.read_progress().done
+    assert not stage.run.export.exists()
+
+
+FAMILY: Tree = {
+    "kind": "mopd",
+    "branches": {
+        "general": {"pool": "general", "teacher": "general"},
+        "medical": {"pool": "medical", "teacher": "domain", "role": "preserve", "mass": 0.9},
+    },
+}
+LEARNING: dict[str, Tree] = {
+    "camopd": {},
+    "velocity": {
+        "algorithm": FAMILY
+        | {"schedule": {"kind": "velocity", "every": 1, "first": 1, "jitter": 0.9}},
+        "batch": {"size": 9},
+    },
+    "gap": {"algorithm": FAMILY | {"schedule": {"kind": "gap"}, "normalise": "share"}},
+    "relaxed": {
+        "algorithm": FAMILY
+        | {"advantage": {"floor": 0.3}, "tokens": {"kind": "entropy", "explore": 0.6}}
+    },
+    "counteraction": {
+        "algorithm": FAMILY | {"schedule": {"kind": "counteraction", "every": 1, "prompts": 3}}
+    },
+    "carry": {"rollout": {"tail": "carry", "carry": {"after": 0.5}}},
+    "selectkd": {"algorithm": FAMILY | {"tokens": {"kind": "accepted", "rule": "sampled"}}},
+}
+"""What a run may remember from step to step."""
+AHEAD: Tree = {"rollout": {"max_staleness": 1}, "checks": {"max_skipped_steps": 1}}
+
+
+@pytest.mark.parametrize(
+    ("learns", "max_staleness"),
+    [*itertools.product(LEARNING, (0, 1)), ("camopd", 2), ("gap", 3)],
+)
+@pytest.mark.parametrize("stop_at", [1, 2, 4, 5])
+def test_a_stopped_run_ends_as_if_it_had_not_stopped(
+    tmp_path: Path, stop_at: int, max_staleness: int, learns: str
+) -> None:
+    stale: Tree = {"rollout": {"max_staleness": max_staleness}} | LEARNING[learns]
+    whole = attempt(tmp_path / "whole", **stale).train()
+    stopped = attempt(tmp_path / "stopped", **stale)
+    stopped.trainer.before_step = lambda: (
+        stopped.run.request_stop("asked") if len(stopped.rows) == stop_at else None
+    )
+    stopped.train()
+    resumed = attempt(tmp_path / "stopped", **stale)
+    assert resumed.state.step == stop_at
+    resumed.train()
+    assert [numbers(row) for row in resumed.rows] == [numbers(row) for row in whole.rows]
+    assert resumed.trainer.weights == whole.trainer.weights
+    assert resumed.run.read_progress().done
+
+
+def test_engines_get_new_weights_every_so_many_steps(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, rollout={"max_staleness": 3}, steps=8).train()
+    versions: list[int] = []
+    for step in range(8):
+        rows = pq.read_table(stage.run.rollout_file(step + 1)).to_pylist()
+        versions += {row["policy_version"] for row in rows}
+    assert versions == [0, 0, 0, 0, 3, 3, 3, 6]
+    assert [version for version, _, _ in stage.engines.published] == [3, 6]
+
+
+def test_a_run_that_goes_on_between_two_publications_samples_from_its_own_weights(
+    tmp_path: Path,
+) -> None:
+    stale: Tree = {"rollout": {"max_staleness": 3}}
+    attempt(tmp_path, **stale, steps=5).train()
+    stage = attempt(tmp_path, **stale, steps=8).train()
+    rows = [pq.read_table(stage.run.rollout_file(step)).to_pylist()[0] for step in (6, 7, 8)]
+    assert [row["policy_version"] for row in rows] == [5, 6, 6]
+
+
+def test_after_a_step_that_was_left_out_responses_keep_their_branch(tmp_path: Path) -> None:
+    """Prompts are drawn a step ahead, by shares that change with every step."""
+    stage = attempt(tmp_path, **LEARNING["velocity"], **AHEAD, steps=12)
+    stage.trainer.norms = {4: math.nan}
+    stage.train()
+    drawn = []
+    for step in range(1, 13):
+        rows = pq.read_table(stage.run.rollout_file(step)).to_pylist()
+        assert {(row["branch"], row["pool"]) for row in rows} == {
+            ("general",) * 2,
+            ("medical",) * 2,
+        }
+        drawn.append(sum(row["branch"] == "general" for row in rows))
+    assert len(set(drawn[5:])) > 1
+
+
+def test_counteracting_branches_change_the_order_at_the_same_prompts(tmp_path: Path) -> None:
+    """What is sampled aside is the same prompts with other seeds, and moves no cursor."""
+    counteraction = LEARNING["counteraction"] | {"steps": 24}
+    rows = attempt(tmp_path / "follows", **counteraction).train().rows[1:]
+    order = [row["branch"] for row in rows]
+    assert len({row["schedule/repeats"] for row in rows}) > 2
+    assert order != (["general"] * 3 + ["medical"]) * 6
+    for row in rows:
+        cosine = row["schedule/cosine"]
+        assert row["probe/general_medical_cosine"] == cosine
+        assert np.sign(row["probe/general_medical_dot"]) == np.sign(cosine)
+        assert row["time/probe"] > 0
+    stage = attempt(tmp_path / "asked", **counteraction).train()
+    aside = [prompts for prompts, _, limit in stage.engines.asked if len(prompts) == 6]
+    assert len(aside) == 24
+    assert all(prompts == aside[0] for prompts in aside)
+    cursors = stage.parts.collector.cursors
+    size = stage.parts.config.batch.size
+    counts = {name: size * order.count(name) for name in ("general", "medical")}
+    assert cursors == counts
+
+
+class Killed(BaseException):
+    """Stands for SIGKILL: nothing may catch it."""
+
+
+@pytest.mark.parametrize("learns", ["camopd", "counteraction"])
+@pytest.mark.parametrize("kill_at", [1, 2, 3, 5])
+def test_a_killed_run_repeats_what_it_had_not_saved(
+    tmp_path: Path, kill_at: int, learns: str
+) -> None:
+    whole = attempt(tmp_path / "whole", **LEARNING[learns]).train()
+    killed = attempt(tmp_path / "killed", **LEARNING[learns])
+
+    def kill() -> None:
+        if len(killed.rows) == kill_at:
+            raise Killed
+
+    killed.engines.before_generate = kill
+    with pytest.raises(Killed):
+        killed.train()
+    resumed = attempt(tmp_path / "killed", **LEARNING[learns])
+    assert resumed.state.step == (kill_at - 1) // 2 * 2
+    resumed.train()
+    assert [numbers(row) for row in resumed.rows] == [numbers(row) for row in whole.rows]
+
+
+def test_the_final_student_is_exported_with_its_configuration(tmp_path: Path) -> None:
+    stage = attempt(tmp_path).train()
+    tensors = load_file(stage.run.export / "model.safetensors")
+    assert float(tensors["model.weight"]) == stage.trainer.weights
+    assert json.loads((stage.run.export / "config.json").read_text())["model_type"] == "llama"
+    card = (stage.run.export / "README.md").read_text()
+    assert "scaled recovery. 5 steps on 4 prompts each.\n" in card
+    assert "| algorithm.general.scale | 2.0 |\n" in card
+    (held_out,) = (line for line in card.splitlines() if line.startswith("| all | student"))
+    assert len(held_out.split(" ± ")) == 3  # before and after, each with its error
+
+
+def test_the_export_goes_where_the_configuration_says(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path / "cache"))
+    stage = attempt(tmp_path, checkpoint={"export_dir": "cache:student"}).train()
+    written = tmp_path / "cache" / "student" / "model.safetensors"
+    assert written.exists()
+    assert not stage.run.export.exists()
+    # Killed before it could say that it is done, the run finds its own.
+    attempt(tmp_path, checkpoint={"export_dir": "cache:student"}).train()
+    # Another run that had begun before this one was done finds what is not its own.
+    late = attempt(tmp_path, name="late", seed=1, checkpoint={"export_dir": "cache:student"})
+    with pytest.raises(ValueError, match=r"checkpoint\.export_dir: found .* another run"):
+        late.train()
+
+
+def test_a_run_may_leave_out_the_export(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, checkpoint={"export": False}).train()
+    assert stage.run.read_progress().done
+    assert not stage.run.export.exists()
+
+
+def test_students_are_exported_while_the_run_goes_on(tmp_path: Path) -> None:
+    seen: dict[int, float] = {}
+    stage = attempt(tmp_path, checkpoint={"every": 1, "export_every": 2})
+
+    def look() -> None:
+        seen[len(stage.rows) - 1] = stage.trainer.weights
+
+    stage.engines.before_generate = look
+    stage.train()
+    exports = {path.name: path for path in stage.run.exports.iterdir()}
+    assert sorted(exports) == ["step-000002", "step-000004"]
+    for step in (2, 4):
+        tensors = load_file(exports[f"step-{step:06d}"] / "model.safetensors")
+        assert float(tensors["model.weight"]) == seen[step]
+    assert (exports["step-000002"] / "config.json").exists()
+
+
+def test_an_export_that_a_kill_prevented_is_made_up_for(tmp_path: Path) -> None:
+    kept = {"every": 2, "export_every": 2}
+    killed = attempt(tmp_path, checkpoint=kept)
+
+    def kill() -> None:
+        if len(killed.rows) == 3:
+            raise Killed
+
+    killed.engines.before_generate = kill
+    with pytest.raises(Killed):
+        killed.train()
+    shutil.rmtree(killed.run.step_export(2))
+    resumed = attempt(tmp_path, checkpoint=kept)
+    weight = resumed.trainer.weights
+    resumed.train()
+    tensors = load_file(resumed.run.step_export(2) / "model.safetensors")
+    assert float(tensors["model.weight"]) == weight
+
+
+def test_a_run_without_export_every_exports_nothing_before_its_end(tmp_path: Path) -> None:
+    assert not attempt(tmp_path).train().run.exports.exists()
+
+
+def test_a_finished_run_started_again_changes_nothing(tmp_path: Path) -> None:
+    first = attempt(tmp_path).train()
+    before = (first.run.export / "model.safetensors").stat().st_mtime_ns
+    again = attempt(tmp_path).train()
+    assert again.trainer.rates == []
+    assert [numbers(row) for row in again.rows] == [numbers(row) for row in first.rows]
+    assert (again.run.export / "model.safetensors").stat().st_mtime_ns == before
+
+
+def test_a_rollout_engine_that_disagrees_ends_the_run_before_its_first_step(
+    tmp_path: Path,
+) -> None:
+    stage = attempt(tmp_path)
+    stage.engines.error = 0.5
+    with pytest.raises(RuntimeError, match=r"log_ratio_absolute is 0\.5000"):
+        stage.train()
+    assert stage.trainer.rates == []
+    assert stage.engines.published == []
+
+
+VANILLA = {
+    "kind": "mopd",
+    "general": {"pool": "general", "teacher": "general"},
+    "domain": {"pool": "medical", "teacher": "domain"},
+}
+
+
+def test_what_only_the_step_knows_is_logged_and_stored(tmp_path: Path) -> None:
+    """The rollout engine is off by 0.01, which neither gap nor store may show."""
+    stage = attempt(tmp_path, algorithm=VANILLA, steps=2, optimizer={"lr": 1e-9})
+    stage.engines.error = 0.01
+    row = stage.train().rows[1]
+    assert "student" not in [model for model, _ in stage.trainer.asked]
+    assert row["general/gap"] == pytest.approx(0.5, abs=1e-6)
+    assert row["domain/gap"] == pytest.approx(0.25, abs=1e-6)
+    assert row["general/log_ratio_absolute"] == pytest.approx(0.01, abs=1e-6)
+    for stored in pq.read_table(stage.run.rollout_file(1)).to_pylist():
+        assert stored["student_logprobs"] == [-token for token in stored["response_ids"]]
+
+
+class Counting(Utilisation):
+    """Says of how many samples it is asked."""
+
+    def __init__(self) -> None:
+        """Measures nothing."""
+
+    def of(self, samples: Sequence[Sample], seconds: float) -> float:
+        return len(samples)
+
+
+def test_samples_without_any_weight_take_no_part_in_a_step(tmp_path: Path) -> None:
+    """The student starts as its domain teacher: what it wrote there has no gap."""
+    stage = attempt(tmp_path, algorithm=VANILLA | {"importance": {"kind": "mis"}}, steps=2)
+    stage.trainer.offsets["domain"] = 0.0
+    stage.parts.utilisation = Counting()
+    trained = stage.train().rows[1]
+    rows = pq.read_table(stage.run.rollout_file(1)).to_pylist()
+    assert len({row["branch"] for row in rows}) == 2
+    general = [row for row in rows if row["branch"] == "general"]
+    assert trained["train/tokens"] == (3 + 3) * len(general)
+    assert trained["train/mfu"] == len(general)
+
+
+def test_a_rollout_engine_that_disagrees_with_the_first_step_ends_the_run(tmp_path: Path) -> None:
+    stage = attempt(tmp_path, algorithm=VANILLA)
+    stage.engines.error = 0.5
+    with pytest.raises(RuntimeError, match=r"log_ratio_absolute is 0\.5000"):
+        stage.train()
+    assert stage.engines.published == []
+    assert stage.run.checkpoints() == []
+
+
+def rates(num_steps: int, **settings: Any) -> list[float]:
+    config = OptimizerConfig(lr=1.0, **settings)
+    return [learning_rate(config, step, num_steps) for step in range(num_steps)]
+
+
+def test_the_learning_rate_is_constant_by_default() -> None:
+    assert rates(4) == [1.0] * 4
+
+
+def test_warm_up_is_linear_and_ends_at_the_peak() -> None:
+    assert rates(6, warmup_steps=3) == pytest.approx([0.25, 0.5, 0.75, 1.0, 1.0, 1.0])
+
+
+def test_linear_decay_would_reach_zero_one_step_after_the_last() -> None:
+    assert rates(4, decay="linear") == pytest.approx([1.0, 0.75, 0.5, 0.25])
+
+
+def test_cosine_decay_is_half_way_in_the_middle() -> None:
+    found = rates(8, decay="cosine")
+    assert found[0] == 1.0
+    assert found[4] == pytest.approx(0.5)
+    assert found[2] == pytest.approx(0.5 * (1 + np.sqrt(0.5)))
+    assert 0 < found[7] < 0.05
+
+
+@pytest.mark.parametrize("decay", ["linear", "cosine"])
+def test_decay_begins_after_warm_up(decay: str) -> None:
+    found = rates(10, warmup_steps=2, decay=decay)
+    assert found[2] == max(found) == 1.0
+    assert found == sorted(found[:3]) + sorted(found[3:], reverse=True)
+
+
+def test_warm_up_longer_than_the_run_never_peaks() -> None:
+    assert rates(2, warmup_steps=3, decay="cosine") == pytest.approx([0.25, 0.5])
+
+
+def test_the_loop_applies_the_schedule(tmp_path: Path) -> None:
+    stage = attempt(tmp_path).train()
+    assert stage.trainer.rates == pytest.approx([0.005, 0.01, 0.01, 0.01, 0.01])
+    assert [row["learning_rate"] for row in stage.rows[1:]] == stage.trainer.rates

@@ -1,0 +1,189 @@
+"""Weights over a real gloo group, and through mapped memory, between threads of this process; through mapped
+memory between processes, too."""
+
+import inspect
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from multiprocessing import get_context
+from multiprocessing.queues import Queue
+from typing import TypeAlias, TypeVar
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.multiprocessing.reductions import rebuild_cuda_tensor
+
+from megadistill.rollout.wire import Meeting
+from megadistill.weight_sync import broadcast, mapped
+from megadistill.weight_sync.broadcast import Link, Sent, receive, send
+from megadistill.weight_sync.checksum import checksum
+
+CPU = torch.device("cpu")
+Found = TypeVar("Found")
+
+
+def tensors() -> list[tuple[str, torch.Tensor]]:
+    """Of several types and odd sizes, one larger than a piece, one that is no whole block of memory."""
+    # Threads call this at once, and would take each other's numbers from torch's own generator.
+    randn = partial(torch.randn, generator=torch.Generator().manual_seed(0))
+    return [
+        ("odd", randn(7).bfloat16()),
+        ("bytes", torch.arange(5, dtype=torch.uint8)),
+        ("double", randn(3, 2, dtype=torch.float64)),
+        ("large", randn(40, 5)),
+        ("turned", randn(4, 6).t()),
+        ("number", torch.tensor(2.5)),
+    ]
+
+
+Store: TypeAlias = dist.TCPStore  # type: ignore[attr-defined,name-defined]
+
+
+@pytest.fixture
+def store(monkeypatch: pytest.MonkeyPatch) -> Store:
+    """The trainers' store; pieces are small, and so is the memory that is mapped."""
+    monkeypatch.setattr(broadcast, "PIECE_BYTES", 128)
+    monkeypatch.setattr(mapped, "LEAST_BYTES", 100)
+    return Store("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+
+both_ways = pytest.mark.parametrize("maps", [False, True], ids=["gloo", "mapped"])
+
+
+def meeting_at(store: Store, num_workers: int, maps: bool, timeout_s: float = 20) -> Meeting:
+    return Meeting(
+        host="127.0.0.1",
+        port=store.port,
+        key="weights",
+        num_workers=num_workers,
+        timeout_s=timeout_s,
+        mapped=maps,
+        own_host="127.0.0.1",
+    )
+
+
+def on_all(
+    store: Store,
+    maps: bool,
+    trainer: Callable[[Link], Sent],
+    worker: Callable[[Link], Found],
+    timeout_s: float = 20,
+) -> tuple[Sent, list[Found]]:
+    """What the trainer and two workers return, each on a thread of its own."""
+    meeting = meeting_at(store, 2, maps, timeout_s)
+    all_have_met = threading.Barrier(3)
+
+    def link(rank: int) -> Link:
+        """A link that is dropped while others still connect breaks theirs."""
+        own = Link(meeting, rank, CPU)
+        all_have_met.wait(20)
+        return own
+
+    with ThreadPoolExecutor(3) as threads:
+        sent = threads.submit(lambda: trainer(link(0)))
+        found = [threads.submit(lambda rank: worker(link(rank)), rank) for rank in (1, 2)]
+        return sent.result(), [one.result() for one in found]
+
+
+@both_ways
+def test_every_worker_has_the_trainers_tensors_version_after_version(
+    store: Store, maps: bool
+) -> None:
+    all_have_it = threading.Barrier(3)
+
+    def twice(link: Link) -> tuple[str, list[tuple[str, torch.Tensor]]]:
+        first = checksum(receive(link))
+        all_have_it.wait(20)
+        return first, list(receive(link))
+
+    def trainer(link: Link) -> Sent:
+        send(link, iter(reversed(tensors())), lambda: None)
+        all_have_it.wait(20)
+        return send(link, iter(tensors()), lambda: None)
+
+    sent, found = on_all(store, maps, trainer, twice)
+    for first, own in found:
+        assert first == checksum(reversed(tensors()))
+        assert [name for name, _ in own] == [name for name, _ in tensors()]
+        assert all(
+            torch.equal(tensor, expected) and tensor.dtype == expected.dtype
+            for (_, tensor), (_, expected) in zip(own, tensors(), strict=True)
+        )
+    assert sent.checksum == checksum(tensors())
+    assert sent.num_bytes == sum(tensor.nbytes for _, tensor in tensors())
+
+
+@both_ways
+def test_a_worker_does_not_wait_for_ever_for_a_silent_trainer(store: Store, maps: bool) -> None:
+    def worker(link: Link) -> str:
+        with pytest.raises(RuntimeError) as caught:
+            list(receive(link))
+        return str(caught.value)
+
+    silent = Sent(num_bytes=0, checksum="")
+    _, messages = on_all(store, maps, lambda _: silent, worker, timeout_s=3)
+    assert all("did not come from the trainer, which may be silent for 3 s" in m for m in messages)
+
+
+@both_ways
+def test_a_trainer_hears_of_a_failed_worker_while_it_sends(store: Store, maps: bool) -> None:
+    """The workers never take the pieces; what `look` raises ends the waiting."""
+    heard = threading.Event()
+
+    def look() -> None:
+        raise ConnectionError("engine 1 is gone")
+
+    def trainer(link: Link) -> Sent:
+        with pytest.raises(ConnectionError, match="engine 1 is gone"):
+            send(link, iter(many()), look)
+        heard.set()
+        return Sent(num_bytes=0, checksum="")
+
+    def many() -> Iterator[tuple[str, torch.Tensor]]:
+        for number in range(8):
+            yield str(number), torch.zeros(1 << 22)
+
+    on_all(store, maps, trainer, lambda link: heard.wait(link.timeout.total_seconds()))
+
+
+def read_in_a_process(meeting: Meeting, rank: int, device: str, results: "Queue[str]") -> None:
+    """A worker's checksum of two versions."""
+    link = Link(meeting, rank, torch.device(device))
+    for _ in range(2):
+        results.put(checksum(receive(link)))
+
+
+@pytest.mark.multi
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda:0", marks=pytest.mark.gpu)])
+def test_other_processes_read_the_trainers_memory(store: Store, device: str) -> None:
+    """A GPU's, too, which the workers share with the trainer."""
+    context = get_context("spawn")
+    results: Queue[str] = context.Queue()
+    meeting = meeting_at(store, 2, maps=True, timeout_s=120)
+    workers = [
+        context.Process(target=read_in_a_process, args=(meeting, rank, device, results))
+        for rank in (1, 2)
+    ]
+    for worker in workers:
+        worker.start()
+    link = Link(meeting, 0, torch.device(device))
+    for own in (tensors(), tensors()[::-1][:4]):
+        sent = send(link, ((name, tensor.to(device)) for name, tensor in own), lambda: None)
+        assert [results.get(timeout=60) for _ in workers] == [sent.checksum] * 2
+        assert sent.checksum == checksum(own)
+    for worker in workers:
+        worker.join(60)
+        assert worker.exitcode == 0
+
+
+def test_handles_of_a_gpus_memory_are_read_in_torchs_order() -> None:
+    """`mapped` takes apart what one function of torch returns, and gives it to the other."""
+    names = list(inspect.signature(rebuild_cuda_tensor).parameters)
+    assert names == [
+        *("tensor_cls", "tensor_size", "tensor_stride", "tensor_offset", "storage_cls", "dtype"),
+        *("storage_device", "storage_handle", "storage_size_bytes", "storage_offset_bytes"),
+        *("requires_grad", "ref_counter_handle", "ref_counter_offset"),
+        *("event_handle", "event_sync_required"),
+    ]
