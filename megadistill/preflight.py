@@ -7,9 +7,9 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.algorithm import SAMPLED, DistillationConfig
+from megadistill.config.data import FileSource
 from megadistill.config.distillation import CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
-from megadistill.config.schema import FileSource
 from megadistill.convert.families import ModelSpec, parallel_problems, read_spec
 from megadistill.convert.weight_files import check_weights
 from megadistill.data.files import files_of

@@ -19,8 +19,8 @@ from transformers import PreTrainedTokenizerFast
 
 from megadistill.cli.check import problem_of
 from megadistill.config import ConfigError, RunConfig
-from megadistill.config.checks import ChecksConfig
 from megadistill.config.distillation import BranchConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokenizer_files import read_vocabulary

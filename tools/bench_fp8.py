@@ -19,7 +19,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from megadistill.algorithms.fp8_budget import gap_errors, rank_flips
 from megadistill.algorithms.gaps import mean_absolute_gap
-from megadistill.config.schema import PackagedSource, PoolConfig, Precision
+from megadistill.config.data import PackagedSource, PoolConfig
+from megadistill.config.schema import Precision
 from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.megatron.frozen import FrozenModels

@@ -28,7 +28,7 @@ def wait_for_others() -> None:
 def sample(task: dict[str, Any]) -> None:
     """vLLM's own class, started as ours is, continues prompts by given numbers of tokens, and then reads its
     weights again, which lie in the system's cache."""
-    from megadistill.config.refine import EngineConfig  # noqa: PLC0415 - each side imports its own
+    from megadistill.config.inference import EngineConfig  # noqa: PLC0415 - each side imports its own
     from megadistill.rollout.vllm_arguments import (  # noqa: PLC0415
         IN_PROCESS,
         EngineSettings,

@@ -6,7 +6,7 @@ from itertools import combinations
 import numpy as np
 
 from megadistill.algorithms.protocol import Selection
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.types import FloatArray, Scored
 
 PREFIX = "fp8/"

@@ -40,8 +40,7 @@ from megadistill.config.distillation import (
     Tokens,
     TopKLoss,
 )
-from megadistill.config.passes import scores_student
-from megadistill.config.schema import RunConfig
+from megadistill.config.schema import RunConfig, scores_student
 from megadistill.types import (
     FloatArray,
     Rollout,

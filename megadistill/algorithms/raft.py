@@ -14,9 +14,9 @@ from megadistill.algorithms.diagnostics import rollout_metrics, token_means
 from megadistill.algorithms.protocol import Loss, Measure, ScoringPlan, Selection
 from megadistill.algorithms.sft import answer_sample
 from megadistill.config.algorithm import RaftConfig
+from megadistill.config.data import DataConfig
 from megadistill.config.distillation import BranchConfig
-from megadistill.config.passes import scores_student
-from megadistill.config.schema import DataConfig, RunConfig
+from megadistill.config.schema import RunConfig, scores_student
 from megadistill.data.pools import answer_ids
 from megadistill.data.tokenizer import chat_ids, text_ids
 from megadistill.losses import answer_conditioned

@@ -21,8 +21,8 @@ from megadistill.config import (
 )
 from megadistill.config.campaign import SiteConfig
 from megadistill.config.fields import Config
+from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.loading import FILES
-from megadistill.config.refine import ChatModelConfig, ServedConfig
 from megadistill.config.rows import Location
 from megadistill.data.files import files_of
 from megadistill.data.sources import check_pool

@@ -7,6 +7,10 @@ MODULES = {
     "assemble": "trainer.setup",
     "atomic": "support.atomic",
     "collect": "trainer.collect",
+    "config.batch": "config.schema",
+    "config.checks": "config.schema",
+    "config.passes": "config.schema",
+    "config.probe": "config.schema",
     "evaluate.coser_gca": "evaluate.benchmarks.coser_gca",
     "evaluate.letters": "evaluate.benchmarks.letters",
     "evaluate.probe": "trainer.probe",
@@ -55,6 +59,7 @@ MODULES = {
     "megatron.optimizer_state": "megatron.checkpoint.optimizer_state",
     "megatron.rotary": "megatron.layers.rotary",
     "megatron.routing": "megatron.layers.routing",
+    "megatron.samples": "megatron.engine",
     "megatron.saving": "megatron.checkpoint.saving",
     "megatron.self_attention": "megatron.layers.self_attention",
     "megatron.spec": "megatron.layers.spec",
@@ -75,6 +80,31 @@ MODULES = {
 """Old module path -> the module that has its contents now."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "config.refine": {
+        "EngineConfig": "config.inference:EngineConfig",
+        "EndpointConfig": "config.inference:EndpointConfig",
+        "ServedConfig": "config.inference:ServedConfig",
+        "ChatModelConfig": "config.inference:ChatModelConfig",
+        "ShardsConfig": "config.staged:ShardsConfig",
+        "StagedConfig": "config.staged:StagedConfig",
+    },
+    "config.schema": {
+        "SourceConfig": "config.data:SourceConfig",
+        "PackagedSource": "config.data:PackagedSource",
+        "ReasoningGymSource": "config.data:ReasoningGymSource",
+        "RowsSource": "config.data:RowsSource",
+        "FileSource": "config.data:FileSource",
+        "DatasetSource": "config.data:DatasetSource",
+        "Source": "config.data:Source",
+        "PoolConfig": "config.data:PoolConfig",
+        "DataConfig": "config.data:DataConfig",
+    },
+    "launch.gang": {
+        "POLL_S": "launch.workflow.run_stage:POLL_S",
+        "PLACES": "launch.workflow.run_stage:PLACES",
+        "computed": "launch.workflow.run_stage:computed",
+        "Gang": "launch.workflow.run_stage:Gang",
+    },
     "trainer": {"main": "trainer.__main__:main"},
 }
 """Current module path -> old name -> its replacement, as `name` or `module:name`."""

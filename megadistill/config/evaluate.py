@@ -5,9 +5,10 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field
 
+from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config, Fraction, Name, NaturalInt, PositiveInt, Temperature
-from megadistill.config.refine import ChatModelConfig, ServedConfig, StagedConfig
-from megadistill.config.schema import DataConfig
+from megadistill.config.inference import ChatModelConfig, ServedConfig
+from megadistill.config.staged import StagedConfig
 
 Sandbox = Annotated[
     Literal["bubblewrap", "none"],

@@ -1,25 +1,19 @@
 """The configuration of `megadistill refine`: RAFT's stage 1, from raw answers to refined ones."""
 
-import datetime
 from collections.abc import Iterator
-from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal
 
 from pydantic import Field
 
-from megadistill.config.cluster import ClusterConfig
 from megadistill.config.fields import (
     Config,
-    Folder,
     Fraction,
-    Name,
-    PositiveFloat,
     PositiveInt,
     Temperature,
 )
-from megadistill.config.loading import first_day
+from megadistill.config.inference import ChatModelConfig, EngineConfig
 from megadistill.config.rows import RowConfig, RowFormat
-from megadistill.config.work import LimitsConfig
+from megadistill.config.staged import ShardsConfig, StagedConfig
 
 Score = Annotated[float, Field(ge=0, le=1)]
 
@@ -45,64 +39,11 @@ class InputConfig(RowConfig):
     """Records that are longer keep their answer and are not rewritten."""
 
 
-class ShardsConfig(LimitsConfig):
-    """How the work is divided."""
-
-    count: PositiveInt = 1
-    """Shards of rewriting and of filtering; of one benchmark for one system."""
-    block: PositiveInt = 64
-    """Rows that are saved together; a killed shard repeats at most those it had in work."""
-
-
 class RefineShardsConfig(ShardsConfig):
     """How a refinement is divided."""
 
     fusion: PositiveInt = 1
     """Shards of fusion; each serves the models of kind `serve` for itself."""
-
-
-class StagedConfig(Config):
-    """Work in stages of shards, a refinement or an evaluation: where it lies and runs."""
-
-    name: Name
-    """Names the directory, `runs_dir/name`, and the Slurm jobs."""
-    runs_dir: Folder = "runs"
-    seed: int = 0
-    device: Literal["auto", "cpu", "cuda"] = "auto"
-    """`auto`: GPUs where `cluster.gpus_per_node` > 0, or, without `cluster`, where torch sees some."""
-    cluster: ClusterConfig | None = None
-    """Absent: the shards run on this machine; otherwise each is a task of a Slurm array."""
-    shards: ShardsConfig = Field(default_factory=ShardsConfig)
-    date: datetime.date | None = None
-    """What chat templates take for today, `2026-11-29`; absent: the day on which the work began."""
-    most_holes: Annotated[float, Field(ge=0, le=1)] = 0.05
-    """Largest share of answers that models may leave without a score (refused, failed, or with a verdict
-    that cannot be read). Above it a benchmark has no score, and the table says why; a refinement ends
-    with the reasons."""
-
-    @property
-    def root(self) -> Path:
-        return (Path(self.runs_dir) / self.name).absolute()
-
-    def begun(self) -> Self:
-        """The same with the day on which the work began, where it names none."""
-        date = self.date or first_day(self.root / "config.yaml", "date")
-        return self.model_copy(update={"date": date})
-
-
-class EngineConfig(Config):
-    """What one vLLM engine may take of a machine; none of it changes what is computed."""
-
-    tp: PositiveInt = 1
-    """Tensor-parallel size, which is also the number of GPUs of one engine."""
-    max_num_seqs: PositiveInt = 256
-    """Most sequences decoded at once."""
-    memory_fraction: Fraction = 0.85
-    """Share of a GPU's memory the engine may take."""
-    kv_cache_gib: PositiveInt = 1
-    """Size of the key/value cache in GiB, on a CPU only."""
-    threads: PositiveInt = 1
-    """CPU threads (only used without a GPU)."""
 
 
 class RewriteConfig(Config):
@@ -142,67 +83,6 @@ class FilterConfig(Config):
     """Tokens of one chunk of a long text; absent: as many as the encoder reads."""
     batch_size: PositiveInt = 64
     """Chunks that the encoder reads at once."""
-
-
-class EndpointConfig(Config):
-    """A model behind an OpenAI-compatible HTTP interface."""
-
-    kind: Literal["endpoint"] = "endpoint"
-    base_url: str
-    """E.g. `http://node7:8000/v1`."""
-    model: str
-    """The name by which the endpoint knows it. Answers are kept under it, from wherever it is served: give
-    other weights another name."""
-    api_key_env: str | None = None
-    """Environment variable that holds the key; absent: none is sent."""
-    concurrency: PositiveInt = 32
-    """Most requests under way at once, of one shard."""
-    timeout_s: PositiveFloat = 1800.0
-    """Seconds a request may take in all."""
-    tries: PositiveInt = 6
-    """How often a request that fails is sent before its record is given up."""
-    give_up_after: PositiveInt = 20
-    """Requests in a row that fail every try, after which the shard ends and may be run again."""
-    give_up_alike: PositiveInt = 8
-    """Requests in a row that are refused with the same status, or replies of a judge in a row that
-    cannot be read, after which the shard ends with the last one's words."""
-    extra_body: dict[str, Any] = Field(default_factory=dict)
-    """Sent along with every request (any JSON), e.g. `{reasoning_effort: low}`."""
-    price_prompt: Annotated[float, Field(ge=0)] = 0.0
-    """Price of a million prompt tokens, for the account at the end."""
-    price_completion: Annotated[float, Field(ge=0)] = 0.0
-    """Price of a million completion tokens."""
-
-
-class ServedConfig(Config):
-    """A model that the shard itself serves with vLLM, on its own GPUs."""
-
-    kind: Literal["serve"] = "serve"
-    path: str
-    """Paths as in `student.path` of a run."""
-    precision: Literal["bf16", "fp32"] = "bf16"
-    max_model_len: PositiveInt = 8192
-    """Context length in tokens."""
-    engine: EngineConfig = Field(default_factory=EngineConfig)
-    concurrency: PositiveInt = 64
-    timeout_s: PositiveFloat = 1800.0
-    tries: PositiveInt = 3
-    give_up_after: PositiveInt = 5
-    give_up_alike: PositiveInt = 8
-    start_timeout_s: PositiveFloat = 900.0
-    """Seconds it may take to load."""
-    options: list[str] = Field(default_factory=list)
-    """Further words for `vllm serve`, by which it then answers in place of the bulk engine."""
-    extra_body: dict[str, Any] = Field(default_factory=dict)
-
-    @property
-    def thinking(self) -> bool | None:
-        """Whether its chat template is told to have it think; None: it is not told."""
-        found: bool | None = self.extra_body.get("chat_template_kwargs", {}).get("enable_thinking")
-        return found
-
-
-ChatModelConfig = Annotated[EndpointConfig | ServedConfig, Field(discriminator="kind")]
 
 
 class FusionConfig(Config):

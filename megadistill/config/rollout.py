@@ -6,7 +6,7 @@ from typing import Literal
 from pydantic import Field
 
 from megadistill.config.fields import Config, Fraction, NaturalInt, PositiveFloat, PositiveInt
-from megadistill.config.refine import EngineConfig
+from megadistill.config.inference import EngineConfig
 
 
 class CarryConfig(Config):

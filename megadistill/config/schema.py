@@ -1,21 +1,24 @@
 """The configuration tree: every setting a run has, with its default, its meaning and its unit."""
 
-import datetime
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
 from pydantic import Field
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
-from megadistill.config.batch import BatchConfig
-from megadistill.config.checks import ChecksConfig
 from megadistill.config.cluster import ClusterConfig
-from megadistill.config.fields import Config, Folder, Name, NaturalInt, PositiveFloat, PositiveInt
+from megadistill.config.data import DataConfig
+from megadistill.config.fields import (
+    Config,
+    Folder,
+    Fraction,
+    Name,
+    NaturalInt,
+    PositiveFloat,
+    PositiveInt,
+)
 from megadistill.config.lora import LoraConfig
-from megadistill.config.passes import lost_graphs
-from megadistill.config.probe import ProbeConfig
 from megadistill.config.rollout import RolloutConfig
-from megadistill.config.rows import Location, RowConfig
 from megadistill.config.work import WorkConfig
 
 HeadBackend = Literal["auto", "torch", "triton"]
@@ -72,6 +75,20 @@ class ParallelConfig(Config):
             yield "sequence_parallel: found true with tp = 1, expected tp > 1"
 
 
+class BatchConfig(Config):
+    """How much one optimizer step sees, and how it is cut up."""
+
+    size: PositiveInt = 512
+    """Prompts (or SFT examples) in one optimizer step, over all data-parallel ranks."""
+    responses: PositiveInt = 1
+    """Responses to each prompt, all in one step; a step trains on so many times `size`. Not for SFT."""
+    micro_batch_tokens: PositiveInt = 16384
+    """Most tokens packed into one micro-batch; one longer sequence still fits alone."""
+    share_prefixes: bool = False
+    """Compute once what sequences of a micro-batch begin with alike: a system prompt, or the prompt of several
+    `responses`. Changes rounding alone, and nothing with `parallel.cp` above 1."""
+
+
 class OptimizerConfig(Config):
     """Adam with decoupled weight decay; fp32 master weights and moments."""
 
@@ -87,127 +104,6 @@ class OptimizerConfig(Config):
     """Steps of linear warm-up from 0 to lr."""
     decay: Literal["constant", "cosine", "linear"] = "constant"
     """Shape of the learning rate after warm-up; it would reach 0 one step after the last."""
-
-
-class SourceConfig(Config):
-    """Where prompts come from."""
-
-    @property
-    def location(self) -> Location | None:
-        """What is read, as `resolve` takes it; None for what is made."""
-        return None
-
-
-class PackagedSource(SourceConfig):
-    """A set that ships with megadistill: authored medical questions or general prompts."""
-
-    kind: Literal["packaged"] = "packaged"
-    name: Literal["medical", "general"]
-
-    @property
-    def location(self) -> Location:
-        name = {"medical": "medical_questions", "general": "general_prompts"}[self.name]
-        return Location("data", f"packaged:{name}")
-
-
-class ReasoningGymSource(SourceConfig):
-    """Procedural reasoning tasks of the `reasoning-gym` package."""
-
-    kind: Literal["reasoning_gym"] = "reasoning_gym"
-    tasks: list[str] = Field(default_factory=list)
-    """Task names; empty: every task the package has."""
-    size: PositiveInt = 1000
-    """Number of prompts, divided evenly over the tasks."""
-    seed: int = 0
-
-
-class RowsSource(SourceConfig):
-    """Which fields of a row hold what."""
-
-    prompt: str = "prompt"
-    """Field with the user's text, or with chat turns (`role` and `content`, or `from` and `value`)."""
-    answer: str | None = None
-    """Field with the reference answer; absent: the last turn of a chat, if the assistant's."""
-    options: str | None = None
-    """Field with answer options (a mapping letter -> text, a list, or lines `A. ...`)."""
-    row: RowConfig | None = None
-    """Reads rows as `megadistill prepare` does, instead of by `prompt`, `answer` and `options`."""
-    where: dict[str, str] = Field(default_factory=dict)
-    """Field -> text it must have: only such rows are read, so that one file whose rows name their teacher
-    feeds a pool for each."""
-    limit: PositiveInt | None = None
-    """Use only the first `limit` of these records."""
-
-
-class FileSource(RowsSource):
-    """Prompts from a user's files: .jsonl, .json, .parquet or .csv, text also as .gz or .zst."""
-
-    kind: Literal["file"] = "file"
-    path: str
-    """A file, a directory of files, or a glob pattern."""
-
-    @property
-    def location(self) -> Location:
-        return Location("data", self.path)
-
-
-class DatasetSource(RowsSource):
-    """Prompts from a data set as the `datasets` library reads it."""
-
-    kind: Literal["dataset"] = "dataset"
-    path: str
-    """`org/name` on the Hugging Face hub, a directory of data files, or one of `save_to_disk`."""
-    subset: str | None = None
-    """Which of its configurations, where it has several."""
-    split: str = "train"
-    """Name of a split, not a slice: `limit` takes the first rows."""
-    revision: str | None = None
-    """Branch, tag or commit on the hub; name a commit where runs shall be repeatable."""
-
-    @property
-    def location(self) -> Location:
-        return Location("dataset", self.path, self.revision)
-
-    def contradictions(self) -> Iterator[str]:
-        if "[" in self.split or "+" in self.split:
-            yield (
-                f"split: found {self.split!r}, expected the name of one split; `limit` takes the "
-                "first rows"
-            )
-
-
-Source = Annotated[
-    PackagedSource | ReasoningGymSource | FileSource | DatasetSource, Field(discriminator="kind")
-]
-
-
-class PoolConfig(Config):
-    """One pool of prompts and how its records become chat messages."""
-
-    sources: list[Source]
-    """Concatenated in this order."""
-    template: Literal["plain", "medical"] = "plain"
-    """`medical` wraps the question in CaMOPD's medical prompt (Fig. 7)."""
-
-
-class DataConfig(Config):
-    """All prompt pools, and what their prompts have in common."""
-
-    pools: dict[str, PoolConfig]
-    """Named prompt pools."""
-    max_prompt_tokens: PositiveInt = 4096
-    """Longer prompts lose their oldest turns; what still does not fit is dropped and counted."""
-    heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.1
-    """Share of each pool, chosen by a hash of the id, that is never trained on."""
-    enable_thinking: bool | None = None
-    """Passed to the chat template where it knows the switch; absent: the template's default."""
-    date: datetime.date | None = None
-    """What chat templates take for today, `2026-11-29`; absent: the day on which the run began."""
-    accept_changes: bool = False
-    """Resume although files, tokenizer or chat template give other prompts than when the run began."""
-    unusable: NaturalInt = 0
-    """Records of a pool that may be left out, and are counted, because the chat template refuses them
-    or the tokenizer can read a part of their text only as a control token; one more is an error."""
 
 
 class HeldoutConfig(Config):
@@ -228,6 +124,16 @@ class AnswersConfig(Config):
     """Its records must have answers."""
     prompts: PositiveInt = 32
     """Number of held-out prompts."""
+
+
+class ProbeConfig(Config):
+    """How coherent the gradients of each branch are, and how much branches counteract (CaMOPD section
+    4.4), while a run of mopd or camopd trains."""
+
+    every: NaturalInt = 0
+    """Steps between measurements; 0: never."""
+    prompts: PositiveInt = 16
+    """Prompts of each branch, always the same ones. Each response takes a backward pass of its own."""
 
 
 class HeldoutEvalConfig(Config):
@@ -287,6 +193,34 @@ class CheckpointConfig(Config):
                 f"export_every: found {self.export_every}, expected a multiple of `every`, "
                 f"{self.every}, so that a run that is resumed has the students it exported"
             )
+
+
+class ChecksConfig(Config):
+    """Limits of the start-up checks, the error budget of FP8 scores, and bad steps that a run bears."""
+
+    max_mean_log_ratio: PositiveFloat = 0.02
+    """Largest mean |log pi - log mu| on the first batch."""
+    max_masked_fraction: Fraction = 0.005
+    """Largest share of tokens masked by the importance bounds on the first batch."""
+    fp8_every: NaturalInt = 50
+    """Where a model's precision is FP8: steps between comparisons of its scores with those of the same
+    weights in bf16, the first before the first step; 0: never."""
+    fp8_prompts: PositiveInt = 4
+    """Of each branch's pool, whose responses are compared; sampled outside the training stream."""
+    fp8_mean_gap_error: PositiveFloat = 0.02
+    """Largest |mean| error of the tokens' gaps, in nats."""
+    fp8_p99_gap_error: PositiveFloat = 1.0
+    """Largest |error| of a token's gap, in nats, the worst hundredth left out."""
+    fp8_rank_flips: Fraction = 0.1
+    """Largest share of a branch's pairs of responses whose scores stand in the other order."""
+    fp8_over_budget: Literal["bf16", "refuse"] = "bf16"
+    """Beyond a limit the run scores in bf16 from there on, and says so, or it ends. Training stays FP8."""
+    max_skipped_steps: NaturalInt = 0
+    """Steps in a row that are left out, changing no weight, where loss or gradient is not finite or a
+    spike. One more ends the run, which saves its state first."""
+    max_spike: PositiveFloat | None = None
+    """How many times further above the median of its branch's last 16 steps than these lie around it a
+    step's loss or gradient norm may be, e.g. 20; more is a spike. Absent: nothing is."""
 
 
 class LogConfig(Config):
@@ -388,3 +322,37 @@ class RunConfig(Config):
             yield f"evaluate.heldout.{name}.teacher", heldout.teacher, teachers
         for name, answers in self.evaluate.answers.items():
             yield f"evaluate.answers.{name}.pool", answers.pool, pools
+
+
+def scores_student(config: RunConfig) -> bool:
+    """Whether a pass before the step says what the student makes of them, and not the step itself."""
+    return config.algorithm.scores_student or bool(_dropout(config)) or _is_fp8(config)
+
+
+def lost_graphs(config: RunConfig) -> Iterator[str]:
+    """Why the graph of a forward cannot wait for the choice of samples."""
+    parallel = config.parallel
+    for key, found, allowed in (
+        ("parallel.pp", parallel.pp, "1"),  # its schedule goes backward right behind forward
+        ("parallel.ep", parallel.ep, "1"),  # ranks go backward together, whatever each has kept
+        ("parallel.recompute", parallel.recompute, "none or selective"),  # else nothing is kept
+        ("student.lora.dropout", f"{_dropout(config):g}", "0"),  # it would blur the gaps
+    ):
+        if str(found) not in allowed.split(" or "):
+            yield f"{key}: found {found} with selection kept_graph, expected {allowed}"
+    routed = config.rollout is not None and config.rollout.replay_routing
+    if routed and parallel.recompute != "none":  # a record waits for each recomputation
+        yield (
+            f"parallel.recompute: found {parallel.recompute} with selection kept_graph and "
+            "rollout.replay_routing, expected none"
+        )
+    if _is_fp8(config):  # whose scores have a budget of errors, and may go over to bf16
+        yield "precision: found FP8 with selection kept_graph, expected fp32 or bf16"
+
+
+def _dropout(config: RunConfig) -> float:
+    return config.student.lora.dropout if config.student.lora else 0.0
+
+
+def _is_fp8(config: RunConfig) -> bool:
+    return (config.student.precision or config.precision).startswith("fp8")

@@ -16,8 +16,8 @@ from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
+from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig
-from megadistill.config.schema import RowsSource
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.records import Record
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from megadistill.config.schema import DataConfig
+from megadistill.config.data import DataConfig
 from megadistill.data.files import files_of
 from megadistill.data.pools import PromptPool
 from megadistill.support.hashing import file_bytes, hash_of

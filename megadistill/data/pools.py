@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from megadistill.config.schema import DataConfig
+from megadistill.config.data import DataConfig
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import UnreadableTextError, answer_end, chat_ids, text_ids

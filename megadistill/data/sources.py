@@ -7,7 +7,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from megadistill.config.schema import (
+from megadistill.config.data import (
     DatasetSource,
     FileSource,
     PackagedSource,

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-from megadistill.config.refine import ServedConfig
+from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, KnownFile, Runtime, ShardArguments

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from megadistill.config.refine import ServedConfig
+from megadistill.config.inference import ServedConfig
 from megadistill.data.tokenizer import UnreadableTextError, answer_opening, chat_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.protocol import Item, MultiTurn

@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 
 from megadistill.config import EvaluateConfig
+from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
-from megadistill.config.refine import ServedConfig
-from megadistill.config.schema import DataConfig
+from megadistill.config.inference import ServedConfig
 from megadistill.data.files import files_of
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokenizer import load_tokenizer

@@ -16,7 +16,7 @@ import httpx2
 import openai
 from pydantic import Field, TypeAdapter, ValidationError
 
-from megadistill.config.refine import EndpointConfig, ServedConfig
+from megadistill.config.inference import EndpointConfig, ServedConfig
 from megadistill.inference.requests import ChatRequest, ChatResponse, open_thought, without_thinking
 
 log = logging.getLogger(__name__)

@@ -2,7 +2,7 @@
 
 from typing import Any, Self
 
-from megadistill.config.refine import ChatModelConfig, EndpointConfig, ServedConfig
+from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.resolve import HUB_NAME, local, locate, split_hub_name
 from megadistill.support.hashing import fingerprint

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import httpx2
 
-from megadistill.config.refine import ChatModelConfig, EndpointConfig, ServedConfig
+from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.data.tokenizer import answer_opening, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
 from megadistill.launch.runtime.node_context import free_port

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import KINDS, dump, kind_of
-from megadistill.config.refine import StagedConfig
+from megadistill.config.staged import StagedConfig
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork

@@ -8,8 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from megadistill.config import RunConfig
-from megadistill.config.passes import scores_student
-from megadistill.config.schema import ParallelConfig
+from megadistill.config.schema import ParallelConfig, scores_student
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware

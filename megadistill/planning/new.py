@@ -10,9 +10,9 @@ from typing import Any, Literal
 
 from megadistill.config import RunConfig, parse
 from megadistill.config.core_yaml import read_yaml
+from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.fields import Config
 from megadistill.config.rows import RowConfig
-from megadistill.config.schema import FileSource, PoolConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.model_card import render
 from megadistill.data.files import files_of, read_all

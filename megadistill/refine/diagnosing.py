@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
-from megadistill.config.refine import DiagnoseConfig, EngineConfig, FilterConfig, RewriteConfig
+from megadistill.config.inference import EngineConfig
+from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
 from megadistill.data.pools import stable_hash
 from megadistill.data.records import Record
 from megadistill.data.tokenizer import (

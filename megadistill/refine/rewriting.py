@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.config.refine import EngineConfig, RewriteConfig
+from megadistill.config.inference import EngineConfig
+from megadistill.config.refine import RewriteConfig
 from megadistill.config.rows import Message
 from megadistill.data.records import Record
 from megadistill.data.tokenizer import (

@@ -1,7 +1,7 @@
 """What a run knows of the student that it exports: method, data and figures, for its card."""
 
 from megadistill.config import RunConfig
-from megadistill.config.schema import DatasetSource
+from megadistill.config.data import DatasetSource
 from megadistill.convert.model_card import Origin, shown
 from megadistill.data.manifest import FILE
 from megadistill.metrics import read_metrics

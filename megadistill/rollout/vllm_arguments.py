@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from megadistill.config.refine import EngineConfig, ServedConfig
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.resolve import resolve
 from megadistill.rollout.model_files import kv_bytes_per_token, read_model_config
 from megadistill.support.processor import multiplies_bf16

@@ -16,10 +16,10 @@ from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, loa
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
-from megadistill.launch.gang import Gang
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import gone_if_refused
 from megadistill.launch.workflow.campaign import Campaign, load_begun
+from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.staged_work import (
     Stage,
     cancel,

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from statistics import median
 from typing import Any
 
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.megatron.training import require_finite
 
 log = logging.getLogger(__name__)

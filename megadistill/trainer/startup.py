@@ -8,9 +8,8 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import ConfigError, RunConfig
-from megadistill.config.checks import ChecksConfig
 from megadistill.config.distillation import BranchConfig
-from megadistill.config.schema import AnswersConfig, HeldoutConfig
+from megadistill.config.schema import AnswersConfig, ChecksConfig, HeldoutConfig
 from megadistill.convert.families import num_shared_ids
 from megadistill.data.manifest import FILE
 from megadistill.data.pools import PromptPool

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from megadistill.config import RunConfig, load
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.megatron.engine import STUDENT, Engine

@@ -13,8 +13,7 @@ import numpy as np
 
 from megadistill.algorithms.fp8_budget import PREFIX, gap_errors, rank_flips
 from megadistill.config import RunConfig
-from megadistill.config.checks import ChecksConfig
-from megadistill.config.schema import ModelConfig, Precision
+from megadistill.config.schema import ChecksConfig, ModelConfig, Precision
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import FloatArray, Sample
 from megadistill.verify.doctor import Finding

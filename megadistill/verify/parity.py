@@ -14,13 +14,12 @@ import torch
 from torch import Tensor
 
 from megadistill.config.algorithm import SftConfig
-from megadistill.config.batch import BatchConfig
+from megadistill.config.data import DataConfig, PoolConfig
 from megadistill.config.schema import (
-    DataConfig,
+    BatchConfig,
     ModelConfig,
     OptimizerConfig,
     ParallelConfig,
-    PoolConfig,
     RunConfig,
     StudentConfig,
 )

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms.fp8_budget import gap_errors, over_budget, rank_flips, score_errors
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from tests.tiny import decisions, float32, make_scored
 
 

@@ -27,8 +27,8 @@ from megadistill.config import (
     resolve_path,
 )
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
-from megadistill.config.passes import scores_student
-from megadistill.config.schema import FileSource, PackagedSource
+from megadistill.config.data import FileSource, PackagedSource
+from megadistill.config.schema import scores_student
 from tests.study.made import study_tree
 from tests.tiny import Tree, camopd_tree, sft_tree
 

@@ -10,8 +10,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
-from megadistill.config.schema import RowsSource
 from megadistill.data.files import BadRowError, Row, read_rows
 from megadistill.data.formats import read_options, to_record
 from megadistill.data.records import Record

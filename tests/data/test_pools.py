@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import PreTrainedTokenizerFast
 
-from megadistill.config.schema import DataConfig, FileSource, PackagedSource, PoolConfig
+from megadistill.config.data import DataConfig, FileSource, PackagedSource, PoolConfig
 from megadistill.data.pools import (
     PromptPool,
     answer_ids,

@@ -12,8 +12,7 @@ import pytest
 import yaml
 from datasets import Dataset, DatasetDict
 
-from megadistill.config.rows import Message, RowConfig
-from megadistill.config.schema import (
+from megadistill.config.data import (
     DatasetSource,
     FileSource,
     PackagedSource,
@@ -21,6 +20,7 @@ from megadistill.config.schema import (
     ReasoningGymSource,
     Source,
 )
+from megadistill.config.rows import Message, RowConfig
 from megadistill.data.files import count_rows, read_rows
 from megadistill.data.records import Record
 from megadistill.data.sources import check_pool, read_pool

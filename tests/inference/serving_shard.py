@@ -4,7 +4,7 @@ import os
 import sys
 from pathlib import Path
 
-from megadistill.config.refine import ServedConfig
+from megadistill.config.inference import ServedConfig
 from megadistill.inference import serving
 from megadistill.launch.workflow.shards import ShardArguments
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from megadistill.config.refine import EndpointConfig, ServedConfig
+from megadistill.config.inference import EndpointConfig, ServedConfig
 from megadistill.inference.chat import ChatError, ChatModel, Usage, open_endpoint, run_each
 from megadistill.inference.requests import (
     ChatRequest,

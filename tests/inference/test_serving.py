@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from megadistill.config.refine import EngineConfig, ServedConfig
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.inference import serving
 from megadistill.inference.chat import Usage
 from megadistill.inference.requests import ChatRequest, SamplingParams

@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config.refine import StagedConfig
+from megadistill.config.staged import StagedConfig
 from megadistill.inference.staging import begin
 from megadistill.launch.runtime.node import open_run
 from megadistill.rundir import RunDir

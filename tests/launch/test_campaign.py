@@ -17,10 +17,10 @@ from megadistill.cli import main
 from megadistill.config import read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import WorkConfig
-from megadistill.launch.gang import Gang, computed
 from megadistill.launch.workflow import staged_work
 from megadistill.launch.workflow.campaign import Campaign, inherit
 from megadistill.launch.workflow.commands import with_resources
+from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.launch.workflow.stages import add_job
 from tests.launch.configs import make_config, settings

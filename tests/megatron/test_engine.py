@@ -14,8 +14,7 @@ from torch import Tensor
 
 from megadistill.algorithms.coherence import coherence, interference
 from megadistill.config.algorithm import CamopdConfig, SelectiveBranchConfig
-from megadistill.config.batch import BatchConfig
-from megadistill.config.schema import ModelConfig, OptimizerConfig, ParallelConfig
+from megadistill.config.schema import BatchConfig, ModelConfig, OptimizerConfig, ParallelConfig
 from megadistill.convert.families import read_spec
 from megadistill.head import VocabularyHead
 from megadistill.losses import answer_conditioned, full_vocabulary, policy_gradient

@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.config import PrepareConfig, load, parse
-from megadistill.config.schema import FileSource, PoolConfig
+from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.pools import is_heldout
 from megadistill.data.records import MEDICAL_CHOICE, MEDICAL_OPEN
 from megadistill.data.sources import read_pool

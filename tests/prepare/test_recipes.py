@@ -10,7 +10,7 @@ import yaml
 
 from megadistill.cli.check import problem_of
 from megadistill.config import PrepareConfig, RunConfig, load
-from megadistill.config.schema import PoolConfig
+from megadistill.config.data import PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.prepare.mixture import quotas
 from megadistill.prepare.pipeline import run_preparation

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from megadistill.config.refine import EndpointConfig, FusionConfig
+from megadistill.config.inference import EndpointConfig
+from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
 from megadistill.inference.chat import open_endpoint
 from megadistill.inference.templates import load_template

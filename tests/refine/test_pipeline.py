@@ -12,7 +12,7 @@ from datasets import Dataset
 
 from megadistill.cli import main
 from megadistill.config import RefineConfig, load
-from megadistill.config.schema import FileSource, PoolConfig
+from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.sources import read_pool
 from megadistill.refine.assembly import describe
 from megadistill.refine.pipeline import run_refinement

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config.refine import EngineConfig, ServedConfig
+from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.inference.serving import serve_command
 from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments, vllm_environment
 from tests.broken_packages import write_package

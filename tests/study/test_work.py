@@ -10,8 +10,8 @@ import yaml
 from megadistill.config import StudyConfig, parse
 from megadistill.config.campaign import StageConfig
 from megadistill.config.study import PAGE
-from megadistill.launch.gang import Gang
 from megadistill.launch.workflow.campaign import Campaign
+from megadistill.launch.workflow.run_stage import Gang
 from megadistill.rundir import RunDir
 from megadistill.study import work
 from megadistill.study.figures import HEAVY

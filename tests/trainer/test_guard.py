@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.trainer.guard import WINDOW, Guard
 
 pytestmark = pytest.mark.megatron

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from megadistill.config.checks import ChecksConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.rollout.connection import EngineTimeoutError
 from megadistill.verify import engines, environment, fp8, head, layers, loop, slurm
 from megadistill.verify.findings import StageContext

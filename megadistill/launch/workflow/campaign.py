@@ -23,11 +23,11 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import Kind
 from megadistill.launch.allowed_paths import check_root
-from megadistill.launch.gang import Gang, computed
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import JOBS, gone_if_refused
 from megadistill.launch.workflow.commands import CommandArguments, with_resources, work_shards
+from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.staged_work import (
     Stage,

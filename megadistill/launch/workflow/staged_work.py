@@ -30,7 +30,6 @@ from rich.text import Text
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
-from megadistill.launch.gang import Gang
 from megadistill.launch.runtime.node_context import complaint_of
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import STOPPED
@@ -44,6 +43,7 @@ from megadistill.launch.slurm import (
     settled_jobs,
 )
 from megadistill.launch.workflow.commands import command_shard
+from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, Shard, ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord, StageState, read_jobs
 from megadistill.support.atomic import write_atomic
