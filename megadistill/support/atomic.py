@@ -5,13 +5,14 @@ deleted; what a killed writer left, `remove_torn` deletes. `sync=False` does not
 which takes a minute on a busy one: for what need not survive a crash of the machine.
 """
 
-import fcntl
 import os
 import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+
+from megadistill.support.locks import try_lock_directory
 
 RANDOM_BYTES = 4
 """In the other name, as hexadecimal digits."""
@@ -116,8 +117,8 @@ def remove_torn(directory: Path, name: str = "*") -> None:
     a directory that somebody writes stays."""
     for left in directory.glob(f".{name}.{'[0-9a-f]' * 2 * RANDOM_BYTES}.tmp"):
         if left.is_dir():
-            with _held(left) as is_ours:
-                if is_ours:
+            with try_lock_directory(left) as acquired:
+                if acquired:
                     shutil.rmtree(left)
         else:
             left.unlink()
@@ -138,24 +139,8 @@ def _new_directory(made: Path, target: Path) -> Iterator[None]:
     """Inside it nobody else's `remove_torn` deletes what is made here of `target`."""
     with _named(made, target):
         made.mkdir()
-        with _held(made):
+        with try_lock_directory(made):
             yield
-
-
-@contextmanager
-def _held(directory: Path) -> Iterator[bool]:
-    """Whether nobody else holds it; it is ours until the block, or this process, ends."""
-    handle, is_ours = os.open(directory, os.O_RDONLY), True
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        is_ours = False
-    except OSError:  # a file system without locks
-        pass
-    try:
-        yield is_ours
-    finally:
-        os.close(handle)
 
 
 @contextmanager
