@@ -1,1 +1,1 @@
-"""Prompts and sequences: sources, pools, templates, packing."""
+"""Training data: file readers, sources, prompt pools, tokenization and sequence packing."""

@@ -1,4 +1,4 @@
-"""What a run reads its prompts from and with, as marks that tell whether it is still the same."""
+"""Fingerprints a run's data and tokenizer, so that changes are detected on resume."""
 
 from __future__ import annotations
 
@@ -16,15 +16,19 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 FILE = " file "
-"""In the keys of files, which say why prompts have changed, where they have."""
+"""Substring of the keys that describe files. These only help explain why a pool has changed."""
 
 
 def manifest(
     config: DataConfig, tokenizer: PreTrainedTokenizerBase, pools: Mapping[str, PromptPool]
 ) -> dict[str, str]:
-    """Key -> mark: of the tokenizer, its chat template, each file, and each pool as it was read."""
+    """Return fingerprints of the tokenizer, its chat template, each data file and each pool.
+
+    Keys and values are saved in the run directory and compared on resume, so their wording must not
+    change.
+    """
     vocabulary = sorted(tokenizer.get_vocab().items())
-    marks = {
+    fingerprints = {
         "the tokenizer's vocabulary": hash_of([json.dumps(vocabulary).encode()]),
         "the chat template": hash_of([str(tokenizer.chat_template).encode()]),
     }
@@ -32,20 +36,22 @@ def manifest(
         for index, source in enumerate(config.pools[name].sources):
             key = f"data.pools.{name}.sources[{index}]{FILE}"
             for file in files_of(source.location):
-                marks |= {f"{key}{path}": mark for path, mark in _marks(file)}
+                fingerprints |= {
+                    f"{key}{path}": fingerprint for path, fingerprint in _file_fingerprints(file)
+                }
         prompts = (
             json.dumps([prompt.id, prompt.token_ids, prompt.answer]).encode()
             for prompt in (*pool.train, *pool.heldout)
         )
-        marks[f"data.pools.{name}"] = (
+        fingerprints[f"data.pools.{name}"] = (
             f"{len(pool.train)} prompts to train on, {len(pool.heldout)} held out, "
             f"{pool.num_dropped} too long, {pool.num_unusable} unusable, {hash_of(prompts)}"
         )
-    return marks
+    return fingerprints
 
 
-def _marks(file: Path) -> Iterator[tuple[Path, str]]:
-    """Of a file, or of those of a directory."""
-    for found in sorted(file.rglob("*")) if file.is_dir() else [file]:
-        if found.is_file():
-            yield found, f"{found.stat().st_size} bytes, {hash_of(file_bytes(found))}"
+def _file_fingerprints(file: Path) -> Iterator[tuple[Path, str]]:
+    """Yield the size and hash of a file, or of every file in a directory."""
+    for member in sorted(file.rglob("*")) if file.is_dir() else [file]:
+        if member.is_file():
+            yield member, f"{member.stat().st_size} bytes, {hash_of(file_bytes(member))}"

@@ -1,7 +1,7 @@
-"""Prompt pools: rendered, tokenized, split, and drawn in an order that is a pure function.
+"""Builds tokenized prompt pools with a held-out split and a deterministic sampling order.
 
-A draw is (pool, position): position counts every prompt ever drawn from the pool, so a resumed
-run needs one integer a pool to continue exactly where it was.
+A prompt is drawn by its position, which counts all prompts drawn from the pool so far. A resumed
+run therefore needs only one integer per pool to continue exactly where it stopped.
 """
 
 from __future__ import annotations
@@ -26,26 +26,26 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 TURN = "::turn-"
-"""In a record's id, between its conversation's and the number of its answer's turn."""
+"""Separator in a record ID between the conversation's ID and the answer's turn number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptPool:
-    """The prompts of one pool; `train` and `heldout` share no id and no text."""
+    """The prompts of one pool. No ID or text appears in both `train` and `heldout`."""
 
     name: str
     train: Sequence[Prompt]
     heldout: Sequence[Prompt]
     num_dropped: int
-    """Records that were too long, even with one turn, or with their answer."""
+    """Number of records that were too long, even when cut to one turn or because of their answer."""
     seed: int
     num_unusable: int = 0
-    """Records that the tokenizer or its chat template cannot read."""
+    """Number of records that the tokenizer or its chat template rejected."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
-        """Prompts number `position` to `position + count` of an endless stream.
+        """Return `count` prompts of an infinite stream, starting at `position`.
 
-        Without replacement inside a pass over the pool; every pass has its own order.
+        Each epoch samples the pool without replacement and has its own shuffle.
         """
         size = len(self.train)
         orders = {
@@ -57,8 +57,8 @@ class PromptPool:
             for number in range(position, position + count)
         ]
 
-    def _order(self, pass_index: int) -> Sequence[int]:
-        key = [self.seed, stable_hash(self.name) % 2**32, pass_index]
+    def _order(self, epoch: int) -> Sequence[int]:
+        key = [self.seed, stable_hash(self.name) % 2**32, epoch]
         order: Sequence[int] = np.random.default_rng(key).permutation(len(self.train)).tolist()
         return order
 
@@ -72,16 +72,16 @@ def make_pools(
     max_answered: int | None = None,
     answered: Collection[str] = (),
 ) -> dict[str, PromptPool]:
-    """Read, render and split the pools `names`.
+    """Read, tokenize and split the named pools.
 
-    `max_answered` bounds prompt and answer together, for algorithms that train on answers. Raises
-    `ValueError` when a pool is empty, two of its records share an id, or one that is trained on has no
-    answer though the pool is among `answered`.
+    `max_answered` limits the combined length of prompt and answer, for algorithms that train on
+    answers. Raises `ValueError` if a pool is empty, if two of its records share an ID, or if a pool
+    listed in `answered` has a training prompt without an answer.
     """
     pools = {name: _make_pool(name, config, tokenizer, seed, max_answered) for name in names}
     for name in pools.keys() & answered:
-        if without := [prompt for prompt in pools[name].train if prompt.answer is None]:
-            answer_ids(without[0], tokenizer)  # says what is missing
+        if unanswered := [prompt for prompt in pools[name].train if prompt.answer is None]:
+            answer_ids(unanswered[0], tokenizer)  # Raises an error that names the record.
     return pools
 
 
@@ -94,7 +94,8 @@ def _make_pool(
 ) -> PromptPool:
     train: list[Prompt] = []
     heldout: list[Prompt] = []
-    first_with: dict[int, str] = {}  # text -> id: records of one text lie on one side of the split
+    # Records with the same text are split by the first one's ID, so they land on the same side.
+    first_id_by_text: dict[int, str] = {}
     num_dropped = num_unusable = 0
     for record in read_pool(config.pools[name], f"data.pools.{name}"):
         try:
@@ -108,16 +109,19 @@ def _make_pool(
         if prompt is None or is_too_long:
             num_dropped += 1
             continue
-        text = stable_hash(json.dumps(prompt.messages))
-        if is_heldout(first_with.setdefault(text, record.id), config.heldout_fraction):
+        text_hash = stable_hash(json.dumps(prompt.messages))
+        if is_heldout(first_id_by_text.setdefault(text_hash, record.id), config.heldout_fraction):
             heldout.append(prompt)
         else:
             train.append(prompt)
     if not train:
+        too_long = f"data.max_prompt_tokens = {config.max_prompt_tokens}"
+        if max_answered is not None:
+            too_long += f", or than {max_answered} tokens with their answer"
         raise ValueError(
-            f"data.pools.{name}: no prompt is left to train on ({num_dropped} were "
-            f"longer than data.max_prompt_tokens = {config.max_prompt_tokens}, or with their "
-            f"answer than {max_answered}; {len(heldout)} are held out)"
+            f"data.pools.{name}: no prompt is left to train on ({num_dropped} were longer than "
+            f"{too_long}, and {len(heldout)} are held out). Add data, raise the length limit, or "
+            "lower data.heldout_fraction."
         )
     return PromptPool(
         name=name,
@@ -130,35 +134,36 @@ def _make_pool(
 
 
 def is_heldout(record_id: str, fraction: float) -> bool:
-    """Whether a record is never trained on: a hash of its id, so it stays so as a set grows.
+    """Return whether a record is held out from training.
 
-    Turns of one conversation lie on one side, since each repeats those before.
+    The split depends only on a hash of the ID, so it is stable when the dataset grows. All turns of
+    a conversation land on the same side, because each one contains the earlier ones.
     """
     return stable_hash(record_id.partition(TURN)[0]) % 10_000 < fraction * 10_000
 
 
 def stable_hash(text: str) -> int:
-    """The same 63-bit number in every process."""
+    """Return a 63-bit hash that, unlike `hash`, is the same in every process."""
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
 
 
 def answer_ids(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """The reference answer as the student would write it: its tokens and the end token.
+    """Tokenize the reference answer and append the end token, as the student would generate it.
 
-    Raises `ValueError` when the prompt has no answer.
+    Raises `ValueError` if the prompt has no answer.
     """
     if prompt.answer is None:
         raise ValueError(
-            f"data.pools.{prompt.pool}: record {prompt.id!r} has no answer, which sft needs; "
-            "set `answer` of its source, or leave the record out"
+            f"data.pools.{prompt.pool}: record {prompt.id!r} has no answer, which SFT and RAFT "
+            "need. Set `answer` in its source, or remove the record."
         )
-    with _record(prompt.pool, prompt.id):
+    with _record_context(prompt.pool, prompt.id):
         return [*text_ids(prompt.answer, tokenizer), *answer_end(tokenizer)]
 
 
 @contextmanager
-def _record(pool: str, record_id: str) -> Iterator[None]:
-    """Lets what makes a text unreadable name its record."""
+def _record_context(pool: str, record_id: str) -> Iterator[None]:
+    """Prefix any `UnreadableTextError` with the pool and the record ID."""
     try:
         yield
     except UnreadableTextError as error:
@@ -168,25 +173,28 @@ def _record(pool: str, record_id: str) -> Iterator[None]:
 def _render(
     record: Record, pool: str, config: DataConfig, tokenizer: PreTrainedTokenizerBase
 ) -> Prompt | None:
-    """Token ids by the chat template; drops the oldest turns that do not fit, None if one is too long."""
+    """Apply the chat template, dropping the oldest turns until the prompt fits.
+
+    The system message is always kept. Returns None if even the last user turn is too long.
+    """
     messages = list(record.messages)
     first = 1 if messages[0]["role"] == "system" else 0
 
     def ids_from(start: int) -> Sequence[int]:
-        left = messages[:first] + messages[start:]
-        with _record(pool, record.id):
-            return chat_ids(left, tokenizer, config.enable_thinking, config.date)
+        remaining = messages[:first] + messages[start:]
+        with _record_context(pool, record.id):
+            return chat_ids(remaining, tokenizer, config.enable_thinking, config.date)
 
     start, token_ids = first, ids_from(first)
-    if len(token_ids) > config.max_prompt_tokens:  # no conversation begins with an answer
-        turns = range(first + 1, len(messages))
-        begins = [at for at in turns if messages[at]["role"] == "user"]
-        found = bisect_left(
-            begins, True, key=lambda at: len(ids_from(at)) <= config.max_prompt_tokens
+    if len(token_ids) > config.max_prompt_tokens:
+        # The shortened conversation must still start with a user turn.
+        starts = [i for i in range(first + 1, len(messages)) if messages[i]["role"] == "user"]
+        first_fit = bisect_left(
+            starts, True, key=lambda i: len(ids_from(i)) <= config.max_prompt_tokens
         )
-        if found == len(begins):
+        if first_fit == len(starts):
             return None
-        start = begins[found]
+        start = starts[first_fit]
         token_ids = ids_from(start)
     return Prompt(
         id=record.id,
@@ -200,7 +208,7 @@ def _render(
 def _is_too_long(
     prompt: Prompt, tokenizer: PreTrainedTokenizerBase, max_answered: int | None
 ) -> bool:
-    """Whether prompt and answer together are; never without a bound, or without an answer."""
+    """Return whether the prompt has an answer and the two together exceed `max_answered`."""
     if max_answered is None or prompt.answer is None:
         return False
     return len(prompt.token_ids) + len(answer_ids(prompt, tokenizer)) > max_answered

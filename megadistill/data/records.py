@@ -1,4 +1,4 @@
-"""A prompt with its answer kept apart, and how a question is put."""
+"""The `Record` type, an untokenized prompt with its answer, and its conversion to chat messages."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -9,7 +9,7 @@ MEDICAL_SYSTEM = (
     "You are a careful medical reasoning assistant. You give educational information, say what is "
     "uncertain, and recommend professional care when it is needed."
 )
-"""System message of CaMOPD's medical prompt (Fig. 7), in our words."""
+"""System message of CaMOPD's medical prompt (Fig. 7), paraphrased."""
 
 MEDICAL_CHOICE = "Please reason step by step and give the final answer choice at the end."
 MEDICAL_OPEN = (
@@ -20,31 +20,31 @@ MEDICAL_OPEN = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
-    """A prompt before any tokenizer has seen it, and its answer."""
+    """An untokenized prompt and its optional answer."""
 
     id: str
     prompt: str | tuple[Message, ...]
-    """A question, or chat turns up to the answer."""
+    """A question, or the chat messages that precede the answer."""
     options: Mapping[str, str] | None = None
-    """Of a question: letter -> text."""
+    """Multiple-choice options, by letter."""
     answer: str | None = None
     part: str = ""
-    """The share of a mixture to which it belongs."""
+    """Name of the data mixture's part that the record belongs to."""
     index: int = 0
-    """Position in a refinement's input."""
+    """Position in the input of a refinement."""
     problem: str | None = None
-    """Why it is not refined."""
+    """The reason the record is not refined, if any."""
 
     @property
     def messages(self) -> tuple[Message, ...]:
-        """The chat turns; of a question its text with the options below."""
+        """The chat messages. A question becomes one user message, followed by its options."""
         if not isinstance(self.prompt, str):
             return self.prompt
         return ({"role": "user", "content": "\n".join(self._lines())},)
 
     @property
     def medical_messages(self) -> tuple[Message, ...]:
-        """CaMOPD's medical prompt: a question with options as a choice, without them as an open one."""
+        """The messages in CaMOPD's medical format: multiple-choice or open-ended."""
         if not isinstance(self.prompt, str):
             return self.prompt
         lines = [*self._lines(), MEDICAL_CHOICE if self.options else MEDICAL_OPEN]
@@ -55,13 +55,13 @@ class Record:
 
     @property
     def raw_answer(self) -> str:
-        """The answer, of a record that must have one."""
+        """The answer of a record that is known to have one."""
         assert self.answer is not None, f"record {self.id!r} has no answer"
         return self.answer
 
     @property
     def question(self) -> str:
-        """What a reader of one text needs: the user's turn, or the whole chat where it has more."""
+        """The prompt as one string: its only message, or a transcript if there are several."""
         turns = self.messages
         if len(turns) == 1:
             return turns[0]["content"]
@@ -69,7 +69,7 @@ class Record:
 
     @property
     def bare_text(self) -> str:
-        """What is compared with other texts: the prompt without system message, roles and letters."""
+        """The text used to compare prompts, without the system message, roles or option letters."""
         if isinstance(self.prompt, str):
             return "\n".join([self.prompt, *(self.options or {}).values()])
         return "\n".join(turn["content"] for turn in self.prompt if turn["role"] != "system")

@@ -1,1 +1,1 @@
-"""RAFT's stage 1: raw answers are rewritten, filtered by meaning, and fused with the rewrites."""
+"""Stage 1 of RAFT: rewrite raw answers, filter the rewrites by similarity, and fuse the two."""

@@ -1,4 +1,4 @@
-"""Overlap and style of a refined and a raw answer; pure functions."""
+"""Overlap and style metrics that compare a refined answer with the raw answer."""
 
 import re
 from collections import Counter
@@ -13,7 +13,7 @@ _UNSPACED = "".join(
         "\u3400-\u4dbf\u4e00-\u9fff\uf900-\ufaff\U00020000-\U0003ffff",  # Chinese characters
     )
 )
-"""Ranges of the scripts that put no blanks between words."""
+"""Unicode ranges of the scripts that are written without spaces between words."""
 _WORD = re.compile(rf"[{_UNSPACED}]|[^\W{_UNSPACED}]+")
 STYLE = {
     "headings": re.compile(r"^#{1,6} ", re.MULTILINE),
@@ -23,47 +23,50 @@ STYLE = {
 
 
 def words_of(text: str) -> list[str]:
-    """Words in lower case, without punctuation; a character is one where no blanks part words."""
+    """Split text into lowercase words. In scripts without spaces, each character is a word."""
     return _WORD.findall(text.lower())
 
 
 def containment(new: Words, old: Words, n: int) -> float | None:
-    """Share of the n-grams of `new` that `old` has too, as multisets; None if there are none."""
-    grams = Counter(zip(*(new[k:] for k in range(n)), strict=False))
-    known = Counter(zip(*(old[k:] for k in range(n)), strict=False))
-    total = sum(grams.values())
-    return sum((grams & known).values()) / total if total else None
+    """Return the fraction of the n-grams of `new` that also occur in `old`.
+
+    N-grams are counted as multisets. Returns None if `new` has no n-grams.
+    """
+    new_grams = Counter(zip(*(new[k:] for k in range(n)), strict=False))
+    old_grams = Counter(zip(*(old[k:] for k in range(n)), strict=False))
+    total = sum(new_grams.values())
+    return sum((new_grams & old_grams).values()) / total if total else None
 
 
 def rouge_l(new: Words, old: Words) -> float:
-    """F1 of the longest common subsequence."""
+    """Compute ROUGE-L, the F1 score of the longest common subsequence."""
     common = common_subsequence(new, old)
     return 2 * common / (len(new) + len(old)) if new or old else 1.0
 
 
 def common_subsequence(first: Words, second: Words) -> int:
-    """Length of the longest common subsequence, by the bits of one integer (Hyyrö 2004)."""
-    places: dict[str, int] = {}
+    """Return the length of the longest common subsequence (bit-parallel; Hyyrö 2004)."""
+    match_masks: dict[str, int] = {}
     for position, word in enumerate(first):
-        places[word] = places.get(word, 0) | 1 << position
-    everything = (1 << len(first)) - 1
-    row = everything
+        match_masks[word] = match_masks.get(word, 0) | 1 << position
+    all_ones = (1 << len(first)) - 1
+    row = all_ones
     for word in second:
-        hits = row & places.get(word, 0)
-        row = ((row + hits) | (row - hits)) & everything
+        hits = row & match_masks.get(word, 0)
+        row = ((row + hits) | (row - hits)) & all_ones
     return len(first) - row.bit_count()
 
 
 def copy_rate(new: Words, old: Words) -> float:
-    """Length of the longest run of words common to both, by the length of `new`."""
+    """Return the length of the longest shared run of words, divided by the length of `new`."""
     return common_run(old, new) / len(new) if new else 0.0
 
 
 def common_run(text: Words, other: Words) -> int:
-    """Length of the longest run of words in both.
+    """Return the length of the longest contiguous run of words that both texts share.
 
-    Each word becomes one character, so that runs are looked for by the search of strings, whose time
-    is linear; difflib takes the square where a model repeats itself.
+    Each word is mapped to one character so that linear-time substring search can be used. difflib
+    takes quadratic time on repetitive model output.
     """
     characters: dict[str, str] = {}
     first, second = (
@@ -78,7 +81,7 @@ def common_run(text: Words, other: Words) -> int:
 
 
 def style_of(text: str, num_tokens: int) -> dict[str, float]:
-    """Headings, list items and bold passages per 100 tokens."""
+    """Count headings, list items and bold passages per 100 tokens."""
     return {
         name: 100 * len(pattern.findall(text)) / max(num_tokens, 1)
         for name, pattern in STYLE.items()

@@ -1,8 +1,9 @@
-"""Finished rows of a shard: Parquet files of a fixed number of rows, each whole or absent.
+"""Saves a shard's rows in fixed-size Parquet blocks, so that interrupted work can resume.
 
-A row is named by a hash of what it depends on, its key. A shard takes the rows that are there already:
-its own, and those of shards that an earlier call of its stage had, so that other sizes, another number
-of shards or one more row of input repeat nothing. A row that failed has no key, and is made again.
+Each block is written atomically. Each row has a key, the hash of everything it depends on. A shard
+reuses any saved row with a matching key, whether it wrote the row itself or a shard from an earlier
+invocation of the stage did. Changing the block size or the number of shards, or adding input rows,
+therefore recomputes nothing. A failed row is saved without a key and is retried.
 """
 
 import json
@@ -24,42 +25,51 @@ from megadistill.support.hashing import content_hash
 log = logging.getLogger(__name__)
 
 Item = TypeVar("Item")
-Row = dict[str, Any]  # values of several types, as its columns say
+Row = dict[str, Any]
 Columns = Mapping[str, Any]
-"""Column name -> pyarrow's name of a simple type, or a pyarrow type."""
+"""Maps each column name to a pyarrow type, or to the name of a primitive one."""
 KEY = "key"
 PROGRESS_S = 5.0
-"""Least time between two lines of progress in a shard's log."""
+"""Minimum number of seconds between two progress lines in a shard's log."""
 EXTENT = {
-    *("records", "rewrites", "similarities", "items", "answers"),
-    *("part", "of", "block", "limit", "tau", "benchmark"),
+    "records",
+    "rewrites",
+    "similarities",
+    "items",
+    "answers",
+    "part",
+    "of",
+    "block",
+    "limit",
+    "tau",
+    "benchmark",
 }
-"""Arguments that say which rows a shard makes, and not how."""
+"""Shard arguments that only select which rows to compute. Row keys do not depend on them."""
 
 
 class RowNamer:
-    """Makes a row's key of a shard's arguments and of what the row is made from."""
+    """Computes a row's key from the shard's arguments and the row's JSON-serializable inputs."""
 
     def __init__(self, arguments: ShardArguments) -> None:
         settings = arguments.model_dump(mode="json", context=FOR_KEY, exclude=EXTENT)
         self._settings = content_hash([FORMAT, type(arguments).__name__, settings])
 
-    def __call__(self, *content: Any) -> str:  # plain JSON values
+    def __call__(self, *content: Any) -> str:
         return content_hash([self._settings, *content])
 
 
 class Blocks:
-    """The rows of one shard by position, saved `size` at a time.
+    """The rows of one shard, indexed by position and saved in blocks of `size` rows.
 
-    A block is written when its last row has come, so what a killed shard loses is at most the
-    blocks in work; what it finds again it does not repeat. One that ends by an error or is asked to stop
-    inside a `with` loses nothing.
+    A block is written as soon as it is complete, so a killed shard loses only its incomplete
+    blocks. Used as a context manager, it also saves those when an exception or a stop request ends
+    the shard.
     """
 
     def __init__(
         self, directory: Path, columns: Columns, labels: Sequence[Row], *, size: int
     ) -> None:
-        """`labels`: what is known of each row beforehand, its `key` among it."""
+        """Load the saved rows. `labels` holds each row's `key` and other predetermined columns."""
         self.directory = directory
         self.size = size
         self._labels = labels
@@ -68,40 +78,42 @@ class Blocks:
         self._saved: set[int] = set()
         remove_torn(directory)
         (directory / FAILED).unlink(missing_ok=True)
-        self._take_what_is_there()
-        self._wanted, self._made = len(self.missing()), 0
-        self._begun = self._said = time.monotonic()
+        self._reuse_saved_rows()
+        self._num_needed = len(self.missing())
+        self._num_added = 0
+        self._start_time = self._last_log_time = time.monotonic()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Save the rows of unfinished blocks, which the next try finds by their keys."""
-        rows = [row for some in self._pending.values() for row in some.values() if row[KEY]]
+        """Save the rows of incomplete blocks, so that the next attempt can find them by key."""
+        rows = [row for block in self._pending.values() for row in block.values() if row[KEY]]
         if rows:
             write_rows(self.directory / "rest.parquet", rows, self._columns)
 
     def missing(self) -> list[int]:
-        """Positions whose row is not there, in order."""
+        """Return the positions that have no row yet, in order."""
         taken = {position for rows in self._pending.values() for position in rows}
         positions = range(len(self._labels))
         return [p for p in positions if p // self.size not in self._saved and p not in taken]
 
     def add(self, position: int, row: Row, *, failed: bool = False) -> None:
-        """Take the new row of a position, and now and then log how far the shard is."""
-        self._keep(position, row, failed=failed)
-        self._made += 1
-        if (now := time.monotonic()) - self._said >= PROGRESS_S:
-            self._said, left = now, self._wanted - self._made
-            eta = timedelta(seconds=round((now - self._begun) / self._made * left))
-            # An engine works on many rows at once, so that its first ones say nothing of its pace.
-            ahead = f", ETA {eta}" if 10 * self._made >= self._wanted else ""
-            log.info("%d of %d rows%s", len(self._labels) - left, len(self._labels), ahead)
+        """Add the row at `position`, and log progress periodically."""
+        self._store(position, row, failed=failed)
+        self._num_added += 1
+        if (now := time.monotonic()) - self._last_log_time >= PROGRESS_S:
+            self._last_log_time = now
+            remaining = self._num_needed - self._num_added
+            eta = timedelta(seconds=round((now - self._start_time) / self._num_added * remaining))
+            # An engine generates many rows concurrently, so the first few give a poor estimate.
+            suffix = f", ETA {eta}" if 10 * self._num_added >= self._num_needed else ""
+            log.info("%d of %d rows%s", len(self._labels) - remaining, len(self._labels), suffix)
 
-    def _keep(self, position: int, row: Row, *, failed: bool = False) -> None:
+    def _store(self, position: int, row: Row, *, failed: bool = False) -> None:
         number = position // self.size
         pending = self._pending.setdefault(number, {})
-        assert position not in pending, f"position {position} came twice"
+        assert position not in pending, f"position {position} was added twice"
         pending[position] = {**row, **self._labels[position], **({KEY: None} if failed else {})}
         if len(pending) < min(self.size, len(self._labels) - number * self.size):
             return
@@ -113,7 +125,7 @@ class Blocks:
         self._saved.add(number)
 
     def join(self, name: str) -> None:
-        """Make one file of all blocks, in their place unless some rows are to be made again."""
+        """Concatenate the blocks into one file, and delete them unless some rows need a retry."""
         rows = read_blocks([self.directory])
         assert len(rows) == len(self._labels), f"found {len(rows)} of {len(self._labels)} rows"
         write_rows(self.directory / name, rows, self._columns)
@@ -124,7 +136,7 @@ class Blocks:
     def _file(self, number: int) -> Path:
         return self.directory / f"block-{number:06d}.parquet"
 
-    def _take_what_is_there(self) -> None:
+    def _reuse_saved_rows(self) -> None:
         wanted: dict[str, list[int]] = {}
         for position, label in enumerate(self._labels):
             number = position // self.size
@@ -136,10 +148,10 @@ class Blocks:
             if wanted.keys() & set(_keys_in(file)):
                 for row in read_rows_of(file):
                     for position in wanted.pop(row[KEY], ()):
-                        self._keep(position, row)
+                        self._store(position, row)
 
     def _sources(self) -> list[Path]:
-        """Files of this shard, and of those that its stage has no more."""
+        """List the Parquet files of this shard and of the stage's superseded shards."""
         folders = [self.directory]
         shards = self.directory.parents[1]
         if (file := shards.parent / EARLIER).exists():
@@ -148,7 +160,7 @@ class Blocks:
 
 
 def _keys_in(file: Path) -> list[str | None]:
-    """The keys of a file's rows; of none that is there, or has no keys, one that is missing."""
+    """Return the keys of a file's rows, or `[None]` if the file or its key column is missing."""
     if not file.exists() or KEY not in pq.read_schema(file).names:
         return [None]
     keys: list[str | None] = pq.read_table(file, columns=[KEY])[KEY].to_pylist()
@@ -156,12 +168,12 @@ def _keys_in(file: Path) -> list[str | None]:
 
 
 def part_of(items: Sequence[Item], part: int, of: int) -> Sequence[Item]:
-    """The contiguous share of one of `of` shards; shares differ by at most one item."""
+    """Return slice `part` of `of` contiguous slices, whose sizes differ by at most one."""
     return items[len(items) * part // of : len(items) * (part + 1) // of]
 
 
 def read_blocks(directories: Iterable[Path]) -> list[Row]:
-    """The rows of finished shards, in order."""
+    """Read the rows of finished shards, in order."""
     return [
         row
         for directory in directories
@@ -171,19 +183,19 @@ def read_blocks(directories: Iterable[Path]) -> list[Row]:
 
 
 def write_rows(file: Path, rows: Sequence[Row], columns: Columns) -> None:
-    """Write a Parquet file that `datasets.load_dataset` reads, so that it is whole or absent."""
-    import datasets  # noqa: PLC0415 - slow to import, and a reader does without
+    """Atomically write a Parquet file that `datasets.load_dataset` can read."""
+    import datasets  # noqa: PLC0415 - slow to import, and not needed for reading
 
     datasets.disable_progress_bars()
     schema = pa.schema(
         [(name, getattr(pa, t)() if isinstance(t, str) else t) for name, t in columns.items()]
     )
     table = datasets.Dataset(pa.Table.from_pylist([dict(row) for row in rows], schema=schema))
-    with atomic_file(file) as made:
-        table.to_parquet(made)
+    with atomic_file(file) as temporary:
+        table.to_parquet(temporary)
 
 
 def read_rows_of(file: Path) -> list[Row]:
-    """Every row of a Parquet file."""
+    """Read all rows of a Parquet file."""
     rows: list[Row] = pq.read_table(file).to_pylist()
     return rows

@@ -1,4 +1,4 @@
-"""Reasons to reject a rewrite or a fused answer: empty, talking of its task, or another result."""
+"""Rejects generated answers that are empty, mention the task, or change the final answer."""
 
 import re
 import string
@@ -18,7 +18,7 @@ APOSTROPHE = "\u2019"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rules:
-    """The reject list and whether a final answer must stay."""
+    """Banned phrases and openings, and whether the final answer must be preserved."""
 
     phrases: Sequence[str]
     openings: Sequence[str]
@@ -26,7 +26,7 @@ class Rules:
 
 
 def rejection_reason(text: str, answer: str, rules: Rules) -> str | None:
-    """Why `text` cannot stand for `answer`; None when nothing speaks against it."""
+    """Return the reason why `text` cannot replace `answer`, or None if it can."""
     lowered = text.lower().replace(APOSTROPHE, "'")
     if not text.strip():
         return "empty"
@@ -40,29 +40,29 @@ def rejection_reason(text: str, answer: str, rules: Rules) -> str | None:
 
 
 def same_final_answer(text: str, answer: str) -> bool:
-    """Whether `text` ends in the final answer of `answer`, if that has one that can be checked."""
-    wanted = final_answer(answer)
-    if wanted is None:
+    """Return whether `text` has the same final answer as `answer`, or `answer` marks none."""
+    expected = final_answer(answer)
+    if expected is None:
         return True
-    found = final_answer(text)
-    if found is None and _NUMBER.fullmatch(wanted):
+    actual = final_answer(text)
+    if actual is None and _NUMBER.fullmatch(expected):
         numbers = _AMOUNT.findall(text)
-        found = _normalised(numbers[-1]) if numbers else None
-    return found == wanted
+        actual = _normalize(numbers[-1]) if numbers else None
+    return actual == expected
 
 
 def final_answer(text: str) -> str | None:
-    """The last answer that is marked as final (box, `####`, `Final answer:`), normalised."""
+    r"""Extract and normalize the last marked answer (`\boxed{}`, `####` or `Final answer:`)."""
     if (boxed := _last_boxed(text)) is not None:
-        return _normalised(boxed)
+        return _normalize(boxed)
     for pattern in _FINAL:
-        if found := pattern.findall(text):
-            return _normalised(found[-1])
+        if matches := pattern.findall(text):
+            return _normalize(matches[-1])
     return None
 
 
 def _last_boxed(text: str) -> str | None:
-    r"""The content of the last `\boxed{...}`, whose braces may nest."""
+    r"""Return the content of the last `\boxed{...}`, which may contain nested braces."""
     start = text.rfind("\\boxed{")
     if start < 0:
         return None
@@ -75,8 +75,8 @@ def _last_boxed(text: str) -> str | None:
     return None
 
 
-def _normalised(text: str) -> str:
-    """A number without its dress, an option's letter, or the text in lower case."""
+def _normalize(text: str) -> str:
+    """Reduce an answer to a plain number, an option letter, or lowercase text."""
     bare = text.strip().strip(string.whitespace + "$*`_.").replace("\\$", "").strip()
     if (amount := _AMOUNT.match(bare)) and not re.search(r"\d", bare[amount.end() :]):
         number = amount[0].replace(",", "")

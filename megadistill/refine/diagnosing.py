@@ -1,6 +1,7 @@
-"""Diagnostics of a refined set, and how far judges agree: one shard.
+"""The diagnostics shard: measures how refinement changed the answers and how well judges agree.
 
-R is the raw answer, F the refined one, B the base model's own answer to the question alone.
+Notation: R is the raw answer, F is the refined answer, and B is the base model's answer when it
+sees only the question.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
-from megadistill.refine.fusing import PASSING
+from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.records import load_records
 from megadistill.refine.report import write_report
 from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, embed
@@ -48,7 +49,7 @@ from megadistill.rollout.vllm_arguments import EngineSettings
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-Values = dict[str, Any]  # what goes into the report: plain JSON values
+Values = dict[str, Any]  # JSON-serializable report data
 NGRAMS = (1, 2, 3, 4)
 MODEL_COLUMNS = {
     "id": "string",
@@ -58,42 +59,42 @@ MODEL_COLUMNS = {
     "raw_tokens": "int64",
     "refined_tokens": "int64",
 }
-"""What the model says of a record. An NLL is null where the text does not fit its context."""
+"""The base model's results for a record. An NLL is null if the text exceeds the context length."""
 
 
 class DiagnoseArguments(RefinedArguments):
-    """A refined set, the model that wrote it, and the encoder that compares answers."""
+    """Arguments of the diagnostics shard."""
 
     settings: DiagnoseConfig
     rewrite: RewriteConfig
     model: str
-    """Hash of the files."""
+    """Hash of the model's files."""
     filter: FilterConfig
     encoder: str
-    """Hash of the files."""
+    """Hash of the encoder's files."""
     accept: float | None
     date: datetime.date | None
-    """Of the chat template."""
+    """Date passed to the chat template."""
     seed: int
     engine: Runtime[EngineConfig]
     gpu: Runtime[bool]
 
 
 def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
-    """The shard: measures a sample and writes the report."""
+    """Run the diagnostics shard: measure a sample of the records and write the report."""
     settings = arguments.settings
     file = directory / "model.parquet"
-    if (directory / FAILED).exists():  # another refined set was measured
+    if (directory / FAILED).exists():  # Retried fusions may have changed the refined answers.
         file.unlink(missing_ok=True)
     provenance = assemble(arguments).provenance
     (directory / FAILED).unlink(missing_ok=True)
-    if any(row["reason"] in PASSING for row in provenance):
+    if any(row["reason"] in RETRYABLE_REASONS for row in provenance):
         (directory / FAILED).touch()
     rows = sample(provenance, settings.sample, arguments.seed)
     records = {record.id: record for record in load_records(arguments.records.path)}
     if not file.exists():
-        found = ask_model(rows, [records[row["id"]] for row in rows], arguments)
-        write_rows(file, found, MODEL_COLUMNS)
+        model_rows = ask_model(rows, [records[row["id"]] for row in rows], arguments)
+        write_rows(file, model_rows, MODEL_COLUMNS)
     cases = pd.DataFrame({**r, **m} for r, m in zip(rows, read_rows_of(file), strict=True))
     threads = arguments.engine.threads
     encoder = SentenceEncoder(arguments.filter, gpu=arguments.gpu, threads=threads)
@@ -104,22 +105,23 @@ def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
 
 
 def sample(rows: Sequence[Row], size: int, seed: int) -> list[Row]:
-    """Rows chosen by a hash of their ids, so that the same ones are chosen every time."""
+    """Sample rows deterministically, by a hash of their IDs."""
     return sorted(rows, key=lambda row: stable_hash(f"{seed}/{row['id']}"))[:size]
 
 
 def ask_model(
     rows: Sequence[Row], records: Sequence[Record], arguments: DiagnoseArguments
 ) -> list[Values]:
-    """B, and the NLL of R and F under the base model."""
-    settings, most = arguments.rewrite, arguments.settings.base_max_tokens
+    """Generate B, and compute the NLL of R and F under the base model."""
+    settings = arguments.rewrite
+    max_tokens = arguments.settings.base_max_tokens
     path = resolve("model", settings.model)
     tokenizer = load_tokenizer(path)
     prompts = [prompt_ids(record, tokenizer, arguments.date) for record in records]
     texts = {
         name: [text_ids(row[name], tokenizer) for row in rows] for name in ("original", "refined")
     }
-    context = settings.max_prompt_tokens + max(settings.max_tokens, most)
+    context = settings.max_prompt_tokens + max(settings.max_tokens, max_tokens)
     engine = start_batch_engine(
         EngineSettings(
             model=path,
@@ -132,10 +134,10 @@ def ask_model(
     requests = [
         BatchRequest(key=n, token_ids=ids, seed=seed_for(arguments.seed, 3, records[n].id))
         for n, ids in enumerate(prompts)
-        if ids and len(ids) + most <= context
+        if ids and len(ids) + max_tokens <= context
     ]
     sampling = SamplingParams(
-        temperature=settings.temperature, top_p=settings.top_p, max_tokens=most
+        temperature=settings.temperature, top_p=settings.top_p, max_tokens=max_tokens
     )
     opening = answer_opening(tokenizer)
     base = {}
@@ -160,7 +162,7 @@ def ask_model(
 def prompt_ids(
     record: Record, tokenizer: PreTrainedTokenizerBase, date: datetime.date | None
 ) -> list[int]:
-    """Of a record's question; none where the chat template refuses it."""
+    """Tokenize a record's prompt. Return an empty list if the chat template rejects it."""
     try:
         return chat_ids(record.messages, tokenizer, date=date)
     except UnreadableTextError:
@@ -170,19 +172,22 @@ def prompt_ids(
 def fitting_nll(
     engine: BatchEngine, prompts: Sequence[list[int]], answers: Sequence[list[int]], context: int
 ) -> list[float | None]:
-    """Mean NLL of each answer after its prompt; None without one, or where both do not fit."""
+    """Compute the mean NLL of each answer given its prompt.
+
+    The result is None where either is empty or the two together exceed the context length.
+    """
     joined = [[*prompt, *answer] for prompt, answer in zip(prompts, answers, strict=True)]
     fit = [n for n, ids in enumerate(joined) if len(ids) < context and prompts[n] and answers[n]]
     means = engine.mean_nll([(joined[n], len(answers[n])) for n in fit])
-    by_place = dict(zip(fit, means, strict=True))
-    return [by_place.get(n) for n in range(len(joined))]
+    by_index = dict(zip(fit, means, strict=True))
+    return [by_index.get(n) for n in range(len(joined))]
 
 
 def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: int) -> Values:
-    """Every figure of the report; a case is a row of the provenance joined with MODEL_COLUMNS."""
-    both = cases.dropna(subset=["raw_nll", "refined_nll"])
+    """Compute the report's metrics from provenance rows joined with MODEL_COLUMNS."""
+    scored = cases.dropna(subset=["raw_nll", "refined_nll"])
     changed = cases[cases.original != cases.refined]
-    nll = {name: both[name].tolist() for name in ("raw_nll", "refined_nll")}
+    nll = {name: scored[name].tolist() for name in ("raw_nll", "refined_nll")}
     lengths = {n: cases[n].astype(float).tolist() for n in ("raw_tokens", "refined_tokens")}
     ratios = cases.refined_tokens / cases.raw_tokens.clip(lower=1)
     return {
@@ -190,7 +195,11 @@ def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: i
         "changed": len(changed),
         "embedding": embedding_figures(cases, encoder),
         "base_nll": {
-            **(stats.compare_paired(nll["raw_nll"], nll["refined_nll"], seed) if len(both) else {}),
+            **(
+                stats.compare_paired(nll["raw_nll"], nll["refined_nll"], seed)
+                if len(scored)
+                else {}
+            ),
             "values": nll,
         },
         "overlap": overlap_figures(changed),
@@ -206,7 +215,7 @@ def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: i
 
 
 def embedding_figures(cases: pd.DataFrame, encoder: Encoder) -> Values:
-    """Mean 1 - cos(R, F); MMD^2 of R and of F to B, with one bandwidth."""
+    """Compute the mean of 1 - cos(R, F), and the MMD^2 from R and from F to B."""
     raw, refined = (embed(list(cases[name]), encoder) for name in ("original", "refined"))
     divergence = 1 - np.einsum("nd,nd->n", raw, refined)
     changed = divergence[(cases.original != cases.refined).to_numpy()]
@@ -222,7 +231,7 @@ def embedding_figures(cases: pd.DataFrame, encoder: Encoder) -> Values:
 
 
 def mmd_figures(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
-    """How far the raw and the refined answers are from the base model's own, as sets."""
+    """Compute the MMD^2 from the raw and refined answers to the base model's, with one bandwidth."""
     bandwidth = stats.median_distance(np.concatenate([raw, refined, base]))
     before = stats.mmd2(raw, base, bandwidth)
     after = stats.mmd2(refined, base, bandwidth)
@@ -235,22 +244,22 @@ def mmd_figures(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
 
 
 def overlap_figures(changed: pd.DataFrame) -> Values:
-    """How much of F stands in R already, over the changed records."""
+    """Measure how much of F already appears in R, averaged over the changed records."""
     words = changed[["refined", "original"]].map(answer_measures.words_of).to_numpy().tolist()
-    found: dict[str, list[float | None]] = {
+    metrics: dict[str, list[float | None]] = {
         f"containment_{n}": [answer_measures.containment(new, old, n) for new, old in words]
         for n in NGRAMS
     }
-    found["rouge_l"] = [answer_measures.rouge_l(new, old) for new, old in words]
-    found["copy_rate"] = [answer_measures.copy_rate(new, old) for new, old in words]
+    metrics["rouge_l"] = [answer_measures.rouge_l(new, old) for new, old in words]
+    metrics["copy_rate"] = [answer_measures.copy_rate(new, old) for new, old in words]
     return {
-        name: float(np.mean(given)) if (given := [v for v in values if v is not None]) else None
-        for name, values in found.items()
+        name: float(np.mean(defined)) if (defined := [v for v in values if v is not None]) else None
+        for name, values in metrics.items()
     }
 
 
 def style_figures(cases: pd.DataFrame, seed: int) -> Values:
-    """Headings, lists and bold per 100 tokens in R and F, with a paired test."""
+    """Compare headings, list items and bold passages per 100 tokens in R and F (paired test)."""
     raw = list(map(answer_measures.style_of, cases.original, cases.raw_tokens))
     new = list(map(answer_measures.style_of, cases.refined, cases.refined_tokens))
     return {
@@ -260,13 +269,13 @@ def style_figures(cases: pd.DataFrame, seed: int) -> Values:
 
 
 def judge_figures(cases: pd.DataFrame, accept: float | None) -> Values:
-    """Scores of each judge, and how far every two agree."""
+    """Collect each judge's scores and the agreement between each pair of judges."""
     if accept is None:
         return {}
     candidates = [
-        {given["judge"]: given["score"] for given in candidate["scores"]}
-        for found in cases.candidates.dropna()
-        for candidate in found
+        {verdict["judge"]: verdict["score"] for verdict in candidate["scores"]}
+        for record_candidates in cases.candidates.dropna()
+        for candidate in record_candidates
     ]
     rounds = cases["round"].dropna().astype(int).value_counts().sort_index()
     frame = pd.DataFrame(candidates, dtype=np.float64)
@@ -280,7 +289,7 @@ def judge_figures(cases: pd.DataFrame, accept: float | None) -> Values:
 
 
 def judge_agreement(scores: pd.DataFrame, accept: float) -> list[Values]:
-    """How far every two judges, the columns, agree over what both scored."""
+    """Compute the agreement of each pair of judges (columns) on the candidates that both scored."""
     rows = []
     for pair in map(list, combinations(scores, 2)):
         first, second = scores[pair].dropna().to_numpy().T
@@ -290,10 +299,9 @@ def judge_agreement(scores: pd.DataFrame, accept: float) -> list[Values]:
 
 
 def examples(cases: pd.DataFrame, count: int) -> dict[str, list[Values]]:
-    """The changed records that moved furthest from and stayed nearest to their answers."""
+    """Select the changed records with the lowest and the highest rewrite similarity."""
     fields = ["id", "question", "original", "rewrite", "refined", "similarity", "decision"]
-    changed = cases[cases.original != cases.refined].sort_values("similarity", kind="stable")[
-        fields
-    ]
+    changed = cases[cases.original != cases.refined]
+    changed = changed.sort_values("similarity", kind="stable")[fields]
     chosen = {"worst": changed[:count], "best": changed[::-1][:count]}
-    return {kind: some.to_dict("records") for kind, some in chosen.items()}
+    return {kind: frame.to_dict("records") for kind, frame in chosen.items()}

@@ -1,6 +1,6 @@
-"""Answer fusion, Eq. (4): a strong model writes, judges choose; one shard against its endpoints.
+"""The fusion shard, Eq. (4): a strong model writes candidate answers and judges score them.
 
-The story of a record is `fuse_record`; the rest keeps many under way and saves them.
+`Fuser.fuse_record` handles one record. `fuse` runs it concurrently and saves the results.
 """
 
 import asyncio
@@ -28,16 +28,16 @@ from megadistill.rollout.seeds import seed_for
 
 FUSE_FIELDS = ("question", "answer", "rewrite")
 JUDGE_FIELDS = ("question", "answer", "candidate")
-PASSING = (
+RETRYABLE_REASONS = (
     "endpoint_failed",
     "endpoint_refused",
     "endpoint_filtered",
     "context_exceeded",
     "no_score",
 )
-"""Reasons that may pass: a record that has one is asked about again by the next call."""
+"""Failure reasons that may be transient. The next invocation retries these records."""
 ROUNDING = 1e-9
-"""A mean of scores this little below the bar is at the bar."""
+"""Tolerance for floating-point error when a mean score is compared with the threshold."""
 _SCORE = re.compile(
     r"<score>[\s*_`]*(\d+(?:\.\d*)?|\.\d+)(?:\s*/\s*(\d+))?[\s*_`]*</score>", re.IGNORECASE
 )
@@ -55,15 +55,15 @@ COLUMNS = {
     "candidates": pa.list_(_CANDIDATE),
     "usage": pa.list_(_USAGE),
 }
-"""`round` counts from 1; `fused` is null where the original answer stays, then `reason` says why."""
+"""Output columns. `round` is 1-based. If `fused` is null, the original is kept for `reason`."""
 
 
 class FuseArguments(PartArguments):
-    """Some shards' rewrites, and the models that fuse and judge."""
+    """Arguments of a fusion shard."""
 
     settings: FusionConfig
     templates: tuple[str, str]
-    """Hashes of the files."""
+    """Hashes of the fusion template and the judge template."""
     models: dict[str, ModelArgument]
     rules: Rules
     tau: float
@@ -74,24 +74,24 @@ class FuseArguments(PartArguments):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
-    """One attempt at fusing and what the judges made of it."""
+    """A fused answer and the judges' scores for it."""
 
     text: str
     fault: str | None = None
-    """Why it was not put before the judges."""
+    """The reason it was rejected before judging, if it was."""
     scores: Mapping[str, float | None] = field(default_factory=dict)
-    """By judge; None: no score could be read."""
+    """Score by judge name. None if no score could be parsed."""
 
     @property
     def mean(self) -> float | None:
-        """Mean over the judges that gave a score."""
-        given = [score for score in self.scores.values() if score is not None]
-        return math.fsum(given) / len(given) if given else None
+        """The mean over the judges that gave a score."""
+        valid = [score for score in self.scores.values() if score is not None]
+        return math.fsum(valid) / len(valid) if valid else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fuser:
-    """Models, prompts and rules; the same for every record."""
+    """Fuses records, using one set of models, prompt templates and rejection rules."""
 
     settings: FusionConfig
     models: Mapping[str, ChatModel]
@@ -101,13 +101,18 @@ class Fuser:
     seed: int = 0
 
     async def fuse_record(self, record: Record, rewrite: str) -> Row:
-        """Up to R attempts, fewer when one is good enough; the best, or the original answer."""
+        """Generate up to `rounds` candidates, stopping at the first one that is good enough.
+
+        The returned row holds the best candidate, or the reason why the original answer is kept.
+        """
         usage = {name: Usage() for name in (self.settings.model, *self.settings.judges)}
         candidates: list[Candidate] = []
         try:
             for number in range(self.settings.rounds):
-                text, cut = await self._attempt(record, rewrite, number, usage)
-                fault = "cut" if cut else rejection_reason(text, record.raw_answer, self.rules)
+                text, truncated = await self._attempt(record, rewrite, number, usage)
+                fault = (
+                    "cut" if truncated else rejection_reason(text, record.raw_answer, self.rules)
+                )
                 scores = {} if fault else await self._judge(record, text, usage)
                 candidates.append(Candidate(text=text, fault=fault, scores=scores))
                 if good_enough(candidates[-1], self.settings.accept):
@@ -129,7 +134,7 @@ class Fuser:
     async def _attempt(
         self, record: Record, rewrite: str, number: int, usage: Mapping[str, Usage]
     ) -> tuple[str, bool]:
-        """One fused answer, and whether it was cut."""
+        """Generate one candidate. Return its text and whether it was truncated."""
         values = {"question": record.question, "answer": record.raw_answer, "rewrite": rewrite}
         request = ChatRequest(
             messages=self.template.fill(values),
@@ -147,7 +152,7 @@ class Fuser:
     async def _judge(
         self, record: Record, candidate: str, usage: Mapping[str, Usage]
     ) -> dict[str, float | None]:
-        """Every judge's score."""
+        """Ask every judge to score a candidate."""
         values = {"question": record.question, "answer": record.raw_answer, "candidate": candidate}
         requests = [
             ChatRequest(
@@ -173,22 +178,25 @@ class Fuser:
 
 
 def parse_score(text: str) -> float | None:
-    """The last `<score>` of a judge's answer, None unless it is from 0 to 1, such as 0.8 or 8/10."""
-    found = _SCORE.findall(without_thinking(text))
-    if not found:
+    """Parse the last `<score>` tag of a judge's reply, such as 0.8 or 8/10.
+
+    Returns None if there is none or if the score is outside [0, 1].
+    """
+    matches = _SCORE.findall(without_thinking(text))
+    if not matches:
         return None
-    number, of = found[-1]
-    score = float(number) / max(int(of or 1), 1)
+    numerator, denominator = matches[-1]
+    score = float(numerator) / max(int(denominator or 1), 1)
     return score if 0 <= score <= 1 else None
 
 
 def good_enough(candidate: Candidate, accept: float) -> bool:
-    """Whether no further attempt is needed; the bar itself is enough."""
+    """Return whether the candidate's mean score is at least `accept`."""
     return candidate.mean is not None and candidate.mean >= accept - ROUNDING
 
 
 def best(candidates: Sequence[Candidate]) -> int | None:
-    """The candidate with the highest mean, of equals the earliest; None if none has one."""
+    """Return the index of the first candidate with the highest mean, or None if none was scored."""
     means = {n: mean for n, c in enumerate(candidates) if (mean := c.mean) is not None}
     return max(means, key=lambda n: (means[n], -n)) if means else None
 
@@ -200,7 +208,7 @@ def _candidate_row(candidate: Candidate) -> Row:
 
 
 def fuse(directory: Path, arguments: FuseArguments) -> None:
-    """The shard: fuses what passed the filter."""
+    """Run a fusion shard on the rewrites that passed the filter."""
     work = chosen_work(arguments)
     key_of = RowNamer(arguments)
     labels = [
@@ -225,20 +233,21 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
 
         async def fuse_one(position: int) -> None:
             row = await fuser.fuse_record(*work[position])
-            blocks.add(position, row, failed=row["reason"] in PASSING)
+            blocks.add(position, row, failed=row["reason"] in RETRYABLE_REASONS)
 
-        # As many at a time as keep the models busy.
-        most = 2 * max(model.config.concurrency for model in models.values())
-        run_each(fuse_one, positions, models.values(), most)
+        # Keep enough records in flight to saturate the models.
+        concurrency = 2 * max(model.config.concurrency for model in models.values())
+        run_each(fuse_one, positions, models.values(), concurrency)
 
 
 def chosen_work(arguments: FuseArguments) -> list[tuple[Record, str]]:
-    """The records that have a rewrite which passed, with it; in order."""
+    """Return the (record, rewrite) pairs that passed the similarity filter, in order."""
     rewrites = read_blocks(arguments.rewrites.outputs)
     measured = read_blocks(arguments.similarities.outputs)
     records = load_records(arguments.records.path)
     return [
         (records[row["index"]], row["rewrite"])
-        for row, found in zip(rewrites, measured, strict=True)
-        if found["similarity"] is not None and passes(found["similarity"], arguments.tau)
+        for row, measurement in zip(rewrites, measured, strict=True)
+        if measurement["similarity"] is not None
+        and passes(measurement["similarity"], arguments.tau)
     ]

@@ -1,13 +1,15 @@
-"""Stage 1 from its configuration to `refined.jsonl`: read, rewrite, filter, fuse, put together.
+"""Runs RAFT's stage 1 from config to `refined.jsonl`: read, rewrite, filter, fuse and assemble.
 
-RUN/config.yaml               the resolved configuration
-RUN/input/KEY/                records.parquet, rejected.json: the input, read once
-RUN/stages/NAME/shards/KEY/   a shard of a stage; KEY hashes what its result depends on
-RUN/refined.jsonl, refined.parquet, provenance.parquet, rejected.jsonl, summary.json
-RUN/report/                   diagnostics
+Directory layout:
 
-A shard's key hashes the keys of those it reads, too. So a repeated call runs what is not done, and a
-changed setting runs its stage and those after it.
+    RUN/config.yaml               resolved config
+    RUN/input/KEY/                parsed input: records.parquet and rejected.json
+    RUN/stages/NAME/shards/KEY/   one shard of a stage; KEY hashes what its result depends on
+    RUN/refined.jsonl, refined.parquet, provenance.parquet, rejected.jsonl, summary.json
+    RUN/report/                   diagnostics
+
+A shard's key also covers the keys of its upstream shards. Rerunning therefore skips completed
+shards, and changing a setting reruns only its own stage and the later ones.
 """
 
 import json
@@ -41,18 +43,18 @@ from megadistill.support.hashing import content_hash, fingerprint
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
-    """One refinement; `run` is the story."""
+    """A refinement pipeline. `run` shows its stages in order."""
 
     config: RefineConfig
     gpu: bool
 
     def run(self, *, wait: bool = False) -> str:
-        """Run or submit what is not done; returns what to say of it."""
+        """Run or submit the unfinished shards, and return a status message."""
         self.check()
-        records, found = self.read_input()
-        work = begin(self.config, "refine")  # from here on there is a directory
-        if found is not None:
-            self.keep_input(records.path, *found)
+        records, parsed = self.read_input()
+        work = begin(self.config, "refine")  # Creates the output directory.
+        if parsed is not None:
+            self.keep_input(records.path, *parsed)
         rewrites = work.stage("rewrite", self.rewrites(records))
         measured = work.stage("filter", self.similarities(records, rewrites), needs=["rewrite"])
         fused = work.stage("fusion", self.fusions(records, rewrites, measured), needs=["filter"])
@@ -68,16 +70,16 @@ class Pipeline:
         return work.carry_out(partial(self.finish, refined, work.stages, report), wait=wait)
 
     def check(self) -> None:
-        """Complain of templates, encoder, input and GPUs before any work."""
+        """Validate the GPU count, models, templates and input before starting any work."""
         if (cluster := self.config.cluster) is not None and self.gpu:
             fusion = self.config.fusion
             used = {fusion.model, *fusion.judges} if fusion else set()
             served = sum(gpus_of(self.config.models[name]) for name in used)
-            most = max(self.config.engine.tp, served)
-            if most > cluster.gpus_per_node:
+            required = max(self.config.engine.tp, served)
+            if required > cluster.gpus_per_node:
                 raise ValueError(
-                    f"cluster.gpus_per_node: found {cluster.gpus_per_node}, expected at least "
-                    f"{most}, which the models of one shard use"
+                    f"cluster.gpus_per_node: found {cluster.gpus_per_node}, but the models of one "
+                    f"shard need {required} GPUs on the same node."
                 )
         model_hash(self.config.rewrite.model, "rewrite.model")
         for name, model in self.config.models.items():
@@ -92,18 +94,20 @@ class Pipeline:
             ):
                 if load_template(path, names).has_opening:
                     raise ValueError(
-                        f"{path}: found an assistant turn, which an endpoint cannot go on from"
+                        f"{path}: the template has an assistant turn, which a chat endpoint cannot "
+                        "continue. Remove that turn."
                     )
 
     def read_input(self) -> tuple[KnownFile, tuple[list[Record], list[Rejection]] | None]:
-        """Where the input is kept, and what it holds unless it is there already."""
+        """Return the path for the parsed input, and its records and rejections if not yet saved."""
         contents = [fingerprint(file) for file in input_files(self.config.input)]
         key = content_hash([FORMAT, read_settings(self.config.input), *contents])
         file = self.config.root / "input" / key / "records.parquet"
-        found = None if file.exists() else read_records(self.config.input)
-        return KnownFile(path=file, content=key), found
+        parsed = None if file.exists() else read_records(self.config.input)
+        return KnownFile(path=file, content=key), parsed
 
     def keep_input(self, file: Path, records: list[Record], rejected: list[Rejection]) -> None:
+        """Save the parsed records to `file` and the rejected rows next to it."""
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         assembly.write_json(file.with_name("rejected.json"), [asdict(row) for row in rejected])
         write_records(file, records)
@@ -113,7 +117,7 @@ class Pipeline:
         return ShardMaker(gpu=self.gpu, threads=self.config.engine.threads)
 
     def parts(self, records: KnownFile, of: int) -> list[PartArguments]:
-        """What the shards of a stage work on."""
+        """Split the records into `of` parts, one per shard."""
         block = self.config.shards.block
         return [
             PartArguments(records=records, part=part, of=of, block=block, gpu=self.gpu)
@@ -121,7 +125,9 @@ class Pipeline:
         ]
 
     def rewrites(self, records: KnownFile) -> list[Shard[Any]]:
-        settings, engine = self.config.rewrite, self.config.engine
+        """Build the shards of the rewrite stage."""
+        settings = self.config.rewrite
+        engine = self.config.engine
         template = load_template(settings.template, rewriting.FIELDS).hash
         model = model_hash(settings.model)
         shards = []
@@ -140,6 +146,7 @@ class Pipeline:
         return shards
 
     def similarities(self, records: KnownFile, rewrites: ShardedStage) -> list[Shard[Any]]:
+        """Build the shards of the filter stage, one per rewrite shard."""
         settings = self.config.filter
         encoder = model_hash(settings.encoder)
         shards = []
@@ -160,6 +167,7 @@ class Pipeline:
     def fusions(
         self, records: KnownFile, rewrites: ShardedStage, measured: ShardedStage
     ) -> list[Shard[Any]]:
+        """Build the shards of the fusion stage, if it is configured."""
         settings = self.config.fusion
         if settings is None:
             return []
@@ -171,9 +179,9 @@ class Pipeline:
             load_template(settings.template, fusing.FUSE_FIELDS).hash,
             load_template(settings.judge_template, fusing.JUDGE_FIELDS).hash,
         )
-        of = min(self.config.shards.fusion, len(rewrites.shards))
+        num_shards = min(self.config.shards.fusion, len(rewrites.shards))
         shards = []
-        for part in self.parts(records, of):
+        for part in self.parts(records, num_shards):
             arguments = fusing.FuseArguments(
                 **dict(part),
                 settings=settings,
@@ -181,8 +189,8 @@ class Pipeline:
                 models=models,
                 rules=rewriting.rules_of(self.config.rewrite),
                 tau=self.config.filter.tau,
-                rewrites=rewrites.upstream(part_of(rewrites.shards, part.part, of)),
-                similarities=measured.upstream(part_of(measured.shards, part.part, of)),
+                rewrites=rewrites.upstream(part_of(rewrites.shards, part.part, num_shards)),
+                similarities=measured.upstream(part_of(measured.shards, part.part, num_shards)),
                 seed=self.config.seed,
             )
             label = f"fusion {part.part}"
@@ -191,6 +199,7 @@ class Pipeline:
         return shards
 
     def diagnoses(self, refined: RefinedArguments) -> list[Shard[Any]]:
+        """Build the diagnostics shard, if it is configured."""
         if self.config.diagnose is None:
             return []
         arguments = diagnosing.DiagnoseArguments(
@@ -211,11 +220,11 @@ class Pipeline:
     def finish(
         self, refined: RefinedArguments, stages: Sequence[ShardedStage], report: ShardedStage
     ) -> str:
-        """Write the results of the finished stages; returns the summary for people."""
-        made = [stage for stage in stages if stage is not report]
-        for stage in made:
+        """Write the results of the finished stages, and return a printable summary."""
+        data_stages = [stage for stage in stages if stage is not report]
+        for stage in data_stages:
             stage.check()
-        result = assembly.assemble(refined, hashes_of(refined, made))
+        result = assembly.assemble(refined, hashes_of(refined, data_stages))
         assembly.check_holes(result.provenance, self.config.most_holes)
         root = self.config.root
         assembly.write_result(root, result)
@@ -227,20 +236,20 @@ class Pipeline:
 
 
 def hashes_of(refined: RefinedArguments, stages: Sequence[ShardedStage]) -> str:
-    """By which input, models and templates the stages compute, as JSON."""
-    found: dict[str, Any] = {"input": refined.records.content}
+    """Return the hashes of the input and of each stage's models and templates, as JSON."""
+    hashes: dict[str, Any] = {"input": refined.records.content}
     for stage in stages:
         match stage.shards[0].arguments:
-            case rewriting.RewriteArguments() as one:
-                found[stage.name] = {"model": one.model, "template": one.template}
-            case similarity.MeasureArguments() as one:
-                found[stage.name] = {"encoder": one.encoder}
-            case fusing.FuseArguments() as one:
-                models = {name: model.identity for name, model in sorted(one.models.items())}
-                found[stage.name] = {"models": models, "templates": one.templates}
-    return json.dumps(found)
+            case rewriting.RewriteArguments() as args:
+                hashes[stage.name] = {"model": args.model, "template": args.template}
+            case similarity.MeasureArguments() as args:
+                hashes[stage.name] = {"encoder": args.encoder}
+            case fusing.FuseArguments() as args:
+                models = {name: model.identity for name, model in sorted(args.models.items())}
+                hashes[stage.name] = {"models": models, "templates": args.templates}
+    return json.dumps(hashes)
 
 
 def run_refinement(config: RefineConfig, *, wait: bool = False) -> str:
-    """Run or submit a refinement; returns what to say of it."""
+    """Run or submit a refinement, and return a status message."""
     return Pipeline(config.begun(), uses_gpu(config)).run(wait=wait)

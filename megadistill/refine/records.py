@@ -1,7 +1,7 @@
-"""Questions with raw answers: read from a user's files, every row accounted for.
+"""Reads the questions and raw answers to refine from the user's files.
 
-A row becomes a record, or a rejection with a reason. A record may carry a `problem`, for which it
-keeps its answer and nothing is asked of any model.
+Every row becomes either a record or a rejection with a reason. A record with a `problem` keeps its
+original answer and is not sent to any model.
 """
 
 import json
@@ -22,33 +22,33 @@ from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArgument
 from megadistill.refine.blocks import part_of, read_rows_of, write_rows
 
 EXCERPT = 200
-OF_CHOICES = {"options", "letters_from", "open_ended"}
+MULTIPLE_CHOICE_KEYS = {"options", "letters_from", "open_ended"}
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rejection:
-    """A row of the input that is no record."""
+    """An input row that could not be converted to a record."""
 
     row: int
-    """From 1."""
+    """1-based row number."""
     reason: str
     excerpt: str
 
 
 def input_files(config: InputConfig) -> list[Path]:
-    """The files that `input.path` names. Raises `ValueError` when there is none."""
+    """Return the files that `input.path` selects. Raises `ValueError` if there are none."""
     return files_of(Location("data", config.path), key="input.path")
 
 
 def read_settings(config: InputConfig) -> dict[str, Any]:
-    """The settings on which records depend (any: JSON)."""
-    unread = set() if config.format in ("choices", "medmcqa") else OF_CHOICES
-    return config.model_dump(mode="json", exclude=unread)
+    """Return the input settings that affect the records, as JSON-serializable values."""
+    unused = set() if config.format in ("choices", "medmcqa") else MULTIPLE_CHOICE_KEYS
+    return config.model_dump(mode="json", exclude=unused)
 
 
 def read_records(config: InputConfig) -> tuple[list[Record], list[Rejection]]:
-    """All rows of the input, each either a record or a rejection."""
+    """Read the input and return its records and its rejected rows."""
     records: list[Record] = []
     rejected: list[Rejection] = []
     seen: dict[str, tuple[str, str | None]] = {}
@@ -56,36 +56,35 @@ def read_records(config: InputConfig) -> tuple[list[Record], list[Rejection]]:
         try:
             record = _to_record(row, config, len(records))
             content = (record.question, record.answer)
-            while record.id in seen:  # other content under a taken name is kept under a new one
+            while record.id in seen:  # A different record with the same ID gets a new ID.
                 if seen[record.id] == content:
-                    raise BadRowError("duplicate", "repeats an earlier one")
+                    raise BadRowError("duplicate", "duplicates an earlier row")
                 record = replace(record, id=f"{record.id}~{row.number}")
             seen[record.id] = content
             records.append(record)
         except BadRowError as error:
-            found = row.content
-            shown = str(found) if isinstance(found, BadRowError) else repr(found)
+            shown = str(row.content) if isinstance(row.content, BadRowError) else repr(row.content)
             excerpt = shown[:EXCERPT].encode("utf-8", "replace").decode()
             rejected.append(Rejection(row=row.number, reason=error.reason, excerpt=excerpt))
     if not records:
-        examples = {row.reason: row for row in reversed(rejected)}  # the first of each
-        found = "".join(
+        examples = {row.reason: row for row in reversed(rejected)}  # First row for each reason.
+        details = "".join(
             f"; {count} {reason}, such as row {examples[reason].row}: {examples[reason].excerpt}"
             for reason, count in Counter(row.reason for row in rejected).most_common()
         )
         raise ValueError(
-            f"input.path: {config.path} has no usable record among {len(rejected)} rows{found}"
+            f"input.path: {config.path} has no usable record among {len(rejected)} rows{details}"
         )
     return records, rejected
 
 
 def _to_record(row: Row, config: InputConfig, index: int) -> Record:
-    """One row as a record. Raises `BadRowError` with the reason."""
+    """Convert a row to a record. Raises `BadRowError` with the reason if it is unusable."""
     record = to_record(row, config, answered=True)
     if record.messages[-1]["role"] != "user":
-        raise BadRowError("no_question", "has no turn of the user before the answer")
+        raise BadRowError("no_question", "has no user turn before the answer")
     if not record.messages[-1]["content"].strip():
-        raise BadRowError("empty_question", "has a question without text")
+        raise BadRowError("empty_question", "has an empty question")
     texts = [record.id, record.raw_answer, *(turn["content"] for turn in record.messages)]
     problem = None
     if sum(map(len, texts)) > config.max_characters:
@@ -96,7 +95,7 @@ def _to_record(row: Row, config: InputConfig, index: int) -> Record:
 
 
 class PartArguments(ShardArguments):
-    """A part of the records, whose rows are saved in blocks."""
+    """Arguments of a shard that processes slice `part` of `of` and saves `block` rows at a time."""
 
     records: KnownFile
     part: int
@@ -109,7 +108,7 @@ class PartArguments(ShardArguments):
 
 
 def write_records(file: Path, records: Iterable[Record]) -> None:
-    """Keep the records as Parquet, whole or absent."""
+    """Write the records to a Parquet file atomically."""
     rows = [
         {name: getattr(record, name) for name in RECORD_COLUMNS}
         | {"messages": json.dumps(record.messages)}
@@ -119,7 +118,7 @@ def write_records(file: Path, records: Iterable[Record]) -> None:
 
 
 def load_records(file: Path) -> list[Record]:
-    """The reverse of `write_records`."""
+    """Load the records that `write_records` saved."""
     return [
         Record(**row, prompt=tuple(json.loads(messages)))
         for row in read_rows_of(file)

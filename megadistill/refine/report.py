@@ -1,4 +1,4 @@
-"""The diagnostics as people read them: a table, pictures, and a page."""
+"""Renders the refinement diagnostics as a text table, a plot and an HTML page."""
 
 import html
 from collections.abc import Mapping, Sequence
@@ -9,8 +9,8 @@ import pandas as pd
 
 from megadistill.report.plots import Histogram, save_png
 
-Values = Mapping[str, Any]  # the JSON of the diagnostics
-MOST_CHARACTERS = 1500
+Values = Mapping[str, Any]  # Contents of refinement.json
+MAX_CHARACTERS = 1500
 STYLE = (
     "body{font-family:sans-serif}table{border-collapse:collapse}img{max-width:100%}"
     "td,th{padding:.2em .6em;border:1px solid #ccc;text-align:left;vertical-align:top}"
@@ -18,7 +18,7 @@ STYLE = (
 
 
 def write_report(directory: Path, values: Values) -> None:
-    """`refinement.txt`, `refinement.png` and `refinement.html` beside `refinement.json`."""
+    """Write `refinement.txt`, `refinement.png` and `refinement.html` to `directory`."""
     rows = table_rows(values)
     width = max(len(name) for name, _ in rows)
     text = "".join(f"{name:<{width}}  {value}\n" for name, value in rows)
@@ -28,12 +28,12 @@ def write_report(directory: Path, values: Values) -> None:
 
 
 def table_rows(values: Values) -> list[tuple[str, str]]:
-    """(quantity, value) of every figure."""
+    """Return a (label, formatted value) pair for each metric."""
     embedding, nll, length = values["embedding"], values["base_nll"], values["length"]
     rows = [
         ("records measured", f"{values['records']}, {values['changed']} of them changed"),
         ("embedding divergence 1 - cos(y, refined)", _number(embedding["divergence"])),
-        ("... of changed records", _number(embedding["divergence_of_changed"])),
+        ("embedding divergence of changed records", _number(embedding["divergence_of_changed"])),
         ("MMD² to the base model, raw", _number(embedding.get("mmd2_raw"))),
         ("MMD² to the base model, refined", _number(embedding.get("mmd2_refined"))),
         ("base-model NLL per token, raw -> refined", _paired(nll)),
@@ -45,8 +45,8 @@ def table_rows(values: Values) -> list[tuple[str, str]]:
         ("length: Kolmogorov-Smirnov", f"{length['ks']:.3f} (p = {length['ks_p']:.3g})"),
         ("length: Wasserstein-1 in tokens", _number(length["wasserstein"])),
         *(
-            (f"{name} per 100 tokens, raw -> refined", _paired(found))
-            for name, found in values["style"].items()
+            (f"{name} per 100 tokens, raw -> refined", _paired(data))
+            for name, data in values["style"].items()
         ),
     ]
     pairs = values["judges"].get("agreement", [])
@@ -57,12 +57,12 @@ def _number(value: float | None) -> str:
     return "-" if value is None else f"{value:.4f}"
 
 
-def _paired(found: Values) -> str:
-    if "before" not in found:
+def _paired(data: Values) -> str:
+    if "before" not in data:
         return "-"
     return (
-        f"{found['before']:.3f} -> {found['after']:.3f}, difference {found['difference']:+.3f} "
-        f"[{found['low']:+.3f}, {found['high']:+.3f}], p = {found['p']:.3g}"
+        f"{data['before']:.3f} -> {data['after']:.3f}, difference {data['difference']:+.3f} "
+        f"[{data['low']:+.3f}, {data['high']:+.3f}], p = {data['p']:.3g}"
     )
 
 
@@ -70,32 +70,34 @@ def _agreement(pair: Values) -> str:
     return (
         f"{pair['candidates']} candidates, mean |difference| "
         f"{pair['mean_absolute_difference']:.3f}, correlation {_number(pair['correlation'])}, "
-        f"kappa at the bar {_number(pair['kappa'])}"
+        f"kappa at the acceptance threshold {_number(pair['kappa'])}"
     )
 
 
 def draw(file: Path, values: Values) -> None:
-    """Similarities, lengths, NLL and judges' scores in one picture."""
+    """Plot histograms of similarity, length, NLL and judge scores in one figure."""
     series: dict[str, Mapping[str, Sequence[float]]] = {
         "cosine similarity of rewrites": {"rewrites": values["similarity"]},
-        "length in tokens": _sides(values["length"]["values"], "tokens"),
-        "NLL per token under the base model": _sides(values["base_nll"]["values"], "nll"),
-        "judges' scores": values["judges"].get("scores", {}),
+        "length in tokens": _raw_and_refined(values["length"]["values"], "tokens"),
+        "NLL per token under the base model": _raw_and_refined(values["base_nll"]["values"], "nll"),
+        "judge scores": values["judges"].get("scores", {}),
     }
-    save_png(file, [Histogram(title=title, series=found) for title, found in series.items()])
+    save_png(file, [Histogram(title=title, series=data) for title, data in series.items()])
 
 
-def _sides(found: Mapping[str, Sequence[float]], what: str) -> dict[str, Sequence[float]]:
-    return {"raw": found[f"raw_{what}"], "refined": found[f"refined_{what}"]}
+def _raw_and_refined(
+    data: Mapping[str, Sequence[float]], metric: str
+) -> dict[str, Sequence[float]]:
+    return {"raw": data[f"raw_{metric}"], "refined": data[f"refined_{metric}"]}
 
 
 def to_page(values: Values, rows: Sequence[tuple[str, str]]) -> str:
-    """HTML; the picture lies beside it."""
+    """Render the HTML report, which links to `refinement.png` in the same directory."""
     blocks = "".join(
-        f"<h2>{title}</h2>\n" + "".join(_example(found) for found in values["examples"][kind])
+        f"<h2>{title}</h2>\n" + "".join(_example(data) for data in values["examples"][kind])
         for kind, title in (
-            ("worst", "Furthest from their answers"),
-            ("best", "Nearest to their answers"),
+            ("worst", "Rewrites least similar to the original answer"),
+            ("best", "Rewrites most similar to the original answer"),
         )
     )
     return (
@@ -106,15 +108,15 @@ def to_page(values: Values, rows: Sequence[tuple[str, str]]) -> str:
     )
 
 
-def _example(found: Values) -> str:
-    texts = {name: _shortened(found[name]) for name in ("original", "rewrite", "refined")}
+def _example(data: Values) -> str:
+    texts = {name: _shortened(data[name]) for name in ("original", "rewrite", "refined")}
     return (
-        f"<details><summary>{html.escape(_shortened(found['question']))} "
-        f"(similarity {found['similarity']:.3f}, {found['decision']})</summary>\n"
-        # By str, because pandas would show the end of a line as two characters.
+        f"<details><summary>{html.escape(_shortened(data['question']))} "
+        f"(similarity {data['similarity']:.3f}, {data['decision']})</summary>\n"
+        # Format with `str`, because pandas' default formatter escapes newlines.
         f"{pd.DataFrame([texts]).to_html(index=False, border=0, formatters=[str] * 3)}</details>\n"
     )
 
 
 def _shortened(text: str) -> str:
-    return text if len(text) <= MOST_CHARACTERS else f"{text[:MOST_CHARACTERS]} ..."
+    return text if len(text) <= MAX_CHARACTERS else f"{text[:MAX_CHARACTERS]} ..."

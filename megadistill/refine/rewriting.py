@@ -1,4 +1,4 @@
-"""Self-conditioned rewriting, Eq. (1): one shard through one vLLM engine."""
+"""The rewrite shard: self-conditioned rewriting, Eq. (1), on one vLLM engine."""
 
 from __future__ import annotations
 
@@ -52,27 +52,29 @@ COLUMNS = {
     "written": "string",
     "num_tokens": "int64",
 }
-"""`rewrite` is null where there is no usable one, then `reason` says why; `written` is what the
-model wrote in every case."""
+"""Output columns. `written` is the raw model output, whether or not it is usable.
+
+If it is unusable, `rewrite` is null and `reason` says why.
+"""
 
 
 class RewriteArguments(PartArguments):
-    """A part of the records, and the model that writes their answers anew."""
+    """Arguments of a rewrite shard."""
 
     settings: RewriteConfig
     template: str
-    """Hash of the file."""
+    """Hash of the template file."""
     model: str
-    """Hash of the files."""
+    """Hash of the model's files."""
     date: datetime.date | None
-    """Of the chat template."""
+    """Date passed to the chat template."""
     seed: int
     engine: Runtime[EngineConfig]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rewriter:
-    """What turns records into prompts, and the model's tokens into rows."""
+    """Converts records to prompts, and generated tokens to output rows."""
 
     settings: RewriteConfig
     template: Template
@@ -83,11 +85,11 @@ class Rewriter:
     def prompts(
         self, records: Sequence[Record], positions: Sequence[int], blocks: Blocks
     ) -> Iterator[BatchRequest]:
-        """A request for each record that can be rewritten; the others' rows go to their blocks."""
+        """Yield a request per rewritable record, and add the other records' rows to `blocks`."""
         specials = special_tokens(self.tokenizer)
         for position in positions:
             record = records[position]
-            reason = record.problem or _special(record, specials)
+            reason = record.problem or _special_token_problem(record, specials)
             token_ids: list[int] = []
             if reason is None:
                 chat = rewrite_chat(record, self.template)
@@ -106,8 +108,8 @@ class Rewriter:
                 blocks.add(position, row(reason=reason))
 
     def finish(self, record: Record, token_ids: Sequence[int], finish_reason: str) -> Row:
-        """The row of a record that was rewritten."""
-        # The method is typed for batches too, whose result would be a list.
+        """Decode and check a generated rewrite, and return its row."""
+        # `decode` is annotated to return a list for batched input, hence the `str`.
         written = str(self.tokenizer.decode(list(token_ids), skip_special_tokens=True))
         text = without_thinking(
             open_thought(answer_opening(self.tokenizer, self.settings.enable_thinking), written)
@@ -122,7 +124,7 @@ class Rewriter:
 
 
 def rules_of(settings: RewriteConfig) -> Rules:
-    """The reject list of the configuration."""
+    """Build the rejection rules from the config."""
     return Rules(
         phrases=settings.reject_phrases,
         openings=settings.reject_openings,
@@ -131,25 +133,25 @@ def rules_of(settings: RewriteConfig) -> Rules:
 
 
 def rewrite_chat(record: Record, template: Template) -> list[Message]:
-    """The chat with its last turn replaced by the template's; earlier turns stay."""
+    """Replace the chat's last turn with the filled-in template, keeping the earlier turns."""
     values = {"question": record.messages[-1]["content"], "answer": record.raw_answer}
     return [*record.messages[:-1], *template.fill(values)]
 
 
 def row(*, reason: str | None, **values: Any) -> Row:
-    """A row of this stage, but for what its label says."""
+    """Build an output row. `Blocks` adds the index, ID and key."""
     return {"rewrite": None, "written": None, "num_tokens": 0, "reason": reason} | values
 
 
-def _special(record: Record, specials: Sequence[str]) -> str | None:
-    """A text that the tokenizer would take for the end of a turn would break the template."""
+def _special_token_problem(record: Record, specials: Sequence[str]) -> str | None:
+    """Return a reason if the record contains a special token, which would corrupt the chat."""
     texts = [record.raw_answer, *(turn["content"] for turn in record.messages)]
-    found = any(special in text for text in texts for special in specials)
-    return "special_tokens" if found else None
+    has_special = any(special in text for text in texts for special in specials)
+    return "special_tokens" if has_special else None
 
 
 def rewrite(directory: Path, arguments: RewriteArguments) -> None:
-    """The shard: rewrites what its directory lacks."""
+    """Run a rewrite shard, skipping the rows that are already saved."""
     settings = arguments.settings
     records = arguments.read()
     key_of = RowNamer(arguments)
@@ -182,11 +184,9 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=settings.max_tokens
     )
     with blocks:
-        figures = rewrite_all(
-            rewriter, records, positions, blocks, engine=engine, sampling=sampling
-        )
+        stats = rewrite_all(rewriter, records, positions, blocks, engine=engine, sampling=sampling)
     engine.close()
-    log.info("rewriting: %s", json.dumps(figures))
+    log.info("rewriting: %s", json.dumps(stats))
 
 
 def rewrite_all(
@@ -198,8 +198,9 @@ def rewrite_all(
     engine: BatchEngine,
     sampling: SamplingParams,
 ) -> dict[str, float]:
-    """Rewrite the records at these positions into their blocks; returns counts and seconds."""
-    begun, num_tokens = time.monotonic(), 0
+    """Rewrite the records at `positions` into `blocks`. Return counts and elapsed seconds."""
+    start = time.monotonic()
+    num_tokens = 0
     requests = rewriter.prompts(records, positions, blocks)
     for response in engine.generate(requests, sampling):
         finished = rewriter.finish(
@@ -207,5 +208,5 @@ def rewrite_all(
         )
         num_tokens += len(response.token_ids)
         blocks.add(response.key, finished)
-    seconds = time.monotonic() - begun
+    seconds = time.monotonic() - start
     return {"records": len(positions), "tokens": num_tokens, "seconds": seconds}

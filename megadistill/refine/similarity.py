@@ -1,6 +1,6 @@
-"""Semantic filtering, Eq. (2)-(3): how near a rewrite is to its answer for a sentence encoder.
+"""The filter shard, Eq. (2)-(3): embedding similarity between each rewrite and its raw answer.
 
-Shape legend: N texts, D embedding.
+Shape legend: N texts, C chunks, D embedding size.
 """
 
 import os
@@ -20,43 +20,46 @@ from megadistill.resolve import resolve
 Vectors = npt.NDArray[np.float64]
 
 ROUNDING = 1e-6
-"""The encoder computes in fp32: a similarity this little below tau is tau."""
+"""Tolerance for the encoder's fp32 rounding when a similarity is compared with tau."""
 COLUMNS = {"index": "int64", "similarity": "float64"}
-"""`similarity` is null where there is no rewrite."""
+"""Output columns. `similarity` is null if the record has no usable rewrite."""
 
 
 class MeasureArguments(PartArguments):
-    """A part of the records, its rewrites, and the encoder that compares them."""
+    """Arguments of a filter shard."""
 
     settings: FilterConfig
-    """But for `tau`, which decides later: another one measures nothing again."""
+    """Filter settings with `tau` zeroed. It is applied later, so changing it recomputes nothing."""
     encoder: str
-    """Hash of the files."""
+    """Hash of the encoder's files."""
     rewrites: Upstream
     batch_size: Runtime[int]
     threads: Runtime[int]
 
 
 class Encoder(Protocol):
-    """A sentence encoder, seen from here."""
+    """The interface of a sentence encoder."""
 
     window: int
-    """Tokens it reads at once, without those it adds itself."""
+    """Maximum number of input tokens, excluding the special tokens that the encoder adds."""
 
     def offsets(self, text: str) -> list[tuple[int, int]]:
-        """Begin and end in `text` of each of its tokens."""
+        """Return the start and end offsets of each token in `text`."""
 
     def encode(self, texts: Sequence[str]) -> Vectors:
-        """Embeddings [N, D], of any length."""
+        """Return embeddings [N, D], which need not be normalized."""
 
 
 def passes(similarity: float, tau: float) -> bool:
-    """Eq. (3): the boundary itself passes."""
+    """Return whether `similarity` is at least `tau`, Eq. (3)."""
     return similarity >= tau - ROUNDING
 
 
 def embed(texts: Sequence[str], encoder: Encoder) -> Vectors:
-    """Unit vectors [N, D]; of a long text the mean of its chunks' unit vectors, scaled to one."""
+    """Embed texts as unit vectors [N, D].
+
+    A long text is split into chunks, whose unit vectors are averaged and normalized again.
+    """
     chunked = [chunks(text, encoder.offsets(text), encoder.window) for text in texts]
     vectors_CD = _unit(encoder.encode([chunk for parts in chunked for chunk in parts]))
     ends = np.cumsum([len(parts) for parts in chunked])
@@ -65,27 +68,27 @@ def embed(texts: Sequence[str], encoder: Encoder) -> Vectors:
 
 
 def chunks(text: str, offsets: Sequence[tuple[int, int]], window: int) -> list[str]:
-    """`text` cut into pieces of at most `window` tokens, between words where there are any."""
+    """Split `text` into chunks of at most `window` tokens, at word boundaries where possible."""
     if len(offsets) <= window:
         return [text]
     pieces: list[str] = []
-    first = 0
-    while first < len(offsets):
-        after = min(first + window, len(offsets))
-        if after < len(offsets):
-            after = _word_start(text, offsets, first, after)
-        pieces.append(text[offsets[first][0] : offsets[after - 1][1]])
-        first = after
+    start = 0
+    while start < len(offsets):
+        end = min(start + window, len(offsets))
+        if end < len(offsets):
+            end = _word_start(text, offsets, start, end)
+        pieces.append(text[offsets[start][0] : offsets[end - 1][1]])
+        start = end
     return pieces
 
 
-def _word_start(text: str, offsets: Sequence[tuple[int, int]], first: int, after: int) -> int:
-    """The last token at or before `after` that follows a blank; `after` if none does."""
-    for token in range(after, first, -1):
+def _word_start(text: str, offsets: Sequence[tuple[int, int]], start: int, end: int) -> int:
+    """Return the last token in (start, end] that follows whitespace, or `end` if there is none."""
+    for token in range(end, start, -1):
         begin = offsets[token][0]
         if begin > 0 and text[begin - 1].isspace():
             return token
-    return after
+    return end
 
 
 def _unit(vectors_ND: Vectors) -> Vectors:
@@ -95,7 +98,7 @@ def _unit(vectors_ND: Vectors) -> Vectors:
 
 
 def similarities(first: Sequence[str], second: Sequence[str], encoder: Encoder) -> list[float]:
-    """Cosine of each pair of texts, Eq. (2)."""
+    """Compute the cosine similarity of each pair of texts, Eq. (2)."""
     if not first:
         return []
     both = embed([*first, *second], encoder)
@@ -104,7 +107,7 @@ def similarities(first: Sequence[str], second: Sequence[str], encoder: Encoder) 
 
 
 class SentenceEncoder:
-    """A model of sentence-transformers."""
+    """An `Encoder` backed by a sentence-transformers model."""
 
     def __init__(self, config: FilterConfig, *, gpu: bool, threads: int = 1) -> None:
         os.environ["TOKENIZERS_PARALLELISM"] = "false"
@@ -117,7 +120,7 @@ class SentenceEncoder:
         self._model = SentenceTransformer(
             path, device="cuda" if gpu else "cpu", model_kwargs={"use_safetensors": True}
         )
-        # `Any`: the kind of tokenizer depends on the model.
+        # The tokenizer's class depends on the model.
         self._tokenizer = cast(Any, self._model.tokenizer)
         self._batch_size = config.batch_size
         longest = self._model.max_seq_length or self._tokenizer.model_max_length
@@ -125,7 +128,7 @@ class SentenceEncoder:
         self.window = min(config.window or longest, longest) - added
 
     def offsets(self, text: str) -> list[tuple[int, int]]:
-        """Begin and end in `text` of each of its tokens."""
+        """Return the start and end offsets of each token in `text`."""
         encoded = self._tokenizer(
             text, add_special_tokens=False, return_offsets_mapping=True, verbose=False
         )
@@ -133,7 +136,7 @@ class SentenceEncoder:
         return offsets
 
     def encode(self, texts: Sequence[str]) -> Vectors:
-        """Embeddings [N, D]."""
+        """Return embeddings [N, D]."""
         vectors = self._model.encode(
             list(texts), batch_size=self._batch_size, show_progress_bar=False
         )
@@ -141,7 +144,7 @@ class SentenceEncoder:
 
 
 def measure(directory: Path, arguments: MeasureArguments) -> None:
-    """The shard: similarities of its part's rewrites."""
+    """Run a filter shard: compute the similarity of each rewrite to its raw answer."""
     records = arguments.read()
     rewrites = read_blocks(arguments.rewrites.outputs)
     assert [row["index"] for row in rewrites] == [record.index for record in records]
@@ -159,11 +162,11 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     for start in range(missing[0], len(records), blocks.size):
         positions = [p for p in missing if start <= p < start + blocks.size]
         usable = [p for p in positions if rewrites[p]["rewrite"] is not None]
-        found = similarities(
+        scores = similarities(
             [records[p].raw_answer for p in usable],
             [rewrites[p]["rewrite"] for p in usable],
             encoder,
         )
-        by_position = dict(zip(usable, found, strict=True))
+        by_position = dict(zip(usable, scores, strict=True))
         for position in positions:
             blocks.add(position, {"similarity": by_position.get(position)})

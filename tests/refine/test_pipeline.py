@@ -240,7 +240,7 @@ def test_killed_fusion_goes_on_and_counts_once(
         return good_model(number, body) if number < 12 else (401, "{}")
 
     endpoint.script = broken
-    with pytest.raises(ValueError, match=r"models.strong: the endpoint answered 401"):
+    with pytest.raises(ValueError, match=r"models.strong: .*401"):
         world.run()
     files = world.root.glob("stages/fusion/shards/*/output/*.parquet")
     saved = sum(pq.read_metadata(file).num_rows for file in files)
@@ -350,24 +350,24 @@ def test_mistakes_are_told_before_any_work(tmp_path: Path, monkeypatch: pytest.M
     world = make_world(tmp_path, monkeypatch)
     rewrite = world.tree["rewrite"]
     with pytest.raises(
-        ValueError, match=r"template: found 'packaged:absent', .*one of .*rewrite-v1"
+        ValueError, match=r"template: .*'packaged:absent'.*rewrite-v1"
     ):
         world.run(rewrite={**rewrite, "template": "packaged:absent"})
-    with pytest.raises(ValueError, match=r"input.path: found '/absent.jsonl'"):
+    with pytest.raises(ValueError, match=r"input.path: .*/absent.jsonl"):
         world.run(input={"path": "/absent.jsonl"})
-    with pytest.raises(ValueError, match=r"filter.encoder: found 'no/such-encoder', .*hf download"):
+    with pytest.raises(ValueError, match=r"filter.encoder: .*no/such-encoder.*hf download"):
         world.run(filter={"encoder": "no/such-encoder"})
     with pytest.raises(
-        ValueError, match=r"rewrite.model: found './absent'.*, which does not exist"
+        ValueError, match=r"rewrite.model: .*\./absent"
     ):
         world.run(rewrite={**rewrite, "model": "./absent"})
     (tmp_path / "empty.jsonl").touch()
     with pytest.raises(ValueError, match=r"input.path: .*empty.jsonl has no usable record"):
         world.run(input={"path": str(tmp_path / "empty.jsonl")})
     (tmp_path / "template.txt").write_text("=== user ===\n{question} für", encoding="latin-1")
-    with pytest.raises(ValueError, match=r"template.txt: not UTF-8"):
+    with pytest.raises(ValueError, match=r"template.txt: .*UTF-8"):
         world.run(rewrite={**rewrite, "template": str(tmp_path / "template.txt")})
-    with pytest.raises(ValueError, match=r"fusion.model: found 'gone', expected one of \[\]"):
+    with pytest.raises(ValueError, match=r"fusion.model: .*'gone'"):
         world.config(fusion={"model": "gone", "judges": ["gone"]})
     assert not world.root.exists()
 
@@ -380,7 +380,7 @@ def test_other_work_of_the_same_name_stays_as_it_is(
     world.root.mkdir(parents=True)
     (world.root / name).write_text("steps: 3\nstudent: {path: a}\n")
     with pytest.raises(
-        ValueError, match=r"holds other work, expected a new directory; change `name`"
+        ValueError, match=r"`name`"
     ):
         world.run()
     (kept,) = world.root.iterdir()
