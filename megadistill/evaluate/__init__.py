@@ -1,1 +1,1 @@
-"""Measurements of a student that no training step sees."""
+"""Evaluation of models on benchmarks and held-out metrics."""

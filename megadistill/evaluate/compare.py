@@ -1,7 +1,7 @@
-"""The papers' table from results: systems against benchmarks, with intervals and significance.
+"""Comparison of systems across benchmarks, with confidence intervals and significance tests.
 
-Each system but the first (the baseline) is tested against it on the same items; Holm's procedure
-holds the error over the whole table.
+Every system is tested against the first one (the baseline) on the same items. Holm's method
+controls the family-wise error rate over the whole table.
 """
 
 import math
@@ -23,26 +23,26 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
 
 NO_INTERVAL = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
-"""Stands in a frame where there is no score."""
+"""Placeholder for a missing score in a data frame."""
 ASKED = {"draw": "sampling settings", "judges": "judges"}
-"""Of a summary, what systems should have in common."""
+"""Summary keys that should be equal across systems -> their labels."""
 SUMMARISED = {"benchmark", "title", "items", "whole_set"}
-"""What a summary says of each benchmark, besides its scores."""
+"""Keys that every entry of a summary must have."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Column:
-    """What systems have found on one benchmark."""
+    """The results of all systems on one benchmark."""
 
     name: str
     summaries: dict[str, Mapping[str, Any]] = field(default_factory=dict)
-    """System -> what its summary says."""
+    """System -> its summary entry for this benchmark."""
     files: dict[str, list[Path]] = field(default_factory=dict)
     """System -> the scored transcripts of each of its seeds."""
 
     @property
     def summary(self) -> Mapping[str, Any]:
-        """Of the first system that has one."""
+        """The summary entry of the first system."""
         return next(iter(self.summaries.values()))
 
     @property
@@ -51,7 +51,10 @@ class Column:
 
 
 def read_columns(systems: Mapping[str, Sequence[Path]]) -> list[Column]:
-    """Raises `ValueError` for a directory without results, or seeds with different benchmarks."""
+    """Read the systems' summaries and group them by benchmark.
+
+    Raises `ValueError` for a directory without results, or for seeds with different benchmarks.
+    """
     columns: dict[str, Column] = {}
     for system, directories in systems.items():
         summaries = [_read_summary(directory) for directory in directories]
@@ -62,72 +65,77 @@ def read_columns(systems: Mapping[str, Sequence[Path]]) -> list[Column]:
             column.summaries[system] = summary
             column.files[system] = [directory / f"{name}.parquet" for directory in directories]
     if not columns:
-        raise ValueError(f"{', '.join(systems)}: found no results, expected some of a benchmark")
+        raise ValueError(f"{', '.join(systems)}: found no results on any benchmark")
     return list(columns.values())
 
 
 def _read_summary(directory: Path) -> dict[str, Any]:
-    """Benchmark -> what is known of it besides its rows (any: JSON). Raises `ValueError`."""
+    """Read and validate the summary in a results directory. Raises `ValueError`."""
     file = directory / results.SUMMARY
     summary = read_json(file)
     if summary is None:
-        raise ValueError(f"{directory}: no {results.SUMMARY}, expected RUN/results/SYSTEM")
-    for name, about in summary.items():
-        if not isinstance(about, dict) or not about.keys() >= SUMMARISED:
+        raise ValueError(
+            f"{directory}: no {results.SUMMARY}; pass a results directory (RUN/results/SYSTEM)"
+        )
+    for name, entry in summary.items():
+        if not isinstance(entry, dict) or not entry.keys() >= SUMMARISED:
             expected = ", ".join(sorted(SUMMARISED))
-            raise ValueError(f"{file}: damaged, {name}: expected {expected}")
+            raise ValueError(f"{file}: damaged, the entry {name} must have the keys {expected}")
         if not (rows := directory / f"{name}.parquet").is_file():
-            raise ValueError(f"{rows}: no such file, expected the scored answers of {file}")
+            raise ValueError(f"{rows}: no such file, but {file} lists results for this benchmark")
     return summary
 
 
 def parse_systems(words: Sequence[str]) -> dict[str, list[Path]]:
-    """`DIR` or `NAME=DIR,DIR,...` of each word; the directories of one system are its seeds.
+    """Parse arguments of the form `DIR` or `NAME=DIR,DIR,...`, with one directory per seed.
 
-    Paths may have `=` and commas of their own, as those of sweeps have.
+    Paths may themselves contain `=` and commas, as the directories of sweeps do.
     """
     systems: dict[str, list[Path]] = {}
-    for word in words:
-        name, places = _name_and_places(word)
-        split = [places] if Path(places).is_dir() else places.split(",")
-        name = name or Path(split[0]).absolute().name
+    for argument in words:
+        name, paths = _split_name(argument)
+        directories = [paths] if Path(paths).is_dir() else paths.split(",")
+        name = name or Path(directories[0]).absolute().name
         if name in systems:
-            raise ValueError(f"--compare: two systems are called {name!r}; give NAME=DIR")
-        systems[name] = [Path(place) for place in split]
+            raise ValueError(
+                f"--compare: two systems are called {name!r}; use NAME=DIR to name them"
+            )
+        systems[name] = [Path(directory) for directory in directories]
     return systems
 
 
-def _name_and_places(word: str) -> tuple[str, str]:
-    """By the first `=` that a directory follows, else by the last."""
-    parts = word.split("=")
-    cuts = [("=".join(parts[:at]), "=".join(parts[at:])) for at in range(len(parts))]
-    there = (c for c in cuts if Path(c[1]).is_dir() or Path(c[1].split(",")[0]).is_dir())
-    return next(there, cuts[-1])
+def _split_name(argument: str) -> tuple[str, str]:
+    """Split `NAME=PATHS` at the first `=` that precedes a directory, or else at the last one."""
+    parts = argument.split("=")
+    splits = [("=".join(parts[:index]), "=".join(parts[index:])) for index in range(len(parts))]
+    for name, paths in splits:
+        if Path(paths).is_dir() or Path(paths.split(",")[0]).is_dir():
+            return name, paths
+    return splits[-1]
 
 
 def make_table(systems: Mapping[str, Sequence[Path]], rules: Rules) -> Table:
-    """The table of these systems, the first of which is the baseline."""
-    first = next(iter(systems))
-    found: list[dict[str, Any]] = []
+    """Build the comparison table. The first system is the baseline."""
+    baseline_name = next(iter(systems))
+    all_rows: list[dict[str, Any]] = []
     remarks: list[str] = []
     for column in read_columns(systems):
-        rows = list(_rows(column, first, rules))
+        rows = list(_rows(column, baseline_name, rules))
         scored = [row["system"] for row in rows if not math.isnan(row["score"])]
-        found += rows
-        remarks += [*_remark(column, scored, rules.confidence), *_unlike(column)]
+        all_rows += rows
+        remarks += [*_remark(column, scored, rules.confidence), *_mismatch_warnings(column)]
     return Table(
-        frame=mark(found, rules.confidence),
+        frame=mark(all_rows, rules.confidence),
         systems=list(systems),
         confidence=rules.confidence,
         remarks=remarks,
     )
 
 
-def _rows(
-    column: Column, first: str, rules: Rules
-) -> Iterator[dict[str, Any]]:  # of the table's frame
-    """A benchmark's score of each system that has one, and the p-value of its difference."""
-    summary, benchmark = column.summary, column.benchmark
+def _rows(column: Column, baseline_name: str, rules: Rules) -> Iterator[dict[str, Any]]:
+    """Yield a table row per system, with its score and its p-value against the baseline."""
+    summary = column.summary
+    benchmark = column.benchmark
     baseline = None
     for system, files in column.files.items():
         scores = [results.load_scores(file, benchmark.groups) for file in files]
@@ -135,7 +143,7 @@ def _rows(
         p_value = math.nan
         if baseline is not None and estimated.interval is not None:
             p_value = _p_value(column.name, scores, baseline)
-        if system == first and estimated.interval is not None:
+        if system == baseline_name and estimated.interval is not None:
             baseline = scores
         interval = estimated.interval or NO_INTERVAL
         yield {
@@ -157,23 +165,23 @@ def _rows(
 
 
 def _remark(column: Column, systems: Sequence[str], confidence: float) -> Iterator[str]:
-    """What a benchmark says of all systems together that have a score."""
+    """Yield the benchmark's note about the systems that have a score, if there is one."""
     if (remark := column.benchmark.remark) is not None and systems:
         rows = {name: [r for f in column.files[name] for r in read_rows_of(f)] for name in systems}
         if text := remark(rows, confidence):
             yield text
 
 
-def _unlike(column: Column) -> Iterator[str]:
-    """Where scores do not compare, since systems were asked or judged in different ways."""
-    for key, what in ASKED.items():
-        found = [summary[key] for summary in column.summaries.values() if key in summary]
-        if any(one != found[0] for one in found):
-            yield f"{column.summary['title']}: {what} differ between the systems"
+def _mismatch_warnings(column: Column) -> Iterator[str]:
+    """Yield a warning for each sampling or judge setting that makes scores incomparable."""
+    for key, label in ASKED.items():
+        values = [summary[key] for summary in column.summaries.values() if key in summary]
+        if any(value != values[0] for value in values):
+            yield f"{column.summary['title']}: {label} differ between the systems"
 
 
 def write_tables(systems: Mapping[str, Sequence[Path]], folder: Path, rules: Rules) -> str:
-    """Write the table in every format, with its picture; returns the Markdown."""
+    """Write the table in every format, along with its plot, and return the Markdown."""
     table = make_table(systems, rules)
     folder.mkdir(parents=True, exist_ok=True)
     for suffix, render in RENDERERS.items():
@@ -185,14 +193,16 @@ def write_tables(systems: Mapping[str, Sequence[Path]], folder: Path, rules: Rul
 def _p_value(
     name: str, scores: Sequence[results.Scores], baseline: Sequence[results.Scores]
 ) -> float:
-    """Of the difference to the baseline's."""
+    """Compute the p-value of the difference between a system and the baseline."""
     if scores[0].items != baseline[0].items:
-        raise ValueError(f"{name}: the systems have results on different items, expected the same")
+        raise ValueError(
+            f"{name}: the systems have results on different items; evaluate them on the same items"
+        )
     values_SI, weights_I = results.stacked(scores)
     reference_SI, reference_I = results.stacked(baseline)
     if not (weights_I.any() and reference_I.any()):
         return math.nan
-    # Each has its own where they depend on the answers (Arena-Hard's decided games).
+    # Weights can depend on the answers (Arena-Hard's decisive games) and so differ between systems.
     is_same = np.array_equal(weights_I, reference_I)
     weights = weights_I if is_same else np.stack([weights_I, reference_I])
     return stats.compare(values_SI, reference_SI, weights, seed=results.SEED)

@@ -1,6 +1,7 @@
-"""LiveBench by its own command, in a copy of its checkout: asks the system, judges, leaves judgments.
+"""LiveBench shards: run the official LiveBench command in a copy of its checkout.
 
-The system is served by the shard, or is an endpoint; LiveBench sees an OpenAI-compatible address.
+The command queries the system through an OpenAI-compatible URL, either an endpoint or a server that
+the shard starts. It then judges the answers and writes the judgments.
 """
 
 import json
@@ -19,16 +20,16 @@ from megadistill.support.json_files import read_json_lines
 
 RELEASE = "2024-11-25"
 COMMAND = Path("livebench/run_livebench.py")
-"""In a checkout."""
+"""Path of LiveBench's entry point, relative to the checkout."""
 JUDGMENTS = "ground_truth_judgment.jsonl"
 NO_ANSWER = "$ERROR$"
-"""What LiveBench takes for the answer where every request failed, and judges like any other."""
+"""The answer that LiveBench records, and judges like any other, when all requests fail."""
 KEY = "LIVEBENCH_API_KEY"
-"""Environment variable in which LiveBench looks for the system's key; told by an option, it would print it."""
+"""Environment variable for the API key. LiveBench would print a key passed as an option."""
 
 
 class ExternalArguments(ShardArguments):
-    """A system, and the command that asks it."""
+    """Arguments of a LiveBench shard: the system and the command that evaluates it."""
 
     system: str
     model: ModelArgument
@@ -41,21 +42,22 @@ class ExternalArguments(ShardArguments):
 
 
 def run(directory: Path, arguments: ExternalArguments) -> None:
-    """The shard. It resumes what an earlier try left in its copy of the checkout."""
-    place = directory / "checkout"
-    if not place.exists():
-        copy_code(arguments.code.path.parents[len(COMMAND.parts) - 1], place)
-    if (directory / FAILED).exists():  # some answers are asked for again, and judged anew
-        for file in place.rglob(JUDGMENTS):
+    """Run LiveBench, resuming from the files of any earlier attempt (shard function)."""
+    checkout = directory / "checkout"
+    if not checkout.exists():
+        copy_code(arguments.code.path.parents[len(COMMAND.parts) - 1], checkout)
+    if (directory / FAILED).exists():  # Failed answers are retried, so the judgments are stale.
+        for file in checkout.rglob(JUDGMENTS):
             file.unlink()
-    drop_cut_lines(place)
-    system, model = arguments.system, arguments.model.config
+    drop_cut_lines(checkout)
+    system = arguments.system
+    model = arguments.model.config
     with open_models({system: model}, gpu=arguments.gpu, logs=directory) as models:
         chat = models[system]
         max_tokens = arguments.max_tokens
-        if isinstance(model, ServedConfig):  # vLLM refuses every request with a higher cap
+        if isinstance(model, ServedConfig):  # vLLM rejects requests with a higher limit.
             max_tokens = min(max_tokens, model.max_model_len)
-        words = {
+        options = {
             "--model": chat.model,
             "--model-display-name": system,
             "--api-base": chat.base_url,
@@ -67,21 +69,26 @@ def run(directory: Path, arguments: ExternalArguments) -> None:
             "--parallel-requests": model.concurrency,
         }
         command = [arguments.python, COMMAND.name, "--resume", "--retry-failures"]
-        command += [str(word) for pair in words.items() for word in pair] + list(arguments.options)
-        # Its steps are a shell's, with whatever `python` comes first; VIRTUAL_ENV would come before.
+        command += [str(part) for pair in options.items() for part in pair]
+        command += arguments.options
+        # LiveBench runs its steps in a shell, with the first `python` on PATH. VIRTUAL_ENV would
+        # take precedence over that.
         path = f"{Path(arguments.python).parent}{os.pathsep}{os.environ['PATH']}"
         environment = {**os.environ, "PATH": path, KEY: chat.key}
         environment.pop("VIRTUAL_ENV", None)
-        ended = subprocess.run(
+        process = subprocess.run(
             command,
-            cwd=(place / COMMAND).parent,
+            cwd=(checkout / COMMAND).parent,
             env=environment,
             check=False,
             stdin=subprocess.DEVNULL,
         )
-    if ended.returncode:
-        raise ValueError(f"external.livebench: {' '.join(command)} ended with {ended.returncode}")
-    rows = judgments(place)
+    if process.returncode:
+        raise ValueError(
+            f"external.livebench: {' '.join(command)} exited with code {process.returncode}; "
+            "see the shard's log"
+        )
+    rows = judgments(checkout)
     (directory / FAILED).unlink(missing_ok=True)
     if any(row["score"] is None for row in rows):
         (directory / FAILED).touch()
@@ -89,26 +96,29 @@ def run(directory: Path, arguments: ExternalArguments) -> None:
 
 
 def drop_cut_lines(place: Path) -> None:
-    """LiveBench resumes from its own files, and ends at a line of which a full disk or a lost node left half."""
+    """Remove incomplete last lines, left by a full disk or a node failure.
+
+    LiveBench resumes from these files and crashes on such a line.
+    """
     for file in (place / COMMAND).parent.glob("data/**/*.jsonl"):
         lines = file.read_bytes().split(b"\n")
-        if lines.pop():  # what follows the last end of a line
-            with atomic_file(file) as made:
-                made.write_bytes(b"".join(line + b"\n" for line in lines))
+        if lines.pop():  # The text after the last newline.
+            with atomic_file(file) as temporary:
+                temporary.write_bytes(b"".join(line + b"\n" for line in lines))
 
 
 def copy_code(checkout: Path, place: Path) -> None:
-    """The checkout without what earlier runs left in it, whole or absent."""
+    """Copy the checkout atomically, without the outputs of earlier runs."""
     remove_torn(place.parent, place.name)
     ignored = shutil.ignore_patterns(".git", "data", ".venv", "assets")
-    with atomic_directory(place, sync=False) as made:
-        shutil.copytree(checkout, made, ignore=ignored, symlinks=True, dirs_exist_ok=True)
+    with atomic_directory(place, sync=False) as temporary:
+        shutil.copytree(checkout, temporary, ignore=ignored, symlinks=True, dirs_exist_ok=True)
 
 
 def judgments(place: Path) -> list[dict[str, Any]]:
-    """All judgments of a run (any: JSON), with the score null where there was no answer or no judgment.
+    """Read all judgments. A question without an answer or a judgment gets a score of None.
 
-    Raises `ValueError` where there are none.
+    Raises `ValueError` if there are no judgments.
     """
     data = (place / COMMAND).parent / "data"
     rows = [row for file in sorted(data.rglob(JUDGMENTS)) for row in read_json_lines(file)]
@@ -118,8 +128,10 @@ def judgments(place: Path) -> list[dict[str, Any]]:
     for file in sorted(data.rglob("model_answer/*.jsonl")):
         category, task = file.parts[-4:-2]
         for answer in read_json_lines(file):
-            name = answer["question_id"]
-            if name not in judged or NO_ANSWER in answer["choices"][0]["turns"]:
-                own = judged.get(name, {"question_id": name, "category": category, "task": task})
-                judged[name] = own | {"score": None}
+            question_id = answer["question_id"]
+            if question_id not in judged or NO_ANSWER in answer["choices"][0]["turns"]:
+                row = judged.get(
+                    question_id, {"question_id": question_id, "category": category, "task": task}
+                )
+                judged[question_id] = row | {"score": None}
     return list(judged.values())

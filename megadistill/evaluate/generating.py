@@ -1,4 +1,4 @@
-"""Answers of one system to one share of a benchmark: through vLLM in the shard, or an endpoint."""
+"""Generation shards: one system answers part of a benchmark, with local vLLM or an endpoint."""
 
 import datetime
 import logging
@@ -31,7 +31,7 @@ from megadistill.rollout.vllm_arguments import EngineSettings
 log = logging.getLogger(__name__)
 
 SCENES = 16
-"""Under way at the same time; each waits for one line at a time."""
+"""Number of multi-turn scenes played concurrently. Each has one request in flight."""
 
 
 COLUMNS = {
@@ -41,12 +41,12 @@ COLUMNS = {
     "num_tokens": "int64",
     "finish_reason": "string",
 }
-"""`finish_reason` is stop, length, or why there is no answer."""
+"""Schema of an answer. `finish_reason` is `stop`, `length`, or why the answer is missing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Draw:
-    """A sample of the answers to an item."""
+    """One answer to sample: an item, a sample index and a seed."""
 
     item: Item
     sample: int
@@ -54,38 +54,38 @@ class Draw:
 
 
 class ItemsArguments(ShardArguments):
-    """The items of a benchmark."""
+    """Shard arguments that identify a benchmark's items."""
 
     benchmark: str
-    """Its name in the configuration."""
+    """Name of the benchmark in the config."""
     kind: str
-    """Of its protocol."""
+    """Name of the benchmark's protocol."""
     items: KnownFile
     limit: int | None
     block: int
     gpu: Runtime[bool]
 
     def read(self) -> list[Item]:
-        """The items as the configuration limits them."""
+        """Read the items, up to `limit`."""
         return list(read_items(self.kind, str(self.items.path)))[: self.limit]
 
 
 class GenerateArguments(ItemsArguments):
-    """A part of them for a system to answer."""
+    """Arguments of a generation shard, which answers part number `part` out of `of`."""
 
     system: str
     model: ModelArgument
     director: ModelArgument | None
-    """The judge's model, where answers take several turns."""
+    """The judge model that directs the scenes of a multi-turn benchmark."""
     sampling: SamplingParams
     date: datetime.date | None
-    """Of chat templates."""
+    """The date passed to chat templates."""
     seed: int
     part: int
     of: int
 
     def draws(self) -> list[Draw]:
-        """The samples of this part, by position."""
+        """List the answers that this shard samples, in output order."""
         questions = list(read_questions(self.kind, str(self.items.path)))[: self.limit]
         return [
             Draw(item=item, sample=sample, seed=seed_for(self.seed, sample, item.id))
@@ -95,8 +95,9 @@ class GenerateArguments(ItemsArguments):
 
 
 def generate(directory: Path, arguments: GenerateArguments) -> None:
-    """The shard: answers what its directory lacks."""
-    draws, key_of = arguments.draws(), RowNamer(arguments)
+    """Generate the answers that are not in `directory` yet (shard function)."""
+    draws = arguments.draws()
+    key_of = RowNamer(arguments)
     multi_turn = get_benchmark(arguments.kind).multi_turn
     labels = []
     for draw in draws:
@@ -117,7 +118,7 @@ def generate(directory: Path, arguments: GenerateArguments) -> None:
     elif isinstance(model, ServedConfig) and not model.options:
         with blocks:
             write_all(arguments, model, draws, blocks)
-    else:  # options are words for a server
+    else:  # An endpoint, or a model with `options`, which are arguments of a vLLM server.
         name = arguments.model.name
         with open_models({name: model}, gpu=arguments.gpu, logs=directory) as chats, blocks:
             ask_all(chats[name], arguments.sampling, draws, blocks)
@@ -126,7 +127,10 @@ def generate(directory: Path, arguments: GenerateArguments) -> None:
 def write_all(
     arguments: GenerateArguments, model: ServedConfig, draws: Sequence[Draw], blocks: Blocks
 ) -> None:
-    """Through the bulk engine. A prompt that leaves no room for an answer has none."""
+    """Generate with the offline batch engine.
+
+    A prompt that fills the context window or cannot be tokenized gets a missing answer.
+    """
     path = resolve("model", model.path)
     tokenizer = load_tokenizer(path)
     opening = answer_opening(tokenizer, model.thinking)
@@ -146,8 +150,8 @@ def write_all(
             else:
                 blocks.add(position, answer_row("", problem, 0))
 
-    most = min(arguments.sampling.max_tokens, model.max_model_len)
-    sampling = replace(arguments.sampling, max_tokens=most)
+    max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
+    sampling = replace(arguments.sampling, max_tokens=max_tokens)
     for response in engine.generate(requests(), sampling):
         text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
         text = open_thought(opening, text)
@@ -159,7 +163,7 @@ def write_all(
 def ask_all(
     chat: ChatModel, sampling: SamplingParams, draws: Sequence[Draw], blocks: Blocks
 ) -> None:
-    """Through a server, as many at a time as it takes."""
+    """Generate through a chat server, up to its concurrency limit."""
 
     async def answer(draw: Draw, usage: Usage) -> Row:
         request = ChatRequest(messages=draw.item.messages, sampling=sampling, seed=draw.seed)
@@ -176,26 +180,30 @@ def play_all(
     draws: Sequence[Draw],
     blocks: Blocks,
 ) -> None:
-    """Answers that take several turns between the system, sampled like this, and the judge's model."""
+    """Play multi-turn scenes between the system and the judge model.
 
-    def as_chosen(request: ChatRequest) -> ChatRequest:
-        warmest = max(sampling.temperature, request.sampling.temperature)  # it rises with the tries
-        return replace(request, sampling=replace(sampling, temperature=warmest))
+    `sampling` applies to the system only.
+    """
+
+    def with_sampling(request: ChatRequest) -> ChatRequest:
+        # Retries raise the temperature, which must not be undone here.
+        temperature = max(sampling.temperature, request.sampling.temperature)
+        return replace(request, sampling=replace(sampling, temperature=temperature))
 
     async def answer(draw: Draw, usage: Usage) -> Row:
         ask, direct = (
             partial(
-                one.ask_until_parsed,
+                model.ask_until_parsed,
                 parse=lambda text: text or None,
                 usage=usage,
                 give_up=False,
                 complete=True,
             )
-            for one in models
+            for model in models
         )
 
         async def act(requests: Iterable[ChatRequest]) -> str:
-            if line := await ask(map(as_chosen, requests)):
+            if line := await ask(map(with_sampling, requests)):
                 return line
             raise ChatError("no_line")
 
@@ -211,7 +219,7 @@ def fill(
     models: Sequence[ChatModel],
     most: int = MOST_ALIVE,
 ) -> None:
-    """Have each draw answered, `most` under way; one that fails has no answer."""
+    """Answer the remaining draws, `most` at a time. A failed request gives a missing answer."""
     usage = Usage()
 
     async def fill_one(position: int) -> None:
@@ -227,5 +235,5 @@ def fill(
 
 
 def answer_row(written: str, finish_reason: str, num_tokens: int | None = None) -> Row:
-    """An answer, but for what its label says."""
+    """Build the columns of an answer, except those that identify it."""
     return {"written": written, "num_tokens": num_tokens, "finish_reason": finish_reason}

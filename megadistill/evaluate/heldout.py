@@ -1,8 +1,8 @@
-"""Measurements on held-out texts, the same texts every time: by a run while it trains, and by an
-evaluation of finished models (`heldout_metrics`).
+"""Held-out metrics on fixed texts, used during training and by `heldout_metrics`.
 
-Two kinds: the full-vocabulary KL between a student and a teacher, on answers that the teacher gave
-once; and the negative log-likelihood (NLL) of given answers. Both in nats per token.
+There are two kinds, both in nats per token: the full-vocabulary KL divergence between a student and
+a teacher, on answers sampled once from the teacher, and the negative log-likelihood (NLL) of given
+answers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 Texts = dict[str, list[TokenSpan]]
-"""Name of a measurement -> what it scores."""
+"""Name of a held-out metric -> the texts that it scores."""
 
 SampleFrom = Callable[[str, Sequence[Prompt], int], list[Rollout]]
 """(teacher, prompts, max_tokens) -> the teacher's answers, on every rank."""
@@ -39,20 +39,20 @@ def measure_texts(
     spans: Sequence[TokenSpan],
     mean: type[np.floating] = np.float32,
 ) -> dict[str, FloatArray | npt.NDArray[np.float64]]:
-    """Quantity -> its value for each text: both divergences to a teacher, without one the NLL.
+    """Compute per-text forward and reverse KL to `teacher`, or the NLL if there is no teacher.
 
-    `mean`: the precision in which the mean of a text's log-probabilities is taken.
+    `mean` is the dtype in which a text's log-probabilities are averaged.
     """
     if teacher is None:
         logprobs = engine.score(student, spans)
-        return {"nll": np.asarray([-float(found.mean(dtype=mean)) for found in logprobs])}
+        return {"nll": np.asarray([-float(values.mean(dtype=mean)) for values in logprobs])}
     forward, reverse = engine.divergences(student, teacher, spans)
     return {"forward_kl": forward, "reverse_kl": reverse}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """Means with their errors, and the values of single texts."""
+    """Held-out metrics: means with their standard errors, and the per-text values."""
 
     metrics: dict[str, float]
     of_texts: dict[str, list[float]]
@@ -60,37 +60,38 @@ class Measured:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heldout:
-    """All that a run measures on held-out texts."""
+    """The held-out metrics of a training run."""
 
     texts: Texts = field(default_factory=dict)
     teachers: Mapping[str, str] = field(default_factory=dict)
-    """Whom a measurement compares with; the others are of the NLL."""
+    """Metric name -> the teacher for its KL. Metrics not listed here measure the NLL."""
     start_file: Path | None = None
-    """What is measured before the first step, kept for all runs that begin alike."""
+    """Cache of the metrics before the first step, shared by runs with the same starting point."""
 
     def measure(
         self, engine: TrainingEngine, file: Path | None = None, *, at_start: bool = False
     ) -> dict[str, float]:
-        """`heldout/NAME/QUANTITY`, mean over the texts, and `..._stderr` of each. Collective.
+        """Return each mean as `heldout/NAME/QUANTITY`, and its standard error as `..._stderr`.
 
-        `file` gets `NAME/QUANTITY` with the value of each text, as JSON.
+        If `file` is given, write the per-text values to it as JSON, keyed by `NAME/QUANTITY`. This
+        is a collective operation.
         """
-        shared = self.start_file if at_start and engine.is_writer else None
-        known = engine.broadcast(None if shared is None else read_as(Measured, shared))
-        found = known or self._measured(engine)
-        if shared is not None and known is None:
-            shared.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_atomic(shared, json.dumps(asdict(found)))
+        cache_file = self.start_file if at_start and engine.is_writer else None
+        cached = engine.broadcast(None if cache_file is None else read_as(Measured, cache_file))
+        measured = cached or self._measured(engine)
+        if cache_file is not None and cached is None:
+            cache_file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomic(cache_file, json.dumps(asdict(measured)))
         if file is not None:
-            write_atomic(file, json.dumps(found.of_texts))
-        return found.metrics
+            write_atomic(file, json.dumps(measured.of_texts))
+        return measured.metrics
 
     def _measured(self, engine: Scorer) -> Measured:
         metrics: dict[str, float] = {}
         of_texts: dict[str, list[float]] = {}
         for name, spans in self.texts.items():
-            found = measure_texts(engine, "student", self.teachers.get(name), spans)
-            for quantity, values in found.items():
+            quantities = measure_texts(engine, "student", self.teachers.get(name), spans)
+            for quantity, values in quantities.items():
                 key = f"heldout/{name}/{quantity}"
                 error = values.std(ddof=1) / np.sqrt(len(values)) if len(values) > 1 else 0.0
                 metrics |= {key: float(values.mean()), f"{key}_stderr": float(error)}
@@ -105,9 +106,10 @@ def teacher_texts(
     sample: SampleFrom,
     engine: TrainingEngine,
 ) -> Texts:
-    """The teachers' answers, read from `file`, or sampled and written to it. Collective.
+    """Load the teachers' answers from `file`, or sample and save them if it does not exist.
 
-    Rank 0 alone looks at the file: a shared filesystem may show it to some ranks only.
+    This is a collective operation. Only rank 0 checks the file, because a shared filesystem may not
+    show it to all ranks at the same time.
     """
     saved = engine.broadcast(_read(file) if engine.is_writer and file.exists() else None)
     if saved is not None:
@@ -131,7 +133,7 @@ def answer_texts(
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
 ) -> Texts:
-    """Prompts with their reference answers, end token included."""
+    """Build texts from the prompts and their reference answers, including the end token."""
     return {
         name: [
             text_span([*prompt.token_ids, *answer], len(answer))
@@ -143,12 +145,12 @@ def answer_texts(
 
 
 def text_span(token_ids: Sequence[int], num_scored: int) -> TokenSpan:
-    """A prompt and an answer, of which the answer is scored."""
+    """Build the span of a prompt and its answer, scoring the last `num_scored` tokens."""
     return TokenSpan(token_ids_N=np.asarray(token_ids, dtype=np.int32), num_scored=num_scored)
 
 
 def as_rows(texts: Texts) -> dict[str, list[tuple[list[int], int]]]:
-    """Of each text its token ids and how many are scored, as plain values."""
+    """Convert each text to a JSON-serializable pair of token ids and scored length."""
     return {
         name: [(span.token_ids_N.tolist(), span.num_scored) for span in spans]
         for name, spans in texts.items()

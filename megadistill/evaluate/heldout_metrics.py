@@ -1,7 +1,7 @@
-"""Held-out metrics of an evaluation, the configuration's `signals`: their shards and their columns.
+"""Shards and table columns for an evaluation's held-out metrics (`signals` in the config).
 
-The texts are a teacher's own answers or the pool's, written once and the same for every system; the
-training engine scores them as it does during a run.
+The texts are a teacher's samples or the pool's reference answers. They are written once and shared
+by all systems, and the training engine scores them just as it does during training.
 """
 
 from __future__ import annotations
@@ -48,49 +48,50 @@ TEXT_COLUMNS = {
 
 
 class TextsArguments(ShardArguments):
-    """The texts of a signal; two signals on the same texts share them."""
+    """Arguments of the shard that writes a metric's texts. Metrics on the same texts share it."""
 
     signal: SignalConfig
     data: DataConfig
-    """With the signal's pool alone."""
+    """The data config, reduced to the metric's pool."""
     files: tuple[str, ...]
-    """Hashes of what the pool is read from."""
+    """Content hashes of the pool's source files."""
     writer: ModelArgument
     seed: int
     gpu: Runtime[bool]
 
 
 class MeasureArguments(ShardArguments):
-    """The signals of one system."""
+    """Arguments of the shard that computes all held-out metrics of one system."""
 
     system: ModelArgument
     signals: dict[str, SignalConfig]
     writers: dict[str, ModelArgument]
-    """By signal: the teacher where there is one."""
+    """Metric name -> its teacher, or the model whose tokenizer encoded the reference answers."""
     texts: dict[str, Upstream]
     gpu: Runtime[bool]
 
 
 def measured_systems(config: EvaluateConfig) -> list[str]:
-    """The systems that are directories, not endpoints."""
+    """List the systems that are local models. Endpoints cannot be measured."""
     return [name for name, model in config.systems.items() if isinstance(model, ServedConfig)]
 
 
 def text_arguments(
     config: EvaluateConfig, name: str, models: Mapping[str, ModelArgument], *, gpu: bool
 ) -> TextsArguments:
-    """Of the shard that writes the texts of a signal.
+    """Build the arguments of the shard that writes a metric's texts.
 
-    The teacher writes them; of the pool's own answers it is the first system's tokenizer.
+    The teacher generates the texts. Without a teacher, the pool's reference answers are encoded
+    with the first local system's tokenizer.
     """
     assert config.data is not None
     signal = config.signals[name]
-    kind = {} if signal.teacher is None else {"kind": "forward_kl"}
+    signal_overrides = {} if signal.teacher is None else {"kind": "forward_kl"}
     pool = config.data.pools[signal.pool]
-    chosen = {"pools": {signal.pool: pool}, "date": config.data.date or config.date}
+    data_overrides = {"pools": {signal.pool: pool}, "date": config.data.date or config.date}
     return TextsArguments(
-        signal=signal.model_copy(update=kind),
-        data=config.data.model_copy(update=chosen),
+        signal=signal.model_copy(update=signal_overrides),
+        data=config.data.model_copy(update=data_overrides),
         files=tuple(fingerprint(f) for source in pool.sources for f in files_of(source.location)),
         writer=models[signal.teacher or measured_systems(config)[0]],
         seed=config.seed,
@@ -99,25 +100,26 @@ def text_arguments(
 
 
 def title_of(signal: SignalConfig) -> str:
-    """The head of its column."""
+    """Return the title of a metric's table column."""
     match signal.kind:
         case "forward_kl":
             return f"KL({signal.teacher} ‖ system), {signal.pool}"
         case "reverse_kl":
             return f"KL(system ‖ {signal.teacher}), {signal.pool}"
-    whose = f"{signal.teacher}'s answers" if signal.teacher else "reference answers"
-    return f"NLL of {whose}, {signal.pool}"
+    source = f"{signal.teacher}'s answers" if signal.teacher else "reference answers"
+    return f"NLL of {source}, {signal.pool}"
 
 
 def write_texts(directory: Path, arguments: TextsArguments) -> None:
-    """The shard: the texts of one signal."""
-    signal, data = arguments.signal, arguments.data
+    """Write the texts of one held-out metric (shard function)."""
+    signal = arguments.signal
+    data = arguments.data
     tokenizer = load_tokenizer(arguments.writer.served.path)
     pool = make_pools(data, tokenizer, 0, [signal.pool])[signal.pool]
     prompts = pool.heldout[: signal.prompts]
     if not prompts:
         raise ValueError(
-            f"data.pools.{signal.pool}: no prompt is held out; raise data.heldout_fraction"
+            f"data.pools.{signal.pool}: no prompt is held out; increase data.heldout_fraction"
         )
     if signal.teacher is None:
         texts = [answer_ids(prompt, tokenizer)[: signal.max_tokens] for prompt in prompts]
@@ -137,24 +139,26 @@ def write_texts(directory: Path, arguments: TextsArguments) -> None:
 
 
 def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[int]]:
-    """One answer of the teacher to each prompt, as it speaks (temperature 1)."""
-    model, most = arguments.writer.served, arguments.signal.max_tokens
-    context = arguments.data.max_prompt_tokens + most
+    """Sample one answer per prompt from the teacher, at temperature 1."""
+    model = arguments.writer.served
+    max_tokens = arguments.signal.max_tokens
+    context = arguments.data.max_prompt_tokens + max_tokens
     engine = start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu, max_model_len=context))
     seeds = [seed_for(arguments.seed, 0, prompt.id) for prompt in prompts]
     requests = [
         BatchRequest(key=number, token_ids=prompt.token_ids, seed=seed)
         for number, (prompt, seed) in enumerate(zip(prompts, seeds, strict=True))
     ]
-    sampling = SamplingParams(temperature=1.0, max_tokens=most)
-    found = {r.key: list(r.token_ids) for r in engine.generate(requests, sampling)}
+    sampling = SamplingParams(temperature=1.0, max_tokens=max_tokens)
+    answers = {r.key: list(r.token_ids) for r in engine.generate(requests, sampling)}
     engine.close()
-    return [found[number] for number in range(len(prompts))]
+    return [answers[number] for number in range(len(prompts))]
 
 
 def measure(directory: Path, arguments: MeasureArguments) -> None:
-    """The shard: every signal of one system, a file each."""
-    from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415 - ten seconds, for this alone
+    """Compute all held-out metrics of one system, writing a file for each (shard function)."""
+    # This import takes about ten seconds, and no other shard needs it.
+    from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415
 
     system = arguments.system.name
     models = {system: arguments.system.served}
@@ -162,7 +166,8 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     for name, writer in arguments.writers.items():
         if load_tokenizer(writer.served.path).get_vocab() != tokenizer.get_vocab():
             raise ValueError(
-                f"signals: {system} and {writer.name} have different tokenizers, expected the same"
+                f"signals: {system} and {writer.name} have different tokenizers, but held-out "
+                "metrics require the same vocabulary"
             )
         if arguments.signals[name].kind != "nll":
             models.setdefault(writer.name, writer.served)
@@ -178,8 +183,8 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     for name, signal in arguments.signals.items():
         spans = [text["token_ids"][-text["num_scored"] :] for text in texts[name]]
         written = [str(tokenizer.decode(span)) for span in spans]
-        found = zip(rows_of(engine, system, signal, texts[name]), written, strict=True)
-        rows = [{**row, "written": text} for row, text in found]
+        pairs = zip(rows_of(engine, system, signal, texts[name]), written, strict=True)
+        rows = [{**row, "written": text} for row, text in pairs]
         write_rows(directory / f"{name}.parquet", rows, COLUMNS)
     engine.close()
 
@@ -187,13 +192,18 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
 def rows_of(
     engine: FrozenModels, system: str, signal: SignalConfig, texts: Sequence[Row]
 ) -> Iterator[Row]:
-    """Rows without what was written: the signal's value, and in the details what came along."""
+    """Yield a result row per text, without its `written` column.
+
+    The row's value is the configured metric. Its details hold every quantity that was computed.
+    """
     spans = [text_span(text["token_ids"], text["num_scored"]) for text in texts]
     teacher = None if signal.kind == "nll" else signal.teacher
-    found = measure_texts(engine, system, teacher, spans, mean=np.float64)
-    quantities = sorted(found, key=lambda quantity: quantity != signal.kind)
+    measured = measure_texts(engine, system, teacher, spans, mean=np.float64)
+    quantities = sorted(measured, key=lambda quantity: quantity != signal.kind)
     for number, text in enumerate(texts):
-        values = {quantity: float(np.float32(found[quantity][number])) for quantity in quantities}
+        values = {
+            quantity: float(np.float32(measured[quantity][number])) for quantity in quantities
+        }
         yield {
             **scored(text["item"], values[signal.kind], "all"),
             "details": json.dumps(values),

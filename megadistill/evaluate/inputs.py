@@ -1,4 +1,4 @@
-"""The benchmark files that an evaluation hands to its shards."""
+"""The benchmark files that an evaluation passes to its shards."""
 
 import json
 from pathlib import Path
@@ -28,9 +28,9 @@ def known_items(benchmark: Benchmark, path: Path) -> KnownFile:
 
 
 def known_questions(benchmark: Benchmark, items: KnownFile, directory: Path) -> KnownFile:
-    """Copy the questions to `directory` once, so that generation shards never open the hidden tests.
+    """Copy the questions to `directory` once, so that generation never opens the hidden tests.
 
-    The copy keeps the identity of the original, and thereby the keys of the shards.
+    The copy keeps the content hash of the original, so shard keys do not change.
     """
     fields = benchmark.question_fields
     if fields is None:
@@ -39,7 +39,8 @@ def known_questions(benchmark: Benchmark, items: KnownFile, directory: Path) -> 
     if not copy.exists():
         files = data_files(benchmark, items.path)
         rows = list(read_fields(files, fields, LONGEST))
-        list(items_of_rows(benchmark, rows, files))  # reports bad rows by their original place
+        # Validate before copying, so that errors name the original file and row.
+        list(items_of_rows(benchmark, rows, files))
         lines = [json.dumps(row.values, default=str) + "\n" for row in rows]
         directory.mkdir(exist_ok=True)
         write_atomic(copy, "".join(lines))

@@ -1,7 +1,7 @@
-"""One evaluation from its configuration to a table: generate, score, sum up.
+"""The evaluation pipeline: generate answers, score them, and write the comparison tables.
 
-Each stage is shards named by a hash of all that their results depend on, so a repeated call runs
-what is not done.
+Each stage is split into shards, keyed by a hash of everything that their results depend on.
+Rerunning an evaluation therefore skips the completed shards.
 """
 
 import json
@@ -34,12 +34,12 @@ from megadistill.refine.blocks import write_rows
 from megadistill.support.atomic import link_or_copy, write_atomic
 
 Pair = tuple[str, str]
-"""A system, and a benchmark or a signal."""
+"""A system name and the name of a benchmark or held-out metric."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Evaluation:
-    """One evaluation; `run` is the story."""
+    """An evaluation, ready to run. The `run` method lists its stages in order."""
 
     config: EvaluateConfig
     shard: ShardMaker
@@ -48,16 +48,17 @@ class Evaluation:
 
     @classmethod
     def of(cls, config: EvaluateConfig, *, gpu: bool) -> "Evaluation":
-        """Without the optional benchmarks whose files are not here."""
+        """Create an evaluation, skipping optional benchmarks whose files are missing."""
         config = requirements.without_missing(config, download=True).begun()
-        systems, models = (
-            {name: ModelArgument.of(name, model) for name, model in some.items()}
-            for some in (config.systems, config.models)
-        )
+        systems = {name: ModelArgument.of(name, model) for name, model in config.systems.items()}
+        models = {name: ModelArgument.of(name, model) for name, model in config.models.items()}
         return cls(config=config, shard=ShardMaker(gpu=gpu), systems=systems, models=models)
 
     def run(self, *, wait: bool = False) -> str:
-        """Run or submit what is not done; returns the table as Markdown, or how to follow the jobs."""
+        """Run or submit the unfinished shards.
+
+        Returns the table as Markdown, or instructions for monitoring the submitted jobs.
+        """
         files = requirements.check(self.config, download=True)
         work = begin(self.config, "eval", "run")
         items = {name: self.items(name, file) for name, file in files.items()}
@@ -72,12 +73,12 @@ class Evaluation:
         return results.Rules(self.config.confidence, self.config.most_holes)
 
     def items(self, name: str, file: Path) -> ItemsArguments:
-        chosen = self.config.benchmarks[name]
+        settings = self.config.benchmarks[name]
         return ItemsArguments(
             benchmark=name,
-            kind=chosen.kind or name,
+            kind=settings.kind or name,
             items=inputs.known_items(requirements.benchmark_of(self.config, name), file),
-            limit=chosen.limit,
+            limit=settings.limit,
             block=self.config.shards.block,
             gpu=self.shard.gpu,
         )
@@ -89,25 +90,29 @@ class Evaluation:
         return items.model_copy(update={"items": file})
 
     def sampling(self, name: str) -> SamplingParams:
-        """The protocol's settings with those that the configuration has."""
-        chosen = self.config.benchmarks[name]
+        """Return the benchmark's sampling parameters with the config's overrides applied."""
+        settings = self.config.benchmarks[name]
         names = ("samples", "temperature", "top_p", "top_k", "repetition_penalty", "max_tokens")
-        set_here = {key: getattr(chosen, key) for key in names if getattr(chosen, key) is not None}
-        return replace(requirements.benchmark_of(self.config, name).sampling, **set_here)
+        overrides = {
+            key: getattr(settings, key) for key in names if getattr(settings, key) is not None
+        }
+        return replace(requirements.benchmark_of(self.config, name).sampling, **overrides)
 
     def generate(
         self, work: StagedWork, items: Mapping[str, ItemsArguments]
     ) -> dict[Pair, Upstream]:
-        """The answers of each system to each benchmark."""
+        """Add the stage in which every system answers every benchmark."""
         shards: dict[Pair, list[Shard[Any]]] = {}
-        questions = {name: self.questions(name, some) for name, some in items.items()}
+        questions = {
+            name: self.questions(name, benchmark_items) for name, benchmark_items in items.items()
+        }
         for system, model in self.systems.items():
-            for name, some in questions.items():
+            for name, benchmark_items in questions.items():
                 director = None
                 if requirements.benchmark_of(self.config, name).multi_turn is not None:
                     director = self.models[self.config.benchmarks[name].judges[0]]
                 first = generating.GenerateArguments(
-                    **dict(some),
+                    **dict(benchmark_items),
                     system=system,
                     model=model,
                     director=director,
@@ -117,7 +122,8 @@ class Evaluation:
                     part=0,
                     of=self.config.shards.count,
                 )
-                label, gpus = f"generate {system} {name}", model.gpus
+                label = f"generate {system} {name}"
+                gpus = model.gpus
                 gpus += director.gpus if director else 0
                 parts = [first.model_copy(update={"part": part}) for part in range(first.of)]
                 shards[system, name] = [
@@ -132,13 +138,13 @@ class Evaluation:
         items: Mapping[str, ItemsArguments],
         answers: Mapping[Pair, Upstream],
     ) -> dict[Pair, Path]:
-        """The file of the scores of each system at each benchmark."""
+        """Add the scoring stage and return the scores file of each system and benchmark."""
         shards = {}
-        for (system, name), some in answers.items():
+        for (system, name), upstream in answers.items():
             arguments = scoring.ScoreArguments(
                 **dict(items[name]),
-                answers=some,
-                judges=tuple(self.models[one] for one in self.config.benchmarks[name].judges),
+                answers=upstream,
+                judges=tuple(self.models[judge] for judge in self.config.benchmarks[name].judges),
                 checkout=requirements.checkout_of(self.config, name) or Path(),
                 tools=requirements.tools_hash(self.config, name),
                 sandbox=self.config.sandbox,
@@ -150,29 +156,36 @@ class Evaluation:
         return dict(zip(shards, [path / scoring.SCORES for path in stage.outputs], strict=True))
 
     def measure(self, work: StagedWork) -> dict[Pair, Path]:
-        """The file of the values of each signal of each system."""
+        """Add the held-out metric stages and return the file of each system and metric."""
         if not self.config.signals:
             return {}
-        known = {**self.models, **self.systems}
-        texts, writers = {}, {}
+        all_models = {**self.models, **self.systems}
+        texts = {}
+        writers = {}
         for name in self.config.signals:
-            to_write = heldout_metrics.text_arguments(self.config, name, known, gpu=self.shard.gpu)
-            writers[name] = to_write.writer
-            label, gpus = f"texts {name}", to_write.writer.gpus
-            texts[name] = self.shard(label, heldout_metrics.write_texts, to_write, gpus)
+            text_arguments = heldout_metrics.text_arguments(
+                self.config, name, all_models, gpu=self.shard.gpu
+            )
+            writers[name] = text_arguments.writer
+            texts[name] = self.shard(
+                f"texts {name}",
+                heldout_metrics.write_texts,
+                text_arguments,
+                text_arguments.writer.gpus,
+            )
         written = work.stage("texts", list(texts.values()))
         upstream = {name: written.upstream([shard]) for name, shard in texts.items()}
         shards = {}
         for system in heldout_metrics.measured_systems(self.config):
-            to_measure = heldout_metrics.MeasureArguments(
-                system=known[system],
+            measure_arguments = heldout_metrics.MeasureArguments(
+                system=all_models[system],
                 signals=self.config.signals,
                 writers=writers,
                 texts=upstream,
                 gpu=self.shard.gpu,
             )
             label = f"measure {system}"
-            shards[system] = self.shard(label, heldout_metrics.measure, to_measure, 1)
+            shards[system] = self.shard(label, heldout_metrics.measure, measure_arguments, 1)
         stage = work.stage("measure", list(shards.values()), needs=["texts"])
         return {
             (system, name): output / f"{name}.parquet"
@@ -181,8 +194,8 @@ class Evaluation:
         }
 
     def run_external(self, work: StagedWork) -> dict[Pair, Path]:
-        """What benchmarks' own commands leave, and what is recorded already."""
-        found = {
+        """Add the LiveBench stage and return its output files along with the `recorded` ones."""
+        result_files = {
             (system, name): Path(resolve_path(file))
             for system, files in self.config.recorded.items()
             for name, file in files.items()
@@ -203,25 +216,28 @@ class Evaluation:
                 shards.append(self.shard(label, external.run, arguments, model.gpus))
         stage = work.stage("external", shards)
         for system, output in zip(self.systems, stage.outputs, strict=False):
-            found[system, "livebench"] = output / external.JUDGMENTS
-        return found
+            result_files[system, "livebench"] = output / external.JUDGMENTS
+        return result_files
 
     def finish(
         self, work: StagedWork, made: Mapping[Pair, Path], judged: Mapping[Pair, Path]
     ) -> str:
-        """Write the results of the finished stages; returns the table."""
+        """Write the results and tables once all stages are done, and return the Markdown table."""
         for stage in work.stages:
             stage.check()
         directories = self.write_results(made, judged)
         baseline = self.config.baseline or next(iter(self.config.systems))
         order = sorted(directories, key=lambda name: name != baseline)
-        chosen = {name: [directories[name]] for name in order}
-        return compare.write_tables(chosen, self.config.root / "report", self.rules)
+        systems = {name: [directories[name]] for name in order}
+        return compare.write_tables(systems, self.config.root / "report", self.rules)
 
     def write_results(
         self, made: Mapping[Pair, Path], judged: Mapping[Pair, Path]
     ) -> dict[str, Path]:
-        """System -> the directory of its results; what shards made is not stored again."""
+        """Write each system's results and return its directory.
+
+        Shard outputs are hard-linked where possible, to avoid storing them twice.
+        """
         directories = {}
         for system in self.config.systems:
             directory = directories[system] = self.config.root / "results" / system
@@ -233,9 +249,9 @@ class Evaluation:
                     summary[name] = column
             for (judged_system, name), file in judged.items():
                 if judged_system == system:
-                    left = recorded.read_recorded(name, file)
-                    write_rows(directory / f"{name}.parquet", left.rows, scoring.COLUMNS)
-                    summary[name] = left.kind, left.facts
+                    imported = recorded.read_recorded(name, file)
+                    write_rows(directory / f"{name}.parquet", imported.rows, scoring.COLUMNS)
+                    summary[name] = imported.kind, imported.facts
             described = {
                 name: results.describe(directory / f"{name}.parquet", kind, self.rules)
                 | dict(facts)
@@ -245,31 +261,32 @@ class Evaluation:
         return directories
 
     def columns(self) -> dict[str, tuple[str, Fields]]:
-        """Of each benchmark and signal its kind, and what a summary says of it besides its results."""
-        found: dict[str, tuple[str, Fields]] = {}
-        for name, chosen in self.config.benchmarks.items():
-            judges = [self.models[one].identity["model"] for one in chosen.judges]
+        """Return the kind and the extra summary fields of each benchmark and held-out metric."""
+        columns: dict[str, tuple[str, Fields]] = {}
+        for name, settings in self.config.benchmarks.items():
+            judges = [self.models[judge].identity["model"] for judge in settings.judges]
             facts: dict[str, Any] = {"draw": asdict(self.sampling(name)), "judges": judges}
             benchmark = requirements.benchmark_of(self.config, name)
-            has_own_head = chosen.kind not in (None, name)  # there may be several of one kind
-            if has_own_head:
+            # Several benchmarks can share a kind, so a custom name goes into the column title.
+            has_custom_name = settings.kind not in (None, name)
+            if has_custom_name:
                 facts["title"] = f"{benchmark.title}, {name}"
-            if has_own_head or benchmark.size is None:
-                facts["whole_set"] = chosen.limit is None
-            found[name] = chosen.kind or name, facts
+            if has_custom_name or benchmark.size is None:
+                facts["whole_set"] = settings.limit is None
+            columns[name] = settings.kind or name, facts
         for name, signal in self.config.signals.items():
-            found[name] = signal.kind, {"title": heldout_metrics.title_of(signal)}
-        return found
+            columns[name] = signal.kind, {"title": heldout_metrics.title_of(signal)}
+        return columns
 
 
 def download_benchmarks(config: EvaluateConfig) -> list[Path]:
-    """Download an evaluation's benchmark files into the Hugging Face cache and return their paths."""
+    """Download the benchmark files into the Hugging Face cache and return their paths."""
     benchmarks = requirements.without_missing(config, download=True).benchmarks
     files: list[Path] = []
     problems = []
-    for name, chosen in benchmarks.items():
+    for name, settings in benchmarks.items():
         try:
-            files += locate_files(chosen.kind or name, chosen.path)
+            files += locate_files(settings.kind or name, settings.path)
         except ValueError as error:
             problems.append(f"benchmarks.{name}.{error}")
     if problems:
@@ -278,5 +295,8 @@ def download_benchmarks(config: EvaluateConfig) -> list[Path]:
 
 
 def run_evaluation(config: EvaluateConfig, *, wait: bool = False) -> str:
-    """Run or submit an evaluation; returns its table, or how to follow the jobs."""
+    """Run or submit an evaluation.
+
+    Returns the table as Markdown, or instructions for monitoring the submitted jobs.
+    """
     return Evaluation.of(config, gpu=uses_gpu(config)).run(wait=wait)

@@ -1,7 +1,9 @@
-"""Probes of a run's kept checkpoints: a shard for each, here or as a Slurm array, and CaMOPD's figures of them.
+"""Gradient probes of a run's checkpoints, and the plots of them from the CaMOPD paper.
 
-RUN/report/probe-step-000010.json    the metrics of one
-RUN/report/probe.png                 gain of coherence, selected fraction and dot products by step
+Each checkpoint is one shard, which runs locally or in a Slurm job array.
+
+    RUN/report/probe-step-000010.json    the metrics of one checkpoint
+    RUN/report/probe.png                 coherence gain, selected fraction and dot products by step
 """
 
 import sys
@@ -31,41 +33,41 @@ from megadistill.support.atomic import link_or_copy
 from megadistill.support.json_files import read_json
 
 FOUND = "probe.json"
-"""Output of a shard."""
+"""Name of a shard's output file."""
 IN_PICTURE = (
     "probe/*/gain_percent",
     "probe/*/size_matched_gain_percent",
     "probe/*/selected_fraction",
     "probe/*_dot",
 )
-"""Of the curves."""
+"""Patterns of the metrics to plot."""
 
 
 class ProbeArguments(ShardArguments):
-    """The probe of one checkpoint."""
+    """Arguments of the shard that probes one checkpoint."""
 
     run: Runtime[Path]
     step: int
     whole: KnownFile
-    """The marker of the checkpoint, which has the sums of its files."""
+    """The checkpoint's completion marker, which holds the checksums of its files."""
     samples: int
-    """Most of a branch."""
+    """Maximum number of samples per branch."""
     exact: bool
-    """Whether whole gradients are kept: samples x parameters x 4 bytes on every rank."""
+    """Whether to keep full gradients, which takes samples x parameters x 4 bytes per rank."""
     changes: tuple[str, ...] = ()
-    """Of the run's settings, such as its layout."""
+    """Overrides of the run's config, such as a different parallel layout."""
 
     def config(self) -> RunConfig:
-        """The run's, with one replica of the model unless `changes` say how many."""
+        """Load the run's config, with a single model replica unless `changes` sets `dp`."""
         run = RunDir(self.run)
-        own = load(RunConfig, run.config_file, self.changes).parallel
-        return load(RunConfig, run.config_file, [f"parallel.dp={own.ep}", *self.changes])
+        parallel = load(RunConfig, run.config_file, self.changes).parallel
+        return load(RunConfig, run.config_file, [f"parallel.dp={parallel.ep}", *self.changes])
 
 
 def probe_checkpoint(directory: Path, arguments: ProbeArguments) -> None:
-    """The shard: all ranks of the layout on this machine."""
-    words = [arguments.model_dump_json(), str(directory / FOUND)]
-    command = [sys.executable, "-m", "megadistill.trainer.probe", *words]
+    """Probe one checkpoint, running all ranks on this machine (shard function)."""
+    argv = [arguments.model_dump_json(), str(directory / FOUND)]
+    command = [sys.executable, "-m", "megadistill.trainer.probe", *argv]
     run_ranks(arguments.config(), command, directory)
 
 
@@ -78,9 +80,10 @@ def probe_run(
     every: bool = False,
     jobs: bool = False,
 ) -> None:
-    """Probe the newest whole checkpoint, or `every` one that is kept; with `jobs` as a Slurm array.
+    """Probe the latest complete checkpoint, or all of them with `every`.
 
-    Raises `ValueError` for a run without branches of MOPD's, or without a checkpoint yet.
+    With `jobs`, submit a Slurm job array. Raises `ValueError` if the run does not use MOPD or
+    CaMOPD, or has no checkpoint yet.
     """
     config = run.load_config()
     if not isinstance(config.algorithm, DistillationConfig):
@@ -88,16 +91,17 @@ def probe_run(
     checkpoints = run.whole_checkpoints()
     if not checkpoints:
         raise ValueError(
-            f"{run.path}: found no whole checkpoint, expected one; a study with `figures` keeps none"
+            f"{run.path}: found no complete checkpoint to probe. Note that a study with "
+            "`results_dir` does not keep checkpoints."
         )
     options = {"--exact": exact, "--every": every, "--jobs": jobs}
-    words = [f"--samples={samples}", *(word for word, wanted in options.items() if wanted)]
+    flags = [f"--samples={samples}", *(flag for flag, enabled in options.items() if enabled)]
     root = run.report / "probe"
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     work = StagedWork(
         name=f"{config.name}-probe",
         root=root,
-        command=["probe", str(run.path), *changes, *words],
+        command=["probe", str(run.path), *changes, *flags],
         limits=LimitsConfig(concurrency=len(checkpoints) if jobs else 1, tries=1),
         cluster=config.cluster if jobs else None,
     )
@@ -112,7 +116,7 @@ def probe_run(
         )
         for step, directory in (checkpoints if every else checkpoints[-1:])
     ]
-    work.stage("probe", [_shard(one) for one in arguments])
+    work.stage("probe", [_shard(checkpoint) for checkpoint in arguments])
     say(work.carry_out(partial(finish, run, work)))
 
 
@@ -121,9 +125,10 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
     gpus = num_ranks(config) if gpus_per_node(config) else 0
     if gpus > gpus_per_node(config):
         raise ValueError(
-            f"parallel: found a layout of {gpus} GPUs, expected at most the {gpus_per_node(config)} of one node; a "
-            "probe has no optimizer and may fit a smaller one, e.g. parallel.pp=1, and evaluate.probe.every "
-            "probes on all nodes while a run trains"
+            f"parallel: the layout needs {gpus} GPUs, but a probe runs on one node, which has "
+            f"{gpus_per_node(config)}. A probe has no optimizer state, so try a smaller layout "
+            "such as parallel.pp=1, or set evaluate.probe.every to probe on all nodes during "
+            "training."
         )
     for key, path in model_paths(config).items():
         spec = read_spec(resolve("model", path, key=f"{key}.path"))
@@ -134,36 +139,41 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
 
 
 def finish(run: RunDir, work: StagedWork) -> str:
-    """Keep and show what the shards have found, and draw all that is known of the run."""
+    """Save and print the shards' metrics, then plot all probes of the run."""
     (stage,) = work.stages
     stage.check()
     for output in stage.outputs:
         report = read_json(output / FOUND) or {}
         link_or_copy(output / FOUND, run.report / f"probe-step-{report['step']:06d}.json")
         Console().print(table(report))
-    return f"picture: {draw(run)}"
+    return f"plot: {draw(run)}"
 
 
 def draw(run: RunDir) -> Path:
-    """CaMOPD's figures of the run's probes, those that were made while it trained among them."""
+    """Plot the run's probes as in the CaMOPD paper, including those made during training."""
     return save_png(run.report / "probe.png", list(probe_curves(run)), run.path.name)
 
 
 def probe_curves(run: RunDir) -> Iterator[Curves]:
-    """Probes of checkpoints have curves of their own: their samples are others, which were trained on."""
+    """Yield the curves to plot.
+
+    Checkpoint probes get separate series because they use different samples, which the model has
+    already been trained on.
+    """
     reports = [read_json(file) or {} for file in sorted(run.report.glob("probe-step-*.json"))]
-    during, after = run_curves(read_metrics(run.metrics_file)), run_curves(reports)
+    during = run_curves(read_metrics(run.metrics_file))
+    after = run_curves(reports)
     for name in IN_PICTURE:
         series = [*during[name].series]
         series += [
-            Series(f"{one.name}, checkpoints", one.points, len(series) + one.colour)
-            for one in after[name].series
+            Series(f"{curve.name}, checkpoints", curve.points, len(series) + curve.colour)
+            for curve in after[name].series
         ]
         yield Curves(title=during[name].title, series=series)
 
 
 def table(report: Mapping[str, float]) -> Table:
-    """The metrics for people: a row for each branch, and below a line for each quantity of a pair."""
+    """Format a probe as a table with a row per branch, and pairwise metrics in the caption."""
     branches: dict[str, dict[str, str]] = {}
     lines = []
     for key, value in report.items():
@@ -172,9 +182,9 @@ def table(report: Mapping[str, float]) -> Table:
             branches.setdefault(branch, {})[quantity.replace("_", " ")] = f"{value:.4g}"
         elif key != "step":
             lines.append(f"{quantity}: {value:+.4g}")
-    headings = dict.fromkeys(quantity for own in branches.values() for quantity in own)
+    headings = dict.fromkeys(quantity for values in branches.values() for quantity in values)
     title = f"Gradients after step {report['step']}"
-    shown = Table("branch", *headings, title=title, caption="\n".join(lines))
-    for branch, own in branches.items():
-        shown.add_row(branch, *(own.get(quantity, "-") for quantity in headings))
-    return shown
+    result = Table("branch", *headings, title=title, caption="\n".join(lines))
+    for branch, values in branches.items():
+        result.add_row(branch, *(values.get(quantity, "-") for quantity in headings))
+    return result

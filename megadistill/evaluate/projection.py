@@ -28,7 +28,7 @@ def read_fields(files: Sequence[Path], fields: Collection[str], longest: Longest
 
 
 def _read_file(file: Path, stem: str, fields: Collection[str], longest: Longest) -> Iterator[Row]:
-    """Read plain JSONL and Parquet quickly; leave every other form to the general reader."""
+    """Read plain JSONL and Parquet on a fast path, and fall back to the general reader."""
     last = 0
     if file.suffix in (".jsonl", ".parquet"):
         is_parquet = file.suffix == ".parquet"
@@ -37,7 +37,7 @@ def _read_file(file: Path, stem: str, fields: Collection[str], longest: Longest)
             for last, content in contents:
                 yield Row(source=str(file), stem=stem, number=last, content=content)
         except (ValueError, OSError, RecursionError, msgspec.DecodeError, pa.ArrowException):
-            pass  # The general reader accepts more encodings, and names the row that is wrong.
+            pass  # The general reader accepts more encodings and reports the invalid row.
         else:
             return
     for row in read_rows(file, longest, stem=stem):

@@ -1,4 +1,4 @@
-"""A benchmark: its items, how answers are sampled, what an answer is worth."""
+"""The benchmark interface: how items are read, and how answers are sampled and scored."""
 
 import heapq
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -22,16 +22,20 @@ PACKAGED = "packaged"
 HUB = "hub"
 """Value of `path` that stands for a benchmark's published files on the Hugging Face Hub."""
 LONGEST = Longest(512 << 20)
-"""LiveCodeBench's hidden tests are large."""
+"""Maximum size of a row. It is large because of LiveCodeBench's hidden tests."""
 DRAW_SEED = 42
-"""RAFT names no seed; this one is ours."""
+"""Seed for subsampling a benchmark's items. The RAFT paper does not specify one."""
 SHORTENED = "shortened_for_judge"
 """Key in a score's details: 1 when a judge saw only part of the answer."""
 Block = Literal["general", "domain", "heldout"]
-"""`heldout`: nats per token, where less is better; the others are shares of what is right."""
+"""A group of table columns.
+
+`heldout` metrics are in nats per token (lower is better). The others are fractions from 0 to 1.
+"""
 
 
-Fields = Mapping[str, Any]  # a row of a benchmark's file: each knows its own
+Fields = Mapping[str, Any]
+"""A row of a benchmark's data file. The fields differ between benchmarks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,34 +45,34 @@ class Item:
     id: str
     messages: tuple[Message, ...]
     text: str
-    """The question without template: what contamination is looked for with."""
+    """The question without its prompt template, used for decontamination."""
     choices: Mapping[str, str] = field(default_factory=dict)
-    """Letter -> text of the options, where an answer is one of their letters."""
+    """Option letter -> option text, for multiple-choice questions."""
     reference: Any = None
-    """What the scorer compares with, plain JSON (any: each benchmark knows its own)."""
+    """The reference that the scorer compares answers with, as any JSON-serializable value."""
     group: str = "all"
-    """Task or category, where a score is a mean of means."""
+    """Task or category, for benchmarks whose score is a macro average."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Score:
-    """The worth of one answer."""
+    """The score of one answer."""
 
     value: float
-    """From 0 to 1."""
+    """The score, from 0 to 1."""
     extracted: str | None = None
-    """The final answer that was found in it; None when there was none."""
+    """The final answer extracted from the text, or None if there was none."""
     weight: float = 1.0
-    """Its share in the mean of all."""
+    """Weight of this answer in the benchmark's mean."""
     details: Mapping[str, float] = field(default_factory=dict)
-    """Further measures, averaged the same way."""
+    """Additional metrics, averaged over the scored answers."""
     hole: str | None = None
-    """Why there is no score; `value` and `weight` are what the protocol makes of that."""
+    """Why the score is missing. The protocol decides which `value` and `weight` count then."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tools:
-    """Needs of a benchmark that are no package: its own code, and a place where programs may run."""
+    """Resources for scoring by execution: the benchmark's official code and a sandbox mode."""
 
     checkout: Path
     sandbox: Mode
@@ -85,89 +89,98 @@ class PublishedFile:
 
 
 Chat = Callable[[Iterable[ChatRequest]], Awaitable[str]]
-"""A model of a scene: requests, one a try -> the first answer that is not empty."""
+"""A model in a multi-turn scene: one request per attempt -> the first non-empty reply."""
 MultiTurn = Callable[[Item, Chat, Chat], Awaitable[str]]
-"""(item, the system, the judge) -> the scene, as `score_replies` reads it."""
+"""(item, evaluated system, judge) -> the scene's transcript, as `score_replies` expects it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Judged:
-    """A score that another model has a say in."""
+    """Callbacks for scoring with a judge model."""
 
     requests: Callable[[Item, str], Sequence[ChatRequest]]
-    """Questions to it about an answer; none where rules suffice."""
+    """(item, answer) -> the requests to the judge; empty if rules can score the answer."""
     parse: Callable[[str], object]
-    """A reply as it is read; None: it cannot be, and is asked for once more."""
+    """Parser of a reply. If it returns None, the request is retried once."""
     score_replies: Callable[[Item, str, Sequence[str]], Score]
-    """The score by the replies."""
+    """(item, answer, the judge's replies) -> the score."""
     votes: bool = False
-    """Whether a judge decides right or wrong, so that of several the majority counts."""
+    """Whether verdicts are binary, so that several judges can vote."""
     shortened_requests: Callable[[Item, str, float], Sequence[ChatRequest]] | None = None
-    """(item, answer, share) -> the same questions with only that share of the answer, for a judge
-    whose context it does not fit. Absent: `requests` of the shortened answer."""
+    """(item, answer, fraction) -> the requests with only that fraction of the answer.
+
+    Used when an answer exceeds the judge's context. By default, `requests` is called with the
+    shortened answer.
+    """
 
 
 def no_item(row: Fields) -> Item:
-    """Of what is measured, or comes from a log."""
-    raise ValueError("this has no questions; name it in `signals` or `recorded`")
+    """Reject a row, for results that have no questions: held-out metrics and imported logs."""
+    raise ValueError("this benchmark has no questions; list it under `signals` or `recorded`")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Benchmark:
-    """One protocol; each file of `benchmarks/` is one."""
+    """A benchmark's evaluation protocol. The built-in ones are defined in `benchmarks/`."""
 
     title: str
     rows: Callable[[Fields], Item | None] = no_item
-    """A row of the file as an item, or None for one of another benchmark in the same file; raises
-    `ValueError` or `KeyError` when it is wrong."""
+    """Converter from a data row to an item.
+
+    It returns None for a row of another benchmark in the same file, and raises `ValueError` or
+    `KeyError` for an invalid row.
+    """
     block: Block = "general"
     sampling: SamplingParams = field(default_factory=SamplingParams)
     score: Callable[[Item, str], Score] | None = None
     run: Callable[[Item, str, Tools], Score] | None = None
-    """Scores by running what was written; slow, and many at a time."""
+    """Scorer that executes the answer. It is slow, so it is called from several threads."""
     needs: Path | None = None
-    """File that `run` uses of the benchmark's own code."""
+    """File that `run` needs from the benchmark's official code, relative to the checkout."""
     run_version: int = 1
     """Version of `run`; answers that another version scored are scored again."""
     judged: Judged | None = None
     multi_turn: MultiTurn | None = None
-    """Makes an answer that takes several turns, with the judge's part in them."""
+    """Generator of a multi-turn answer, in which the judge also takes turns."""
     remark: Callable[[Mapping[str, Sequence[Row]], float], str] | None = None
-    """(system -> scored transcripts, confidence) -> what is said of all of them below a table."""
+    """(system -> scored transcripts, confidence level) -> a note to print below the table."""
     packaged: str | None = None
-    """Place of the file in a Python package; `path: packaged` means this one."""
+    """Location of the data file in a Python package, used for `path: packaged`."""
     published: tuple[PublishedFile, ...] = ()
-    """Its files on the Hub; `path: hub` means these."""
+    """The data files on the Hugging Face Hub, used for `path: hub`."""
     question_fields: tuple[str, ...] | None = None
     """Fields that make up a question, for a file whose other fields (hidden tests) are large."""
     hint: str = ""
-    """How to get the file."""
+    """Instructions for obtaining the data, shown in error messages."""
     strip_thinking: bool = True
-    """Whether what stands before the last `</think>` is no part of the answer."""
+    """Whether to remove everything up to the last `</think>` before scoring."""
     draws: int | None = None
-    """Items drawn from a larger file, the same ones every time; absent: all."""
+    """Size of a deterministic subsample of the items, or None to use all of them."""
     groups: Literal["none", "mean_of_means"] = "none"
-    """`mean_of_means`: tasks (`category/task`) in categories count the same however long they are."""
+    """With `mean_of_means`, the score is macro-averaged over tasks, then over categories.
+
+    An item's group is then `category/task`.
+    """
     size: int | None = None
-    """Items of the whole set."""
+    """Number of items in the full benchmark."""
     higher_is_better: bool = True
 
     @property
     def is_share(self) -> bool:
-        """Whether a score is a share of what is right, shown in points; else it is nats per token."""
+        """Whether scores are fractions, shown in points, rather than nats per token."""
         return self.block != "heldout"
 
 
 def benchmark_paths(benchmark: Benchmark, path: str, *, download: bool = True) -> list[Path]:
-    """Resolve a configuration's `path` to a file, a directory, or the files from the Hub.
+    """Resolve a config's `path` to a file, a directory, or the files from the Hub.
 
-    Raises `ValueError` saying how to get what is missing.
+    Raises `ValueError` with instructions for obtaining missing data.
     """
     try:
         if path == HUB:
             return _hub_paths(benchmark, download=download)
         if path == PACKAGED and benchmark.packaged is None:
-            raise ValueError(f"path: found packaged, but {benchmark.title} comes in no package")
+            raise ValueError(f"path: found packaged, but {benchmark.title} has no packaged data")
         name = f"{PACKAGE}{benchmark.packaged}" if path == PACKAGED else path
         return [resolve("data", name, key="path")]
     except ValueError as error:
@@ -193,9 +206,10 @@ def benchmark_file(benchmark: Benchmark, path: str, *, download: bool = True) ->
 
 
 def published_in(benchmark: Benchmark, directory: Path) -> list[Path]:
-    """Find the benchmark's files in a download of its repository; return none for other directories.
+    """Find the benchmark's files in a download of its repository.
 
-    Such a directory also holds other splits and releases, which must not be read.
+    Such a directory also holds other splits and releases, which must not be read. For any other
+    directory, the result is empty.
     """
     files = [directory / file.name for file in benchmark.published]
     is_one_repository = len({file.repository for file in benchmark.published}) == 1
@@ -205,18 +219,21 @@ def published_in(benchmark: Benchmark, directory: Path) -> list[Path]:
 def data_files(benchmark: Benchmark, path: Path) -> list[Path]:
     """List the files to read for a file or a directory."""
     paths = published_in(benchmark, path) or [path]
-    return [file for one in paths for file in files_of(Location("data", str(one)))]
+    return [file for source in paths for file in files_of(Location("data", str(source)))]
 
 
 def read_benchmark(benchmark: Benchmark, file: Path) -> Iterator[Item]:
-    """The items of a file. Raises `ValueError` with the row that is wrong."""
+    """Read the items of a file or directory. Raises `ValueError` naming an invalid row."""
     return read_files(benchmark, data_files(benchmark, file))
 
 
 def read_files(
     benchmark: Benchmark, files: Sequence[Path], *, questions_only: bool = False
 ) -> Iterator[Item]:
-    """Read the items of several files. With `questions_only`, an item's `reference` may be incomplete."""
+    """Read the items of several files.
+
+    With `questions_only`, an item's `reference` may be incomplete.
+    """
     if questions_only and benchmark.question_fields is not None:
         rows = read_fields(files, benchmark.question_fields, LONGEST)
     else:
@@ -227,19 +244,19 @@ def read_files(
 def items_of_rows(
     benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path]
 ) -> Iterator[Item]:
-    """Convert the rows of `files`. Raises `ValueError` for a bad row, or if there are no items."""
+    """Convert rows to items. Raises `ValueError` for an invalid row or if there are no items."""
     items = _items(benchmark, rows, files)
     if benchmark.draws is None:
         return items
-    return iter(heapq.nsmallest(benchmark.draws, items, key=lambda item: _place(item.id)))
+    return iter(heapq.nsmallest(benchmark.draws, items, key=lambda item: _sampling_key(item.id)))
 
 
-def _place(item_id: str) -> int:
+def _sampling_key(item_id: str) -> int:
     return stable_hash(f"{DRAW_SEED}/{item_id}")
 
 
 def _item_of(benchmark: Benchmark, row: FileRow, *, is_one_file: bool) -> Item | None:
-    """Convert a row of a benchmark's file. Raises `ValueError` with the place of a bad row."""
+    """Convert one row to an item. Raises `ValueError` with the location of an invalid row."""
     values = row.values
     try:
         # Row numbers restart in every file.
@@ -259,7 +276,9 @@ def _items(benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path])
         if item is None:
             continue
         if item.id in seen:
-            raise ValueError(f"{row.place} has the id {item.id!r} of row {seen[item.id]}")
+            raise ValueError(
+                f"{row.place} has the id {item.id!r} of row {seen[item.id]}; ids must be unique"
+            )
         seen[item.id] = row.number
         yield item
     if not seen:
@@ -268,5 +287,5 @@ def _items(benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path])
 
 
 def user(text: str) -> tuple[Message, ...]:
-    """A chat of one turn."""
+    """Build a conversation that consists of one user message."""
     return ({"role": "user", "content": text},)

@@ -1,4 +1,4 @@
-"""Checks before any work of an evaluation: files, judges, benchmarks' own code, a sandbox."""
+"""Preflight checks of an evaluation: data files, judges, benchmark checkouts and the sandbox."""
 
 import logging
 from collections.abc import Iterator
@@ -15,23 +15,26 @@ log = logging.getLogger(__name__)
 
 
 def benchmark_of(config: EvaluateConfig, name: str) -> Benchmark:
-    """The protocol of one of `benchmarks`."""
+    """Return the protocol of an entry in `benchmarks`."""
     return get_benchmark(config.benchmarks[name].kind or name)
 
 
 def checkout_of(config: EvaluateConfig, name: str) -> Path | None:
-    """The directory with its own code."""
-    chosen = config.benchmarks[name].checkout
-    return None if chosen is None else place_of(chosen)
+    """Return the directory with the benchmark's official code, if one is configured."""
+    checkout = config.benchmarks[name].checkout
+    return None if checkout is None else place_of(checkout)
 
 
 def place_of(path: str) -> Path:
-    """Where it lies from any directory; links stay, as an interpreter's says which packages it has."""
+    """Make a path absolute without resolving symlinks.
+
+    An interpreter's symlink determines which virtual environment it uses.
+    """
     return Path(resolve_path(path)).absolute()
 
 
 def tools_hash(config: EvaluateConfig, name: str) -> str | None:
-    """Identify the benchmark's own code and our driver for it, if it has some."""
+    """Hash the benchmark's official code and our driver's version, if it uses a checkout."""
     benchmark = benchmark_of(config, name)
     checkout = checkout_of(config, name)
     if benchmark.needs is None or checkout is None:
@@ -42,44 +45,44 @@ def tools_hash(config: EvaluateConfig, name: str) -> str | None:
 def without_missing(config: EvaluateConfig, *, download: bool = False) -> EvaluateConfig:
     """Drop the optional benchmarks whose files or checkout are missing.
 
-    Raises `ConfigError` when benchmarks are unknown.
+    Raises `ConfigError` for unknown benchmarks.
     """
     if unknown := list(_unknown_benchmarks(config)):
         raise ConfigError.listing(config.name, unknown)
-    kept = dict(config.benchmarks)
-    for name, chosen in config.benchmarks.items():
-        if not chosen.optional:
+    available = dict(config.benchmarks)
+    for name, settings in config.benchmarks.items():
+        if not settings.optional:
             continue
         benchmark = benchmark_of(config, name)
         # Check the checkout first: without it, gigabytes of tests would be downloaded for nothing.
         problem = next(_checkout_problems(config, name, benchmark), None)
         if problem is None:
             try:
-                benchmark_file(benchmark, chosen.path, download=download)
+                benchmark_file(benchmark, settings.path, download=download)
             except ValueError as error:
                 problem = str(error)
         if problem is not None:
-            log.warning("benchmarks.%s is left out: %s", name, problem)
-            del kept[name]
-    return config.model_copy(update={"benchmarks": kept})
+            log.warning("benchmarks.%s is skipped: %s", name, problem)
+            del available[name]
+    return config.model_copy(update={"benchmarks": available})
 
 
 def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
-    """Return each benchmark's file or directory; without `download`, Hub files must be cached.
+    """Return each benchmark's file or directory. Without `download`, Hub files must be cached.
 
-    Raises `ConfigError` with all that is missing, and how to get it.
+    Raises `ConfigError` listing everything that is missing and how to obtain it.
     """
     problems = [*_recorded_problems(config), *_external_problems(config)]
     files = {}
-    for name, chosen in config.benchmarks.items():
+    for name, settings in config.benchmarks.items():
         benchmark = benchmark_of(config, name)
         problems += [
-            *_judge_problems(name, benchmark, chosen),
+            *_judge_problems(name, benchmark, settings),
             *_checkout_problems(config, name, benchmark),
             *_sandbox_problems(config, benchmark),
         ]
         try:
-            files[name] = benchmark_file(benchmark, chosen.path, download=download)
+            files[name] = benchmark_file(benchmark, settings.path, download=download)
         except ValueError as error:
             problems.append(f"benchmarks.{name}.{error}")
     if problems:
@@ -89,11 +92,14 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
 
 def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
     known = ", ".join(BENCHMARKS)
-    for name, chosen in config.benchmarks.items():
-        if chosen.kind is None and name not in BENCHMARKS:
-            yield f"benchmarks.{name}: expected one of {known}, or another name and one as its `kind`"
-        elif chosen.kind is not None and chosen.kind not in BENCHMARKS:
-            yield f"benchmarks.{name}.kind: found {chosen.kind!r}, expected one of {known}"
+    for name, settings in config.benchmarks.items():
+        if settings.kind is None and name not in BENCHMARKS:
+            yield (
+                f"benchmarks.{name}: unknown benchmark, expected one of {known}. To use a name "
+                "of your own, set `kind` to one of these."
+            )
+        elif settings.kind is not None and settings.kind not in BENCHMARKS:
+            yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {known}"
 
 
 def _recorded_problems(config: EvaluateConfig) -> Iterator[str]:
@@ -107,28 +113,30 @@ def _recorded_problems(config: EvaluateConfig) -> Iterator[str]:
 
 def _external_problems(config: EvaluateConfig) -> Iterator[str]:
     for tool, settings in config.external.items():
-        for wanted in (place_of(settings.checkout) / external.COMMAND, place_of(settings.python)):
-            if not wanted.is_file():
+        for file in (place_of(settings.checkout) / external.COMMAND, place_of(settings.python)):
+            if not file.is_file():
                 yield (
-                    f"external.{tool}: no file {wanted}; expected a checkout of "
-                    "github.com/LiveBench/LiveBench, and an interpreter with its packages"
+                    f"external.{tool}: no file {file}; expected a checkout of "
+                    "github.com/LiveBench/LiveBench and an interpreter with its packages installed"
                 )
 
 
-def _judge_problems(name: str, benchmark: Benchmark, chosen: BenchmarkConfig) -> Iterator[str]:
-    key, title, judged = f"benchmarks.{name}.judge", benchmark.title, benchmark.judged
-    if benchmark.score is None and benchmark.run is None and not chosen.judges:
+def _judge_problems(name: str, benchmark: Benchmark, settings: BenchmarkConfig) -> Iterator[str]:
+    key = f"benchmarks.{name}.judge"
+    title = benchmark.title
+    judged = benchmark.judged
+    if benchmark.score is None and benchmark.run is None and not settings.judges:
         if judged is None:
             yield (
-                f"benchmarks.{name}: {title} is judged by its own command; use `external` "
-                "or `recorded`"
+                f"benchmarks.{name}: {title} is judged by its own command; list it under "
+                "`external` or `recorded` instead"
             )
         else:
-            yield f"{key}: {title} needs a judge"
-    if chosen.judges and judged is None:
-        yield f"{key}: {title} takes none"
-    if len(chosen.judges) > 1 and not (judged and judged.votes):
-        yield f"{key}: {title} takes one"
+            yield f"{key}: {title} needs a judge; set this key to the name of an entry in `models`"
+    if settings.judges and judged is None:
+        yield f"{key}: {title} does not use a judge; remove this key"
+    if len(settings.judges) > 1 and not (judged and judged.votes):
+        yield f"{key}: {title} takes one judge, but {len(settings.judges)} are listed"
 
 
 def _checkout_problems(config: EvaluateConfig, name: str, benchmark: Benchmark) -> Iterator[str]:

@@ -1,10 +1,13 @@
-"""The results of an evaluation: a Parquet file of scored transcripts a benchmark, and a summary.
+"""Evaluation results: a Parquet file of scored transcripts per benchmark, and a summary.
 
-RUN/results/SYSTEM/BENCHMARK.parquet   every answer with its score
-RUN/results/SYSTEM/summary.json        benchmark -> protocol, score with interval, details
+    RUN/results/SYSTEM/BENCHMARK.parquet   every answer with its score
+    RUN/results/SYSTEM/summary.json        benchmark -> protocol, score, interval and details
 
-No answer is not an answer of zero: an answer that never came, or whose verdict cannot be read, is a
-hole. Holes are counted and shown beside the score, and with too many of them there is none.
+A missing answer is not the same as a wrong one. Answers that were never generated or have no
+readable verdict (`holes` in the stored files) are counted and shown next to the score. If too many
+are missing, no score is reported.
+
+Shape suffixes: S is the number of seeds and I the number of items.
 """
 
 import json
@@ -25,8 +28,10 @@ from megadistill.report.stats import Array, Interval
 
 SUMMARY = "summary.json"
 SEED = 0
-"""Of resampling."""
+"""Seed for bootstrap resampling and significance tests."""
 NOT_A_NUMBER = "not_a_number"
+_REASON_LABELS = {"cut": "truncated"}
+"""Stored reason -> its label in tables, where the two differ."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,43 +41,46 @@ class Scores:
     items: tuple[str, ...]
     values_I: Array
     weights_I: Array
-    """0: nothing of the item counts."""
+    """Weight of each item. Items with weight 0 are excluded."""
     details: Mapping[str, float]
-    """Means of further measures over the answers with a score."""
+    """Means of the additional metrics over the scored answers."""
     num_answers: int
     holes: Mapping[str, int]
-    """Reason -> answers without a score."""
+    """Reason -> number of answers without a score."""
     faults: Mapping[str, int]
-    """Counts of scored answers that were truncated, had no final answer, or were shortened for a judge."""
+    """Counts of scored answers that were truncated, had no final answer, or were shortened."""
 
 
 def summarise(rows: Sequence[Row], groups: str) -> Scores:
-    """Mean of each item's samples, and each item's weight in the whole."""
+    """Average each item's samples and compute the item's weight in the overall score."""
     values: dict[str, list[tuple[float, float]]] = defaultdict(list)
     group_of: dict[str, str] = {}
     details: Counter[str] = Counter()
     holes: Counter[str] = Counter()
     faults: Counter[str] = Counter()
     for row in rows:
-        value, weight, hole = row["value"], row["weight"], row.get("hole")
+        value = row["value"]
+        weight = row["weight"]
+        hole = row.get("hole")
         if not math.isfinite(value):
-            value, weight, hole = 0.0, 0.0, hole or NOT_A_NUMBER
+            value = weight = 0.0
+            hole = hole or NOT_A_NUMBER
         values[row["item"]].append((value, weight))
         group_of[row["item"]] = row["group"]
         if hole:
             holes[hole] += 1
             continue
-        found = json.loads(row["details"])
-        details.update(found)
+        row_details = json.loads(row["details"])
+        details.update(row_details)
         faults["cut"] += row["finish_reason"] == "length"
-        faults["no_answer"] += found.get("no_answer", 0.0) > 0
-        faults[SHORTENED] += found.get(SHORTENED, 0.0) > 0
+        faults["no_answer"] += row_details.get("no_answer", 0.0) > 0
+        faults[SHORTENED] += row_details.get(SHORTENED, 0.0) > 0
     items = tuple(sorted(values))
     weights = np.array([sum(weight for _, weight in values[item]) for item in items])
     if groups == "mean_of_means":
-        counts = weights > 0
-        weights[counts] = group_weights(
-            [group_of[i] for i, c in zip(items, counts, strict=True) if c]
+        included = weights > 0
+        weights[included] = group_weights(
+            [group_of[item] for item, keep in zip(items, included, strict=True) if keep]
         )
     return Scores(
         items=items,
@@ -87,10 +95,10 @@ def summarise(rows: Sequence[Row], groups: str) -> Scores:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Estimate:
-    """A system's score on a benchmark, and what is to be said beside it."""
+    """A system's score on a benchmark, with its confidence interval and a remark."""
 
     interval: Interval | None
-    """None: there is no score, for the reason that the remark says."""
+    """None if there is no score; `remark` then gives the reason."""
     remark: str
     answers: int
     holes: int
@@ -98,21 +106,20 @@ class Estimate:
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """How sure an interval is to be, and the largest share of holes at which there is one."""
+    """The confidence level, and the maximum fraction of missing answers that allows a score."""
 
     confidence: float = 0.95
     most_holes: float = 0.05
 
 
 def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estimate:
-    """The score of a system's seeds together."""
-    answers = sum(found.num_answers for found in seeds)
-    holes, faults = (
-        sum((Counter(some) for some in found), Counter[str]())
-        for found in zip(*((one.holes, one.faults) for one in seeds), strict=True)
-    )
+    """Estimate a system's score and its confidence interval over all of its seeds."""
+    answers = sum(scores.num_answers for scores in seeds)
+    holes = sum((Counter(scores.holes) for scores in seeds), Counter[str]())
+    faults = sum((Counter(scores.faults) for scores in seeds), Counter[str]())
     remark = ", ".join(
-        f"{count} {reason.replace('_', ' ')}" for reason, count in (holes + faults).most_common()
+        f"{count} {_REASON_LABELS.get(reason, reason.replace('_', ' '))}"
+        for reason, count in (holes + faults).most_common()
     )
     values_SI, weights_I = stacked(seeds)
     interval = None
@@ -121,42 +128,47 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
             values_SI, weights_I, seed=SEED, confidence=rules.confidence, shares=is_share
         )
     else:
-        remark = f"no score, {holes.total()} of {answers} answers have none: {remark}"
+        remark = f"no score, {holes.total()} of {answers} answers are missing: {remark}"
     return Estimate(interval=interval, remark=remark, answers=answers, holes=holes.total())
 
 
 def describe(file: Path, kind: str, rules: Rules) -> dict[str, Any]:
-    """What a summary says of a benchmark's file (any: JSON)."""
+    """Build the `summary.json` entry for a benchmark's results file."""
     benchmark = get_benchmark(kind)
-    found = load_scores(file, benchmark.groups)
-    estimated = estimate([found], rules, is_share=benchmark.is_share)
+    scores = load_scores(file, benchmark.groups)
+    estimated = estimate([scores], rules, is_share=benchmark.is_share)
     return {
         "benchmark": kind,
         "title": benchmark.title,
-        "whole_set": benchmark.size in (None, len(found.items)),
-        "items": len(found.items),
-        "answers": found.num_answers,
-        "holes": dict(found.holes),
-        "cut": found.faults.get("cut", 0),
+        "whole_set": benchmark.size in (None, len(scores.items)),
+        "items": len(scores.items),
+        "answers": scores.num_answers,
+        "holes": dict(scores.holes),
+        "cut": scores.faults.get("cut", 0),
         "score": asdict(estimated.interval) if estimated.interval else None,
         "remark": estimated.remark,
-        "details": dict(found.details),
+        "details": dict(scores.details),
     }
 
 
 def stacked(seeds: Sequence[Scores]) -> tuple[Array, Array]:
-    """Values [S, I] and weights [I] of a system's seeds: an item counts that counts in all of them."""
-    if any(found.items != seeds[0].items for found in seeds):
-        raise ValueError("found seeds with results on different items, expected the same")
-    weights_SI = np.stack([found.weights_I for found in seeds])
+    """Stack a system's seeds into values [S, I] and weights [I].
+
+    An item is included only if it has a positive weight in every seed.
+    """
+    if any(scores.items != seeds[0].items for scores in seeds):
+        raise ValueError(
+            "a system's seeds have results on different items; evaluate them on the same items"
+        )
+    weights_SI = np.stack([scores.weights_I for scores in seeds])
     weights_I = np.where((weights_SI > 0).all(0), weights_SI.mean(0), 0.0)
-    return np.stack([found.values_I for found in seeds]), weights_I
+    return np.stack([scores.values_I for scores in seeds]), weights_I
 
 
 def group_weights(groups: Sequence[str]) -> Array:
-    """Weights that make a mean over items the mean over categories of means over tasks.
+    """Compute item weights that macro-average over tasks, then over categories.
 
-    A group is `category/task`; the weights add up to the number of items.
+    Each group is `category/task`. The weights sum to the number of items.
     """
     sizes = Counter(groups)
     tasks = Counter(group.partition("/")[0] for group in sizes)
@@ -169,11 +181,11 @@ def group_weights(groups: Sequence[str]) -> Array:
 
 
 def load_scores(file: Path, groups: str) -> Scores:
-    """The scores of a benchmark's file. Raises `ValueError` for one that holds something else."""
+    """Load a benchmark's results file. Raises `ValueError` if it holds no scored answers."""
     try:
         return summarise(read_rows_of(file), groups)
     except (LookupError, TypeError, ValueError) as error:
-        raise ValueError(f"{file}: found no scored answers in it: {error!r}") from error
+        raise ValueError(f"{file}: found no scored answers in this file: {error!r}") from error
 
 
 def _mean(pairs: Sequence[tuple[float, float]]) -> float:

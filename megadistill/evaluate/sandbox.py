@@ -1,9 +1,9 @@
-"""Runs programs that models wrote: in bubblewrap without network, on a root that cannot be written,
-under limits of time, memory, processes and files.
+"""A bubblewrap sandbox for model-generated programs.
 
-Inside there are the system's libraries, the Python installation and an empty /box that lives in
-memory, shared memory in it; no home, no /proc, no other process. As root the program becomes a user
-that nobody is; any other user needs user namespaces.
+A program has no network, a read-only root, and limits on time, memory, processes and files. It sees
+the system libraries, the Python installation and an empty in-memory /box, which also holds shared
+memory. It sees no home directory, /proc or other processes. When started by root, it runs under an
+unused user id. Other users need user namespaces.
 """
 
 import errno
@@ -30,9 +30,9 @@ Mode = Literal["bubblewrap", "none"]
 SYSTEM = ("/usr", "/bin", "/sbin", "/lib", "/lib64", "/etc/ld.so.cache", "/etc/alternatives")
 DEVICES = ("/dev/null", "/dev/zero", "/dev/random", "/dev/urandom")
 PATIENCE_S = 5.0
-"""Seconds that a killed program may take to be gone."""
+"""Seconds to wait for a killed program to exit."""
 FILES = 4096
-"""In /box; each takes a kilobyte of the kernel's memory."""
+"""Maximum number of files in /box. Each takes about 1 KiB of kernel memory."""
 ENVIRONMENT = {
     "PATH": "/usr/bin:/bin",
     "LANG": "C.UTF-8",
@@ -40,14 +40,14 @@ ENVIRONMENT = {
     "TMPDIR": "/box",
     "OPENBLAS_NUM_THREADS": "1",
 }
-"""NumPy would start a thread for each core when it is imported, and there may be few processes."""
+"""A program's environment. By default NumPy starts a thread per core, exceeding the limit."""
 OWN_COUNTS = (5, 14)
-"""From this Linux on a user namespace counts its own processes only."""
+"""First Linux version in which a user namespace counts only its own processes."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """What a program may take."""
+    """Resource limits of a program."""
 
     wall_s: float = 10.0
     cpu_s: int = 10
@@ -55,17 +55,17 @@ class Limits:
     """Address space of each process."""
     processes: int = 16
     file_mib: int = 16
-    """Size of one file, its output among them."""
+    """Maximum size of one file, including stdout and stderr."""
     disk_mib: int = 64
-    """All files and shared memory together; they lie in memory."""
+    """Total size of all files and shared memory, which are kept in RAM."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """How a program ended."""
+    """The exit status and output of a program."""
 
     code: int
-    """Exit status; negative, or above 128: the signal that ended it."""
+    """Exit status. A value below 0 or above 128 indicates the signal that killed the program."""
     stdout: str
     stderr: str
     timed_out: bool
@@ -79,9 +79,9 @@ def run_python(
     mode: Mode = "bubblewrap",
     readable: Sequence[Path] = (),
 ) -> Outcome:
-    """Run a Python program; `readable` are directories it may read besides the system's.
+    """Run a Python program, with read access to the system directories and `readable`.
 
-    Raises `ValueError` where there is no sandbox and `mode` does not say to go without.
+    Raises `ValueError` if the sandbox is unavailable, unless `mode` is `none`.
     """
     if mode == "bubblewrap" and (problem := missing()):
         raise ValueError(problem)
@@ -90,18 +90,21 @@ def run_python(
 
 @functools.cache
 def missing() -> str | None:
-    """Why no sandbox can be made here, and what to do; None where one can."""
-    remedy = "`sandbox: none` runs such programs with your own rights, which is dangerous"
+    """Explain why the sandbox is unavailable and how to fix it, or return None if it works."""
+    alternative = (
+        "Setting `sandbox: none` runs model-generated code with your permissions, which is unsafe."
+    )
     if shutil.which("bwrap") is None:
-        return f"found no `bwrap`, which confines programs: install bubblewrap; {remedy}"
-    trial = "import os\nif os.fork() == 0:\n    os._exit(0)\nos.wait()\nprint(6 * 7)"
-    found = _run(trial, "", Limits(), "bubblewrap", ())
-    if found.stdout == "42\n":
+        return f"`bwrap` was not found; install bubblewrap. {alternative}"
+    program = "import os\nif os.fork() == 0:\n    os._exit(0)\nos.wait()\nprint(6 * 7)"
+    outcome = _run(program, "", Limits(), "bubblewrap", ())
+    if outcome.stdout == "42\n":
         return None
-    reason = found.stderr.strip() or f"a trial ended with {found.code}"
+    reason = outcome.stderr.strip() or f"a test program exited with code {outcome.code}"
     return (
-        f"bubblewrap cannot confine programs here: {reason}. Allow unprivileged user namespaces "
-        f"(sysctl kernel.unprivileged_userns_clone, user.max_user_namespaces), or run as root; {remedy}"
+        f"bubblewrap cannot create a sandbox here: {reason}. Allow unprivileged user namespaces "
+        "(sysctl kernel.unprivileged_userns_clone, user.max_user_namespaces), or run as root. "
+        f"{alternative}"
     )
 
 
@@ -110,14 +113,9 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
     confined = mode == "bubblewrap"
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        given, source, rules = (
-            stack.enter_context(_filled(content))
-            for content in (
-                stdin.encode(),
-                program.encode(),
-                forbidden_calls() if confined else b"",
-            )
-        )
+        stdin_file = stack.enter_context(_temporary_file(stdin.encode()))
+        source = stack.enter_context(_temporary_file(program.encode()))
+        rules = stack.enter_context(_temporary_file(forbidden_calls() if confined else b""))
         out, err = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(2))
         if confined:
             roots = [Path(sys.base_prefix), *readable]
@@ -128,7 +126,7 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
             command = [*limited(limits, None), python]
         process = subprocess.Popen(
             [*command, "-I", "/box/program.py" if confined else "program.py"],
-            stdin=given,
+            stdin=stdin_file,
             stdout=out,
             stderr=err,
             env=ENVIRONMENT,
@@ -140,7 +138,8 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
             code = process.wait(limits.wall_s)
             timed_out = code in (-signal.SIGXCPU, 128 + signal.SIGXCPU)
         except subprocess.TimeoutExpired:
-            code, timed_out = _kill(process, confined=confined), True
+            code = _kill(process, confined=confined)
+            timed_out = True
         return Outcome(
             code=code,
             stdout=_read(out, limits.file_mib << 20),
@@ -150,43 +149,53 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
 
 
 def bubblewrap(limits: Limits, readable: Iterable[Path], source: int, rules: int) -> list[str]:
-    """What a program's command follows: the box, with the program that descriptor `source` holds."""
-    words = [shutil.which("bwrap") or "bwrap", "--die-with-parent", "--new-session"]
-    words += ["--unshare-ipc", "--unshare-pid", "--unshare-net", "--unshare-uts"]
-    words += ["--hostname", "sandbox"]
-    rights = ["setpriv", "--inh-caps=-all", "--ambient-caps=-all"]
+    """Build the bubblewrap command prefix.
+
+    `source` and `rules` are the file descriptors of the program and the seccomp filter.
+    """
+    command = [shutil.which("bwrap") or "bwrap", "--die-with-parent", "--new-session"]
+    command += ["--unshare-ipc", "--unshare-pid", "--unshare-net", "--unshare-uts"]
+    command += ["--hostname", "sandbox"]
+    drop_privileges = ["setpriv", "--inh-caps=-all", "--ambient-caps=-all"]
     if os.geteuid() == 0:
         user = unused_user()
-        rights += [f"--reuid={user}", f"--regid={user}", "--clear-groups", "--bounding-set=-all"]
-    else:  # the right to mount is for /box, and given up before the program
-        words += ["--unshare-user", "--uid", "1", "--gid", "1", "--cap-add", "CAP_SYS_ADMIN"]
-    shown = dict.fromkeys([*SYSTEM, *map(str, readable)], "--ro-bind-try")
-    for path, binding in (shown | dict.fromkeys(DEVICES, "--dev-bind")).items():
-        for above in [*Path(path).parents][-2::-1]:  # else only their maker could pass through them
-            words += ["--perms", "0755", "--dir", str(above)]
-        words += [binding, path, path]
-    words += ["--perms", "1777", "--tmpfs", "/box", "--chdir", "/box"]
-    words += ["--symlink", "/box", "/dev/shm"]
-    if not any(Path(path).is_relative_to("/tmp") for path in shown):  # as an environment there is
-        words += ["--symlink", "/box", "/tmp"]
-    words += ["--file", str(source), "/box/program.py", "--remount-ro", "/"]
-    words += ["--seccomp", str(rules)]
-    sizes = f"remount,nosuid,nodev,size={limits.disk_mib}m,nr_inodes={FILES}"
-    box = f'mount -i -n -t tmpfs -o {sizes} tmpfs /box && exec "$@"'
-    return [*words, "/bin/sh", "-c", box, "sh", *rights]
+        drop_privileges += [
+            f"--reuid={user}",
+            f"--regid={user}",
+            "--clear-groups",
+            "--bounding-set=-all",
+        ]
+    else:  # CAP_SYS_ADMIN is needed to remount /box, and is dropped before the program starts.
+        command += ["--unshare-user", "--uid", "1", "--gid", "1", "--cap-add", "CAP_SYS_ADMIN"]
+    mounts = dict.fromkeys([*SYSTEM, *map(str, readable)], "--ro-bind-try")
+    for path, binding in (mounts | dict.fromkeys(DEVICES, "--dev-bind")).items():
+        # Create the parents explicitly, or only their owner could traverse them.
+        for parent in [*Path(path).parents][-2::-1]:
+            command += ["--perms", "0755", "--dir", str(parent)]
+        command += [binding, path, path]
+    command += ["--perms", "1777", "--tmpfs", "/box", "--chdir", "/box"]
+    command += ["--symlink", "/box", "/dev/shm"]
+    # /tmp cannot be a symlink if something is mounted under it, such as a Python environment.
+    if not any(Path(path).is_relative_to("/tmp") for path in mounts):
+        command += ["--symlink", "/box", "/tmp"]
+    command += ["--file", str(source), "/box/program.py", "--remount-ro", "/"]
+    command += ["--seccomp", str(rules)]
+    mount_options = f"remount,nosuid,nodev,size={limits.disk_mib}m,nr_inodes={FILES}"
+    script = f'mount -i -n -t tmpfs -o {mount_options} tmpfs /box && exec "$@"'
+    return [*command, "/bin/sh", "-c", script, "sh", *drop_privileges]
 
 
 def unused_user() -> int:
-    """A number that no other user has, nor another program: a user's processes are counted together."""
+    """Pick a random high user id, so that the per-user process limit is not shared."""
     ranges = [line.split() for line in Path("/proc/self/uid_map").read_text().splitlines()]
     half = min(max(int(first) + int(count) for first, _, count in ranges), 1 << 31) // 2
     return half + secrets.randbelow(half - 1)
 
 
 def limited(limits: Limits, processes: int | None) -> list[str]:
-    """The `prlimit` that a command follows."""
-    sizes = {
-        # Out of CPU time a process gets a signal of its own, and a second later is killed.
+    """Build the `prlimit` command prefix."""
+    rlimits = {
+        # The soft limit sends SIGXCPU. The hard limit kills the process one second later.
         "cpu": f"{limits.cpu_s}:{limits.cpu_s + 1}",
         "as": limits.memory_mib << 20,
         "fsize": limits.file_mib << 20,
@@ -194,21 +203,27 @@ def limited(limits: Limits, processes: int | None) -> list[str]:
         "core": 0,
     }
     if processes is not None:
-        sizes["nproc"] = processes
-    return ["prlimit", *(f"--{name}={value}" for name, value in sizes.items())]
+        rlimits["nproc"] = processes
+    return ["prlimit", *(f"--{name}={value}" for name, value in rlimits.items())]
 
 
 def process_limit(most: int, release: str = platform.release()) -> int:
-    """The limit that leaves `most` processes where those outside of the box count too."""
+    """Return the RLIMIT_NPROC value that lets a program start `most` processes.
+
+    On older kernels, the user's threads outside the sandbox count toward the limit too.
+    """
     version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
     if version >= OWN_COUNTS or os.geteuid() == 0:
         return most
-    own = (p for p in psutil.process_iter(["uids", "num_threads"]) if p.info["uids"])
-    return most + sum(p.info["num_threads"] or 0 for p in own if p.info["uids"].real == os.getuid())
+    return most + sum(
+        process.info["num_threads"] or 0
+        for process in psutil.process_iter(["uids", "num_threads"])
+        if process.info["uids"] and process.info["uids"].real == os.getuid()
+    )
 
 
 FORBIDDEN = {
-    # Memory that no limit counts.
+    # These allocate memory that no limit accounts for.
     "shmget": (29, 194),
     "semget": (64, 190),
     "msgget": (68, 186),
@@ -216,53 +231,61 @@ FORBIDDEN = {
     "memfd_create": (319, 279),
     "memfd_secret": (447, 447),
     "add_key": (248, 217),
-    # Namespaces of its own.
+    # These create or enter namespaces.
     "unshare": (272, 97),
     "setns": (308, 268),
-    # The memory and the descriptors of another process: of a driver that tests it.
+    # These access the memory or file descriptors of another process, such as the test driver.
     "ptrace": (101, 117),
     "process_vm_readv": (310, 270),
     "process_vm_writev": (311, 271),
     "pidfd_getfd": (438, 438),
-    # Large parts of the kernel that no program of ours needs.
+    # These expose large kernel interfaces that the programs do not need.
     "bpf": (321, 280),
     "userfaultfd": (323, 282),
     "perf_event_open": (298, 241),
     "io_uring_setup": (425, 425),
 }
-"""System calls that a confined program cannot make, by their numbers on x86-64 and on ARM."""
+"""Blocked system calls -> their numbers on x86-64 and ARM64."""
 CLONE = (56, 220)
 CLONE3 = 435
 NEW_NAMESPACES = 0x7E020000
 ARCHITECTURES = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
 X32 = 0x40000000
-"""From here on the numbers are of another set of calls for the same processor."""
+"""First system call number of the x32 ABI, which would otherwise bypass the filter."""
 
 
 def forbidden_calls(machine: str = platform.machine()) -> bytes:
-    """The filter of system calls, in the kernel's classic BPF (linux/filter.h, linux/seccomp.h)."""
+    """Build the seccomp filter in classic BPF (see linux/filter.h and linux/seccomp.h)."""
     if machine not in ARCHITECTURES:
-        raise ValueError(f"sandbox: found a processor {machine}, expected {list(ARCHITECTURES)}")
+        raise ValueError(
+            f"sandbox: unsupported CPU architecture {machine}, expected one of "
+            f"{list(ARCHITECTURES)}"
+        )
     column = list(ARCHITECTURES).index(machine)
-    load, equal, at_least, any_bit, give = 0x20, 0x15, 0x35, 0x45, 0x06
-    refuse, allow = 0x00050000 | errno.EPERM, 0x7FFF0000
-    rules = [(load, 0, 0, 4), (equal, 1, 0, ARCHITECTURES[machine]), (give, 0, 0, refuse)]
-    rules += [(load, 0, 0, 0), (at_least, 0, 1, X32), (give, 0, 0, refuse)]
+    load = 0x20  # BPF_LD | BPF_W | BPF_ABS
+    equal = 0x15  # BPF_JMP | BPF_JEQ | BPF_K
+    at_least = 0x35  # BPF_JMP | BPF_JGE | BPF_K
+    any_bit = 0x45  # BPF_JMP | BPF_JSET | BPF_K
+    ret = 0x06  # BPF_RET | BPF_K
+    deny = 0x00050000 | errno.EPERM  # SECCOMP_RET_ERRNO
+    allow = 0x7FFF0000  # SECCOMP_RET_ALLOW
+    rules = [(load, 0, 0, 4), (equal, 1, 0, ARCHITECTURES[machine]), (ret, 0, 0, deny)]
+    rules += [(load, 0, 0, 0), (at_least, 0, 1, X32), (ret, 0, 0, deny)]
     for numbers in FORBIDDEN.values():
-        rules += [(equal, 0, 1, numbers[column]), (give, 0, 0, refuse)]
-    # Its flags lie where no filter can see them: without it, libraries take `clone`.
-    rules += [(equal, 0, 1, CLONE3), (give, 0, 0, 0x00050000 | errno.ENOSYS)]
+        rules += [(equal, 0, 1, numbers[column]), (ret, 0, 0, deny)]
+    # A filter cannot read the flags of `clone3`. ENOSYS makes libraries fall back to `clone`.
+    rules += [(equal, 0, 1, CLONE3), (ret, 0, 0, 0x00050000 | errno.ENOSYS)]
     rules += [(equal, 0, 3, CLONE[column]), (load, 0, 0, 16), (any_bit, 0, 1, NEW_NAMESPACES)]
-    rules += [(give, 0, 0, refuse), (give, 0, 0, allow)]
+    rules += [(ret, 0, 0, deny), (ret, 0, 0, allow)]
     return b"".join(struct.pack("HBBI", *rule) for rule in rules)
 
 
 def _kill(process: subprocess.Popen[bytes], *, confined: bool) -> int:
-    """End a program and all that it has started; returns its exit status when they are gone."""
+    """Kill a program and its descendants, wait for them, and return the exit status."""
     if confined:
-        # Without process 1 of the box the kernel ends the others, and bubblewrap waits for that.
+        # When the sandbox's PID 1 dies, the kernel kills the rest, and bubblewrap waits for that.
         for child in psutil.Process(process.pid).children():
-            with suppress(psutil.NoSuchProcess):  # it has ended by itself just now
+            with suppress(psutil.NoSuchProcess):  # It may have just exited.
                 child.kill()
         with suppress(subprocess.TimeoutExpired):
             return process.wait(PATIENCE_S)
@@ -270,14 +293,14 @@ def _kill(process: subprocess.Popen[bytes], *, confined: bool) -> int:
     return process.wait()
 
 
-def _filled(content: bytes) -> IO[bytes]:
-    """A file without a name, to be read from its beginning."""
+def _temporary_file(content: bytes) -> IO[bytes]:
+    """Return an anonymous temporary file with `content`, positioned at the start."""
     file = tempfile.TemporaryFile()  # noqa: SIM115 - the caller closes it
     file.write(content)
     file.seek(0)
     return file
 
 
-def _read(stream: IO[bytes], most: int) -> str:
+def _read(stream: IO[bytes], max_bytes: int) -> str:
     stream.seek(0)
-    return stream.read(most).decode("utf-8", "replace")
+    return stream.read(max_bytes).decode("utf-8", "replace")

@@ -1,4 +1,4 @@
-"""Scores of one system's answers to a benchmark, by rules or by another model."""
+"""Scoring shards: score one system's answers to a benchmark with rules or judge models."""
 
 import asyncio
 import hashlib
@@ -47,31 +47,35 @@ COLUMNS = {
     "num_tokens": "int64",
     "finish_reason": "string",
 }
-"""A transcript with its score: `details` and the judge's `replies` as JSON. `hole` says why there is
-no score: the answer's `finish_reason` where there is no answer, or what is wrong with the verdict."""
+"""Schema of a scored transcript. `details` and the judge's `replies` are JSON.
+
+`hole` is the reason for a missing score: the `finish_reason` of a missing answer, or the problem
+with the verdict.
+"""
 ANSWERED = ("stop", "length")
 UNREADABLE = "verdict_unreadable"
 TOO_LONG = f"judge_{CONTEXT_EXCEEDED}"
 SCORES = "scores.parquet"
-"""All rows of a finished shard."""
+"""File with all rows of a finished shard."""
 
 
 class ScoreArguments(ItemsArguments):
-    """A system's answers to a benchmark, and who judges them."""
+    """Arguments of a scoring shard: one system's answers to a benchmark, and the judges."""
 
     answers: Upstream
     judges: tuple[ModelArgument, ...]
     checkout: Runtime[Path]
     tools: str | None
-    """Hash of the benchmark's own code, which lies in `checkout`."""
+    """Hash of the benchmark's official scoring code in `checkout`."""
     sandbox: Runtime[Mode]
 
 
 def score(directory: Path, arguments: ScoreArguments) -> None:
-    """The shard: scores what its directory lacks, then joins its blocks to one file."""
+    """Score the answers not yet in `directory` and merge them into one file (shard function)."""
     if (directory / SCORES).exists() and not (directory / FAILED).exists():
         return
-    (directory / SCORES).unlink(missing_ok=True)  # has holes; its rows are in the blocks, too
+    # An existing file has missing scores to retry. Its rows are also stored in the blocks.
+    (directory / SCORES).unlink(missing_ok=True)
     benchmark = get_benchmark(arguments.kind)
     items = {item.id: item for item in arguments.read()}
     answers = read_blocks(arguments.answers.outputs)
@@ -81,8 +85,8 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
     for position in blocks.missing():
         answer = answers[position]
         if (reason := answer["finish_reason"]) not in ANSWERED:
-            found = Score(value=0.0, weight=0.0, hole=reason)
-            row = to_row(items[answer["item"]], answer, found)
+            missing = Score(value=0.0, weight=0.0, hole=reason)
+            row = to_row(items[answer["item"]], answer, missing)
             blocks.add(position, row, failed=answer[KEY] is None)
     if arguments.judges and benchmark.judged is not None:
         by_judges(benchmark, benchmark.judged, arguments, items, answers, blocks)
@@ -100,7 +104,7 @@ def by_judges(
     answers: Sequence[Row],
     blocks: Blocks,
 ) -> None:
-    """With other models."""
+    """Score the remaining answers with judge models."""
     if not blocks.missing():
         return
     models = {model.name: model.config for model in arguments.judges}
@@ -108,21 +112,22 @@ def by_judges(
         judges = [Judge(judged, model) for model in chats.values()]
 
         async def judge(position: int) -> None:
-            """One answer by all judges."""
+            """Score one answer with all judges."""
             answer = answers[position]
-            item, text = items[answer["item"]], visible(benchmark, answer["written"])
-            given = await asyncio.gather(*(one.replies(item, text) for one in judges))
-            scores = [judged_score(judged, item, text, replies) for replies in given]
-            replies = [reply for some in given for reply in some]
-            found = majority(scores)
+            item = items[answer["item"]]
+            text = visible(benchmark, answer["written"])
+            per_judge = await asyncio.gather(*(voter.replies(item, text) for voter in judges))
+            scores = [judged_score(judged, item, text, replies) for replies in per_judge]
+            replies = [reply for judge_replies in per_judge for reply in judge_replies]
+            verdict = majority(scores)
             if any(reply.shortened for reply in replies):
-                found = replace(found, details={**found.details, SHORTENED: 1.0})
-            row = to_row(item, answer, found, [reply.text for reply in replies])
+                verdict = replace(verdict, details={**verdict.details, SHORTENED: 1.0})
+            row = to_row(item, answer, verdict, [reply.text for reply in replies])
             blocks.add(position, row, failed=any(reply.failure for reply in replies))
 
         run_each(judge, blocks.missing(), chats.values())
-    for name, one in zip(models, judges, strict=True):
-        log.info("scoring: %s: %s", name, one.usage)
+    for name, voter in zip(models, judges, strict=True):
+        log.info("scoring: %s: %s", name, voter.usage)
 
 
 def by_rules(
@@ -132,19 +137,20 @@ def by_rules(
     answers: Sequence[Row],
     blocks: Blocks,
 ) -> None:
-    """Without another model; where programs run, as many at a time as there are processors."""
+    """Score the remaining answers without a judge, running at most one program per CPU core."""
     positions = blocks.missing()
 
     def row_at(position: int) -> Row:
         answer = answers[position]
-        item, text = items[answer["item"]], visible(benchmark, answer["written"])
+        item = items[answer["item"]]
+        text = visible(benchmark, answer["written"])
         if benchmark.run is not None:
             return to_row(item, answer, benchmark.run(item, text, tools))
         assert benchmark.score is not None
         return to_row(item, answer, benchmark.score(item, text))
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        # Rules stay in this thread: math-verify limits its time by signals.
+        # Rule-based scoring stays on the main thread because math-verify uses signals for timeouts.
         rows = map(row_at, positions) if benchmark.run is None else pool.map(row_at, positions)
         for position, row in zip(positions, rows, strict=True):
             blocks.add(position, row, failed=row["hole"] is not None)
@@ -152,26 +158,27 @@ def by_rules(
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """What a judge said."""
+    """A judge's reply to one request."""
 
     text: str
     failure: str | None = None
-    """Why it is no verdict."""
+    """Why the reply is not a valid verdict."""
     shortened: bool = False
     """Whether the judge saw only part of the answer."""
 
 
 def judged_score(judged: Judged, item: Item, text: str, replies: Sequence[Reply]) -> Score:
-    """By one judge's replies; a hole where one of them is no verdict."""
-    found = judged.score_replies(item, text, [reply.text for reply in replies])
+    """Score an answer from one judge's replies. The score is missing if any request failed."""
+    result = judged.score_replies(item, text, [reply.text for reply in replies])
     failures = [reply.failure for reply in replies if reply.failure]
-    return replace(found, hole=failures[0]) if failures else found
+    return replace(result, hole=failures[0]) if failures else result
 
 
 def majority(scores: Sequence[Score]) -> Score:
-    """One judge's score; of several, whether more than half say right.
+    """Combine the judges' scores by majority vote, or return the score of a single judge.
 
-    Who gives no verdict says no, and leaves a hole where a yes would turn the majority.
+    A missing verdict counts as "incorrect". If the missing verdicts could have changed the
+    majority, the combined score is marked as missing.
     """
     if len(scores) == 1:
         return scores[0]
@@ -180,17 +187,17 @@ def majority(scores: Sequence[Score]) -> Score:
         details.update(score.details)
     share = sum(score.value for score in scores) / len(scores)
     holes = [score.hole for score in scores if score.hole]
-    turns = share <= 0.5 < share + len(holes) / len(scores)
+    could_flip = share <= 0.5 < share + len(holes) / len(scores)
     return Score(
         value=float(share > 0.5),
-        hole=holes[0] if turns else None,
+        hole=holes[0] if could_flip else None,
         extracted=scores[0].extracted,
         details={**details, "share_of_judges": share, "unanimous": float(share in (0.0, 1.0))},
     )
 
 
 class Judge:
-    """One judge of many answers; the same question is asked once."""
+    """A judge model that caches its replies, so that identical requests are sent only once."""
 
     def __init__(self, judged: Judged, model: ChatModel) -> None:
         self.usage = Usage()
@@ -199,7 +206,7 @@ class Judge:
         self._replies: dict[str, asyncio.Future[Reply]] = {}
 
     async def replies(self, item: Item, text: str) -> Sequence[Reply]:
-        """Ask every question that an answer raises, shortening the answer until all of them fit."""
+        """Send all judge requests for an answer, shortening it until they fit the context."""
         for share in shares_to_try(len(text)):
             requests = self._requests(item, text, share)
             replies = await asyncio.gather(*(self._reply(request) for request in requests))
@@ -207,8 +214,8 @@ class Judge:
                 break
         else:
             log.warning(
-                "scoring: item %r does not fit the context of models.%s even with a shortened answer; "
-                "raise its max_model_len or use another judge",
+                "scoring: item %r does not fit the context of models.%s even with a shortened "
+                "answer. Raise its max_model_len or use another judge.",
                 item.id,
                 self._judge.name,
             )
@@ -228,7 +235,10 @@ class Judge:
         return await self._replies[key]
 
     async def _ask(self, request: ChatRequest) -> Reply:
-        """A reply that can be read, or the second of two that cannot; empty when there is none."""
+        """Ask the judge, retrying once if the reply cannot be parsed.
+
+        If the request fails, the reply's text is empty.
+        """
         tries = [replace(request, seed=number) for number in range(2)]
         try:
             text = await self._judge.ask_until_parsed(tries, self._judged.parse, self.usage)
@@ -241,12 +251,12 @@ class Judge:
 
 
 def visible(benchmark: Benchmark, written: str) -> str:
-    """The part of an answer that is scored."""
+    """Return the part of an answer that is scored."""
     return without_thinking(written) if benchmark.strip_thinking else written
 
 
 def to_row(item: Item, answer: Row, found: Score, replies: Sequence[str] = ()) -> Row:
-    """The transcript with its score."""
+    """Build the row of a scored transcript."""
     return {
         **answer,
         "messages": json.dumps(item.messages, ensure_ascii=False),

@@ -1,21 +1,21 @@
 """Shortening of text that does not fit the context window of a judge or a simulated speaker.
 
 An endpoint's tokenizer and context length are unknown, so callers try the full text first and then
-ever smaller shares of it until the model accepts one.
+smaller fractions of it until the model accepts one.
 """
 
 from collections.abc import Iterator
 
 STEP = 0.8
-"""Each attempt keeps this share of the characters of the attempt before it."""
+"""Fraction of the previous attempt's characters that each attempt keeps."""
 MIN_CHARACTERS = 200
-"""Text is not shortened below this length; a prompt that still does not fit is too long by itself."""
+"""Minimum length of shortened text. If that still does not fit, the prompt is too long."""
 HEAD_SHARE = 0.25
-"""Share of the kept text that comes from the beginning. The rest is the end, with the final answer."""
+"""Fraction of the kept text taken from the start. The rest is the end, with the final answer."""
 
 
 def shares_to_try(num_characters: int) -> Iterator[float]:
-    """Yield the shares of a text to keep, in descending order, starting with all of it."""
+    """Yield decreasing fractions of a text to keep, starting with 1."""
     share = 1.0
     yield share
     while (share := share * STEP) * num_characters >= MIN_CHARACTERS:

@@ -1,4 +1,4 @@
-"""The table of a comparison, systems by benchmarks: as Markdown, CSV, LaTeX, HTML and a picture."""
+"""Rendering of a comparison table as Markdown, CSV, LaTeX, HTML and a plot."""
 
 import html
 from collections.abc import Callable, Mapping, Sequence
@@ -15,19 +15,34 @@ from megadistill.report import plots, stats
 BLOCKS: dict[Block, str] = {
     "general": "General",
     "domain": "Domain",
-    "heldout": "Held out (nats per token, less is better)",
+    "heldout": "Held out (nats per token, lower is better)",
 }
-ABSENT = "–"  # noqa: RUF001 - a dash, as tables have it
+ABSENT = "–"  # noqa: RUF001 - an en dash, as is usual in tables
 AVERAGE = "average"
-UNITS = {"score, points": True, "nats per token, less is better": False}
+UNITS = {"score, points": True, "nats per token, lower is better": False}
 RADAR_FROM = 3
-"""Fewer axes make no shape."""
+"""Minimum number of benchmarks for a radar chart."""
 COLUMNS = (
-    *("system", "block", "benchmark", "title", "items", "is_share", "higher_is_better"),
-    *("score", "low", "high", "p_adjusted", "answers", "holes", "remark"),
+    "system",
+    "block",
+    "benchmark",
+    "title",
+    "items",
+    "is_share",
+    "higher_is_better",
+    "score",
+    "low",
+    "high",
+    "p_adjusted",
+    "answers",
+    "holes",
+    "remark",
 )
-"""`score` is NaN where there is none, for the reason that `remark` says; beside a score that says what
-became of some answers, `holes` being those that have none."""
+"""Columns of a table's data frame.
+
+`holes` is the number of missing answers, and `remark` lists the missing and truncated ones. If
+`score` is NaN, `remark` gives the reason.
+"""
 STYLE = (
     "table{border-collapse:collapse;font-family:sans-serif}td,th{padding:.3em .8em;"
     "border-bottom:1px solid #ccc}"
@@ -36,61 +51,67 @@ STYLE = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Table:
-    """Scores with what is known of their differences to the first system's, the baseline's."""
+    """Scores and the significance of their differences from the baseline (the first system)."""
 
     frame: pd.DataFrame
-    """A row a score: COLUMNS, `mark` (+ significantly better than the baseline, - worse), `is_best`."""
+    """One row per score, with `COLUMNS`, `is_best` and `mark`.
+
+    `mark` is `+` if the score is significantly better than the baseline's, and `-` if it is
+    significantly worse.
+    """
     systems: Sequence[str]
     confidence: float
     remarks: Sequence[str] = ()
-    """Sentences that stand below."""
+    """Notes printed below the table."""
 
     @property
     def note(self) -> str:
-        """What the marks mean."""
+        """The caption, which explains the units and significance markers."""
         level = 1 - self.confidence
         kinds = {True: "Scores in points", False: "KL and NLL in nats"}
         units = ", ".join(text for kind, text in kinds.items() if kind in set(self.frame.is_share))
-        marks = (
-            f"{units} with {self.confidence:.0%} intervals. + / - : better / worse than "
-            f"{self.systems[0]} at {level:.2g} (paired tests on the same items, Holm over the table)."
+        legend = (
+            f"{units}, with {self.confidence:.0%} confidence intervals. + / -: significantly "
+            f"better / worse than {self.systems[0]} at level {level:.2g} (paired tests on the "
+            "same items, Holm-corrected over the table)."
         )
-        is_cut = self.frame.remark.str.contains("cut").any()
-        cut = ["Cut answers ended at `max_tokens`."] if is_cut else []
-        return " ".join([marks, *cut, *self.remarks])
+        has_truncated = self.frame.remark.str.contains("truncated").any()
+        truncated = ["Truncated answers reached `max_tokens`."] if has_truncated else []
+        return " ".join([legend, *truncated, *self.remarks])
 
 
 def mark(rows: Sequence[Mapping[str, Any]], confidence: float) -> pd.DataFrame:
-    """Rows of COLUMNS as a table's frame: p-values adjusted for their number, marks, best scores.
+    """Build a table's data frame: adjust the p-values, and mark significant and best scores.
 
-    The baseline's rows come first in each benchmark and have no p-value (NaN).
+    Within each benchmark, the baseline's row must come first and have a p-value of NaN.
     """
     frame = pd.DataFrame(rows, columns=COLUMNS)
     frame["p_adjusted"] = stats.holm(frame.p_adjusted.tolist())
     frame["rank"] = np.where(frame.higher_is_better, 1, -1) * frame.score
-    found = frame.groupby("benchmark")["rank"]
-    signs = np.where(
-        frame["rank"] > found.transform("first"), "+", "-"
-    )  # those tested have a first
+    ranks = frame.groupby("benchmark")["rank"]
+    # A row has a p-value only if the baseline has a score, so "first" is the baseline's.
+    signs = np.where(frame["rank"] > ranks.transform("first"), "+", "-")
     frame["mark"] = np.where(frame.p_adjusted < 1 - confidence, signs, "")
-    frame["is_best"] = (frame["rank"] == found.transform("max")) & (found.transform("count") > 1)
+    frame["is_best"] = (frame["rank"] == ranks.transform("max")) & (ranks.transform("count") > 1)
     blocks = frame.block.map(list(BLOCKS).index)
     return frame.loc[blocks.sort_values(kind="stable").index]
 
 
 def markdown(table: Table) -> str:
-    """One row a system; the best score of a column in bold."""
-    frame = _texts(table, "{score} [{low}, {high}] {mark}", "**{}**", "{title} (n={items})")
-    heads = [f"{block} average" if title == AVERAGE else title for block, title in frame.columns]
-    lines = [["system", *heads], ["---"] * (1 + len(heads)), *frame.reset_index().to_numpy()]
+    """Render Markdown with one row per system and the best score of each column in bold."""
+    frame = _formatted_cells(
+        table, "{score} [{low}, {high}] {mark}", "**{}**", "{title} (n={items})"
+    )
+    headers = [f"{block} average" if title == AVERAGE else title for block, title in frame.columns]
+    lines = [["system", *headers], ["---"] * (1 + len(headers)), *frame.reset_index().to_numpy()]
     return "\n".join([*("| " + " | ".join(line) + " |" for line in lines), "", table.note, ""])
 
 
 def comma_separated(table: Table) -> str:
-    """One row a score, for programs."""
+    """Render CSV with one row per score."""
     systems = pd.Categorical(table.frame.system, table.systems)
-    shown = _shown(table.frame).map("{:.4f}".format, na_action="ignore")
-    frame = table.frame.assign(system=systems, **shown).sort_values("system", kind="stable")
+    scaled = _in_display_units(table.frame).map("{:.4f}".format, na_action="ignore")
+    frame = table.frame.assign(system=systems, **scaled).sort_values("system", kind="stable")
     frame["p_adjusted"] = frame.p_adjusted.map("{:.6g}".format, na_action="ignore")
     names = ["system", "block", "benchmark", "items", "score", "low", "high", "p_adjusted", "mark"]
     names += ["answers", "holes", "remark"]
@@ -98,9 +119,9 @@ def comma_separated(table: Table) -> str:
 
 
 def latex(table: Table) -> str:
-    """A booktabs table."""
-    form = r"{score}$^{{{mark}}}$ {{\scriptsize [{low}, {high}]}}"
-    frame = _texts(table, form, r"\textbf{{{}}}", "{title}", _escape_latex)
+    """Render a LaTeX booktabs table."""
+    cell_format = r"{score}$^{{{mark}}}$ {{\scriptsize [{low}, {high}]}}"
+    frame = _formatted_cells(table, cell_format, r"\textbf{{{}}}", "{title}", _escape_latex)
     text = frame.to_latex(
         escape=False, column_format="l" + "c" * frame.shape[1], multicolumn_format="c"
     )
@@ -108,9 +129,9 @@ def latex(table: Table) -> str:
 
 
 def hypertext(table: Table) -> str:
-    """A page that needs nothing else."""
-    form = "{score}<sup>{mark}</sup> <small>[{low}, {high}]</small>"
-    frame = _texts(table, form, "<b>{}</b>", "{title}", html.escape)
+    """Render a self-contained HTML page."""
+    cell_format = "{score}<sup>{mark}</sup> <small>[{low}, {high}]</small>"
+    frame = _formatted_cells(table, cell_format, "<b>{}</b>", "{title}", html.escape)
     return (
         f'<!doctype html><meta charset="utf-8"><style>{STYLE}</style>\n'
         f"{frame.to_html(escape=False, border=0)}\n<p>{html.escape(table.note)}</p>\n"
@@ -126,57 +147,65 @@ RENDERERS: Mapping[str, Callable[[Table], str]] = {
 
 
 def draw(table: Table, file: Path) -> Path:
-    """Bars with intervals, those in points and those in nats apart; and a radar of several in points."""
+    """Plot the scores as bars with confidence intervals, with one panel per unit.
+
+    Add a radar chart if enough benchmarks in points have a score for every system.
+    """
     scored = table.frame.dropna(subset="score")
-    shown = _shown(scored).itertuples(index=False, name=None)
-    cells = dict(zip(zip(scored.system, scored.benchmark, strict=True), shown, strict=True))
+    scaled = _in_display_units(scored).itertuples(index=False, name=None)
+    cells = dict(zip(zip(scored.system, scored.benchmark, strict=True), scaled, strict=True))
     panels: list[plots.Panel] = []
     radar: list[plots.Panel] = []
     for unit, is_share in UNITS.items():
-        heads = table.frame[table.frame.is_share == is_share].drop_duplicates("benchmark")
-        names, titles = heads.benchmark.tolist(), heads.title.tolist()
+        columns = table.frame[table.frame.is_share == is_share].drop_duplicates("benchmark")
+        names = columns.benchmark.tolist()
         bars = {s: [cells.get((s, name)) for name in names] for s in table.systems}
         if names:
-            panels.append(plots.Bars(title=unit, heads=titles, series=bars))
-        up = heads[heads.higher_is_better]
-        whole = [  # which every system has
+            panels.append(plots.Bars(title=unit, heads=columns.title.tolist(), series=bars))
+        maximized = columns[columns.higher_is_better]
+        complete = [
             (name, title)
-            for name, title in zip(up.benchmark, up.title, strict=True)
+            for name, title in zip(maximized.benchmark, maximized.title, strict=True)
             if all((system, name) in cells for system in table.systems)
         ]
-        if is_share and len(whole) >= RADAR_FROM:
-            shapes = {s: [cells[s, name][0] for name, _ in whole] for s in table.systems}
-            titles = [title for _, title in whole]
+        if is_share and len(complete) >= RADAR_FROM:
+            shapes = {s: [cells[s, name][0] for name, _ in complete] for s in table.systems}
+            titles = [title for _, title in complete]
             radar = [plots.Radar(title="relative to the best", heads=titles, series=shapes)]
     return plots.save_png(file, panels + radar)
 
 
-def _shown(frame: pd.DataFrame) -> pd.DataFrame:
-    """Scores with their bounds in points or nats."""
+def _in_display_units(frame: pd.DataFrame) -> pd.DataFrame:
+    """Return the scores and their interval bounds in points or nats."""
     scale = np.where(frame.is_share, 100.0, 1.0)
     return frame[["score", "low", "high"]].mul(scale, axis=0)
 
 
-def _texts(
-    table: Table, cell: str, best: str, head: str, escape: Callable[[str], str] = str
+def _formatted_cells(
+    table: Table,
+    cell_format: str,
+    best_format: str,
+    header_format: str,
+    escape: Callable[[str], str] = str,
 ) -> pd.DataFrame:
-    """Systems by (block, title), and an average after each block in points.
+    """Format the cells, with a row per system and a column per (block, title).
 
-    Divergences from different models have no average that means anything.
+    Each block in points gets an average column. Held-out metrics do not, because an average of
+    divergences from different models is meaningless.
     """
-    frame = table.frame.assign(text=cell_texts(table.frame, cell, best))
+    frame = table.frame.assign(text=cell_texts(table.frame, cell_format, best_format))
     blocks = {}
     for block, rows in frame.groupby("block", sort=False):
-        heads = rows.drop_duplicates("benchmark")
+        columns = rows.drop_duplicates("benchmark")
         wide = rows.pivot(index="system", columns="benchmark").reindex(table.systems)
-        found = wide["text"][heads.benchmark].fillna(ABSENT)
-        titles = zip(map(escape, heads.title), heads["items"], strict=True)
-        found.columns = [head.format(title=title, items=items) for title, items in titles]
+        cells = wide["text"][columns.benchmark].fillna(ABSENT)
+        titles = zip(map(escape, columns.title), columns["items"], strict=True)
+        cells.columns = [header_format.format(title=title, items=items) for title, items in titles]
         if rows.is_share.all():
-            up = heads.benchmark[heads.higher_is_better]
-            average = 100 * wide["score"][up].mean(axis=1, skipna=False)
-            found[AVERAGE] = [ABSENT if np.isnan(mean) else f"{mean:.1f}" for mean in average]
-        blocks[BLOCKS[block]] = found
+            maximized = columns.benchmark[columns.higher_is_better]
+            average = 100 * wide["score"][maximized].mean(axis=1, skipna=False)
+            cells[AVERAGE] = [ABSENT if np.isnan(mean) else f"{mean:.1f}" for mean in average]
+        blocks[BLOCKS[block]] = cells
     return (
         pd.concat(blocks, axis=1)
         .rename(index=escape)
@@ -185,15 +214,17 @@ def _texts(
 
 
 def cell_texts(frame: pd.DataFrame, cell: str, best: str) -> list[str]:
-    """Each score with its bounds and its mark."""
+    """Format each score with its confidence interval, significance marker and remark."""
     texts = []
-    for row, shown in zip(frame.itertuples(), _shown(frame).to_dict("records"), strict=True):
+    for row, scaled in zip(
+        frame.itertuples(), _in_display_units(frame).to_dict("records"), strict=True
+    ):
         pattern = "{:.1f}" if row.is_share else "{:.3f}"
-        numbers = {name: pattern.format(value) for name, value in shown.items()}
+        numbers = {name: pattern.format(value) for name, value in scaled.items()}
         text = cell.format(mark=row.mark, **numbers).strip()
         text = best.format(text) if row.is_best else text
-        beside = f" ({row.remark})" if row.remark else ""
-        texts.append(row.remark if np.isnan(row.score) else text + beside)
+        suffix = f" ({row.remark})" if row.remark else ""
+        texts.append(row.remark if np.isnan(row.score) else text + suffix)
     return texts
 
 
