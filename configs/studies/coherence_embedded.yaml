@@ -27,4 +27,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-figures: docs/studies/coherence
+figures: results/studies/coherence

@@ -21,4 +21,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: docs/studies/miniature
+figures: results/studies/miniature

@@ -20,4 +20,4 @@ args:
   - checkpoint.keep=1
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: docs/studies/miniature_long
+figures: results/studies/miniature_long

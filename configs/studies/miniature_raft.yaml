@@ -18,4 +18,4 @@ factors:
 concurrency: 1
 seeds: [0, 1, 2, 3, 4]
 trade: [general/forward_kl, original/nll]
-figures: docs/studies/miniature_raft
+figures: results/studies/miniature_raft

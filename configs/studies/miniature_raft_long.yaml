@@ -13,4 +13,4 @@ args:
   - checkpoint.every=24
   - checkpoint.export=false
 without: [{method: sft, answers: refined}, {method: raft, answers: original}]
-figures: docs/studies/miniature_raft_long
+figures: results/studies/miniature_raft_long

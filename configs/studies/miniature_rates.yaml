@@ -24,4 +24,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: docs/studies/miniature_rates
+figures: results/studies/miniature_rates

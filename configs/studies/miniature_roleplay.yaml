@@ -22,4 +22,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0, 1, 2, 3, 4]
-figures: docs/studies/miniature_roleplay
+figures: results/studies/miniature_roleplay

@@ -33,4 +33,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-figures: docs/studies/miniature_three_teachers
+figures: results/studies/miniature_three_teachers
