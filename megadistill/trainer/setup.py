@@ -1,18 +1,16 @@
-"""Loads and checks the parts of a run, and restores its last checkpoint."""
+"""Setup of a run: load and check its components, and restore its latest checkpoint."""
 
 import logging
 import math
 import os
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
 from megadistill import __version__
-from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
+from megadistill.algorithms import Supervised, make_algorithm
 from megadistill.algorithms.raft import TEACHER_WORDS
 from megadistill.config import ConfigError, RunConfig, resolve_path
 from megadistill.config.algorithm import DistillationConfig
@@ -27,59 +25,38 @@ from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import used_pools
 from megadistill.resolve import resolve
 from megadistill.rollout.client import EnginePool
-from megadistill.rollout.protocol import FIRST_TEACHER_VERSION, teacher_version
+from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.seeds import seed_for
 from megadistill.rundir import RunDir
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
-from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
+from megadistill.trainer.collect import AnswerCollector, OnPolicyCollector
+from megadistill.trainer.parts import Parts, make_room, shares_gpus
 from megadistill.trainer.state import RunState, fingerprint, restore, restore_ahead
+from megadistill.trainer.weight_sync import send_student
 from megadistill.types import Prompt, Rollout
-from megadistill.weight_sync.files import publish_adapter, publish_files, published_at
+from megadistill.weight_sync.files import published_at
 
 TEXTS_WAIT_S = 3600.0
-"""For a run that samples texts which this one shares."""
-
-
-@dataclass
-class Parts:
-    """The parts of a run on this rank; `metrics` and `sampler` are None except on rank 0."""
-
-    run: RunDir
-    config: RunConfig
-    engine: Engine
-    algorithm: OnPolicy | Supervised = field(init=False)
-    collector: Collector = field(init=False)
-    sampler: Sampler | None = None
-    heldout: Heldout = field(default_factory=Heldout)
-    metrics: MetricWriter | None = None
-    utilisation: Utilisation | None = None
-    """What steps are measured by; `assemble` makes it."""
-    published: int = 0
-    """Version of the weights that the rollout engines hold; they start with the student's, 0."""
-
-    def close(self) -> None:
-        """Leave the other ranks and hand the metrics over."""
-        self.engine.close()
-        if self.metrics is not None:
-            self.metrics.close()
+"""How long to wait for another run that is sampling the same held-out texts, in seconds."""
 
 
 def assemble(run: RunDir) -> tuple[Parts, RunState]:
-    """Load models, data and engines; restore the newest whole checkpoint. Collective."""
+    """Load the data and models, connect to the engines, and restore the run. Collective."""
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
     pools = _read_pools(config, tokenizer)
     startup.check_pools(pools, config)
     sampler = None
     if shares_gpus(config) and os.environ.get("RANK", "0") == "0":
-        # vLLM takes what is free when it starts; a trainer that loads meanwhile would count as its own.
+        # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
+        # free memory at startup, and would count a trainer's allocations as its own.
         sampler = _connect(run, config, int(os.environ.get("WORLD_SIZE", "1")))
     engine = Engine(config)
-    marks = manifest(config.data, tokenizer, pools)
-    startup.check_data(run, config, marks, writes=engine.is_writer)
+    data_manifest = manifest(config.data, tokenizer, pools)
+    startup.check_data(run, config, data_manifest, writes=engine.is_writer)
     state = restore(run, engine, config)
     engine.scores_fp8 &= state.scores_fp8
     parts = Parts(run=run, config=config, engine=engine)
@@ -91,92 +68,47 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     parts.algorithm = algorithm = make_algorithm(config, tokenizer, state.algorithm)
     if engine.is_writer and config.rollout is not None:
         parts.sampler = sampler or _connect(run, config, engine.size)
-        if ahead := restore_ahead(run, state):
+        if pending_rollouts := restore_ahead(run, state):
             size = config.batch.size * config.batch.responses
-            parts.sampler.restore_pending(state.step, ahead, size)
+            parts.sampler.restore_pending(state.step, pending_rollouts, size)
     if isinstance(algorithm, Supervised):
         (pool,) = config.algorithm.pools.values()
         parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors)
     else:
         if state.step == 0:
-            for branch in {own.teacher: own for own in algorithm.branches.values()}.values():
+            branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
+            for branch in branch_by_teacher.values():
                 startup.check_equal_start(config, branch, pools, engine.score)
         parts.collector = OnPolicyCollector(
             algorithm, pools, engine, parts.sampler, state.cursors, config.batch.responses
         )
     parts.heldout = _heldout(parts, pools, tokenizer)
     if parts.published != state.step:
-        publish_student(parts, state.step)
+        send_student(parts, state.step)
     engine.barrier()
     gpu = engine.world.device.type == "cuda"
     parts.utilisation = Utilisation(config, engine.size, gpu=gpu)
     return parts, state
 
 
-def make_room(parts: Parts) -> None:
-    """Engines that share the trainers' GPUs are about to wake: give back what nobody needs meanwhile. Collective."""
-    if shares_gpus(parts.config):
-        parts.engine.make_room()
-
-
-def shares_gpus(config: RunConfig) -> bool:
-    """Whether engines and trainers take turns on the same GPUs."""
-    rollout = config.rollout
-    return config.on_gpu and rollout is not None and rollout.placement == "colocated"
-
-
-def publish_student(parts: Parts, version: int) -> dict[str, float]:
-    """Stream the student to the running engines, which echo version and checksum. Collective.
-
-    Nothing to do without engines, or where answers are trained on: engines then sample the student
-    at its start alone. Waits for rollouts that are under way. Returns what rank 0 logs of it.
-    """
-    config, found = parts.config, dict[str, float]()
-    if config.rollout is None or not config.algorithm.needs_rollouts:
-        return found
-    make_room(parts)
-    student = config.student
-    alone = student.lora is not None and student.lora.publish == "adapter"
-    tensors = parts.engine.adapter_tensors() if alone else parts.engine.hf_tensors()
-    if parts.sampler is None:
-        for _ in tensors:
-            raise AssertionError("only rank 0 receives tensors")
-    else:
-        parts.sampler.wait_pending()
-        if alone and parts.published >= FIRST_TEACHER_VERSION:
-            # An adapter changes the student's start, and the engines hold a teacher.
-            parts.sampler.publish(0, published_at(resolve("model", student.path)))
-        begun = time.perf_counter()
-        if alone or config.publishes_files:
-            if alone:
-                published = publish_adapter(tensors, parts.run.weights, version, student)
-            else:
-                published = publish_files(tensors, parts.run.weights, version)
-            parts.sampler.publish(version, published)
-            num_bytes = published.num_bytes
-        else:
-            num_bytes = parts.sampler.stream(version, tensors).num_bytes
-        seconds = time.perf_counter() - begun
-        found = {"publish/gb": num_bytes / 1e9, "publish/gb_per_s": num_bytes / 1e9 / seconds}
-    parts.published = version
-    parts.engine.barrier()
-    return found
-
-
 def _read_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, PromptPool]:
-    """The pools that the run reads; where answers are trained on, those that fit with theirs."""
-    names, longest = used_pools(config), longest_answered(config)
-    answered = config.algorithm.answered_pools
+    """Read the run's pools, dropping prompts that are too long together with their answers."""
     return make_pools(
-        config.data, tokenizer, config.seed, names, max_answered=longest, answered=answered
+        config.data,
+        tokenizer,
+        config.seed,
+        used_pools(config),
+        max_answered=longest_answered(config),
+        answered=config.algorithm.answered_pools,
     )
 
 
 def longest_answered(config: RunConfig) -> int | None:
-    """Tokens of the longest prompt with its answer that is trained on; None without answers.
+    """Return the token limit for a prompt plus its answer, or None if answers are not used.
 
-    The student reads both. RAFT's teacher reads the prompt, its own or another's answer, a few words
-    around them, and a response. Raises `ConfigError` when responses leave no room for that.
+    Both must fit in the student's context. RAFT's teacher reads the prompt, one or more answers, a
+    short instruction and a response. Raises `ConfigError` if the response leaves no room for the
+    rest.
     """
     algorithm = config.algorithm
     if algorithm.longest_answered is None:
@@ -190,8 +122,8 @@ def longest_answered(config: RunConfig) -> int | None:
     room = context - config.rollout.max_tokens - TEACHER_WORDS
     if room <= 0:
         raise ConfigError(
-            f"rollout.max_tokens: found {config.rollout.max_tokens}, which leaves no room for prompt "
-            f"and answer in the context of teachers.{teacher}, {context}"
+            f"rollout.max_tokens: {config.rollout.max_tokens} leaves no room for the prompt and "
+            f"answer in the context of teachers.{teacher} ({context} tokens). Lower it."
         )
     return min(longest, room // algorithm.answers_in_context)
 
@@ -213,29 +145,32 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
 
 
 def scored_together(config: RunConfig, num_trainers: int) -> float:
-    """Tokens of finished rollouts that are scored while others are still sampled.
+    """Return how many tokens of finished rollouts to score at once while sampling continues.
 
-    A micro-batch for each data-parallel rank and each teacher, which may have to be fetched. Infinite
-    where all have to be there: with fixed turns, which promise the same bits, where engines and trainer
-    share GPUs, where a teacher reads the answer to another prompt of the batch, or where the student's
-    graphs wait for the choice among all.
+    The result is one micro-batch per data-parallel rank and teacher, since each teacher may have to
+    be copied to the GPU. It is infinite if scoring must wait for the whole batch:
+
+    - Round-robin dispatch promises bitwise identical results.
+    - Colocated engines occupy the GPUs until sampling ends.
+    - With `selection: kept_graph`, the student's graphs are kept for a selection over all rollouts.
+    - The teacher may read the answer to another prompt of the batch.
     """
     rollout, parallel = config.rollout, config.parallel
     assert rollout is not None
     algorithm = config.algorithm
-    together = rollout.dealing == "turns" or rollout.placement == "colocated"
-    keeps = isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph"
-    if together or keeps or algorithm.answers_in_context > 1:
+    needs_whole_batch = rollout.dealing == "turns" or rollout.placement == "colocated"
+    keeps_graphs = isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph"
+    if needs_whole_batch or keeps_graphs or algorithm.answers_in_context > 1:
         return math.inf
-    num_shares = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
+    dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
     num_teachers = len(set(algorithm.teachers.values()))
-    return num_shares * num_teachers * config.batch.micro_batch_tokens
+    return dp_size * num_teachers * config.batch.micro_batch_tokens
 
 
 def _heldout(
     parts: Parts, pools: Mapping[str, PromptPool], tokenizer: PreTrainedTokenizerBase
 ) -> Heldout:
-    """What the configuration wants measured."""
+    """Build the held-out evaluation that the config asks for."""
     evaluate = parts.config.evaluate
     if not evaluate.every:
         return Heldout()
@@ -246,28 +181,30 @@ def _heldout(
 
 
 def start_file(config: RunConfig, texts: Texts) -> Path | None:
-    """Where runs that share `texts` keep what they measure before the first step; None where nothing is shared.
+    """Return the file that caches step-0 metrics between runs sharing `texts`, or None.
 
-    Named by the models, the texts and the settings that change rounding, so that it is the same which run comes first.
+    Its name hashes the models, the texts and every setting that affects rounding, so the contents
+    do not depend on which run writes it first.
     """
     if config.evaluate.texts is None:
         return None
     models = (config.student, *config.teachers.values())
-    how = {"student", "teachers", "precision", "head", "parallel", "batch"}
-    asked = [
+    rounding_keys = {"student", "teachers", "precision", "head", "parallel", "batch"}
+    identity = [
         [fingerprint(model.path) for model in models],
-        config.model_dump(mode="json", include=how),
+        config.model_dump(mode="json", include=rounding_keys),
         [__version__, config.on_gpu, config.context],
-        {name: own.teacher for name, own in config.evaluate.heldout.items()},
+        {name: heldout.teacher for name, heldout in config.evaluate.heldout.items()},
         as_rows(texts),
     ]
-    return Path(resolve_path(config.evaluate.texts)) / f"start-{content_hash(asked)}.json"
+    return Path(resolve_path(config.evaluate.texts)) / f"start-{content_hash(identity)}.json"
 
 
 def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool]) -> Texts:
-    """Sample the teachers' held-out answers once; leaves the last teacher in the engines.
+    """Sample the teachers' held-out answers once, leaving the last teacher in the engines.
 
-    Runs that share them wait for the first that samples, whose seed does not count.
+    Runs that share the texts wait for whichever samples them first, so shared texts use a fixed
+    seed.
     """
     config = parts.config
     shared = config.evaluate.texts
@@ -296,18 +233,22 @@ def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool]) -> Texts:
     with ExitStack() as stack:
         if parts.engine.is_writer:
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            busy = f"evaluate.texts: another run has sampled {file} for an hour; end it, or wait"
+            busy = (
+                f"evaluate.texts: another run has been sampling {file} for an hour. "
+                "Stop that run, or wait for it to finish."
+            )
             stack.enter_context(held_lock(file.with_suffix(".lock"), TEXTS_WAIT_S, lambda: busy))
         return teacher_texts(heldout, pools, file, sample, parts.engine)
 
 
 def texts_key(config: RunConfig, pools: Mapping[str, PromptPool]) -> str:
-    """Identifies the answers that a run measures on: by teachers, their prompts and lengths."""
-    asked = {
+    """Hash the teachers, prompts and length limits that determine the held-out texts."""
+    identity = {
         name: [
-            *(fingerprint(config.teachers[own.teacher].path), own.max_tokens),
-            *(prompt.token_ids for prompt in pools[own.pool].heldout[: own.prompts]),
+            fingerprint(config.teachers[heldout.teacher].path),
+            heldout.max_tokens,
+            *(prompt.token_ids for prompt in pools[heldout.pool].heldout[: heldout.prompts]),
         ]
-        for name, own in config.evaluate.heldout.items()
+        for name, heldout in config.evaluate.heldout.items()
     }
-    return content_hash(asked)
+    return content_hash(identity)

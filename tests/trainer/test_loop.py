@@ -28,8 +28,9 @@ from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.loop import learning_rate, train
-from megadistill.trainer.setup import Parts, publish_student
+from megadistill.trainer.parts import Parts
 from megadistill.trainer.state import RunState, restore, restore_ahead
+from megadistill.trainer.weight_sync import send_student
 from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
 from megadistill.weight_sync.checksum import checksum
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
@@ -190,7 +191,7 @@ def attempt(folder: Path, **changes: Any) -> Stage:
     texts = teacher_texts(config.evaluate.heldout, POOLS, file, sample, trainer)
     parts.heldout = Heldout(texts=texts, teachers={"all": "domain"})
     if parts.published != state.step:
-        publish_student(parts, state.step)
+        send_student(parts, state.step)
     return Stage(parts, state, trainer, engines)
 
 
@@ -296,7 +297,7 @@ def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
 def test_a_run_may_rather_end_than_score_in_bf16(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checks={"fp8_over_budget": "refuse"})
     stage.trainer.scores_fp8, stage.trainer.fp8_error = True, 0.5
-    with pytest.raises(RuntimeError, match=r"allows 0\.02.*checks\.fp8_over_budget=bf16 would"):
+    with pytest.raises(RuntimeError, match=r"allows 0\.02.*checks\.fp8_over_budget=bf16"):
         stage.train()
     assert not stage.trainer.rates
 

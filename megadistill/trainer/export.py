@@ -1,0 +1,71 @@
+"""Export of the student in Hugging Face format, during a run and at its end."""
+
+from pathlib import Path
+
+from megadistill.config import resolve_path
+from megadistill.convert.hf_files import copy_companions, writing_model
+from megadistill.convert.model_card import CARD_FILE, model_card
+from megadistill.convert.peft_files import write_adapter
+from megadistill.preflight import foreign_export
+from megadistill.report.model_card import origin_of
+from megadistill.resolve import resolve
+from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.trainer.parts import Parts
+
+
+def export_step(parts: Parts, steps_taken: int) -> None:
+    """Export the student every `checkpoint.export_every` steps before the last. Collective."""
+    every = parts.config.checkpoint.export_every
+    if every and steps_taken % every == 0 and 0 < steps_taken < parts.config.steps:
+        export(parts, parts.run.step_export(steps_taken))
+
+
+def export_final(parts: Parts) -> None:
+    """Export the trained student, unless `checkpoint.export` is off. Collective."""
+    checkpoint = parts.config.checkpoint
+    if not checkpoint.export:
+        return
+    target = parts.run.export
+    if checkpoint.export_dir:
+        target = Path(resolve_path(checkpoint.export_dir))
+        if parts.engine.is_writer and target.exists():
+            check_own_export(parts, target)
+    export(parts, target)
+
+
+def check_own_export(parts: Parts, target: Path) -> None:
+    """Raise `ValueError` unless this run wrote `target`, judging by its model card.
+
+    A run finds its own export if it was killed after exporting but before it was marked as done.
+    """
+    card_file = target / CARD_FILE
+    expected = model_card(origin_of(parts.run, parts.config))
+    if not card_file.is_file() or card_file.read_text(encoding="utf-8") != expected:
+        raise ValueError(foreign_export(str(target)))
+
+
+def export(parts: Parts, target: Path) -> None:
+    """Write the student to `target` atomically, one tensor at a time. Collective.
+
+    An existing `target` is taken to be this run's and is left as it is.
+    """
+    student = parts.config.student
+    adapter_only = student.lora is not None and student.lora.export == "adapter"
+    tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
+    if not parts.engine.is_writer or target.exists():
+        for _ in tensors:
+            pass  # Every rank must take part in all the gathers.
+        return
+    if student.lora is not None and adapter_only:
+        remove_torn(target.parent, target.name)
+        with atomic_directory(target) as directory:
+            write_adapter(directory, tensors, student.lora, student.path)
+            copy_companions(resolve("model", student.path), directory)
+            card = model_card(origin_of(parts.run, parts.config))
+            (directory / CARD_FILE).write_text(card, encoding="utf-8")
+        return
+    with writing_model(target) as writer:
+        for name, tensor in tensors:
+            writer.write(name, tensor)
+        writer.copy_metadata(resolve("model", student.path))
+        writer.write_card(origin_of(parts.run, parts.config))

@@ -1,0 +1,50 @@
+"""The components of a run on one trainer rank, which every phase of the loop receives."""
+
+from dataclasses import dataclass, field
+
+from megadistill.algorithms import OnPolicy, Supervised
+from megadistill.config import RunConfig
+from megadistill.evaluate.heldout import Heldout
+from megadistill.megatron.engine import Engine
+from megadistill.metrics import MetricWriter
+from megadistill.planning.utilisation import Utilisation
+from megadistill.rollout.sampler import Sampler
+from megadistill.rundir import RunDir
+from megadistill.trainer.collect import Collector
+
+
+@dataclass
+class Parts:
+    """The components of a run on this rank. Only rank 0 has `metrics` and a `sampler`."""
+
+    run: RunDir
+    config: RunConfig
+    engine: Engine
+    """The training engine. The rollout engines are reached through `sampler`."""
+    algorithm: OnPolicy | Supervised = field(init=False)
+    collector: Collector = field(init=False)
+    sampler: Sampler | None = None
+    heldout: Heldout = field(default_factory=Heldout)
+    metrics: MetricWriter | None = None
+    utilisation: Utilisation | None = None
+    """The FLOPs counter behind the MFU metrics, set by `assemble`."""
+    published: int = 0
+    """The weight version that the rollout engines hold. Version 0 is the initial student."""
+
+    def close(self) -> None:
+        """Disconnect from the other ranks and flush the metrics."""
+        self.engine.close()
+        if self.metrics is not None:
+            self.metrics.close()
+
+
+def shares_gpus(config: RunConfig) -> bool:
+    """Return whether the rollout engines are colocated with the trainers on the same GPUs."""
+    rollout = config.rollout
+    return config.on_gpu and rollout is not None and rollout.placement == "colocated"
+
+
+def make_room(parts: Parts) -> None:
+    """Free GPU memory for colocated engines that are about to wake up. Collective."""
+    if shares_gpus(parts.config):
+        parts.engine.make_room()

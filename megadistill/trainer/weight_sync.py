@@ -1,0 +1,61 @@
+"""The weight sync phase: send the student's weights to the rollout engines."""
+
+import time
+
+from megadistill.resolve import resolve
+from megadistill.rollout.protocol import FIRST_TEACHER_VERSION
+from megadistill.trainer.parts import Parts, make_room
+from megadistill.weight_sync.files import publish_adapter, publish_files, published_at
+
+
+def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
+    """Send the student to the engines if a weight sync is due, and return its metrics. Collective.
+
+    With asynchronous rollouts the engines sample `rollout.max_staleness` steps ahead, so they
+    need new weights only that often.
+    """
+    rollout = parts.config.rollout
+    if rollout is not None and steps_taken % max(rollout.max_staleness, 1):
+        return {}
+    return send_student(parts, steps_taken)
+
+
+def send_student(parts: Parts, version: int) -> dict[str, float]:
+    """Send the student's weights to the engines, and return metrics on rank 0. Collective.
+
+    Rollouts in flight finish first. The engines confirm the version and the checksum. This does
+    nothing in a run without engines, or in one that trains on reference answers, whose engines
+    only ever sample from the initial student.
+    """
+    config = parts.config
+    metrics: dict[str, float] = {}
+    if config.rollout is None or not config.algorithm.needs_rollouts:
+        return metrics
+    make_room(parts)
+    student = config.student
+    adapter_only = student.lora is not None and student.lora.publish == "adapter"
+    tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()
+    if parts.sampler is None:
+        # Iterating runs this rank's side of the gathers.
+        for _ in tensors:
+            raise AssertionError("only rank 0 receives tensors")
+    else:
+        parts.sampler.wait_pending()
+        if adapter_only and parts.published >= FIRST_TEACHER_VERSION:
+            # The adapter applies to the initial student, but the engines hold a teacher.
+            parts.sampler.publish(0, published_at(resolve("model", student.path)))
+        start = time.perf_counter()
+        if adapter_only or config.publishes_files:
+            if adapter_only:
+                files = publish_adapter(tensors, parts.run.weights, version, student)
+            else:
+                files = publish_files(tensors, parts.run.weights, version)
+            parts.sampler.publish(version, files)
+            num_bytes = files.num_bytes
+        else:
+            num_bytes = parts.sampler.stream(version, tensors).num_bytes
+        seconds = time.perf_counter() - start
+        metrics = {"publish/gb": num_bytes / 1e9, "publish/gb_per_s": num_bytes / 1e9 / seconds}
+    parts.published = version
+    parts.engine.barrier()
+    return metrics
