@@ -1,0 +1,72 @@
+"""The format number of the directories that megadistill writes.
+
+Version 0.1 wrote format 1 and version 0.2.0 wrote format 2, both without recording the number.
+Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
+"""
+
+import os
+import secrets
+from pathlib import Path
+
+CURRENT_FORMAT = 2
+FORMAT_FILE = "FORMAT"
+"""The file that holds a directory's format number. It has no suffix, so it is never read as data."""
+STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
+"""The names under which a directory stores its resolved config."""
+
+
+class FormatError(ValueError):
+    """A directory has a format that this version cannot read."""
+
+
+def read_format(directory: Path) -> int | None:
+    """Return the format number that a directory records, or None if it records none."""
+    file = directory / FORMAT_FILE
+    try:
+        text = file.read_bytes().strip()
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError):
+        return None
+    if not text.isdigit():
+        raise FormatError(
+            f"{file}: damaged, found {text[:40].decode(errors='replace')!r} instead of a format "
+            "number. Restore the file, or delete it if this version wrote the directory."
+        )
+    return int(text)
+
+
+def check_number(directory: Path, number: int | None) -> None:
+    """Raise `FormatError` if `number`, the format of `directory`, is newer than this version's."""
+    if number is not None and number > CURRENT_FORMAT:
+        raise FormatError(
+            f"{directory}: has format {number}, but this version of megadistill only reads formats "
+            f"up to {CURRENT_FORMAT}. Upgrade megadistill to open it."
+        )
+
+
+def check_format(directory: Path) -> None:
+    """Raise `FormatError` if a newer version wrote the directory. It need not exist."""
+    check_number(directory, read_format(directory))
+
+
+def check_stored_config(file: Path) -> None:
+    """Check the directory of a stored config, before its unknown keys are reported as typos."""
+    if file.name in STORED_CONFIGS:
+        check_format(file.parent)
+
+
+def write_format(directory: Path) -> None:
+    """Record the current format in an existing directory, unless it has a newer one."""
+    number = read_format(directory)
+    check_number(directory, number)
+    if number == CURRENT_FORMAT:
+        return
+    # `support.atomic` is in a higher layer, because loading a config checks the format.
+    temporary = directory / f".{FORMAT_FILE}.{secrets.token_hex(4)}.tmp"
+    try:
+        with temporary.open("w") as stream:
+            stream.write(f"{CURRENT_FORMAT}\n")
+            stream.flush()
+            os.fsync(stream.fileno())
+        temporary.replace(directory / FORMAT_FILE)
+    finally:
+        temporary.unlink(missing_ok=True)
