@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from megadistill.compat.formats import check_format
 from megadistill.evaluate import results
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.protocol import Benchmark
@@ -71,6 +72,7 @@ def read_columns(systems: Mapping[str, Sequence[Path]]) -> list[Column]:
 
 def _read_summary(directory: Path) -> dict[str, Any]:
     """Read and validate the summary in a results directory. Raises `ValueError`."""
+    check_format(directory.absolute().parent.parent)
     file = directory / results.SUMMARY
     summary = read_json(file)
     if summary is None:
