@@ -1,1 +1,1 @@
-"""Studies: grids of runs as campaigns, and what they have found."""
+"""Studies: grids of training runs, executed as campaigns, and their reports."""

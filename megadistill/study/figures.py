@@ -1,7 +1,9 @@
-"""The figures of finished runs, small enough to be committed: a run that has them is not run again.
+"""Saved results of a study's finished runs, small enough to commit to version control.
 
-FIGURES/RUN/config.yaml, metrics.jsonl, progress.json, heldout-step-*.json
-FIGURES/RUN/submitted.json    for what they were made
+A run whose results are in the study's `results_dir` is not trained again.
+
+    RESULTS_DIR/RUN/config.yaml, metrics.jsonl, progress.json, heldout-step-*.json
+    RESULTS_DIR/RUN/submitted.json    hash of the run's inputs
 """
 
 import json
@@ -15,59 +17,65 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
 
 HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
-"""What a finished run leaves that can be made again."""
+"""Large directories of a finished run that can be recreated, and are therefore deleted."""
 
 
 def are_kept(stage: StageRecord, folder: Path) -> bool:
-    """Whether `folder` has a run's figures. Raises `ValueError` where they were made from other inputs."""
-    kept = folder / stage.name
-    found = read_json(kept / BEGUN)
-    if found not in (None, {"digest": stage.digest}):
+    """Check whether `folder` holds a run's results.
+
+    Raises `ValueError` if they were produced from different inputs.
+    """
+    saved = folder / stage.name
+    record = read_json(saved / BEGUN)
+    if record not in (None, {"digest": stage.digest}):
         raise ValueError(
-            f"{kept}: holds the figures of a run that was made from other inputs; change the study's "
-            "`figures`, or delete that directory"
+            f"{saved}: holds the results of a run with different inputs; change the study's "
+            "`results_dir`, or delete that directory"
         )
-    return found is not None
+    return record is not None
 
 
 def keep(stage: StageRecord, folder: Path) -> None:
-    """Copy a finished run's figures to `folder`, and delete its weights and rollouts."""
+    """Copy a finished run's results to `folder`, and delete its weights and rollouts."""
     assert stage.run is not None
-    run, kept = RunDir(stage.run), folder / stage.name
+    run = RunDir(stage.run)
+    saved = folder / stage.name
     if stage.state({}).status != "done":
         return
     if not are_kept(stage, folder):
-        kept.mkdir(parents=True, exist_ok=True)
-        measured = run.report.glob("heldout-step-*.json")
-        for file in (run.config_file, run.metrics_file, run.progress_file, *measured):
-            shutil.copyfile(file, kept / file.name)
-        write_atomic(kept / BEGUN, json.dumps({"digest": stage.digest}))
+        saved.mkdir(parents=True, exist_ok=True)
+        heldout_files = run.report.glob("heldout-step-*.json")
+        for file in (run.config_file, run.metrics_file, run.progress_file, *heldout_files):
+            shutil.copyfile(file, saved / file.name)
+        write_atomic(saved / BEGUN, json.dumps({"digest": stage.digest}))
     for name in HEAVY:
         shutil.rmtree(run.path / name, ignore_errors=True)
 
 
 def restore(stage: StageRecord, folder: Path) -> None:
-    """Put a run's figures where they came from, unless it was trained there.
+    """Copy saved results back into the run directory, unless the run was trained there.
 
-    Raises `ValueError` as `are_kept` does, and for held-out values that are damaged.
+    Raises `ValueError` if the results come from different inputs or are corrupt.
     """
     assert stage.run is not None
-    run, kept = RunDir(stage.run), folder / stage.name
+    run = RunDir(stage.run)
+    saved = folder / stage.name
     if not are_kept(stage, folder) or run.num_attempts:
         return
-    measured = [run.report / file.name for file in sorted(kept.glob("heldout-step-*.json"))]
-    for file in measured:
-        read_heldout(kept / file.name, kept / run.heldout_file(0).name)
+    heldout_files = [run.report / file.name for file in sorted(saved.glob("heldout-step-*.json"))]
+    for file in heldout_files:
+        read_heldout(saved / file.name, saved / run.heldout_file(0).name)
     run.make_directories()
     stage.root.mkdir(mode=0o700, exist_ok=True)
-    # Its progress last, by which it is done; only what differs, or its page would be made again.
+    # Write the progress file last, because it marks the run as done. Skip unchanged files, since a
+    # new modification time would cause the run's report to be regenerated.
     for file in (
-        *measured,
+        *heldout_files,
         stage.root / BEGUN,
         run.metrics_file,
         run.config_file,
         run.progress_file,
     ):
-        text = (kept / file.name).read_text(encoding="utf-8")
+        text = (saved / file.name).read_text(encoding="utf-8")
         if not file.exists() or file.read_text(encoding="utf-8") != text:
             write_atomic(file, text)

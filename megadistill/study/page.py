@@ -1,4 +1,4 @@
-"""What a study has found: a page whose numbers lead to their runs, tables as Markdown and LaTeX, pictures."""
+"""A study's report: an HTML page that links to every run, tables and plots."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -28,22 +28,23 @@ from megadistill.study.results import START, Cell
 from megadistill.support.atomic import write_atomic
 
 FORMATS = ("md", "csv", "tex")
-NATS = "nats per token, less is better"
+NATS = "nats per token, lower is better"
 GAP = "gap_absolute"
-"""Every step measures it on new responses, so that it has a curve even where runs are seldom evaluated."""
+"""A metric that is logged at every step, so it has a curve even if evaluations are rare."""
 
 
 def write_study(root: Path, config: StudyConfig) -> str:
-    """Write all that is known by now to `root/report`; returns the table as Markdown, and where the page is."""
+    """Write the results so far to `root/report`. Return the Markdown table and the page's path."""
     cells = results.read_cells(root, config)
     folder = root / "report"
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     values: dict[str, Any] = {"name": config.name, "heads": [], "best": {}}
     quantities: list[str] = []
-    text = "no run is finished yet\n"
+    text = "No run has finished yet.\n"
     if any(cell.done for cell in cells):
         table = results.table_of(cells, config)
-        plane, maps = trade(table, config), list(heat_maps(table, config))
+        plane = trade(table, config)
+        maps = list(heat_maps(table, config))
         by_step = list(curves(cells, table, config))
         for suffix in FORMATS:
             write_atomic(folder / f"table.{suffix}", RENDERERS[suffix](table))
@@ -53,10 +54,10 @@ def write_study(root: Path, config: StudyConfig) -> str:
         if maps:
             save_png(folder / "heat.png", maps, config.name)
         text = RENDERERS["md"](table)
-        heads = table.frame.drop_duplicates("benchmark")
-        quantities = heads.benchmark.tolist()
+        columns = table.frame.drop_duplicates("benchmark")
+        quantities = columns.benchmark.tolist()
         values |= {
-            "heads": heads.title.tolist(),
+            "heads": columns.title.tolist(),
             "rows": rows_of(table),
             "note": table.note,
             "panels": [plane, *maps, *by_step],
@@ -67,31 +68,32 @@ def write_study(root: Path, config: StudyConfig) -> str:
             best = results.table_of(results.tuned(cells, config), config)
             write_atomic(folder / "tuned.md", RENDERERS["md"](best))
             values |= {"tuned": config.tuned, "best": rows_of(best)}
-    runs, console = described_runs(cells, quantities), Console(stderr=True)
-    values["runs"] = list(track(runs, "pages of runs", len(config.runs()), console=console))
+    runs = described_runs(cells, quantities)
+    console = Console(stderr=True)
+    values["runs"] = list(track(runs, "Writing run reports", len(config.runs()), console=console))
     write_atomic(folder / "study.html", render("study.html", values))
     return f"{text}\npage: {folder / 'study.html'}"
 
 
 def described_runs(cells: Sequence[Cell], quantities: Sequence[str]) -> Iterator[Mapping[str, Any]]:
-    """Each run for the page (any: a template reads it): its state, its means, and where its own page is."""
+    """Yield the template values of each run: its state, its means and a link to its report."""
     for cell in cells:
         for seed, run in cell.runs.items():
             progress = run.read_progress()
-            found = {"cell": cell.name, "seed": seed, "step": progress.step, "path": str(run.path)}
+            entry = {"cell": cell.name, "seed": seed, "step": progress.step, "path": str(run.path)}
             if progress.done:
                 values = results.read_values(run, progress.step)
                 means = {
                     key: f"{values[key].mean():.4f}" if key in values else ABSENT
                     for key in quantities
                 }
-                yield found | {"state": "done", "page": page_of(run), "values": means}
+                yield entry | {"state": "done", "page": page_of(run), "values": means}
             else:
-                yield found | {"state": run_state(run)[0], "page": "", "values": {}}
+                yield entry | {"state": run_state(run)[0], "page": "", "values": {}}
 
 
 def page_of(run: RunDir) -> str:
-    """The run's own page, written where there is none yet, as the study's page refers to it."""
+    """Write the run's report if it is missing or stale, and return a relative link to it."""
     file = run.report / "report.html"
     if not file.exists() or file.stat().st_mtime < run.metrics_file.stat().st_mtime:
         write_page(run, file)
@@ -99,13 +101,13 @@ def page_of(run: RunDir) -> str:
 
 
 def rows_of(table: Table) -> dict[str, list[str]]:
-    """System -> its numbers as people read them, in the order of the quantities."""
+    """Format each system's scores, in column order."""
     frame = table.frame.assign(text=cell_texts(table.frame, "{score} [{low}, {high}] {mark}", "{}"))
     return {system: frame.text[frame.system == system].tolist() for system in table.systems}
 
 
 def trade(table: Table, config: StudyConfig) -> Plane:
-    """Recovery against preservation, and the cells that no other beats in both."""
+    """Plot recovery against preservation, with the Pareto front of the cells."""
     frame = table.frame.dropna(subset="score").set_index(["benchmark", "system"])
     recovered, preserved = (frame.loc[quantity] for quantity in config.trade)
     marks = [
@@ -117,27 +119,32 @@ def trade(table: Table, config: StudyConfig) -> Plane:
         for system in table.systems
         if system in recovered.index
     ]
-    x, y = (f"{found.title.iloc[0]}\n{NATS}" for found in (recovered, preserved))
+    x, y = (f"{scores.title.iloc[0]}\n{NATS}" for scores in (recovered, preserved))
     front = pareto_front((mark.x[0], mark.y[0]) for mark in marks if mark.name != START)
     return Plane(title="trade-off", x=x, y=y, marks=marks, line=front)
 
 
 def heat_maps(table: Table, config: StudyConfig) -> Iterator[Heat]:
-    """The traded quantities over the two last factors with several levels, for each level of the others."""
-    factors = {METHOD: list(config.methods)} | {n: list(own) for n, own in config.factors.items()}
+    """Yield heat maps of the `trade` metrics over the last two factors that vary.
+
+    There is one map per metric and per combination of the other factors' levels.
+    """
+    factors = {METHOD: list(config.methods)} | {
+        name: list(levels) for name, levels in config.factors.items()
+    }
     varied = [name for name, levels in factors.items() if len(levels) > 1]
     if len(varied) < 2:
         return
     *others, rows, columns = varied
     scores = table.frame.set_index(["benchmark", "system"])
     fixed = {name: levels[0] for name, levels in factors.items()}
-    for chosen in product(*(factors[name] for name in others)):
-        at = fixed | dict(zip(others, chosen, strict=True))
+    for other_levels in product(*(factors[name] for name in others)):
+        cell = fixed | dict(zip(others, other_levels, strict=True))
         for quantity in config.trade:
             values = [
                 [
                     scores.score.get(
-                        (quantity, cell_name(at | {rows: row, columns: column})), np.nan
+                        (quantity, cell_name(cell | {rows: row, columns: column})), np.nan
                     )
                     for column in factors[columns]
                 ]
@@ -145,7 +152,7 @@ def heat_maps(table: Table, config: StudyConfig) -> Iterator[Heat]:
             ]
             title = scores.title[quantity].iloc[0]
             yield Heat(
-                title=", ".join([title, *chosen]),
+                title=", ".join([title, *other_levels]),
                 x=f"{columns}\n{NATS}",
                 y=rows,
                 columns=factors[columns],
@@ -155,20 +162,25 @@ def heat_maps(table: Table, config: StudyConfig) -> Iterator[Heat]:
 
 
 def curves(cells: Sequence[Cell], table: Table, config: StudyConfig) -> Iterator[Curves]:
-    """By step the traded quantities, each branch's gap and what was probed; means over finished runs."""
+    """Yield curves of the `trade` metrics, each branch's gap and the probe metrics by step.
+
+    Each curve is the mean over a cell's finished runs.
+    """
     titles = table.frame.drop_duplicates("benchmark").set_index("benchmark").title
-    wanted = {f"heldout/{name}": f"{titles[name]}, nats per token" for name in config.trade}
-    logged = {key: None for c in cells for run in c.done.values() for key in metrics_of(run)}
+    plot_titles = {f"heldout/{name}": f"{titles[name]}, nats per token" for name in config.trade}
+    logged = {key: None for cell in cells for run in cell.done.values() for key in metrics_of(run)}
     families = {f"*/{GAP}": METRICS[GAP]} | {pattern: FAMILIES[pattern] for pattern in PROBED}
     for pattern, title in families.items():
         for key in filter(partial(fnmatchcase, pat=pattern), logged):
-            wanted[key] = f"{key.removeprefix('probe/').split('/')[0]}: {title}"
-    for key, title in wanted.items():
-        drawn = [(c.name, list(results.trajectory(c, key)), n) for n, c in enumerate(cells)]
-        series = [Series(name, [Point(*at) for at in path], n) for name, path, n in drawn if path]
+            plot_titles[key] = f"{key.removeprefix('probe/').split('/')[0]}: {title}"
+    for key, title in plot_titles.items():
+        series = []
+        for index, cell in enumerate(cells):
+            if points := [Point(*point) for point in results.trajectory(cell, key)]:
+                series.append(Series(cell.name, points, index))
         yield Curves(title=title, series=series)
 
 
 def metrics_of(run: RunDir) -> Iterator[str]:
-    """Names of all that a run has logged."""
+    """Yield the names of the metrics that a run has logged."""
     return (key for row in read_metrics(run.metrics_file) for key in row)

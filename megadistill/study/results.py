@@ -1,6 +1,6 @@
-"""The numbers of a study: every cell's held-out quantities over seeds and texts, and what its runs cost.
+"""A study's statistics: each cell's held-out metrics over seeds and texts, and its cost.
 
-Shape legend: S seeds, I texts.
+Shape suffixes: S is the number of seeds and I the number of texts.
 """
 
 import math
@@ -25,12 +25,12 @@ from megadistill.rundir import RunDir
 from megadistill.support.json_files import read_as
 
 START = "before training"
-"""Names the student as all runs begin; it is in the table, and no test."""
+"""Name of the table row for the untrained student, which is shown but not tested."""
 CONFIDENCE = 0.95
 ROUNDING = 0.01
-"""Nats by which a text's value differs at most where processors round differently."""
+"""Tolerance in nats for a text's value, to allow for rounding differences between processors."""
 Measured = dict[str, Annotated[list[float], Field(min_length=1)]]
-"""A file of held-out values."""
+"""Schema of a file of per-text held-out values."""
 TITLES = {
     "forward_kl": "KL({teacher} ‖ student), {name}",
     "reverse_kl": "KL(student ‖ {teacher}), {name}",
@@ -40,84 +40,97 @@ TITLES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Cell:
-    """The runs of one combination of levels."""
+    """The runs of one combination of factor levels."""
 
     name: str
     levels: Mapping[str, str]
     runs: Mapping[int, RunDir]
-    """By seed, finished or not."""
+    """Seed -> run, including unfinished runs."""
 
     @cached_property
     def done(self) -> dict[int, RunDir]:
-        """The finished ones."""
+        """The finished runs, by seed."""
         return {seed: run for seed, run in self.runs.items() if run.read_progress().done}
 
     @cached_property
     def values(self) -> dict[str, Array]:
-        """`NAME/QUANTITY` -> `[S, I]` after the last step of the finished runs."""
+        """`NAME/QUANTITY` -> the finished runs' final values, with shape [S, I]."""
         runs = list(self.done.values())
-        found = [read_values(run, run.read_progress().step) for run in runs]
-        for run, own in zip(runs, found, strict=True):
-            _check_texts(run.path, own, runs[0].path, found[0])
-        return {key: np.stack([one[key] for one in found]) for key in (found or [{}])[0]}
+        if not runs:
+            return {}
+        per_run = [read_values(run, run.read_progress().step) for run in runs]
+        for run, values in zip(runs, per_run, strict=True):
+            _check_texts(run.path, values, runs[0].path, per_run[0])
+        return {key: np.stack([values[key] for values in per_run]) for key in per_run[0]}
 
     @property
     def state(self) -> str:
-        """How many of its runs are finished, where that is not all."""
-        done, every = len(self.done), len(self.runs)
-        return "" if done == every else f"{done} of {every} runs"
+        """The number of finished runs as text, or an empty string if all have finished."""
+        if len(self.done) == len(self.runs):
+            return ""
+        return f"{len(self.done)} of {len(self.runs)} runs"
 
 
 def read_cells(root: Path, config: StudyConfig) -> list[Cell]:
-    """The cells of the study in the directory `root`, in order."""
+    """List the cells of the study in `root`, in order."""
     runs: dict[str, dict[int, RunDir]] = {}
     for name, (levels, seed) in config.runs().items():
         runs.setdefault(cell_name(levels), {})[seed] = RunDir(root / "runs" / name)
-    return [Cell(name=(n := cell_name(c)), levels=c, runs=runs[n]) for c in config.cells()]
+    return [
+        Cell(name=cell_name(levels), levels=levels, runs=runs[cell_name(levels)])
+        for levels in config.cells()
+    ]
 
 
 def read_values(run: RunDir, step: int) -> dict[str, Array]:
-    """`NAME/QUANTITY` -> what a run measured after `step` steps on each held-out text."""
+    """Read a run's per-text held-out values after `step` steps, keyed by `NAME/QUANTITY`."""
     return read_heldout(run.heldout_file(step), run.heldout_file(0))
 
 
 def read_heldout(file: Path, start: Path) -> dict[str, Array]:
-    """The values of one file. Raises `ValueError` unless they are numbers, of the texts that `start` has."""
-    found, first = (read_as(Measured, one) for one in (file, start))
-    if found is None or first is None:
+    """Read one file of held-out values.
+
+    Raises `ValueError` unless the values are finite and cover as many texts as those in `start`.
+    """
+    measured = read_as(Measured, file)
+    initial = read_as(Measured, start)
+    if measured is None or initial is None:
         raise ValueError(
-            f"{start if found else file}: found no held-out values, expected evaluate.every above 0 and "
-            "something in evaluate.heldout or evaluate.answers"
+            f"{start if measured else file}: found no held-out values. Set evaluate.every above 0 "
+            "and configure evaluate.heldout or evaluate.answers."
         )
-    values = {name: np.asarray(each) for name, each in found.items()}
-    if wrong := [name for name, each in values.items() if not np.isfinite(each).all()]:
-        raise ValueError(f"{file}: {wrong[0]}: found values that are no numbers; run it again")
-    _check_texts(file, found, start, first)
+    values = {name: np.asarray(per_text) for name, per_text in measured.items()}
+    for name, values_I in values.items():
+        if not np.isfinite(values_I).all():
+            raise ValueError(f"{file}: {name}: found NaN or infinite values; train this run again")
+    _check_texts(file, measured, start, initial)
     return values
 
 
 def _check_texts(
-    file: Path, found: Mapping[str, Sized], other: Path, expected: Mapping[str, Sized]
+    file: Path, actual: Mapping[str, Sized], other: Path, expected: Mapping[str, Sized]
 ) -> None:
-    for name in {**expected, **found}:
-        own, known = (len(values.get(name, ())) for values in (found, expected))
-        if own != known:
+    for name in {**expected, **actual}:
+        num_actual = len(actual.get(name, ()))
+        num_expected = len(expected.get(name, ()))
+        if num_actual != num_expected:
             raise ValueError(
-                f"{file}: {name}: found values of {own} texts, expected {known} as in {other}"
+                f"{file}: {name}: found values of {num_actual} texts, expected {num_expected} as "
+                f"in {other}"
             )
 
 
 def title_of(config: RunConfig, quantity: str) -> str:
-    """What `NAME/QUANTITY` is, for people."""
+    """Return the column title for `NAME/QUANTITY`."""
     name, _, kind = quantity.rpartition("/")
     heldout = config.evaluate.heldout.get(name)
     return TITLES[kind].format(name=name, teacher=heldout.teacher if heldout else "")
 
 
 def table_of(cells: Sequence[Cell], config: StudyConfig) -> Table:
-    """Cells, of which some are finished, by quantities; each but the first is tested against it.
+    """Build the table of cells by held-out metrics, testing each cell against the first.
 
-    Raises `ValueError` where the runs do not measure what is traded.
+    At least one run must have finished. Raises `ValueError` if no run measures a `trade` metric.
     """
     measured: dict[str, RunDir] = {}
     for cell in cells:
@@ -126,20 +139,22 @@ def table_of(cells: Sequence[Cell], config: StudyConfig) -> Table:
     for quantity in config.trade:
         if quantity not in measured:
             raise ValueError(f"trade: found {quantity!r}, expected one of {sorted(measured)}")
-    rows, begun = [], []
+    rows = []
+    start_rows = []
     for quantity, run in measured.items():
-        start_I, tested = read_values(run, 0)[quantity], paired(cells, quantity)
+        start_I = read_values(run, 0)[quantity]
+        tested = paired(cells, quantity)
         title = title_of(run.look_at_config(), quantity)
-        about = {"benchmark": quantity, "title": title, "items": len(start_I)}
+        column = {"benchmark": quantity, "title": title, "items": len(start_I)}
         for cell in cells:
-            rows.append(about | _score(cell.name, cell.values.get(quantity), cell.state))
+            rows.append(column | _score(cell.name, cell.values.get(quantity), cell.state))
             if cell.name in tested:
                 rows[-1]["p_adjusted"] = stats.paired_bootstrap(
                     tested[cell.name], cells[0].values[quantity], np.ones(len(start_I))
                 )
-        begun.append(about | _score(START, start_I[None], ""))
+        start_rows.append(column | _score(START, start_I[None], ""))
     return Table(
-        frame=pd.concat([mark(rows, CONFIDENCE), mark(begun, CONFIDENCE)]),
+        frame=pd.concat([mark(rows, CONFIDENCE), mark(start_rows, CONFIDENCE)]),
         systems=[*(cell.name for cell in cells), START],
         confidence=CONFIDENCE,
         remarks=other_beginnings(cells),
@@ -147,43 +162,48 @@ def table_of(cells: Sequence[Cell], config: StudyConfig) -> Table:
 
 
 def other_beginnings(cells: Sequence[Cell]) -> list[str]:
-    """What is to be said of runs that began elsewhere than the first with the same student.
+    """List warnings about runs whose step-0 values differ from the first run with that student.
 
-    Their texts, their teachers or the student itself are others, so that they do not compare.
+    Such runs have different texts, teachers or initial weights, so they are not comparable.
     """
     first: dict[str, RunDir] = {}
-    found = []
+    warnings = []
     for run in (run for cell in cells for run in cell.done.values()):
-        known = first.setdefault(run.look_at_config().student.path, run)
-        own, expected = read_values(run, 0), read_values(known, 0)
+        reference = first.setdefault(run.look_at_config().student.path, run)
+        actual = read_values(run, 0)
+        expected = read_values(reference, 0)
         if any(
-            own[key].shape != expected[key].shape
-            or not np.allclose(own[key], expected[key], atol=ROUNDING)
-            for key in own.keys() & expected.keys()
+            actual[key].shape != expected[key].shape
+            or not np.allclose(actual[key], expected[key], atol=ROUNDING)
+            for key in actual.keys() & expected.keys()
         ):
-            found.append(f"{run.path.name} began with other values than {known.path.name}.")
-    return found
+            warnings.append(
+                f"{run.path.name} started from different held-out values than "
+                f"{reference.path.name}."
+            )
+    return warnings
 
 
 def paired(cells: Sequence[Cell], quantity: str) -> dict[str, Array]:
-    """Cell -> `[S, I]` of those that can be tested against the first: both have it, on as many texts.
+    """Return the [S, I] values of the cells that can be tested against the first cell.
 
-    Of one run each no test can tell a method from its seed.
+    Both cells must have the metric on the same number of texts. At least one must have several
+    seeds, because otherwise the effect of the method cannot be separated from that of the seed.
     """
     first, *others = cells
-    found = {cell.name: cell.values[quantity] for cell in others if quantity in cell.values}
+    candidates = {cell.name: cell.values[quantity] for cell in others if quantity in cell.values}
     if quantity not in first.values:
         return {}
     num_seeds, num_texts = first.values[quantity].shape
     return {
         name: values_SI
-        for name, values_SI in found.items()
+        for name, values_SI in candidates.items()
         if values_SI.shape[1] == num_texts and len(values_SI) + num_seeds > 2
     }
 
 
 def _score(system: str, values_SI: Array | None, state: str) -> dict[str, Any]:
-    """A row of a table's frame (any: its columns) without a test."""
+    """Build a table row without a p-value."""
     interval = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
     if values_SI is not None:
         interval = stats.bootstrap(values_SI, confidence=CONFIDENCE)
@@ -193,7 +213,7 @@ def _score(system: str, values_SI: Array | None, state: str) -> dict[str, Any]:
         "is_share": False,
         "higher_is_better": False,
         "score": interval.value,
-        "low": np.maximum(interval.low, 0.0),  # as no KL and no NLL is
+        "low": np.maximum(interval.low, 0.0),  # KL and NLL are never negative.
         "high": interval.high,
         "answers": 0 if values_SI is None else values_SI.size,
         "holes": 0,
@@ -203,11 +223,14 @@ def _score(system: str, values_SI: Array | None, state: str) -> dict[str, Any]:
 
 
 def tuned(cells: Sequence[Cell], config: StudyConfig) -> list[Cell]:
-    """Of the cells that differ in the tuned factor alone the one with the smallest traded quantities."""
+    """Select the best level of the `tuned` factor for each combination of the other factors.
+
+    The best level has the smallest sum of the `trade` metrics.
+    """
     best: dict[frozenset[tuple[str, str]], tuple[float, Cell]] = {}
     for cell in cells:
         if cell.done:
-            others = frozenset(one for one in cell.levels.items() if one[0] != config.tuned)
+            others = frozenset(item for item in cell.levels.items() if item[0] != config.tuned)
             cost = sum(float(cell.values[quantity].mean()) for quantity in config.trade)
             if others not in best or cost < best[others][0]:
                 best[others] = cost, cell
@@ -215,40 +238,46 @@ def tuned(cells: Sequence[Cell], config: StudyConfig) -> list[Cell]:
 
 
 def power(cells: Sequence[Cell], quantities: Sequence[str]) -> pd.DataFrame:
-    """The difference to the first cell that the test would find in four of five studies; None without a test."""
-    found = {
+    """Compute each cell's minimum detectable difference from the first cell, at 80% power.
+
+    An entry is None if the cell cannot be tested.
+    """
+    differences = {
         quantity: {
             name: stats.detectable_difference(values_SI, cells[0].values[quantity])
             for name, values_SI in paired(cells, quantity).items()
         }
         for quantity in quantities
     }
-    frame = pd.DataFrame(found, dtype=object)
+    frame = pd.DataFrame(differences, dtype=object)
     return frame.where(frame.notna(), None)
 
 
 def costs(cells: Sequence[Cell]) -> pd.DataFrame:
-    """What a finished run of each cell cost on average; NaN where there is none, or no GPU."""
+    """Compute the mean cost of a finished run for each cell.
+
+    An entry is NaN if the cell has no finished run, and GPU-hours are NaN for runs without GPUs.
+    """
     rows = []
     for cell in cells:
         ledgers = [cost_ledger(run, run.look_at_config()).loc["all"] for run in cell.done.values()]
         mean = pd.DataFrame(ledgers, columns=["steps", "total s", "GPU-hours"]).astype(float).mean()
         clipped = pd.Series(dict(trajectory(cell, "clipped")), dtype=float).mean()
-        spent = mean["total s"] / 60, mean["GPU-hours"]
-        rows.append((cell.name, len(cell.done), mean["steps"], clipped, *spent))
-    heads = [
+        cost = mean["total s"] / 60, mean["GPU-hours"]
+        rows.append((cell.name, len(cell.done), mean["steps"], clipped, *cost))
+    columns = [
         "cell",
         "finished runs",
         "steps",
         "clipped fraction",
-        "minutes a run",
-        "GPU-hours a run",
+        "minutes per run",
+        "GPU-hours per run",
     ]
-    return pd.DataFrame(rows, columns=heads)
+    return pd.DataFrame(rows, columns=columns)
 
 
 def trajectory(cell: Cell, key: str) -> Iterator[tuple[int, float]]:
-    """(step, mean over the finished runs) of a metric wherever it was logged."""
+    """Yield (step, mean over the finished runs) for each step at which a metric was logged."""
     by_step: dict[int, list[float]] = {}
     for run in cell.done.values():
         for row in read_metrics(run.metrics_file):

@@ -1,10 +1,10 @@
-"""A study at work: a campaign whose stages are the shared work, the runs, and the page at the end.
+"""Execution of a study as a campaign: the shared stages, the runs, and finally the report.
 
-RUNS/NAME/study.yaml       the resolved study, itself a valid input
+RUNS/NAME/study.yaml       the resolved config, which is itself a valid input
 RUNS/NAME/runs/CELL-sSEED  the run directories
-RUNS/NAME/texts/           the held-out answers on which all runs are measured; in FIGURES where that is set
-RUNS/NAME/report/          page, tables and pictures
-RUNS/NAME/stages...        as of any campaign: `campaign status` and `campaign cancel` take it
+RUNS/NAME/texts/           held-out texts shared by all runs (in `results_dir` if that is set)
+RUNS/NAME/report/          the HTML page, tables and plots
+RUNS/NAME/stages...        as in any campaign, so `status` and `cancel` work on a study
 """
 
 import time
@@ -36,8 +36,8 @@ FILE = "study.yaml"
 ONE_CORE = ResourcesConfig(nodes=1, gpus_per_node=0, cpus_per_node=1, exclusive=False)
 
 
-def _words(config: StudyConfig, cell: Mapping[str, str]) -> list[str]:
-    """The file of a cell's runs, and what is merged over it."""
+def _run_arguments(config: StudyConfig, cell: Mapping[str, str]) -> list[str]:
+    """Return the config file of a cell's runs, followed by its overrides."""
     file, *changes = config.methods[cell[METHOD]]
     for factor, levels in config.factors.items():
         changes += levels[cell[factor]]
@@ -45,15 +45,15 @@ def _words(config: StudyConfig, cell: Mapping[str, str]) -> list[str]:
 
 
 def campaign_of(config: StudyConfig) -> CampaignConfig:
-    """The stages of a study. Those of a lane run one after another, however each ends."""
+    """Build a study's campaign. Stages in one lane run in sequence, even if one of them fails."""
     root = Path(config.runs_dir) / config.name
     texts = Path(config.figures or root) / "texts"
     stages = dict(config.before)
     lanes = [f"lane-{number}" for number in range(config.concurrency)]
     for index, (name, (cell, seed)) in enumerate(config.runs().items()):
-        file, *changes = _words(config, cell)
-        own = {"name": name, "runs_dir": root / "runs", "evaluate.texts": texts}
-        settings = [f"{key}={value}" for key, value in own.items()]
+        file, *changes = _run_arguments(config, cell)
+        overrides = {"name": name, "runs_dir": root / "runs", "evaluate.texts": texts}
+        settings = [f"{key}={value}" for key, value in overrides.items()]
         stages[name] = StageConfig(
             verb="train",
             config=file,
@@ -61,9 +61,11 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
             needs=list(config.before),
             lanes=[lanes[index % len(lanes)]],
         )
-    little = ONE_CORE.model_copy(update={"memory_gib": config.cluster.small_job_memory_gib})
+    report_resources = ONE_CORE.model_copy(
+        update={"memory_gib": config.cluster.small_job_memory_gib}
+    )
     stages[PAGE] = StageConfig(
-        verb="study", args=["report", str(root)], lanes=lanes, resources=little
+        verb="study", args=["report", str(root)], lanes=lanes, resources=report_resources
     )
     return CampaignConfig(
         name=config.name, runs_dir=config.runs_dir, stages=stages, cluster=config.cluster
@@ -71,7 +73,7 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
 
 
 def check_trade(config: StudyConfig) -> None:
-    """Raise `ValueError` unless every run measures what is traded, without which there is no page."""
+    """Raise `ValueError` unless every run measures the `trade` metrics, which the report needs."""
     config = config.model_copy(update={"seeds": config.seeds[:1]})
     stages = campaign_of(config).stages
     for name in config.runs():
@@ -83,21 +85,21 @@ def check_trade(config: StudyConfig) -> None:
             if quantity not in run.evaluate.quantities:
                 measured = ", ".join(run.evaluate.quantities) or "nothing"
                 raise ValueError(
-                    f"trade: found {quantity!r}, but by its `evaluate` the run {name} measures "
-                    f"{measured}; expected what every run measures"
+                    f"trade: found {quantity!r}, but the run {name} measures {measured}. Add it "
+                    "to the run's `evaluate` section, or choose a metric that every run measures."
                 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Study:
-    """A study and the campaign that does it."""
+    """A study and the campaign that executes it."""
 
     config: StudyConfig
     campaign: Campaign
 
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
-        """From a configuration file, or from a study's directory."""
+        """Load a study from a config file or from its directory."""
         config = load_begun(StudyConfig, source, overrides, FILE)
         return cls(config=config, campaign=Campaign.of(campaign_of(config)))
 
@@ -107,35 +109,39 @@ class Study:
 
     @property
     def runs(self) -> list[Gang]:
-        """The stages of the grid, in order."""
+        """The training stages of the grid, in order."""
         stages = self.campaign.stages
         return [run for name in self.config.runs() if isinstance(run := stages[name], Gang)]
 
     def ready(self) -> list[StageConfig]:
-        """Of each cell a run that is still to do, once the shared work is done that may make its inputs."""
-        stages, kept = self.campaign.stages, self.config.kept
+        """Return one pending run per cell, to be checked before training.
+
+        The list is empty until the shared stages are done, since they may create the runs' inputs.
+        """
+        stages = self.campaign.stages
+        results_dir = self.config.kept
         if not all(stages[name].is_done for name in self.config.before):
             return []
-        left = {
+        pending = {
             run.name.rpartition("-s")[0]: self.campaign.config.stages[run.name]
             for run in self.runs
-            if not (run.is_done or (kept and figures.are_kept(run.record, kept)))
+            if not (run.is_done or (results_dir and figures.are_kept(run.record, results_dir)))
         }
-        return list(left.values())
+        return list(pending.values())
 
     def begin(self, *, keeps_plan: bool = False) -> list[Stage]:
-        """Make the directory with what is known of finished runs, and return the stages, the page last.
+        """Create the study directory, restore saved results, and return the stages, report last.
 
-        The shared work is left out where no run is left that needs it. `keeps_plan`: a directory that has a
-        plan stays with it, for jobs may be at work by it.
+        The shared stages are skipped if all runs are done. With `keeps_plan`, an existing plan is
+        not overwritten, because running jobs may depend on it.
         """
         check_trade(self.config)
-        begun = {file.parent.name for file in self.root.glob("runs/*/metrics.jsonl")}
-        cells = {name.rpartition("-s")[0] for name in begun}
-        if begun and cells.isdisjoint(map(cell_name, self.config.cells())):
+        started = {file.parent.name for file in self.root.glob("runs/*/metrics.jsonl")}
+        cells = {name.rpartition("-s")[0] for name in started}
+        if started and cells.isdisjoint(map(cell_name, self.config.cells())):
             raise ValueError(
-                f"{self.root}: holds another study, with runs such as {min(begun)}; change `name`, or delete "
-                "that directory"
+                f"{self.root}: holds another study, with runs such as {min(started)}; change "
+                "`name`, or delete that directory"
             )
         runs = self.runs
         for run in runs:
@@ -153,44 +159,46 @@ class Study:
         return [*stages.values(), page]
 
     def submit(self) -> dict[str, list[str]]:
-        """Submit what is neither done nor in the queue, and the page behind all of it."""
+        """Submit the stages that are neither done nor queued, and the report after them."""
         with gone_if_refused(self.root, is_new=not self.root.exists()):
             *others, page = self.begin()
             assert isinstance(page, ShardedStage)
             if page.record.state(None).status == "submitted":
-                cancel([page.root])  # it waits for fewer runs than there are now
+                cancel([page.root])  # The queued report job would not wait for the new runs.
             for folder in page.folders.values():
                 folder.done_file.unlink(missing_ok=True)
             return submit_stages([*others, page])
 
     def run_here(self, minutes: float | None = None) -> bool:
-        """The stages one after the other on this machine, then the page; whether all are done.
+        """Run the stages locally, write the report, and return whether all stages are done.
 
-        After a part of so many `minutes` the next call goes on: a stage begins only where the longest
-        so far would still end in time.
+        With a time budget of `minutes`, a stage starts only if the longest one so far would still
+        fit. Calling this again resumes the study.
         """
         *stages, _ = self.begin()
-        begun = last = time.monotonic()
-        longest, num_done = 0.0, 0
+        start = last = time.monotonic()
+        longest = 0.0
+        num_done = 0
         for number, (stage, is_done) in enumerate(run_each(stages), start=1):
             num_done += is_done
             if self.config.kept is not None and stage.name in self.config.runs():
                 figures.keep(stage.record, self.config.kept)
             now = time.monotonic()
-            longest, last = max(longest, now - last), now
-            is_late = minutes is not None and now + longest > begun + 60 * minutes
+            longest = max(longest, now - last)
+            last = now
+            is_late = minutes is not None and now + longest > start + 60 * minutes
             if is_late and number < len(stages):
-                say(f"{num_done} of {len(stages)} stages are done; the same command goes on")
+                say(f"{num_done} of {len(stages)} stages are done; rerun this command to resume")
                 break
         say(write_study(self.root, self.config))
         return num_done == len(stages)
 
 
 def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
-    """What `write_study` makes of a study's directory, and the figures of what has finished since.
+    """Write a study's report, and save the results of runs that have finished since the last one.
 
-    The directory may be a copy on a machine that has nothing else of the study. Of a configuration file the
-    page shows the runs whose figures are kept.
+    `source` is a study directory, which may be a copy from another machine, or a config file. For a
+    config file, the report shows the runs that have saved results.
     """
     root = Path(source).absolute()
     if root.is_file():
@@ -199,16 +207,18 @@ def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:
         return write_study(study.root, study.config)
     if not (root / FILE).exists():
         raise ValueError(
-            f"{source}: found no study, expected its configuration file, or a directory with its {FILE}"
+            f"{source}: found no study, expected a config file or a directory that contains {FILE}"
         )
-    begun, config = (load(StudyConfig, root / FILE, changes) for changes in ((), overrides))
-    made = {cell_name(cell): _words(begun, cell) for cell in begun.cells()}
+    original = load(StudyConfig, root / FILE, ())
+    config = load(StudyConfig, root / FILE, overrides)
+    trained = {cell_name(cell): _run_arguments(original, cell) for cell in original.cells()}
     for cell in config.cells():
-        name, asked = cell_name(cell), _words(config, cell)
-        if made.get(name, asked) != asked:
+        name = cell_name(cell)
+        requested = _run_arguments(config, cell)
+        if trained.get(name, requested) != requested:
             raise ValueError(
-                f"{root}: found that `{' '.join(overrides)}` changes the runs of {name}, expected only "
-                "changes of what is shown, such as `seeds`; other runs are a study of another `name`"
+                f"{root}: `{' '.join(overrides)}` changes the runs of {name}. A report can only "
+                "change what is shown, such as `seeds`; use another `name` to train different runs."
             )
     if config.kept is not None:
         plan = read_plan(root)

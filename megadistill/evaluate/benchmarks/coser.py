@@ -1,7 +1,8 @@
-"""CoSER: scenes of novels played by the system, with another model as world and director, then judged.
+"""CoSER: the system role-plays scenes from novels, and a judge model scores them.
 
-The order of turns and the arithmetic are `coser_gca`'s, as published; the prompts are in our words,
-so scores compare with each other under one judge, and not with published ones.
+The judge model also plays the environment and picks the next speaker. Turn-taking and scoring
+follow the paper (see `coser_gca`). The prompts are our own (model-written and unreviewed), so
+scores are comparable under the same judge, but not with published scores.
 """
 
 import functools
@@ -32,14 +33,15 @@ from megadistill.inference.templates import Template, load_template
 from megadistill.resolve import PACKAGE, resolve
 
 TRIES = 5
-"""How often somebody is asked for a line until there is one, from the second time at temperature 1."""
+"""Maximum number of attempts to get a non-empty line. Retries sample at temperature 1."""
 
 
 def to_item(row: Fields) -> Item:
-    """A conversation of CoSER's test_set.json."""
-    plot, speakers = row["plot"], list(row["speaking_characters_w_env"])
+    """Convert a conversation from CoSER's test_set.json."""
+    plot = row["plot"]
+    speakers = list(row["speaking_characters_w_env"])
     if not speakers or not row["dialogues"]:
-        raise ValueError("has no speakers or no dialogue")
+        raise ValueError("the scene has no speakers or no dialogue")
     scene = {
         "book": row["book"],
         "plot": plot["summary"],
@@ -47,7 +49,10 @@ def to_item(row: Fields) -> Item:
         "speakers": speakers if ENVIRONMENT in speakers else [*speakers, ENVIRONMENT],
         "major": [name for name in row["major_characters"] if name != ENVIRONMENT],
         "profiles": profiles(row),
-        "motivations": {who["name"]: who.get("motivation", "") for who in row["key_characters"]},
+        "motivations": {
+            character["name"]: character.get("motivation", "")
+            for character in row["key_characters"]
+        },
         "original": [[line["character"], line["message"]] for line in row["dialogues"]],
     }
     name = f"{row['book']}-{plot['i_p']}-{row['i_c']}"
@@ -55,19 +60,22 @@ def to_item(row: Fields) -> Item:
 
 
 def profiles(row: Fields) -> dict[str, str]:
-    """Of each speaker: its part in the plot, then its profile."""
-    in_plot = {who["name"]: who.get("description", "") for who in row["plot"]["key_characters"]}
-    found = {}
+    """Build each speaker's description from their role in the plot and their profile."""
+    in_plot = {
+        character["name"]: character.get("description", "")
+        for character in row["plot"]["key_characters"]
+    }
+    descriptions = {}
     for name in row["speaking_characters_w_env"]:
         parts = (in_plot.get(name, ""), row["character_profiles"].get(name, ""))
         text = "\n\n".join(part.strip() for part in parts if part and part.strip())
         if text and name != ENVIRONMENT:
-            found[name] = text
-    return found
+            descriptions[name] = text
+    return descriptions
 
 
 def opening(role: str, scene: Mapping[str, Any], name: str = "") -> tuple[Message, ...]:
-    """What a participant reads before the first line; `role` names a template."""
+    """Build the messages that a participant sees before the scene. `role` selects the template."""
     others = [f"{who}: {text}" for who, text in scene["profiles"].items() if who != name]
     values = {
         "name": name,
@@ -83,11 +91,12 @@ def opening(role: str, scene: Mapping[str, Any], name: str = "") -> tuple[Messag
 
 
 def seen_by(name: str, start: Sequence[Message], scene: Sequence[Line]) -> tuple[Message, ...]:
-    """The scene as a chat of `name`: own lines as they were, those of others without thoughts."""
+    """Render the scene as a chat from the viewpoint of `name`, hiding the others' thoughts."""
     chat = [dict(message) for message in start]
     for line in scene:
-        own = line.speaker == name
-        role, text = ("assistant", line.text) if own else ("user", f"{line.speaker}: {line.heard}")
+        is_own = line.speaker == name
+        role = "assistant" if is_own else "user"
+        text = line.text if is_own else f"{line.speaker}: {line.heard}"
         if chat[-1]["role"] == role:
             chat[-1]["content"] += f"\n\n{text}"
         else:
@@ -96,7 +105,7 @@ def seen_by(name: str, start: Sequence[Message], scene: Sequence[Line]) -> tuple
 
 
 async def scene_of(item: Item, actor: Chat, director: Chat) -> str:
-    """One scene as JSON: [speaker, text] of every turn."""
+    """Play one scene and return it as a JSON list of [speaker, text] pairs."""
     scene = item.reference
     director_start = opening("next", scene)
 
@@ -117,9 +126,9 @@ async def _next_line(
 ) -> str:
     """Ask for the next turn, showing as much of the scene as fits the model's context."""
     partial_reply = ""
-    for shown in _shorter_scenes(lines):
+    for context in _shorter_scenes(lines):
         try:
-            return await _line(model, seen_by(name, start, shown))
+            return await _line(model, seen_by(name, start, context))
         except ContextError as error:
             partial_reply = error.partial_reply
     if not partial_reply:
@@ -138,42 +147,46 @@ def _shorter_scenes(lines: Sequence[Line]) -> Iterator[Sequence[Line]]:
 
 
 def _shortened(lines: Sequence[Line], share: float) -> list[Line]:
-    """Shorten every turn. Thoughts go first: a split bracket would reveal one to the others."""
+    """Shorten every turn, removing thoughts first because truncation could expose them."""
     return [replace(line, text=shorten(line.heard, share)) for line in lines]
 
 
 async def _line(model: Chat, chat: tuple[Message, ...]) -> str:
-    """What somebody says; nothing when every try came to nothing."""
-    first, again = (SamplingParams(temperature=t, max_tokens=512) for t in (0.0, 1.0))
+    """Ask a model for its next line, retrying empty replies up to `TRIES` times in total."""
+    greedy = SamplingParams(temperature=0.0, max_tokens=512)
+    sampled = SamplingParams(temperature=1.0, max_tokens=512)
     return await model(
-        ChatRequest(messages=chat, sampling=again if number else first, seed=number)
-        for number in range(TRIES)
+        ChatRequest(messages=chat, sampling=sampled if attempt else greedy, seed=attempt)
+        for attempt in range(TRIES)
     )
 
 
 def requests(item: Item, answer: str) -> Sequence[ChatRequest]:
-    """One question a dimension."""
+    """Build one judge request per dimension."""
     return [_question(item, dimension, lines_of(answer)) for dimension in DIMENSIONS]
 
 
 def shortened_requests(item: Item, answer: str, share: float) -> Sequence[ChatRequest]:
-    """Ask the same questions with every turn shortened; the score depends on the number of turns."""
+    """Build the judge requests with shortened turns.
+
+    No turn is dropped, because the score depends on the number of turns.
+    """
     lines = _shortened(lines_of(answer), share)
     return [_question(item, dimension, lines) for dimension in DIMENSIONS]
 
 
 def score_replies(item: Item, answer: str, replies: Sequence[str]) -> Score:
-    """The mean of the four dimensions; a scene with an unreadable verdict weighs nothing."""
+    """Average the four dimensions. If a verdict is unreadable, the scene's weight is 0."""
     lines = lines_of(answer)
-    found = coser_gca.scene_scores(lines, dict(zip(DIMENSIONS, replies, strict=True)))
-    if len(found) < len(DIMENSIONS):
+    scores = coser_gca.scene_scores(lines, dict(zip(DIMENSIONS, replies, strict=True)))
+    if len(scores) < len(DIMENSIONS):
         return Score(value=0.0, weight=0.0)
-    details = {**found, "turns": float(len(lines))}
-    return Score(value=sum(found.values()) / len(found) / 100, details=details)
+    details = {**scores, "turns": float(len(lines))}
+    return Score(value=sum(scores.values()) / len(scores) / 100, details=details)
 
 
 def lines_of(answer: str) -> list[Line]:
-    """The scene that `scene_of` wrote."""
+    """Parse a scene that `scene_of` wrote."""
     return [Line(speaker=speaker, text=text) for speaker, text in json.loads(answer)]
 
 
@@ -197,10 +210,10 @@ def _question(item: Item, dimension: str, lines: Sequence[Line]) -> ChatRequest:
 
 @functools.cache
 def _dimensions() -> dict[str, dict[str, str]]:
-    """Dimension -> the `question` that a critic answers, and the kinds of `flaws`."""
+    """Load each dimension's `question` for the judge and its types of `flaws`."""
     file = resolve("data", f"{PACKAGE}megadistill/inference/templates/coser-dimensions-v1.yaml")
-    found: dict[str, dict[str, str]] = yaml.safe_load(file.read_text(encoding="utf-8"))
-    return found
+    dimensions: dict[str, dict[str, str]] = yaml.safe_load(file.read_text(encoding="utf-8"))
+    return dimensions
 
 
 def _template(role: str) -> Template:

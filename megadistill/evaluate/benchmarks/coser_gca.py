@@ -1,6 +1,6 @@
-"""CoSER's given-circumstance acting: the rules of the simulated scene and the judge's arithmetic.
+"""CoSER's given-circumstance acting (arXiv:2502.09082): scene simulation and scoring.
 
-Who speaks is injected, so that any model can play any role. CoSER: arXiv:2502.09082.
+Speakers are passed in as callbacks, so any model can play any role.
 """
 
 import json
@@ -20,7 +20,7 @@ ENVIRONMENT = "Environment"
 END = "<END CHAT>"
 ROUNDS = 20
 FIRST_END = 5
-"""Round index from which the end may be called."""
+"""First round index at which the scene may end."""
 SEED = 42
 _NEXT = re.compile(r"next\s+speaker\W*(?:is\b)?\W*([^\n*]+)", re.IGNORECASE)
 _THOUGHT = re.compile(r"\[[^\[\]]*\]")
@@ -29,27 +29,31 @@ _JSON = re.compile(r"\[.*\]|\{.*\}", re.DOTALL)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Line:
-    """What a character said, as it was written."""
+    """One turn of a character, including inner thoughts."""
 
     speaker: str
     text: str
 
     @property
     def heard(self) -> str:
-        """What the others and the judge see of it: without inner thoughts."""
+        """The text without inner thoughts, as the other characters and the judge see it."""
         return re.sub(r"[ \t]{2,}", " ", _THOUGHT.sub("", self.text)).strip()
 
 
 Speak = Callable[[str, Sequence[Line]], Awaitable[str]]
-"""(character, scene so far) -> what it says next."""
+"""(character, scene so far) -> the character's next line."""
 Predict = Callable[[Sequence[Line]], Awaitable[str]]
-"""Scene so far -> the predictor's reply, a name or the end."""
+"""Scene so far -> the director's reply, which names the next speaker or ends the scene."""
 
 
 async def simulate(
     speakers: Sequence[str], major: Sequence[str], speak: Speak, predict: Predict
 ) -> list[Line]:
-    """One scene: `speakers` with the one who opens it first, `major` those drawn at random."""
+    """Simulate one scene.
+
+    The first of `speakers` opens it. When the director's choice is invalid, the next speaker is
+    drawn at random from `major` and the environment.
+    """
     chooser = random.Random(SEED)
     scene: list[Line] = []
     speaker = speakers[0]
@@ -63,17 +67,20 @@ async def simulate(
 
 
 def named(reply: str) -> str:
-    """Whom the predictor names last: after `Next speaker`, else all that it says."""
+    """Extract the next speaker, or `END`, from the director's reply.
+
+    Use the name after the last `Next speaker`, or else the text before the first colon.
+    """
     if END.strip("<>") in reply.strip().rpartition("\n")[2]:
         return END
-    found = _NEXT.findall(reply)
-    return (found[-1] if found else reply.partition(":")[0]).strip().strip(".,!\"'*")
+    names = _NEXT.findall(reply)
+    return (names[-1] if names else reply.partition(":")[0]).strip().strip(".,!\"'*")
 
 
 def next_speaker(
     name: str, last: str, speakers: Sequence[str], major: Sequence[str], chooser: random.Random
 ) -> str:
-    """The predicted name; for an unknown one or the last one again, somebody at random."""
+    """Return the predicted speaker, or a random one if the name is unknown or just spoke."""
     if name in (*speakers, ENVIRONMENT) and name != last:
         return name
     others = [other for other in dict.fromkeys((*major, ENVIRONMENT)) if other != last]
@@ -81,45 +88,48 @@ def next_speaker(
 
 
 def severities(reply: str) -> list[int] | None:
-    """Severities of a judge's flaws; None when the reply has no JSON list of flaws.
+    """Parse the severities of the flaws in a judge's reply. Return None if it has no valid list.
 
-    A flaw without a severity counts 1; severities that are no whole numbers are ignored, unless all
-    are. Those that are, but written as text or with a point, are read here and ignored by the official
-    code.
+    A flaw without a severity counts as 1. Non-integer severities are skipped, but if all of them
+    are, the reply is invalid. Unlike the official code, this accepts integers written as "3" or
+    3.0.
     """
-    found = _JSON.search(reply)
-    if found is None:
+    match = _JSON.search(reply)
+    if match is None:
         return None
     try:
-        values = json.loads(found[0])
+        values = json.loads(match[0])
     except (json.JSONDecodeError, RecursionError):
         return None
     if (flaws := _flaws(values)) is None:
         return None
     levels = (re.fullmatch(r"(\d+)(?:\.0*)?", str(flaw.get("severity", 1))) for flaw in flaws)
-    read = [int(level[1]) for level in levels if level]
-    return None if flaws and not read else read
+    parsed = [int(level[1]) for level in levels if level]
+    return None if flaws and not parsed else parsed
 
 
-def _flaws(values: Any) -> list[Mapping[str, Any]] | None:  # a judge's JSON
-    """The list of flaws, at the top or under any key below it; None where there is none."""
+def _flaws(values: Any) -> list[Mapping[str, Any]] | None:
+    """Find the flaws in a judge's JSON, at any depth. Return None if there is no such list."""
     if isinstance(values, list):
         listed: list[Mapping[str, Any]] = [flaw for flaw in values if isinstance(flaw, dict)]
         return listed if listed or not values else None
     if isinstance(values.get("flaws"), list):
         return _flaws(values["flaws"])
     inner = [_flaws(part) for part in values.values() if isinstance(part, dict)]
-    found = [flaws for flaws in inner if flaws is not None]
-    return [flaw for flaws in found for flaw in flaws] if found else None
+    lists = [flaws for flaws in inner if flaws is not None]
+    return [flaw for flaws in lists for flaw in flaws] if lists else None
 
 
 def dimension_score(levels: Sequence[int], num_actor_messages: int) -> float:
-    """max(0, min(100, 100 - 5 (sum of severities - 0.3 n))): longer scenes may have more flaws."""
+    """Compute clip(100 - 5 * (sum of severities - 0.3 * n), 0, 100) for n actor messages.
+
+    The second term corrects for length, since longer scenes have more flaws.
+    """
     return max(0.0, min(100.0, 100.0 - 5.0 * (sum(levels) - 0.3 * num_actor_messages)))
 
 
 def scene_scores(scene: Sequence[Line], replies: Mapping[str, str]) -> dict[str, float]:
-    """The score of each dimension of which the judge's reply can be read."""
+    """Score each dimension for which the judge's reply can be parsed."""
     spoken = sum(line.speaker != ENVIRONMENT for line in scene)
     return {
         dimension: dimension_score(levels, spoken)

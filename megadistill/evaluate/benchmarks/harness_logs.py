@@ -1,10 +1,10 @@
-"""Logs of inspect-ai and lm-evaluation-harness, read as scores of items.
+"""Import of per-item scores from inspect-ai and lm-evaluation-harness logs.
 
-    LOG.eval, LOG.json        of inspect-ai; LOG.eval#SCORER where several scored
-    samples_TASK_DATE.jsonl   of lm-evaluation-harness (--log_samples), with results_DATE.json beside it;
-                              ...jsonl#METRIC or ...jsonl#METRIC,FILTER where there are several
+    LOG.eval, LOG.json        inspect-ai. Append #SCORER if there are several scorers.
+    samples_TASK_DATE.jsonl   lm-evaluation-harness (--log_samples), next to results_DATE.json.
+                              Append #METRIC or #METRIC,FILTER if there are several metrics.
 
-A pattern (samples_mmlu_*.jsonl) stands for the tasks of a group, whose items count the same.
+A glob such as samples_mmlu_*.jsonl selects the tasks of a group, with all items weighted equally.
 """
 
 import json
@@ -23,17 +23,21 @@ import pyarrow as pa
 from megadistill.data.files import read_rows
 
 WORDS = {"c": 1, "p": 0.5, "i": 0, "n": 0, "yes": 1, "true": 1, "no": 0, "false": 0}
-"""What inspect-ai's scorers say: correct, partial, incorrect, no answer."""
+"""inspect-ai's score labels -> values. C, P, I, N: correct, partial, incorrect, no answer."""
 MEANS = ("accuracy", "mean")
-"""Names of inspect-ai's metrics that are means over items, as this project's scores are."""
+"""Names of the inspect-ai metrics that are means over items, like our scores."""
 TOLERANCE = 1e-6
 NO_LOG = (
-    *(KeyError, TypeError, AttributeError, zipfile.BadZipFile),
-    *(json.JSONDecodeError, UnicodeDecodeError),
+    KeyError,
+    TypeError,
+    AttributeError,
+    zipfile.BadZipFile,
+    json.JSONDecodeError,
+    UnicodeDecodeError,
 )
-"""What reading something else runs into."""
+"""Exceptions raised when parsing a file that is not a log."""
 ZSTANDARD = 93
-"""A compression of zip files, which inspect-ai uses and Python knows from 3.14 on."""
+"""Zip compression method that inspect-ai uses. Python supports it only from 3.14 on."""
 _SAMPLES = re.compile(r"samples_(.+)_(\d{4}-\d\d-\d\dT[\d.-]+)\.jsonl")
 
 
@@ -42,61 +46,67 @@ class Log:
     """One task's scores."""
 
     scores: Sequence[tuple[str, int, float]]
-    """(item, sample, score); NaN: it could not be scored."""
+    """(item, sample, score) triples. The score is NaN if scoring failed."""
     mean: float | None
-    """By the log itself; None where it does not say."""
+    """The aggregate score that the log reports, if any."""
     whole_set: bool = True
     higher_is_better: bool = True
 
 
 def read_logs(file: Path) -> list[Log]:
-    """The logs that a place in the configuration means. Raises `ValueError` with what is wrong."""
-    name, _, chosen = file.name.partition("#")
+    """Read the logs that a configured path or glob selects. Raises `ValueError` if invalid."""
+    name, _, selector = file.name.partition("#")
     files = sorted(file.parent.glob(name))
     if not files:
         raise ValueError(f"no file {file.with_name(name)}")
     logs = []
     seen: set[str] = set()
-    for found in files:
+    for path in files:
         try:
-            log = (_lm_eval if found.suffix == ".jsonl" else _inspect)(found, chosen)
+            log = (_lm_eval if path.suffix == ".jsonl" else _inspect)(path, selector)
         except NO_LOG as error:
-            raise ValueError(f"{found}: no log of inspect-ai or lm-eval: {error!r}") from error
-        _check(found, log)
+            raise ValueError(f"{path}: not a log of inspect-ai or lm-eval: {error!r}") from error
+        _check(path, log)
         logs.append(log)
         items = {item for item, _, _ in log.scores}
-        if twice := items & seen:
+        if duplicates := items & seen:
             raise ValueError(
-                f"{found}: found {min(twice)} in an earlier file of {name}, too, expected logs of one run; "
-                "narrow the pattern, e.g. by a date"
+                f"{path}: found {min(duplicates)} in an earlier file that matches {name}, too. "
+                "Narrow the pattern to the logs of one run, for example by date."
             )
         seen |= items
     return logs
 
 
 def _check(file: Path, log: Log) -> None:
-    """Only means of shares can stand in a table of points."""
+    """Check that scores are between 0 and 1 and that the log's aggregate is their mean."""
     frame = pd.DataFrame(log.scores, columns=["item", "sample", "score"])
-    given = frame.score.dropna()
-    if given.empty or not given.between(0, 1).all():
-        found = f"{len(frame)} scores from {frame.score.min():g} to {frame.score.max():g}"
-        raise ValueError(f"{file}: found {found}, expected some from 0 to 1")
+    scores = frame.score.dropna()
+    if scores.empty or not scores.between(0, 1).all():
+        raise ValueError(
+            f"{file}: found {len(frame)} scores from {frame.score.min():g} to "
+            f"{frame.score.max():g}, expected at least one valid score and all between 0 and 1"
+        )
     mean = frame.groupby("item").score.mean().mean()
     if log.mean is not None and abs(mean - log.mean) > TOLERANCE:
         raise ValueError(
-            f"{file}: found {log.mean:g} as its own result, expected the mean of the items, {mean:g}"
+            f"{file}: the log reports {log.mean:g}, but the mean of its items is {mean:g}. "
+            "Only metrics that are means over items can be imported."
         )
 
 
-def _choose(file: Path, kind: str, known: Sequence[str], chosen: str) -> str:
-    """The one that is meant; METRIC means METRIC,FILTER where it has one filter."""
-    meant = [name for name in known if chosen in (name, name.partition(",")[0], "")]
-    if len(meant) != 1:
-        raise ValueError(f"{file}: found {kind} {chosen!r}, expected #NAME with one of {known}")
-    return meant[0]
+def _choose(file: Path, kind: str, known: Sequence[str], selector: str) -> str:
+    """Select a scorer or metric. METRIC matches METRIC,FILTER if it has only one filter."""
+    matches = [name for name in known if selector in (name, name.partition(",")[0], "")]
+    if len(matches) != 1:
+        raise ValueError(
+            f"{file}: found {kind} {selector!r}, expected the path to end in #NAME with one of "
+            f"{known}"
+        )
+    return matches[0]
 
 
-def _inspect(file: Path, chosen: str) -> Log:
+def _inspect(file: Path, selector: str) -> Log:
     if file.suffix == ".eval":
         with zipfile.ZipFile(file) as archive:
             members = {info.filename: info for info in archive.infolist()}
@@ -109,14 +119,15 @@ def _inspect(file: Path, chosen: str) -> Log:
     if header["status"] != "success":
         raise ValueError(f"{file}: found status {header['status']!r}, expected 'success'")
     scored = [sample for sample in samples if sample.get("scores")]
-    scorer = _choose(file, "scorer", sorted({n for s in scored for n in s["scores"]}), chosen)
+    scorer = _choose(file, "scorer", sorted({n for s in scored for n in s["scores"]}), selector)
     task = header["eval"]["task"]
-    found = [
+    scores = [
         (f"{task}/{sample['id']}", sample["epoch"] - 1, _score(sample, scorer))
         for sample in samples
     ]
     results = [result for result in header["results"]["scores"] if result["name"] == scorer]
-    results.sort(key=lambda result: result.get("reducer") not in (None, "mean"))  # those first
+    # Prefer results that average over epochs.
+    results.sort(key=lambda result: result.get("reducer") not in (None, "mean"))
     means = [
         metric["value"]
         for result in results
@@ -124,20 +135,20 @@ def _inspect(file: Path, chosen: str) -> Log:
         if name in MEANS
     ]
     return Log(
-        scores=found,
+        scores=scores,
         mean=means[0] if means else None,
-        whole_set=len({item for item, _, _ in found}) == header["eval"]["dataset"]["samples"],
+        whole_set=len({item for item, _, _ in scores}) == header["eval"]["dataset"]["samples"],
     )
 
 
 def _score(sample: Mapping[str, Any], scorer: str) -> float:
-    """NaN where it failed, or the scorer did."""
+    """Return a sample's score, or NaN if the sample or its scorer failed."""
     scores = sample.get("scores") or {}
     return _number(scores[scorer]["value"]) if scorer in scores else math.nan
 
 
 def _number(value: Any) -> float:
-    """Of what a scorer gave; raises `TypeError` for what is no number."""
+    """Convert a scorer's value to a float. Raises `TypeError` if it is not numeric."""
     try:
         return float(WORDS.get(value.lower(), value) if isinstance(value, str) else value)
     except ValueError:
@@ -149,31 +160,31 @@ def _member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> bytes:
         return archive.read(info)
     assert archive.fp is not None
     archive.fp.seek(info.header_offset)
-    lengths = struct.unpack("<26xHH", archive.fp.read(30))  # of name and extra field
+    lengths = struct.unpack("<26xHH", archive.fp.read(30))  # File name and extra field.
     archive.fp.seek(sum(lengths), 1)
     packed = pa.BufferReader(archive.fp.read(info.compress_size))
     with pa.CompressedInputStream(packed, "zstd") as stream:
         return bytes(stream.read())
 
 
-def _lm_eval(file: Path, chosen: str) -> Log:
-    named = _SAMPLES.fullmatch(file.name)
-    if named is None:
-        raise ValueError(f"{file}: expected the name samples_TASK_DATE.jsonl")
-    task, date = named.groups()
-    found: dict[str, list[tuple[str, int, float]]] = {}
+def _lm_eval(file: Path, selector: str) -> Log:
+    match = _SAMPLES.fullmatch(file.name)
+    if match is None:
+        raise ValueError(f"{file}: expected a file name of the form samples_TASK_DATE.jsonl")
+    task, date = match.groups()
+    scores: dict[str, list[tuple[str, int, float]]] = {}
     for row in read_rows(file):
         item = f"{task}/{row.values['doc_id']}/{row.values['doc_hash'][:16]}"
         for name, value in _metrics(row.values):
-            found.setdefault(name, []).append((item, 0, value))
-    metric = _choose(file, "metric", sorted(found), chosen)
+            scores.setdefault(name, []).append((item, 0, value))
+    metric = _choose(file, "metric", sorted(scores), selector)
     results_file = file.with_name(f"results_{date}.json")
     if not results_file.is_file():
-        return Log(scores=found[metric], mean=None)
+        return Log(scores=scores[metric], mean=None)
     results = json.loads(results_file.read_text(encoding="utf-8"))
     count = results["n-samples"][task]
     return Log(
-        scores=found[metric],
+        scores=scores[metric],
         mean=results["results"][task][metric],
         whole_set=count["effective"] == count["original"],
         higher_is_better=results["higher_is_better"][task].get(metric.partition(",")[0])
@@ -182,7 +193,7 @@ def _lm_eval(file: Path, chosen: str) -> Log:
 
 
 def _metrics(row: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
-    """Those whose value for an item is a number, named as in the results."""
+    """Yield a row's numeric metrics, named as in the results file."""
     for name in row["metrics"]:
         if isinstance(row[name], int | float):
             yield f"{name},{row['filter']}", float(row[name])

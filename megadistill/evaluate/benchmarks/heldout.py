@@ -1,4 +1,4 @@
-"""Held-out divergences and likelihoods as columns: measured by the training engine, see `heldout_metrics`."""
+"""Table columns for held-out KL and NLL, which `heldout_metrics` computes."""
 
 from functools import partial
 

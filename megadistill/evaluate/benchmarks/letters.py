@@ -1,4 +1,4 @@
-"""The letter that an answer chooses among an item's options."""
+"""Extraction of the chosen letter from an answer to a multiple-choice question."""
 
 import re
 from collections.abc import Mapping
@@ -9,25 +9,27 @@ _ANNOUNCED = re.compile(
 )
 _BOXED = re.compile(r"\\boxed\s*\{")
 _LEAD_IN = re.compile(
-    r"(?:(?:I (?:think|believe|choose|pick)|it|that|the|correct|best|answer|option|choice|is|would be)"
+    r"(?:(?:I (?:think|believe|choose|pick)"
+    r"|it|that|the|correct|best|answer|option|choice|is|would be)"
     r"\b[\s:]*)+",
     re.IGNORECASE,
 )
 _MACRO = re.compile(r"\\[a-zA-Z]+\s*")
 _LETTER = re.compile(r"(?P<open>[\s\W_]*)(?P<letter>[A-J])(?![\w'\u2019])(?P<rest>.*)")
 _ANOTHER = re.compile(r"[\s)\]]*(?:[,/&]|(?i:or|and)\b)\s*[(\[]?[A-J](?![\w'\u2019])")
-"""`B or C` chooses nothing; `B, a beta blocker` does."""
+"""Matches a second option: `B or C` is not a choice, but `B, a beta blocker` is."""
 _CLOSED = re.compile(r"\s*[\])}$*_`\"]")
 
 
 def final_letter(text: str, choices: Mapping[str, str] = ANY) -> str | None:
-    """The letter after the last `Final answer:` that has one, else in the last such box; None without.
+    """Extract the letter after the last valid `Final answer:`, or else from the last valid box.
 
-    `choices`: letter -> text of the item's options (texts may be unknown, ""). A word is not a
-    letter, nor are the article and the pronoun when words follow.
+    `choices` maps each letter to its option text, which may be empty if unknown. The first letter
+    of a word does not count, and neither do "A" and "I" when words follow. Returns None if no
+    letter is found.
     """
     for pattern in (_ANNOUNCED, _BOXED):
-        for end in reversed([found.end() for found in pattern.finditer(text)]):
+        for end in reversed([match.end() for match in pattern.finditer(text)]):
             if letter := _letter_of(text[end:].partition("\n")[0], choices):
                 return letter
     return None
@@ -37,16 +39,17 @@ def _letter_of(text: str, choices: Mapping[str, str]) -> str | None:
     plain = _MACRO.sub(" ", text.partition("\\boxed")[2] or text).strip()
     plain = plain.removeprefix("{").strip()
     lead_in = _LEAD_IN.match(plain)
-    found = _LETTER.match(plain[lead_in.end() :] if lead_in else plain)
-    if found is None or found["letter"] not in choices:
+    match = _LETTER.match(plain[lead_in.end() :] if lead_in else plain)
+    if match is None or match["letter"] not in choices:
         return None
-    letter, rest = found["letter"], found["rest"]
-    is_one = _CLOSED.match(rest) and not _ANOTHER.match(rest)
-    return letter if is_one or _may_follow(rest, letter, choices[letter]) else None
+    letter = match["letter"]
+    rest = match["rest"]
+    is_delimited = _CLOSED.match(rest) and not _ANOTHER.match(rest)
+    return letter if is_delimited or _may_follow(rest, letter, choices[letter]) else None
 
 
 def _may_follow(rest: str, letter: str, option: str) -> bool:
-    """Whether what stands behind the letter leaves it one."""
+    """Check that the text after a letter is consistent with the letter being the choice."""
     if _ANOTHER.match(rest):
         return False
     words = rest.lstrip(" .").rstrip(" .}*$").casefold()

@@ -1,6 +1,7 @@
-"""LiveCodeBench v5 and v6: programs run against hidden tests by LiveCodeBench's own code, sandboxed.
+"""LiveCodeBench v5 and v6: the official code runs each program against hidden tests, sandboxed.
 
-Each version is a window of contest dates. The question is put in our words, in the official form.
+Each version is a window of contest dates. The prompt follows the official format, but its wording
+is our own (model-written and unreviewed).
 """
 
 import json
@@ -20,38 +21,43 @@ WINDOWS = {
     "livecodebench_v5": (date(2024, 8, 1), date(2025, 2, 1)),
     "livecodebench_v6": (date(2025, 1, 1), date(2025, 5, 1)),
 }
-"""Contest dates, from the first day to before the last; 279 and 175 problems if the paper's (I). January 2025
-is in both files of the hub, with other problems (LiveCodeBench's issue 99)."""
+"""Half-open ranges of contest dates.
+
+We infer that these are the paper's windows, with 279 and 175 problems. January 2025 appears in the
+Hub files of both versions, with different problems (LiveCodeBench issue 99).
+"""
 SIZES = {"livecodebench_v5": 279, "livecodebench_v6": 175}
 REPOSITORY = "livecodebench/code_generation_lite@0fe84c3912ea0c4d4a78037083943e8f0c4dd505"
 FILES = {
     "livecodebench_v5": ("test3.jsonl", "test4.jsonl", "test5.jsonl"),
     "livecodebench_v6": ("test6.jsonl",),
 }
-"""Each file holds the problems that one release added. The first two end in May 2024, before v5's
-window, and test3.jsonl reaches into August."""
+"""Each file holds the problems that one release added.
+
+The first two files end in May 2024, before v5's window, and test3.jsonl extends into August.
+"""
 QUESTION_FIELDS = ("question_id", "question_content", "contest_date", "starter_code", "metadata")
 TESTING = Path("lcb_runner/evaluation/testing_util.py")
-"""In a checkout: what runs a program against tests."""
+"""The official test runner, relative to the checkout."""
 TEST_S = 6
-"""Seconds of one test, as there."""
+"""Time limit per test in seconds, as in the official evaluator."""
 LIMITS = Limits(wall_s=3600.0, cpu_s=3600, memory_mib=6144, file_mib=64)
 """Limits on all tests of one program together. The time is only a backstop, above the official
 7 seconds per test: testing ends at the first test that fails or exceeds `TEST_S`."""
 RUN_VERSION = 2
-"""Increase this when the driver can give another verdict, so that stored answers are scored again."""
+"""Increase this when the driver's verdicts can change, so that stored answers are rescored."""
 DRIVER_FAILED = "test_driver_failed"
 TEMPLATE = "packaged:livecodebench-v1"
 WITH_STARTER = "Complete this code, and enclose all of the program in a code block:"
 FROM_STDIN = (
-    "Read the input from stdin and write the answer to stdout; do not test on the examples. Enclose "
-    "the program in a code block:"
+    "Read the input from stdin and write the answer to stdout; do not test on the examples. "
+    "Enclose the program in a code block:"
 )
 DRIVER = Path(__file__).with_name("livecodebench_driver.py")
 
 
 def to_item(row: Fields, version: str) -> Item | None:
-    """A problem of code_generation_lite; None outside of the version's window."""
+    """Convert a problem of code_generation_lite. Return None outside the version's window."""
     first, end = WINDOWS[version]
     if not first <= date.fromisoformat(row["contest_date"][:10]) < end:
         return None
@@ -74,20 +80,20 @@ def to_item(row: Fields, version: str) -> Item | None:
 
 
 def program_of(answer: str) -> str | None:
-    """What stands between the last two lines with a fence."""
+    """Extract the text between the last two code fences."""
     lines = answer.split("\n")
     fences = [number for number, line in enumerate(lines) if "```" in line]
     return "\n".join(lines[fences[-2] + 1 : fences[-1]]) if len(fences) > 1 else None
 
 
 def run(item: Item, answer: str, tools: Tools) -> Score:
-    """1 when every test passes; the details have their share and why there is none."""
+    """Score 1 if all tests pass. The details hold the fraction passed and the failure type."""
     program = program_of(answer)
     details = {"no_program": float(program is None), "timed_out": 0.0, "passed": 0.0}
     if program is None:
         return Score(value=0.0, details=details)
     packages = sysconfig.get_paths()["platlib"]
-    given = {
+    payload = {
         **item.reference,
         "program": program,
         "packages": packages,
@@ -96,18 +102,18 @@ def run(item: Item, answer: str, tools: Tools) -> Score:
     }
     outcome = run_python(
         DRIVER.read_text(encoding="utf-8"),
-        json.dumps(given),
+        json.dumps(payload),
         LIMITS,
         mode=tools.sandbox,
-        readable=[Path(packages)],  # it needs numpy
+        readable=[Path(packages)],  # The official test runner imports NumPy.
     )
     details["timed_out"] = float(outcome.timed_out)
-    if not outcome.stdout:  # the program never started, so this says nothing about it
+    if not outcome.stdout:  # The program never started, so it is not at fault.
         log.warning("item %r: the tests could not be set up: %s", item.id, outcome.stderr[-500:])
         return Score(value=0.0, weight=0.0, extracted=program, details=details, hole=DRIVER_FAILED)
     if outcome.stdout.strip():
-        *each, total = json.loads(outcome.stdout)
-        details["passed"] = sum(result > 0 for result in each) / total
+        *results, total = json.loads(outcome.stdout)
+        details["passed"] = sum(result > 0 for result in results) / total
     return Score(value=float(details["passed"] == 1.0), extracted=program, details=details)
 
 

@@ -1,13 +1,15 @@
-"""Inside the sandbox: LiveCodeBench's own code tests a program, which runs in a process of its own.
+"""Test driver that runs inside the sandbox and calls LiveCodeBench's official test code.
 
-That process gets the program and the inputs of its tests. It has neither the expected outputs nor the
-descriptor that the verdict leaves by, so that all it can do for a good verdict is to answer right.
+The program under test runs in a separate process, which receives only the program and the test
+inputs. It sees neither the expected outputs nor the file descriptor for the results, so it can pass
+only by answering correctly.
 
-    python driver.py <GIVEN >RESULTS
+    python driver.py <INPUT >RESULTS
 
-GIVEN is JSON: `packages` (where NumPy is), `testing` (source of testing_util.py), `program`, `public`
-and `hidden` tests, `function`, `seconds` for each test. RESULTS is an empty line, written just before
-the program starts, and then JSON: the result of each test that was run, then the number of all tests.
+INPUT is JSON with `packages` (the directory with NumPy), `testing` (the source of testing_util.py),
+`program`, the `public` and `hidden` tests, `function`, and `seconds` per test. RESULTS starts with
+an empty line, written just before the program starts. A JSON list follows, with the result of each
+test that ran and then the total number of tests.
 """
 
 import base64
@@ -24,7 +26,7 @@ from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
 STDIO = "wrapped_function"
-"""What testing_util makes of a program that reads its input."""
+"""Name of the function in which testing_util wraps a program that reads stdin."""
 MAX_INT_DIGITS = 50_000
 """The official evaluator raises Python's limit of 4,300 digits to this, outside testing_util."""
 PLAIN = {
@@ -48,25 +50,26 @@ PLAIN = {
 
 
 class PlainUnpickler(pickle.Unpickler):
-    """Values of Python's own types, which a program may answer with."""
+    """An unpickler restricted to the standard value types that a program may return."""
 
-    def find_class(self, module: str, name: str) -> Any:  # a class
+    def find_class(self, module: str, name: str) -> Any:
         if name not in PLAIN.get(module, ()):
             raise pickle.UnpicklingError(f"expected plain values, found {module}.{name}")
         return super().find_class(module, name)
 
 
 class PlainPickler(pickle.Pickler):
-    """Converts a returned value to the built-in type that it compares equal to.
+    """A pickler that converts a returned value to the built-in type that it compares equal to.
 
     The official evaluator compares with `==` in the program's own process, so it accepts a named
     tuple or a NumPy integer, whose classes the driver must not load.
     """
 
-    def reducer_override(self, value: Any) -> Any:  # any value; how to make it again
+    def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind.__module__ == "numpy" and getattr(value, "size", None) == 1:
-            plain = value.tolist()  # larger arrays have no truth value and fail there, too
+            # Larger arrays have no truth value, so they fail in the official evaluator too.
+            plain = value.tolist()
             return type(plain), (plain,)
         if kind.__module__ == "sortedcontainers.sortedlist":
             return list, (list(value),)
@@ -79,29 +82,29 @@ class PlainPickler(pickle.Pickler):
 
 
 class Program:
-    """The process of the program, as the testing code sees it."""
+    """A proxy through which the test code calls the program's process."""
 
     def __init__(self) -> None:
-        here, there = socket.socketpair()
+        parent_end, child_end = socket.socketpair()
         self._pid = os.fork()
         if self._pid == 0:
-            here.close()
-            serve(there)
-        there.close()
-        self._stream = here.makefile("rwb")
-        self._kill = os.kill  # the testing code takes it away
+            parent_end.close()
+            serve(child_end)
+        child_end.close()
+        self._stream = parent_end.makefile("rwb")
+        self._kill = os.kill  # The test code's reliability guard removes os.kill.
 
-    def ask(self, *request: object) -> Any:  # the answer
-        """Have something done there; raises what went wrong."""
+    def ask(self, *request: object) -> Any:
+        """Send a request to the program's process and return the reply, or raise its error."""
         pickle.dump(request, self._stream)
         self._stream.flush()
-        is_answer, value = PlainUnpickler(self._stream).load()
-        if not is_answer:
+        succeeded, value = PlainUnpickler(self._stream).load()
+        if not succeeded:
             raise RuntimeError(value)
         return value
 
     def compile(self, code: str, seconds: int, *, function: str | None) -> SimpleNamespace:
-        """Stands for `compile_code`: what it returns has the functions that may be called."""
+        """Replace `compile_code`, returning proxies for the program's functions."""
         signal.alarm(seconds)
         try:
             self.ask("compile", code, seconds)
@@ -110,11 +113,11 @@ class Program:
         names = [name for name in (STDIO, function) if name]
         return SimpleNamespace(**{name: partial(self.call, name) for name in names})
 
-    def call(self, name: str, *arguments: object) -> Any:  # what the function returns
+    def call(self, name: str, *arguments: object) -> Any:
         return self.ask("call", name, arguments)
 
     def read(self, _: object, text: str) -> None:
-        """Stands for `call_method`: the program reads `text`, and what it prints is printed here."""
+        """Replace `call_method`: run the program on stdin `text` and print its output here."""
         sys.stdout.write(self.ask("read", text))
 
     def end(self) -> None:
@@ -122,10 +125,10 @@ class Program:
 
 
 def serve(link: socket.socket) -> NoReturn:
-    """The program's process: compile it and call its functions, as the driver asks."""
-    nowhere = os.open(os.devnull, os.O_RDWR)
+    """Compile the program and call its functions on request, in the child process."""
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in range(3):
-        os.dup2(nowhere, descriptor)
+        os.dup2(devnull, descriptor)
     stream = link.makefile("rwb")
     solution: Any = None
     testing: Any = None
@@ -152,14 +155,14 @@ def serve(link: socket.socket) -> NoReturn:
 
 
 def pickled(value: object) -> bytes:
-    """As the driver can read it."""
+    """Pickle a value in a form that `PlainUnpickler` accepts."""
     buffer = io.BytesIO()
     PlainPickler(buffer).dump(value)
     return buffer.getvalue()
 
 
 def load_testing(packages: str, source: str) -> ModuleType:
-    """testing_util.py as a module."""
+    """Load the source of testing_util.py as a module."""
     sys.path.append(packages)
     testing = ModuleType("testing_util")
     exec(compile(source, "testing_util.py", "exec"), testing.__dict__)
@@ -167,44 +170,49 @@ def load_testing(packages: str, source: str) -> ModuleType:
 
 
 def tests_of(public: str, hidden: str) -> list[dict[str, str]]:
-    """All tests of a problem; the data set pickles the hidden ones, as text."""
+    """Decode all tests of a problem. Hidden tests are JSON, or a compressed pickle in base64."""
     try:
-        found = json.loads(hidden)
+        hidden_tests = json.loads(hidden)
     except ValueError:
         packed = zlib.decompress(base64.b64decode(hidden))
-        found = json.loads(PlainUnpickler(io.BytesIO(packed)).load())
-    return [*json.loads(public), *found]
+        hidden_tests = json.loads(PlainUnpickler(io.BytesIO(packed)).load())
+    return [*json.loads(public), *hidden_tests]
 
 
 def main() -> None:
-    """Test the program and say how it went."""
+    """Test the program and print the results."""
     sys.set_int_max_str_digits(MAX_INT_DIGITS)
-    program = Program()  # before anything is read that it must not know
-    verdict, sys.stdout = sys.stdout, sys.stderr
-    given = json.load(sys.stdin)
-    loaded = given["packages"], given["testing"]
-    program.ask("load", *loaded)
-    testing: Any = load_testing(*loaded)
-    testing.compile_code = partial(program.compile, function=given["function"])
+    program = Program()  # Fork before reading the tests, so that the child cannot see them.
+    results_stream = sys.stdout
+    sys.stdout = sys.stderr
+    payload = json.load(sys.stdin)
+    testing_arguments = payload["packages"], payload["testing"]
+    program.ask("load", *testing_arguments)
+    testing: Any = load_testing(*testing_arguments)
+    testing.compile_code = partial(program.compile, function=payload["function"])
     testing.call_method = program.read
-    tests = tests_of(given["public"], given.pop("hidden"))
+    tests = tests_of(payload["public"], payload.pop("hidden"))
     num_tests = len(tests)
     input_output = json.dumps(
         {
             "inputs": [test["input"] for test in tests],
             "outputs": [test["output"] for test in tests],
-            "fn_name": given["function"],
+            "fn_name": payload["function"],
         }
     )
     del tests  # hundreds of megabytes for some problems
-    print(file=verdict, flush=True)
+    print(file=results_stream, flush=True)
     try:
-        found, _ = testing.run_test(
-            {"input_output": input_output}, test=given["program"], timeout=given["seconds"]
+        results, _ = testing.run_test(
+            {"input_output": input_output}, test=payload["program"], timeout=payload["seconds"]
         )
     finally:
         program.end()
-    print(json.dumps([*(int(result) for result in found), num_tests]), file=verdict, flush=True)
+    print(
+        json.dumps([*(int(result) for result in results), num_tests]),
+        file=results_stream,
+        flush=True,
+    )
 
 
 if __name__ == "__main__":

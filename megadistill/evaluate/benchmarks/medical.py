@@ -1,4 +1,8 @@
-"""MedQA-USMLE, MedXpertQA-Text and held-out questions of ours, which end with `Final answer: <letter>`."""
+"""Medical multiple choice: MedQA-USMLE, MedXpertQA-Text and the packaged held-out questions.
+
+Answers must end with `Final answer: <letter>`. The packaged questions are model-written and
+unreviewed.
+"""
 
 from collections.abc import Mapping
 from functools import partial
@@ -12,18 +16,20 @@ from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile
 
 INSTRUCTION = "Reason step by step, then end with a line `Final answer: <letter>`."
 HELDOUT_FRACTION = 0.12
-"""`data.heldout_fraction` of configs/embedded/_data.yaml."""
+"""The value of `data.heldout_fraction` in configs/embedded/_data.yaml."""
 
 
 def score(item: Item, answer: str) -> Score:
-    """Exact match of the letter."""
+    """Score the chosen letter by exact match."""
     letter = final_letter(answer, item.choices)
-    right = letter == item.reference
-    return Score(value=float(right), extracted=letter, details={"no_answer": float(letter is None)})
+    is_correct = letter == item.reference
+    return Score(
+        value=float(is_correct), extracted=letter, details={"no_answer": float(letter is None)}
+    )
 
 
 def choice_item(name: str, question: str, options: Mapping[str, str], answer: str) -> Item:
-    """A question with options, of which `answer` is a letter."""
+    """Build a multiple-choice item. `answer` is the letter of the correct option."""
     record = Record(id=name, prompt=question, options=options)
     return Item(
         id=name,
@@ -35,14 +41,14 @@ def choice_item(name: str, question: str, options: Mapping[str, str], answer: st
 
 
 def to_item(row: Fields) -> Item:
-    """`question`, `options` in any notation, and `answer_idx` or `label`."""
+    """Convert a row with `question`, `options` in any format, and `answer_idx` or `label`."""
     row = _without_nested_choices(row)
     fields = RowConfig(answer="label" if "label" in row else "answer_idx")
     question, options, answer = FORMATS["choices"](row, fields)
     if not options or answer is None:
-        raise ValueError("it has no options")
+        raise ValueError("the question has no options or no answer")
     assert isinstance(question, str)
-    # MedXpertQA has the options in the question, too.
+    # MedXpertQA repeats the options in the question text.
     question, _, _ = question.partition("\nAnswer Choices:")
     return choice_item(str(row.get("id", row["row"])), question, options, answer[0])
 
@@ -59,7 +65,7 @@ def _without_nested_choices(row: Fields) -> Fields:
 
 
 def to_heldout_item(row: Fields) -> Item | None:
-    """A packaged question that the embedded runs never train on."""
+    """Convert a packaged question if the CPU-scale examples hold it out, else return None."""
     if not is_heldout(row["id"], HELDOUT_FRACTION):
         return None
     return to_item({**row, "label": row["answer"]})
@@ -97,6 +103,6 @@ MEDICAL_HELDOUT = _choices(
     title="Medical questions, held out",
     rows=to_heldout_item,
     packaged="megadistill/data/sets/medical_questions.jsonl",
-    hint="`path: packaged` takes the questions that ship with this package",
+    hint="`path: packaged` uses the model-written, unreviewed questions included in megadistill",
     size=28,
 )

@@ -1,6 +1,6 @@
-"""RAFT's D-Acc and MS-Bench: several judges say whether an answer is right, or acceptable; majority.
+"""RAFT's D-Acc and MS-Bench: judges vote on whether an answer is correct or acceptable.
 
-The papers' questions are not published: D-Acc takes the user's own test questions with answers.
+The paper's test questions are not public, so D-Acc uses the user's own questions and answers.
 """
 
 from megadistill.data.files import BadRowError
@@ -10,13 +10,13 @@ from megadistill.evaluate.protocol import Benchmark, Fields, Item, user
 from megadistill.inference.requests import SamplingParams
 
 SYSTEM = "You are a helpful assistant."
-"""A first turn that MS-Bench's rows have for nothing."""
+"""A boilerplate system prompt that is removed from MS-Bench's rows."""
 FOREIGN = ("moss", "human:", "user:", "assistant:")
-"""Marks of rows that are about another model, or several turns in one."""
+"""Substrings that identify rows about another model, or with several turns in one message."""
 
 
 def d_acc_item(row: Fields) -> Item:
-    """`question` and `answer`, or chat `messages` and `answer`, as `megadistill prepare` writes them."""
+    """Convert a row with `answer` and either `question` or `messages` (as `prepare` writes)."""
     if row.get("messages") is None:
         messages = user(text_of(row, "question", "empty_question"))
     else:
@@ -30,7 +30,7 @@ def d_acc_item(row: Fields) -> Item:
 
 
 def ms_bench_item(row: Fields) -> Item | None:
-    """The first question and its answer; None for a dialogue that does not begin with them."""
+    """Convert a dialogue's first question and answer. Return None for an unusable dialogue."""
     dialogue = parsed(row[SHAREGPT])
     if not isinstance(dialogue, list):
         raise ValueError(f"{SHAREGPT}: neither JSON nor a Python list")
@@ -41,7 +41,7 @@ def ms_bench_item(row: Fields) -> Item | None:
     if turns[:1] == [{"role": "system", "content": SYSTEM}]:
         del turns[0]
     texts = [turn["content"] for turn in turns]
-    if any(mark in text.lower() for text in texts for mark in FOREIGN):
+    if any(marker in text.lower() for text in texts for marker in FOREIGN):
         return None
     if [turn["role"] for turn in turns[:2]] != ["user", "assistant"]:
         return None
@@ -60,7 +60,7 @@ D_ACC = Benchmark(
     sampling=SamplingParams(max_tokens=1024),
     rows=d_acc_item,
     judged=judged_by("packaged:correct-v1", JUDGING),
-    hint="your test questions as JSONL with question and answer, or messages and answer",
+    hint="provide your test questions as JSONL with question and answer, or messages and answer",
 )
 MS_BENCH = Benchmark(
     title="MS-Bench",

@@ -1,7 +1,7 @@
-"""Scores that others gave: LiveBench's and LiveCodeBench's own evaluators, and harnesses' logs.
+"""Import of scores from the official LiveBench and LiveCodeBench evaluators and harness logs.
 
-Their aggregation is repeated here, so that they stand in the same tables with intervals and paired
-tests.
+The scores are aggregated again here, so that they appear in the same tables, with confidence
+intervals and paired tests.
 """
 
 import json
@@ -30,32 +30,32 @@ LIVEBENCH_REPOSITORIES = (
     "livebench/reasoning@6fc6498a5dfba553f69f4413feabade1f1a2d384",
 )
 NOT_JUDGED = (None, -1)
-"""Scores of questions without a judgment; LiveBench's own tables leave out those with -1."""
+"""Scores that mean "not judged". LiveBench's own tables also skip the score -1."""
 
 
 def livebench_rows(file: Path) -> Iterator[Row]:
-    """Rows of `ground_truth_judgment.jsonl` files put together: a score of 0 to 1 a question, or null."""
+    """Read concatenated `ground_truth_judgment.jsonl` files. Each score is 0 to 1, or null."""
     models: set[object] = set()
     for row in read_rows(file):
         values = row.values
         if len(models := models | {values.get("model")} - {None}) > 1:
-            found = ", ".join(sorted(map(str, models)))
+            names = ", ".join(sorted(map(str, models)))
             raise ValueError(
-                f"{row.place}: found judgments of {found}, expected those of one model"
+                f"{row.place}: found judgments of {names}, expected those of one model"
             )
         try:
             score = math.nan if values["score"] in NOT_JUDGED else float(values["score"])
             group = f"{values['category']}/{values['task']}"
             question = str(values["question_id"])
         except (KeyError, TypeError, ValueError) as error:
-            raise ValueError(f"{row.place} is no judgment of LiveBench: {error!r}") from None
+            raise ValueError(f"{row.place} is not a LiveBench judgment: {error!r}") from None
         if not (0 <= score <= 1 or values["score"] in NOT_JUDGED):
             raise ValueError(f"{row.place} has the score {score}, expected 0 to 1")
         yield scored(question, score, group)
 
 
 def livecodebench_rows(file: Path, version: str) -> Iterator[Row]:
-    """Problems of an `*_eval_all.json` whose contest lies in the version's window: pass@1."""
+    """Read pass@1 from an `*_eval_all.json`, for the problems in the version's date window."""
     first, end = WINDOWS[version]
     try:
         problems = json.loads(file.read_text(encoding="utf-8"))
@@ -65,11 +65,11 @@ def livecodebench_rows(file: Path, version: str) -> Iterator[Row]:
                 for sample, passed in enumerate(problem["graded_list"]):
                     yield scored(problem["question_id"], float(passed), "all", sample)
     except (KeyError, TypeError, ValueError) as error:
-        raise ValueError(f"{file}: no evaluation of LiveCodeBench: {error!r}") from None
+        raise ValueError(f"{file}: not a LiveCodeBench evaluation file: {error!r}") from None
 
 
 def scored(item: str, value: float, group: str, sample: int = 0) -> Row:
-    """A row as scoring leaves it, without a transcript, which the evaluator keeps."""
+    """Build a result row without a transcript, which stays in the evaluator's own files."""
     absent = dict.fromkeys(("extracted", "replies", "messages", "written", "num_tokens"))
     return {
         **absent,
@@ -86,26 +86,26 @@ def scored(item: str, value: float, group: str, sample: int = 0) -> Row:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Recorded:
-    """What an evaluator left, as the results of an evaluation have it."""
+    """An external evaluator's scores, converted to result rows."""
 
     kind: str
-    """Name of the benchmark whose place it takes; `recorded` for one that this project has not."""
+    """Name of the corresponding built-in benchmark, or `recorded` if there is none."""
     rows: Sequence[Row]
     facts: Fields = field(default_factory=dict)
-    """What its summary says otherwise than `kind` would."""
+    """Summary fields that override the defaults of `kind`."""
 
 
 def read_recorded(name: str, file: Path) -> Recorded:
-    """An official evaluator's file, or a harness's log. Raises `ValueError` when it is none."""
+    """Read an official evaluator's file or a harness log. Raises `ValueError` if it is invalid."""
     if name not in _HINTS:
         return _from_logs(name, read_logs(file))
     if not file.is_file():
         raise ValueError(f"no file {file}. To create it, run {_HINTS[name]}")
-    rows = livebench_rows(file) if name == "livebench" else livecodebench_rows(file, name)
-    found = list(rows)
-    if not found:
-        raise ValueError(f"{file}: has nothing of {name}")
-    num_problems = len({row["item"] for row in found})
+    reader = livebench_rows(file) if name == "livebench" else livecodebench_rows(file, name)
+    rows = list(reader)
+    if not rows:
+        raise ValueError(f"{file}: has no results for {name}")
+    num_problems = len({row["item"] for row in rows})
     if num_problems > SIZES.get(name, num_problems):
         log.warning(
             "%s: has %d problems in the date range of %s, which has %d, so it includes another "
@@ -116,26 +116,26 @@ def read_recorded(name: str, file: Path) -> Recorded:
             SIZES[name],
             _HINTS[name],
         )
-    return Recorded(kind=name, rows=found)
+    return Recorded(kind=name, rows=rows)
 
 
 def _from_logs(name: str, logs: Sequence[Log]) -> Recorded:
-    known = name in BENCHMARKS
+    is_builtin = name in BENCHMARKS
     facts = {
         "whole_set": all(log.whole_set for log in logs),
         "higher_is_better": all(log.higher_is_better for log in logs),
     }
     return Recorded(
-        kind=name if known else "recorded",
+        kind=name if is_builtin else "recorded",
         rows=[
             scored(item, score, "all", sample) for log in logs for item, sample, score in log.scores
         ],
-        facts=facts if known else {"title": name, **facts},
+        facts=facts if is_builtin else {"title": name, **facts},
     )
 
 
 def livebench_item(row: Fields) -> Item:
-    """A question of the hub's sets, to be looked for in training data; its answers are judged there."""
+    """Convert a LiveBench question, for decontamination only. LiveBench itself does the scoring."""
     question = str(row["turns"][0])
     group = f"{row['category']}/{row['task']}"
     return Item(id=str(row["question_id"]), messages=user(question), text=question, group=group)
@@ -144,7 +144,8 @@ def livebench_item(row: Fields) -> Item:
 _LIVECODEBENCH_HINT = (
     "`python -m lcb_runner.runner.main --model MODEL --scenario codegeneration --evaluate {} "
     "--n 1 --temperature 0 --max_tokens 32768` in a checkout of LiveCodeBench. It writes "
-    "output/*/*_eval_all.json under the same name for every release, so copy that file after each run"
+    "output/*/*_eval_all.json under the same name for every release, so copy that file after "
+    "each run"
 )
 _HINTS = {
     "livebench": (

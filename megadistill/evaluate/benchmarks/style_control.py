@@ -1,10 +1,11 @@
-"""Arena-Hard's style control: the score that a system would have if its answers differed from the
-baseline's in length and markup as much as all systems' do on average.
+"""Arena-Hard's style control, which adjusts scores for answer length and Markdown usage.
 
-Every entry of a game is explained by the system and by four differences of style, in one logistic
-(Bradley-Terry) fit over all systems. Lengths are in characters; the leaderboard counts tokens.
+The adjusted score is what a system would get if its style differed from the baseline's by the
+average amount over all systems. One logistic (Bradley-Terry) regression over all systems predicts
+each game outcome from the system and four style differences. Lengths are in characters, whereas the
+leaderboard counts tokens.
 
-Shape legend: E entries, K systems and style features, B bootstrap draws.
+Shape suffixes: E outcomes, K systems and style features, B bootstrap draws.
 """
 
 import re
@@ -19,12 +20,12 @@ from megadistill.report.stats import Array, Interval
 FEATURES = ("length", "headers", "lists", "bold")
 PREFIX = "style/"
 DRAWS = 100
-"""As the leaderboard."""
+"""Number of bootstrap draws, as on the leaderboard."""
 RIDGE = 1e-4
-"""Keeps a system that wins every game finite."""
+"""L2 penalty that keeps the coefficient finite for a system that wins every game."""
 ITERATIONS = 50
 _CODE = re.compile(r"```[^`]*```")
-_MARKS = (
+_MARKUP = (
     re.compile(r"^#{1,6}\s", re.MULTILINE),
     re.compile(r"^\s*(?:\d+\.|[-*+])\s", re.MULTILINE),
     re.compile(r"\*\*[^*\n]+\*\*|__[^_\n]+__"),
@@ -32,27 +33,28 @@ _MARKS = (
 
 
 def style_of(answer: str, baseline: str) -> dict[str, float]:
-    """The differences of an answer to the baseline's: of length, and of the density of each mark."""
-    own, other = _counts(answer), _counts(baseline)
-    found = {FEATURES[0]: (own[0] - other[0]) / max(own[0] + other[0], 1)}
-    for name, mine, theirs in zip(FEATURES[1:], own[1:], other[1:], strict=True):
-        densities = mine / (own[0] + 1), theirs / (other[0] + 1)
-        found[name] = (densities[0] - densities[1]) / (sum(densities) + 1)
-    return {f"{PREFIX}{name}": value for name, value in found.items()}
+    """Compute an answer's differences from the baseline in length and in markup densities."""
+    length, *counts = _counts(answer)
+    baseline_length, *baseline_counts = _counts(baseline)
+    features = {FEATURES[0]: (length - baseline_length) / max(length + baseline_length, 1)}
+    for name, count, baseline_count in zip(FEATURES[1:], counts, baseline_counts, strict=True):
+        densities = count / (length + 1), baseline_count / (baseline_length + 1)
+        features[name] = (densities[0] - densities[1]) / (sum(densities) + 1)
+    return {f"{PREFIX}{name}": value for name, value in features.items()}
 
 
 def _counts(text: str) -> list[int]:
     prose = _CODE.sub("", text)
-    return [len(text), *(len(mark.findall(prose)) for mark in _MARKS)]
+    return [len(text), *(len(pattern.findall(prose)) for pattern in _MARKUP)]
 
 
 def controlled(
     entries: Mapping[str, Sequence[tuple[float, Mapping[str, Any]]]], confidence: float
 ) -> dict[str, Interval]:
-    """The score of every system against the baseline with style held equal.
+    """Estimate each system's style-controlled score against the baseline.
 
-    `entries`: system -> (result, details of its answer) of each game's entries. The interval is of
-    bootstrapped entries, as there.
+    `entries` maps each system to its (outcome, answer details) pairs. As on the leaderboard, the
+    confidence interval comes from bootstrapping these pairs.
     """
     names = list(entries)
     if not names:
@@ -65,11 +67,11 @@ def controlled(
     ]
     sizes = [len(entries[name]) for name in names]
     systems = np.repeat(np.eye(len(names)), sizes, axis=0)
-    design_EK = np.concatenate([systems, _standardised(np.array(styles))], axis=1)
-    random = np.random.default_rng(0)
+    design_EK = np.concatenate([systems, _standardize(np.array(styles))], axis=1)
+    rng = np.random.default_rng(0)
     draws = [
-        fit(design_EK[chosen], outcomes_E[chosen])[: len(names)]
-        for chosen in random.integers(len(outcomes_E), size=(DRAWS, len(outcomes_E)))
+        fit(design_EK[indices], outcomes_E[indices])[: len(names)]
+        for indices in rng.integers(len(outcomes_E), size=(DRAWS, len(outcomes_E)))
     ]
     scores_BK = expit(np.stack(draws))
     levels = [0.5, (1 - confidence) / 2, (1 + confidence) / 2]
@@ -80,13 +82,13 @@ def controlled(
 
 
 def fit(design_EK: Array, outcomes_E: Array) -> Array:
-    """Coefficients of the logistic fit, by Newton's method."""
+    """Fit the logistic regression with Newton's method and return its coefficients."""
     coefficients_K = np.zeros(design_EK.shape[1])
     ridge = RIDGE * np.eye(len(coefficients_K))
     for _ in range(ITERATIONS):
-        chances_E = expit(design_EK @ coefficients_K)
-        gradient = design_EK.T @ (chances_E - outcomes_E) + RIDGE * coefficients_K
-        weights_E = chances_E * (1 - chances_E)
+        probabilities_E = expit(design_EK @ coefficients_K)
+        gradient = design_EK.T @ (probabilities_E - outcomes_E) + RIDGE * coefficients_K
+        weights_E = probabilities_E * (1 - probabilities_E)
         step = np.linalg.solve((design_EK.T * weights_E) @ design_EK + ridge, gradient)
         coefficients_K -= step
         if np.abs(step).max() < 1e-9:
@@ -94,7 +96,7 @@ def fit(design_EK: Array, outcomes_E: Array) -> Array:
     return coefficients_K
 
 
-def _standardised(values: Array) -> Array:
-    spread = values.std(axis=0)
-    standardised: Array = (values - values.mean(axis=0)) / np.where(spread > 0, spread, 1.0)
-    return standardised
+def _standardize(values: Array) -> Array:
+    std = values.std(axis=0)
+    standardized: Array = (values - values.mean(axis=0)) / np.where(std > 0, std, 1.0)
+    return standardized

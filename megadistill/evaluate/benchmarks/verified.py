@@ -1,7 +1,7 @@
-"""GPQA-Diamond and HMMT February 2025: a verifier model compares the final answer with the truth.
+"""GPQA-Diamond and HMMT February 2025: a verifier model checks answers against the reference.
 
-HMMT's answers are first compared by math-verify, and the verifier is asked where that finds them
-unequal; without a verifier math-verify (for GPQA the letter) decides alone.
+HMMT answers go to math-verify first, and to the verifier only if math-verify rejects them. Without
+a verifier, math-verify decides for HMMT and the extracted letter for GPQA.
 """
 
 import random
@@ -30,20 +30,20 @@ BOXED = "Please reason step by step, and put your final answer within \\boxed{}.
 
 
 def decision(reply: str) -> bool | None:
-    """The last decision of a verifier; None where there is none."""
-    found = _DECISION.findall(reply)
-    return found[-1].lower() == "yes" if found else None
+    """Extract a verifier's last decision, or return None if there is none."""
+    matches = _DECISION.findall(reply)
+    return matches[-1].lower() == "yes" if matches else None
 
 
 def score_replies(item: Item, answer: str, replies: Sequence[str]) -> Score:
-    """Right where the verifier says yes; a reply without a decision counts as no."""
-    found = _EXTRACTED.findall(replies[-1])
-    extracted = found[-1].strip() if found else None
+    """Score 1 if the verifier says yes. A reply without a decision counts as no."""
+    matches = _EXTRACTED.findall(replies[-1])
+    extracted = matches[-1].strip() if matches else None
     return Score(value=float(decision(replies[-1]) is True), extracted=extracted)
 
 
 def judged_by(template: str, sampling: SamplingParams) -> Judged:
-    """By yes or no to one question, which a template makes of prompt, response and reference."""
+    """Create a yes/no judge from a template with prompt, response and reference fields."""
 
     def requests(item: Item, answer: str) -> Sequence[ChatRequest]:
         values = {
@@ -58,27 +58,30 @@ def judged_by(template: str, sampling: SamplingParams) -> Judged:
 
 
 VERIFIER = judged_by("packaged:verifier-v1", SamplingParams(temperature=0.2, max_tokens=512))
-"""At the paper's temperature."""
+"""The verifier, at the paper's temperature."""
 
 
 def by_mathematics(item: Item, answer: str) -> Score:
-    """HMMT without a verifier."""
+    """Score an HMMT answer with math-verify alone."""
     from math_verify import parse, verify  # noqa: PLC0415 - optional, slow to import
 
     truth = parse(f"\\boxed{{{item.reference}}}")
-    found = parse(answer)
-    right = bool(found) and verify(truth, found)
+    parsed = parse(answer)
+    is_correct = bool(parsed) and verify(truth, parsed)
     return Score(
-        value=float(right),
-        extracted=str(found[-1]) if found else None,
-        details={"no_answer": float(not found)},
+        value=float(is_correct),
+        extracted=str(parsed[-1]) if parsed else None,
+        details={"no_answer": float(not parsed)},
     )
 
 
 def hmmt_requests(item: Item, answer: str) -> Sequence[ChatRequest]:
-    """Nothing where the answer's box has what is right; without one the last number may be of a thought."""
-    is_right = "\\boxed" in answer and by_mathematics(item, answer).value
-    return [] if is_right else VERIFIER.requests(item, answer)
+    """Build the verifier request, unless math-verify accepts a boxed answer.
+
+    Without a box, the last number might be an intermediate result.
+    """
+    is_correct = "\\boxed" in answer and by_mathematics(item, answer).value
+    return [] if is_correct else VERIFIER.requests(item, answer)
 
 
 def hmmt_shortened_requests(item: Item, answer: str, share: float) -> Sequence[ChatRequest]:
@@ -87,25 +90,25 @@ def hmmt_shortened_requests(item: Item, answer: str, share: float) -> Sequence[C
 
 
 def hmmt_score_replies(item: Item, answer: str, replies: Sequence[str]) -> Score:
-    """By the verifier where it was asked."""
+    """Score with the verifier's reply if it was asked, and otherwise with math-verify."""
     return score_replies(item, answer, replies) if replies else by_mathematics(item, answer)
 
 
 def gpqa_item(row: Fields) -> Item:
-    """A row of the official CSV; the options are shuffled by the row's own name."""
+    """Convert a row of the official CSV, shuffling the options with the row's id as the seed."""
     question = row["Question"].strip()
-    right = row["Correct Answer"].strip()
-    options = [right, *(row[f"Incorrect Answer {number}"].strip() for number in (1, 2, 3))]
+    correct = row["Correct Answer"].strip()
+    options = [correct, *(row[f"Incorrect Answer {number}"].strip() for number in (1, 2, 3))]
     order = list(range(4))
     name = str(row.get("Record ID") or row["row"])
     random.Random(f"gpqa/{name}").shuffle(order)
-    choices = {letter: options[at] for letter, at in zip("ABCD", order, strict=True)}
+    choices = {letter: options[index] for letter, index in zip("ABCD", order, strict=True)}
     item = medical.choice_item(name, question, choices, "ABCD"[order.index(0)])
     return replace(item, text="\n".join([question, *options]))
 
 
 def hmmt_item(row: Fields) -> Item:
-    """`problem` and `answer`, as MathArena has them."""
+    """Convert a row in MathArena's format, with `problem` and `answer`."""
     name = str(row.get("problem_idx", row["row"]))
     messages = user(f"{row['problem']}\n\n{BOXED}")
     return Item(id=name, messages=messages, text=row["problem"], reference=str(row["answer"]))

@@ -1,4 +1,4 @@
-"""ZebraLogic: a grid puzzle answered as JSON; right when every cell is."""
+"""ZebraLogic: logic grid puzzles answered in JSON. A solution must get every cell right."""
 
 import json
 from typing import Any
@@ -14,10 +14,11 @@ def to_item(row: Fields) -> Item:
     solution = row["solution"]
     if isinstance(solution, str):
         solution = json.loads(solution)
-    header, rows = list(solution["header"]), [list(line) for line in solution["rows"]]
+    header = list(solution["header"])
+    rows = [list(line) for line in solution["rows"]]
     if header[0] != "House" or not rows or any(cell == "___" for line in rows for cell in line):
         raise ValueError(
-            "has no full solution; allenai/ZebraLogicBench hides it, so use `path: hub`"
+            "the puzzle has no full solution; allenai/ZebraLogicBench hides it, so use `path: hub`"
         )
     shape = {f"House {line[0]}": dict.fromkeys(header[1:], "___") for line in rows}
     values = {"puzzle": row["puzzle"], "shape": json.dumps(shape)}
@@ -27,9 +28,9 @@ def to_item(row: Fields) -> Item:
 
 
 def last_solution(text: str) -> dict[str, Any] | None:
-    """The `solution` of the last complete JSON object that has one (any: a model's JSON)."""
+    """Return the `solution` field of the last complete JSON object that has one."""
     decoder = json.JSONDecoder(strict=False)
-    found: dict[str, Any] | None = None
+    solution: dict[str, Any] | None = None
     start = text.find("{")
     while start >= 0:
         try:
@@ -38,35 +39,35 @@ def last_solution(text: str) -> dict[str, Any] | None:
             start = text.find("{", start + 1)
             continue
         if isinstance(values, dict) and isinstance(values.get("solution"), dict):
-            found = values["solution"]
+            solution = values["solution"]
         start = text.find("{", end)
-    return found
+    return solution
 
 
 def score(item: Item, answer: str) -> Score:
-    """Puzzle accuracy; the details have the share of cells and whether there was no answer."""
+    """Score puzzle accuracy, with cell accuracy and a no-answer flag as details."""
     solution = last_solution(answer)
-    total = right = 0
+    total = correct = 0
     for house, cells in item.reference.items():
-        given = (solution or {}).get(house)
+        predicted = (solution or {}).get(house)
         for name, truth in cells.items():
             total += 1
-            right += _same(given.get(name) if isinstance(given, dict) else None, truth)
+            correct += _same(predicted.get(name) if isinstance(predicted, dict) else None, truth)
     return Score(
-        value=float(right == total),
+        value=float(correct == total),
         extracted=None if solution is None else json.dumps(solution),
-        details={"cells": right / total, "no_answer": float(solution is None)},
+        details={"cells": correct / total, "no_answer": float(solution is None)},
     )
 
 
-def _same(given: Any, truth: Any) -> bool:
-    """Equal in lower case without blanks around; of a list its first element counts."""
-    truth, given = (
-        value[0] if isinstance(value, list) and value else value for value in (truth, given)
+def _same(predicted: Any, truth: Any) -> bool:
+    """Compare cells, ignoring case and surrounding whitespace. Of a list, use the first element."""
+    truth, predicted = (
+        value[0] if isinstance(value, list) and value else value for value in (truth, predicted)
     )
-    if not isinstance(given, str | int | float):
+    if not isinstance(predicted, str | int | float):
         return False
-    return str(given).lower().strip() == str(truth).lower().strip()
+    return str(predicted).lower().strip() == str(truth).lower().strip()
 
 
 ZEBRALOGIC = Benchmark(
@@ -79,6 +80,6 @@ ZEBRALOGIC = Benchmark(
             "grid_mode/test-00000-of-00001.parquet",
         ),
     ),
-    hint="`path: hub` downloads the grid_mode puzzles with their solutions from WildEval/ZebraLogic",
+    hint="`path: hub` downloads the grid_mode puzzles and their solutions from WildEval/ZebraLogic",
     size=1000,
 )
