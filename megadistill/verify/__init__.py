@@ -1,1 +1,1 @@
-"""`megadistill verify`: shows on a machine, stage by stage, what a run stands on; needs no network."""
+"""`megadistill verify` and `doctor`: offline checks that a machine or cluster can train."""

@@ -1,7 +1,7 @@
-"""Bandwidth of an all-reduce between the nodes of a job; prints GB/s on rank 0.
+"""All-reduce bandwidth benchmark across the nodes of a job. Rank 0 prints the result in GB/s.
 
-RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT as under torchrun: `python -m megadistill.verify.all_reduce`.
-NCCL with one GPU a process where there are GPUs, gloo otherwise.
+Run `python -m megadistill.verify.all_reduce` with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT set
+as under torchrun. It uses NCCL with one GPU per process, or Gloo if there are no GPUs.
 """
 
 import json
@@ -20,24 +20,26 @@ TIMEOUT = timedelta(seconds=120)
 
 
 def bus_bandwidth() -> dict[str, str | float]:
-    """Sum one large tensor over all ranks a few times: `backend`, and `gb_per_s` as NCCL's tests define it."""
+    """Time a large all-reduce. Return `backend` and the bus bandwidth `gb_per_s` of nccl-tests."""
     use_gpu = torch.cuda.is_available()
     device = torch.device("cpu")
     if use_gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
     backend = "nccl" if use_gpu else "gloo"
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    store = open_store(rank, size, TIMEOUT)  # as in training, so that a pass here means something
+    rank = int(os.environ["RANK"])
+    size = int(os.environ["WORLD_SIZE"])
+    # Use the same rendezvous as training, so that this check also covers it.
+    store = open_store(rank, size, TIMEOUT)
     dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=TIMEOUT)
     tensor_N = torch.ones((1 << 28) if use_gpu else (1 << 22), device=device)
-    dist.all_reduce(tensor_N)  # connects
-    begun = time.perf_counter()
+    dist.all_reduce(tensor_N)  # Warm up, which establishes the connections.
+    start = time.perf_counter()
     for _ in range(ROUNDS):
         dist.all_reduce(tensor_N)
     if use_gpu:
         torch.cuda.synchronize()
-    seconds = (time.perf_counter() - begun) / ROUNDS
+    seconds = (time.perf_counter() - start) / ROUNDS
     world = dist.get_world_size()
     gigabytes = tensor_N.numel() * tensor_N.element_size() / 1e9
     dist.destroy_process_group()
@@ -45,6 +47,6 @@ def bus_bandwidth() -> dict[str, str | float]:
 
 
 if __name__ == "__main__":
-    found = bus_bandwidth()
+    result = bus_bandwidth()
     if os.environ["RANK"] == "0":
-        sys.stdout.write(json.dumps(found) + "\n")
+        sys.stdout.write(json.dumps(result) + "\n")

@@ -1,4 +1,4 @@
-"""vLLM beside the trainer: equal log-probabilities, before and after new weights; sleep and wake."""
+"""The engines stage: vLLM's log-probs against the trainer's, across weight sync and sleep."""
 
 import os
 import subprocess
@@ -28,47 +28,51 @@ from megadistill.weight_sync.files import publish_files
 
 ENGINE = (sys.executable, "-m", "megadistill.rollout.vllm_server")
 START_TIMEOUT_S = {"cpu": 150, "cuda": 600}
-NUM_PROMPTS, MAX_TOKENS = 24, 32
+NUM_PROMPTS = 24
+MAX_TOKENS = 32
 NUM_IDS = 200
-"""Of which prompts are made; all models have them."""
+"""Prompts use token ids below this number, which all test models have."""
 MEMORY_FRACTION = 0.3
-"""Of a GPU, for an engine that shares it."""
+"""Fraction of GPU memory for a colocated engine."""
 LARGE_STEP = 1e-2
-"""A learning rate after which old weights cannot pass for the new ones."""
+"""A learning rate high enough that stale weights fail the comparison."""
 EXACT = 1e-4
-"""Mean gap in fp32, in nats."""
-ADVICE = "runs would refuse to begin: are both versions those of `--only environment`?"
+"""Maximum mean log-prob difference in fp32, in nats."""
+ADVICE = (
+    "runs would fail their startup checks; check the vLLM and Megatron versions with "
+    "`--only environment`"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """Where an engine is, seen from the trainer on GPU 0."""
+    """The GPUs of a vLLM engine. The trainer is always on GPU 0."""
 
     name: str
-    """Before what is found of it."""
+    """Prefix for the names of this placement's checks."""
     gpus: tuple[int, ...] = ()
 
     @property
     def shared(self) -> bool:
-        """Whether it takes turns with the trainer."""
+        """Whether the engine is colocated with the trainer."""
         return self.gpus == (0,)
 
 
 def placements(context: StageContext) -> list[Placement]:
-    """As many as there are GPUs for."""
+    """List the placements that this machine has enough GPUs for."""
     if not context.gpu:
         return [Placement(name="")]
     count = torch.cuda.device_count()
-    found = [Placement(name="colocated: ", gpus=(0,))]
+    available = [Placement(name="colocated: ", gpus=(0,))]
     if count > 1:
-        found.append(Placement(name="own GPU: ", gpus=(1,)))
+        available.append(Placement(name="own GPU: ", gpus=(1,)))
     if count > 2:
-        found.append(Placement(name="tp 2: ", gpus=(1, 2)))
-    return found
+        available.append(Placement(name="tp 2: ", gpus=(1, 2)))
+    return available
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """Each placement with a run of its own."""
+    """Check each placement in a separate run directory."""
     shape = QWEN3_0_6B if context.gpu and not context.quick else {}
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     for placement in placements(context):
@@ -81,7 +85,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
 
 
 def make_run(context: StageContext, placement: Placement) -> RunDir:
-    """A run directory whose student both sides load."""
+    """Create a run directory whose student both the trainer and the engine load."""
     rollout = {
         "placement": "colocated" if placement.shared else "dedicated",
         "tp": max(len(placement.gpus), 1),
@@ -103,7 +107,7 @@ def make_run(context: StageContext, placement: Placement) -> RunDir:
 
 @contextmanager
 def serving(run: RunDir, placement: Placement) -> Iterator[None]:
-    """The engine's process, from its start on; it is gone afterwards."""
+    """Start the engine process, and kill it on exit."""
     with run.log_file("engine-0", 0).open("wb") as log:
         process = subprocess.Popen(
             [*ENGINE, str(run.path), "--index", "0"],
@@ -119,15 +123,16 @@ def serving(run: RunDir, placement: Placement) -> Iterator[None]:
 
 
 def compare(run: RunDir, placement: Placement) -> Iterator[Finding]:
-    """What the engine says of its samples against what the trainer says, with old and new weights."""
-    begun, config = time.monotonic(), run.load_config()
+    """Compare the engine's log-probs with the trainer's, before and after weight sync."""
+    start = time.monotonic()
+    config = run.load_config()
     assert config.rollout is not None
-    # Alone in its world, and yet with a store at which the engine's workers find it.
+    # Even a single-rank trainer needs a store, through which the engine's workers connect to it.
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
     os.environ.update(MASTER_ADDR=LOCALHOST, MASTER_PORT=str(free_port()))
     with closing(Engine(config)) as trainer:
         pool = EnginePool.connect(run, config.rollout)
-        yield figure("start of engine and trainer", time.monotonic() - begun, " s")
+        yield figure("engine and trainer startup", time.monotonic() - start, " s")
         limit = EXACT if config.precision == "fp32" else ChecksConfig().max_mean_log_ratio
         yield at_most("log-probs against the trainer", gap(trainer, pool, 0), limit, ADVICE)
         yield from renew(trainer, pool, ways_of(trainer, pool, run, placement), limit)
@@ -136,11 +141,11 @@ def compare(run: RunDir, placement: Placement) -> Iterator[Finding]:
 
 
 Way = Callable[[int], int]
-"""Publishes a version of the weights; returns its bytes."""
+"""A weight sync method: version -> the number of bytes sent."""
 
 
 def ways_of(trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement) -> dict[str, Way]:
-    """How new weights can reach this engine; NCCL does not send within one GPU."""
+    """Return the placement's weight sync methods. NCCL cannot send within a single GPU."""
 
     def by_files(version: int) -> int:
         published = publish_files(trainer.hf_tensors(), run.weights, version)
@@ -156,18 +161,18 @@ def ways_of(trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement
 def renew(
     trainer: Engine, pool: EnginePool, ways: Mapping[str, Way], limit: float
 ) -> Iterator[Finding]:
-    """Train, publish and compare again, once each way."""
-    for version, (way, publish) in enumerate(ways.items(), start=1):
+    """Take a training step, sync the weights and compare log-probs, once per sync method."""
+    for version, (method, sync) in enumerate(ways.items(), start=1):
         trainer.step(random_samples([30, 20], NUM_IDS), nll, learning_rate=LARGE_STEP)
-        begun = time.monotonic()
-        speed = publish(version) / 1e9 / (time.monotonic() - begun)
-        yield figure(f"new weights by {way}", speed, " GB/s")
-        new = gap(trainer, pool, version)
-        yield at_most(f"log-probs after new weights by {way}", new, limit, ADVICE)
+        start = time.monotonic()
+        speed = sync(version) / 1e9 / (time.monotonic() - start)
+        yield figure(f"weight sync via {method}", speed, " GB/s")
+        difference = gap(trainer, pool, version)
+        yield at_most(f"log-probs after weight sync via {method}", difference, limit, ADVICE)
 
 
 def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
-    """Mean |log mu - log pi| of sampled tokens, in nats."""
+    """Compute the mean |log mu - log pi| of sampled tokens (engine vs. trainer), in nats."""
     spans = random_spans([8] * NUM_PROMPTS, NUM_IDS, seed=version)
     prompts = [
         Prompt(
@@ -178,16 +183,17 @@ def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
     rollouts = pool.generate(prompts, range(NUM_PROMPTS), expected_version=version)
     scores = trainer.score(STUDENT, [rollout.span for rollout in rollouts])
     pairs = zip(rollouts, scores, strict=True)
-    return float(np.abs(np.concatenate([one.logprobs_R - own for one, own in pairs])).mean())
+    differences = [rollout.logprobs_R - logprobs_R for rollout, logprobs_R in pairs]
+    return float(np.abs(np.concatenate(differences)).mean())
 
 
 def sleep_and_wake(trainer: Engine, pool: EnginePool, limit: float) -> Iterator[Finding]:
-    """What the trainer gains while the engine sleeps, and that it wakes as it was."""
+    """Check that sleeping frees the engine's memory, and that log-probs match after waking."""
     before, total = torch.cuda.mem_get_info()
     pool.sleep()
     freed = (torch.cuda.mem_get_info()[0] - before) / 2**30
-    least = 0.5 * MEMORY_FRACTION * total / 2**30
-    advice = "sleeping engines keep their memory: use `rollout.placement: split`"
-    yield at_least("memory freed by sleep", freed, least, advice, " GiB")
+    minimum = 0.5 * MEMORY_FRACTION * total / 2**30
+    advice = "sleeping engines do not release their memory; use `rollout.placement: split`"
+    yield at_least("memory freed by sleep", freed, minimum, advice, " GiB")
     pool.wake()
     yield at_most("log-probs after waking", gap(trainer, pool, 1), limit, ADVICE)

@@ -1,4 +1,4 @@
-"""What a stage is given, and how it says what it found."""
+"""The context of a verification stage, and helpers for reporting its findings."""
 
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,36 +11,36 @@ Device = Literal["cpu", "cuda"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageContext:
-    """Where a stage works, and how thoroughly."""
+    """The device, thoroughness and working directory of a stage."""
 
     device: Device
     quick: bool
     folder: Path
-    """Its own, empty."""
+    """An empty directory for this stage alone."""
 
     @property
     def gpu(self) -> bool:
-        """Whether there are GPUs to show things on."""
+        """Whether the stage runs on GPUs."""
         return self.device == "cuda"
 
 
 def at_most(check: str, value: float, limit: float, advice: str, unit: str = "") -> Finding:
-    """A number against its bound, which NaN breaks."""
-    found = judge(check, value <= limit, f"{value:.3g}{unit} (at most {limit:g})", advice)
-    return replace(found, value=value)
+    """Check a value against an upper bound. NaN fails."""
+    finding = judge(check, value <= limit, f"{value:.3g}{unit} (at most {limit:g})", advice)
+    return replace(finding, value=value)
 
 
 def at_least(check: str, value: float, limit: float, advice: str, unit: str = "") -> Finding:
-    """The same from below."""
-    found = judge(check, value >= limit, f"{value:.3g}{unit} (at least {limit:g})", advice)
-    return replace(found, value=value)
+    """Check a value against a lower bound. NaN fails."""
+    finding = judge(check, value >= limit, f"{value:.3g}{unit} (at least {limit:g})", advice)
+    return replace(finding, value=value)
 
 
 def figure(check: str, value: float, unit: str = "") -> Finding:
-    """A number that nothing is expected of."""
+    """Report a measurement that has no threshold."""
     return Finding(check=check, verdict="pass", found=f"{value:.3g}{unit}", value=value)
 
 
 def needs_gpu(check: str) -> Finding:
-    """What a CPU cannot show."""
+    """Report a check as skipped because it needs a GPU."""
     return Finding(check=check, verdict="skip", found="needs a GPU")

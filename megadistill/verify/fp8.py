@@ -1,6 +1,6 @@
-"""What FP8 does to gaps, selection and gradients, against the error budget of runs (`checks.fp8_*`).
+"""The fp8 stage: FP8's error in gaps, selection and gradients, against `checks.fp8_*`.
 
-A GPU multiplies in FP8 by Transformer Engine; on a CPU the same rounding is emulated.
+On a GPU, Transformer Engine runs the FP8 matmuls. On a CPU, the same rounding is emulated.
 """
 
 import time
@@ -26,39 +26,42 @@ PRECISIONS: Mapping[Device, tuple[Precision, ...]] = {
     "cuda": ("fp8_current", "fp8_blockwise"),
 }
 WHOLE_BLOCKS = {"hidden_size": 128, "intermediate_size": 256}
-"""Of 128 values, as blockwise scales want them."""
-NUM_SAMPLES, LENGTH, NUM_IDS = 24, 48, 200
-LEAST_COSINE = 0.9
-"""Between the gradients of FP8 and bf16 passes."""
-ADVICE = "keep `precision: bf16`; runs in FP8 would score in bf16, or end (checks.fp8_over_budget)"
+"""Model sizes that are multiples of 128, as blockwise scaling requires."""
+NUM_SAMPLES = 24
+LENGTH = 48
+NUM_IDS = 200
+MIN_COSINE = 0.9
+"""Minimum cosine similarity between the FP8 and bf16 gradients."""
+ADVICE = "use `precision: bf16`; FP8 runs would score in bf16 or stop (checks.fp8_over_budget)"
 UNEQUAL = (
-    "equal models must have equal scores: give student and teachers one precision, and tell us"
+    "identical models must have identical scores; use the same precision for the student and "
+    "teachers, and report this as a bug"
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Passes:
-    """What a precision gives for a student, a copy of it, and another teacher."""
+    """Results in one precision for a student, a copy of it, and a different teacher."""
 
     gaps: Sequence[FloatArray]
-    """log p(teacher) - log p(student) of each response's tokens."""
+    """Per-token log p(teacher) - log p(student) of each response."""
     equal: float
-    """The largest difference between the student and its copy."""
+    """Largest log-prob difference between the student and its copy."""
     gradient: Mapping[str, FloatArray]
     seconds: float
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """Every recipe of the device."""
+    """Check every FP8 recipe that the device supports."""
     shape = QWEN3_0_6B if context.gpu and not context.quick else WHOLE_BLOCKS
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     samples = random_samples([LENGTH] * NUM_SAMPLES, NUM_IDS)
 
     def measured(precision: Precision) -> Passes:
-        own, other = (
-            ModelConfig(path=str(context.folder / name)) for name in ("domain", "general")
-        )
-        teachers = {"same": own, "general": other}
+        teachers = {
+            "same": ModelConfig(path=str(context.folder / "domain")),
+            "general": ModelConfig(path=str(context.folder / "general")),
+        }
         settings = {"device": context.device, "precision": precision, "teachers": teachers}
         return run_passes(run_config(context.folder / "domain", {}, **settings), samples)
 
@@ -67,22 +70,22 @@ def findings(context: StageContext) -> Iterator[Finding]:
         for finding in judged(measured(precision), exact, ChecksConfig()):
             yield replace(finding, check=f"{precision}: {finding.check}")
     if not context.gpu:
-        yield needs_gpu("products of Transformer Engine in FP8, and their speed")
+        yield needs_gpu("Transformer Engine's FP8 matmuls and their speed")
 
 
 def run_passes(config: RunConfig, samples: Sequence[Sample]) -> Passes:
-    """Score and train in one precision, without changing a weight."""
+    """Compute scores and gradients in one precision, without updating the weights."""
     spans = [sample.span for sample in samples]
     with closing(Engine(config)) as engine:
-        engine.score(STUDENT, spans)  # whatever is compiled or chosen at first
-        begun = time.monotonic()
+        engine.score(STUDENT, spans)  # Warm up, so that compilation and autotuning are not timed.
+        start = time.monotonic()
         student, same, general = (
             engine.score(name, spans) for name in (STUDENT, "same", "general")
         )
-        seconds = time.monotonic() - begun
+        seconds = time.monotonic() - start
         gradient = {n: t.float().cpu().numpy() for n, t in engine.gradients(samples, nll)}
     return Passes(
-        gaps=[other - own for other, own in zip(general, student, strict=True)],
+        gaps=[teacher_R - student_R for teacher_R, student_R in zip(general, student, strict=True)],
         equal=float(max(np.abs(a - b).max() for a, b in zip(student, same, strict=True))),
         gradient=gradient,
         seconds=seconds,
@@ -90,18 +93,17 @@ def run_passes(config: RunConfig, samples: Sequence[Sample]) -> Passes:
 
 
 def judged(fp8: Passes, exact: Passes, limits: ChecksConfig) -> Iterator[Finding]:
-    """A precision against bf16."""
+    """Compare an FP8 recipe's results with those in bf16."""
     errors = gap_errors(fp8.gaps, exact.gaps)
-    order = [dict(enumerate(float(gap.mean()) for gap in one.gaps)) for one in (fp8, exact)]
+    order = [dict(enumerate(float(gap.mean()) for gap in passes.gaps)) for passes in (fp8, exact)]
     errors[f"{PREFIX}rank_flips"] = rank_flips([""] * len(fp8.gaps), *order)
     for name, value in errors.items():
         key = name.removeprefix(PREFIX)
         limit = float(getattr(limits, f"fp8_{key}"))
         yield at_most(key.replace("_", " "), abs(value), limit, ADVICE)
     yield at_most("gap between equal models", fp8.equal, 0.0, UNEQUAL)
-    one, other = (
-        np.concatenate([p.gradient[n].ravel() for n in exact.gradient]) for p in (fp8, exact)
-    )
-    cosine = float(one @ other / (np.linalg.norm(one) * np.linalg.norm(other)))
-    yield at_least("cosine of gradients", cosine, LEAST_COSINE, ADVICE)
-    yield figure("time over bf16", fp8.seconds / exact.seconds)
+    actual = np.concatenate([fp8.gradient[name].ravel() for name in exact.gradient])
+    expected = np.concatenate([gradient.ravel() for gradient in exact.gradient.values()])
+    cosine = float(actual @ expected / (np.linalg.norm(actual) * np.linalg.norm(expected)))
+    yield at_least("cosine of gradients", cosine, MIN_COSINE, ADVICE)
+    yield figure("time relative to bf16", fp8.seconds / exact.seconds)

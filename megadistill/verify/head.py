@@ -1,4 +1,4 @@
-"""The vocabulary head: Triton's kernels against torch, and time and memory against bare products."""
+"""The head stage: the LM head's Triton kernels against torch, and its time and memory."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -17,25 +17,29 @@ from megadistill.verify.head_rows import PRODUCTS, Problem, liger_scaled_ce, nai
 from megadistill.verify.timing import best_seconds, peak_extra_mb
 
 SMALL = (24, 32, 203)
-LARGE_HIDDEN, LARGE_VOCABULARY = 4096, 151936
+LARGE_HIDDEN = 4096
+LARGE_VOCABULARY = 151936
 LARGE_AGREEMENT = (700, 1024, LARGE_VOCABULARY)
 """Tokens, hidden size and vocabulary size at which a GPU compares the backends in bf16."""
 LENGTHS = (4096, 8192, 16384, 32768)
-MOST_RATIO, MOST_GB = 1.2, 1.6
-"""Of the three bare products' time, and beside the gradient, at the longest of `LENGTHS`."""
+MAX_RATIO = 1.2
+"""Maximum time relative to the three bare matmuls, at the longest of `LENGTHS`."""
+MAX_GB = 1.6
+"""Maximum memory besides the gradient, at the longest of `LENGTHS`."""
 AGREEMENT = {torch.float32: 1e-4, torch.bfloat16: 1e-2}
-"""Relative, of norms: a GPU's fp32 products may be cut differently."""
-WRONG = "set `head: torch` in runs, and tell the project which GPU and which Triton this is"
-SLOW = "is the GPU shared or throttled? `python tools/bench_head.py` measures all functions"
+"""Tolerance for the relative error in norm. GPU matmuls may be tiled differently even in fp32."""
+WRONG = "set `head: torch` in runs, and report a bug with your GPU model and Triton version"
+SLOW = "the GPU may be shared or throttled; `python tools/bench_head.py` times every function"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """All of them, in the device's memory."""
+    """Run the LM head checks on the stage's device."""
     with torch.device(context.device):
         exact = Problem(*SMALL, torch.float32)
         yield at_most("torch against float64, log-probs", exact.error(), 1e-5, WRONG)
         if find_spec("triton") is None:
-            yield Finding(check="Triton against torch", verdict="skip", found="no triton here")
+            found = "Triton is not installed"
+            yield Finding(check="Triton against torch", verdict="skip", found=found)
         else:
             yield from agreement(exact)
             if context.gpu:
@@ -48,70 +52,74 @@ def findings(context: StageContext) -> Iterator[Finding]:
 
 
 def agreement(problem: Problem) -> Iterator[Finding]:
-    """Every public function with either backend: values and gradients."""
+    """Compare both backends' values and gradients for every public function of the head."""
     dtype = problem.weight_VD.dtype
-    found = outputs(problem, "triton")
+    actual = outputs(problem, "triton")
     for name, expected in outputs(problem, "torch").items():
-        pairs = list(zip(found[name], expected, strict=True))
+        pairs = list(zip(actual[name], expected, strict=True))
         gap = max(float((a.double() - b.double()).norm() / b.double().norm()) for a, b in pairs)
         kind = str(dtype).removeprefix("torch.")
         yield at_most(f"Triton against torch, {kind} {name}", gap, AGREEMENT[dtype], WRONG)
 
 
 def outputs(problem: Problem, backend: Literal["torch", "triton"]) -> dict[str, list[Tensor]]:
-    """Function -> its values, then its gradients on hidden states and weight."""
+    """Compute each function's values and its gradients for the hidden states and the weight."""
     head = replace(problem.head, backend=backend, accumulate_into_main_grad=False)
     teacher = replace(problem.teacher, backend=backend)
-    hidden_TD, weights_T, ids_T1 = problem.hidden_TD, problem.weights_T, problem.targets_T[:, None]
+    hidden_TD = problem.hidden_TD
+    weights_T = problem.weights_T
+    ids_T1 = problem.targets_T[:, None]
     pair = head, hidden_TD, teacher, problem.teacher_TD
     scores = score(head, hidden_TD, ids_T1, top_k=8, with_entropy=True)
-    kinds = divergences(*pair)
+    measured = divergences(*pair)
     assert scores.entropy_T is not None
     assert scores.top_logprobs_TK is not None
-    found = {
+    results = {
         "score": [scores.logprobs_TK, scores.entropy_T, scores.top_logprobs_TK],
-        "divergences": [kinds.forward_kl_T, kinds.reverse_kl_T, kinds.overlap_T],
+        "divergences": [measured.forward_kl_T, measured.reverse_kl_T, measured.overlap_T],
     }
-    sums: dict[str, Callable[[], Tensor]] = {
+    losses: dict[str, Callable[[], Tensor]] = {
         "weighted_nll": lambda: weighted_nll(head, hidden_TD, problem.targets_T, weights_T)[0],
         "logprobs": lambda: (logprobs(head, hidden_TD, ids_T1)[:, 0] * weights_T).sum(),
         "forward_kl": lambda: weighted_divergence(*pair, weights_T, FORWARD_KL)[0],
         "reverse_kl": lambda: weighted_divergence(*pair, weights_T, REVERSE_KL)[0],
         "jsd": lambda: weighted_divergence(*pair, weights_T, JSD)[0],
     }
-    for name, make in sums.items():
+    for name, compute_loss in losses.items():
         problem.clear()
-        total = make()
+        total = compute_loss()
         torch.autograd.backward(total)
         gradients = hidden_TD.grad, problem.weight_VD.grad
-        found[name] = [total.detach(), *(own for own in gradients if own is not None)]
-    return found
+        results[name] = [
+            total.detach(),
+            *(gradient for gradient in gradients if gradient is not None),
+        ]
+    return results
 
 
 def costs(num_tokens: int) -> Iterator[Finding]:
-    """Forward and backward of a policy gradient, beside the products that nobody can do without."""
+    """Measure a policy gradient's forward and backward pass against its three bare matmuls."""
     problem = Problem(num_tokens, LARGE_HIDDEN, LARGE_VOCABULARY, torch.bfloat16)
-    problem.one_pass()  # kernels are compiled at their first call
+    problem.one_pass()  # Warm up, since kernels are compiled on their first call.
     problem.clear()
     extra_gb = peak_extra_mb(problem.one_pass) * 2**20 / 1e9
     seconds = best_seconds(problem.one_pass)
     problem.clear()
-    products = problem.products()
-    floor = sum(best_seconds(products[name]) for name in PRODUCTS)
-    del products
+    matmuls = problem.products()
+    floor = sum(best_seconds(matmuls[name]) for name in PRODUCTS)
+    del matmuls
     size = f"{num_tokens // 1024}K tokens"
     if num_tokens == LENGTHS[-1]:
-        yield at_most(f"{size}: time over bare products", seconds / floor, MOST_RATIO, SLOW)
-        yield at_most(f"{size}: extra memory", extra_gb, MOST_GB, SLOW, " GB")
+        yield at_most(f"{size}: time relative to bare matmuls", seconds / floor, MAX_RATIO, SLOW)
+        yield at_most(f"{size}: extra memory", extra_gb, MAX_GB, SLOW, " GB")
     else:
-        yield figure(f"{size}: time over bare products", seconds / floor)
+        yield figure(f"{size}: time relative to bare matmuls", seconds / floor)
         yield figure(f"{size}: extra memory", extra_gb, " GB")
-    for name, rival in {"naive": naive, "Liger": liger_scaled_ce}.items():
+    for name, baseline in {"naive": naive, "Liger": liger_scaled_ce}.items():
         problem.clear()
+        check = f"{size}: speedup over {name}"
         try:
-            yield figure(
-                f"{size}: {name} over ours", best_seconds(partial(rival, problem)) / seconds
-            )
-        except (ImportError, RuntimeError) as error:  # not installed, or out of memory
-            said = f"{type(error).__name__}: {error}".splitlines()[0][:80]
-            yield Finding(check=f"{size}: {name} over ours", verdict="skip", found=said)
+            yield figure(check, best_seconds(partial(baseline, problem)) / seconds)
+        except (ImportError, RuntimeError) as error:  # Not installed, or OOM.
+            reason = f"{type(error).__name__}: {error}".splitlines()[0][:80]
+            yield Finding(check=check, verdict="skip", found=reason)

@@ -1,4 +1,4 @@
-"""The oracle: what transformers gives for the samples on which our engine is measured."""
+"""Reference log-probs and gradients from transformers, to compare our training engine with."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,43 +15,45 @@ from megadistill.verify.parity import Measured
 def read_model(
     model_dir: Path, dtype: torch.dtype = torch.float32, device: str = "cpu"
 ) -> torch.nn.Module:
-    """The saved model."""
+    """Load a saved model with transformers."""
     model = transformers.AutoModelForCausalLM.from_pretrained(model_dir, dtype=dtype)
     assert isinstance(model, torch.nn.Module)
-    return torch.nn.Module.to(model, device)  # transformers' own method is not typed
+    return torch.nn.Module.to(model, device)  # The override in transformers is untyped.
 
 
 def token_logprobs(model: torch.nn.Module, span: TokenSpan) -> Tensor:
-    """fp32 `[N - 1, vocabulary]` log-probabilities, with gradient."""
+    """Compute differentiable fp32 log-probabilities with shape `[N - 1, vocabulary]`."""
     ids = torch.from_numpy(span.token_ids_N.astype(np.int64)).to(next(model.parameters()).device)
     rows: Tensor = model(input_ids=ids[None]).logits[0, :-1].float().log_softmax(-1)
     return rows
 
 
 def scored(rows: Tensor, span: TokenSpan) -> Tensor:
-    """Of `token_logprobs` the entries of the scored tokens."""
+    """Select the scored tokens' entries from the output of `token_logprobs`."""
     tail = torch.from_numpy(span.token_ids_N[-span.num_scored :].astype(np.int64)).to(rows.device)
     return rows[-span.num_scored :].gather(1, tail[:, None])[:, 0]
 
 
 def by_expert(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """As they are in files: transformers stacks the experts of a layer when it loads them."""
-    found = {}
+    """Split stacked MoE weights, as transformers loads them, into per-expert checkpoint names."""
+    unstacked = {}
     for name, tensor in tensors.items():
         stem, _, kind = name.rpartition(".")
         if not stem.endswith(".experts"):
-            found[name] = tensor
+            unstacked[name] = tensor
             continue
         for expert, rows in enumerate(tensor):
             parts = {"down_proj": rows}
             if kind == "gate_up_proj":
                 parts = dict(zip(("gate_proj", "up_proj"), rows.chunk(2), strict=True))
-            found |= {f"{stem}.{expert}.{part}.weight": own for part, own in parts.items()}
-    return found
+            unstacked |= {
+                f"{stem}.{expert}.{part}.weight": weight for part, weight in parts.items()
+            }
+    return unstacked
 
 
 def gradients_of(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Copies of what backward has left, as in files."""
+    """Copy the model's gradients, keyed by their names in the checkpoint."""
     named = model.named_parameters()
     return by_expert({name: p.grad.clone() for name, p in named if p.grad is not None})
 
@@ -59,14 +61,15 @@ def gradients_of(model: torch.nn.Module) -> dict[str, Tensor]:
 def measure_oracle(
     model_dir: Path, samples: Sequence[Sample], dtype: torch.dtype, device: str
 ) -> Measured:
-    """Every sample by itself, without packing; `-sum weights x log-probabilities` is the loss."""
+    """Run each sample without packing. The loss is `-sum(weights * log-probabilities)`."""
     model = read_model(model_dir, dtype, device)
-    logprobs, loss = [], 0.0
+    logprobs = []
+    loss = 0.0
     for sample in samples:
         rows = scored(token_logprobs(model, sample.span), sample.span)
-        own = -(rows * torch.from_numpy(sample.weights_R).to(device)).sum()
-        torch.autograd.backward(own)
+        sample_loss = -(rows * torch.from_numpy(sample.weights_R).to(device)).sum()
+        torch.autograd.backward(sample_loss)
         logprobs.append(rows.detach().cpu().numpy())
-        loss += own.item()
-    found = {name: tensor.float().cpu().numpy() for name, tensor in gradients_of(model).items()}
-    return Measured(logprobs=np.concatenate(logprobs), loss=loss, gradients=found)
+        loss += sample_loss.item()
+    gradients = {name: tensor.float().cpu().numpy() for name, tensor in gradients_of(model).items()}
+    return Measured(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)

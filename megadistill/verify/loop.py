@@ -1,4 +1,4 @@
-"""CaMOPD on tiny models as a user starts it: killed once, resumed, exported."""
+"""The loop stage: train tiny models with CaMOPD, kill the run, resume it and check the export."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -22,30 +22,31 @@ from megadistill.verify.small_run import (
     write_run,
 )
 
-STEPS, QUICK_STEPS = 8, 4
+STEPS = 8
+QUICK_STEPS = 4
 LOOSE = {"max_mean_log_ratio": 0.2, "max_masked_fraction": 0.2}
-"""In bf16 few tokens of tiny models decide."""
+"""Relaxed checks, because a few tokens can dominate these statistics for tiny models in bf16."""
 HELDOUT = "heldout/general/reverse_kl"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """A run for every placement of engines that there are GPUs for."""
+    """Train once for each engine placement that this machine has enough GPUs for."""
     make_models(context.folder)
     count = torch.cuda.device_count() if context.gpu else 0
-    places = ["split", "colocated"] if count > 1 else ["colocated"] if count else ["cpu"]
-    for place in places:
+    placements = ["split", "colocated"] if count > 1 else ["colocated"] if count else ["cpu"]
+    for placement in placements:
         changes: dict[str, Any] = {"steps": QUICK_STEPS if context.quick else STEPS}
         if count:
-            rollout = {"max_tokens": 8, "max_num_seqs": 8, "placement": place}
+            rollout = {"max_tokens": 8, "max_num_seqs": 8, "placement": placement}
             changes |= {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": count}}
             changes |= {"rollout": rollout | {"memory_fraction": 0.3}, "checks": LOOSE}
-        yield from run_once(write_run(context.folder, place, **changes), place)
+        yield from run_once(write_run(context.folder, placement, **changes), placement)
     if not context.gpu:
-        yield needs_gpu("engines on GPUs of their own, and taking turns with the trainer")
+        yield needs_gpu("engines on separate GPUs, and colocated with the trainer")
 
 
 def run_once(file: Path, name: str) -> Iterator[Finding]:
-    """Kill it in its middle, let it finish, and look at what it has left."""
+    """Kill a run halfway, resume it to the end, and check its results."""
     config = load(RunConfig, file)
     run = RunDir.of(config)
     middle = config.steps // 2
@@ -53,16 +54,16 @@ def run_once(file: Path, name: str) -> Iterator[Finding]:
     before = losses(run)
     finish(start(train_command(file)))
     after = losses(run)
-    advice = f"a resumed run does not go on where it was: see {run.path}"
+    advice = f"the run did not resume from where it stopped; see {run.path}"
     steps = [step for step, *_ in after]
     found = f"{len(steps)} steps, killed after {len(before)}"
     yield judge(f"{name}: resumed", steps == list(range(1, config.steps + 1)), found, advice)
     if config.device == "cpu":
         same = after[: len(before)] == before
-        yield judge(f"{name}: steps before the kill", same, "equal to the bit", advice)
+        yield judge(f"{name}: steps before the kill", same, "bitwise identical", advice)
     measured = [row[HELDOUT] for row in read_metrics(run.metrics_file) if HELDOUT in row]
-    advice = "training does not bring the student nearer to its teacher: see `--only layers`"
-    yield at_most(f"{name}: held-out KL over its start", measured[-1] / measured[0], 1.0, advice)
+    advice = "training did not move the student toward its teacher; see `--only layers`"
+    yield at_most(f"{name}: final / initial held-out KL", measured[-1] / measured[0], 1.0, advice)
     exported = sum(path.stat().st_size for path in run.export.glob("*.safetensors"))
     yield judge(f"{name}: exported", exported > 0, f"{exported / 1e6:.2f} MB", f"see {run.path}")
     total = cost_ledger(run, config).loc["all"]

@@ -1,6 +1,6 @@
-"""Both sides of a comparison with Hugging Face: a run of one model, random samples, their loss.
+"""Shared parts of the comparison with transformers: a run config, random samples and a loss.
 
-Apart from the oracle, so that ranks need not import transformers.
+This is separate from `hugging_face` so that worker ranks do not have to import transformers.
 """
 
 import os
@@ -34,17 +34,17 @@ MICRO_BATCH_TOKENS = 48
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Measured:
-    """What one implementation makes of a model and samples."""
+    """The log-probs, loss and gradients that one implementation computes for some samples."""
 
     logprobs: FloatArray
-    """Of the scored tokens of all samples, one after the other."""
+    """Log-probs of the scored tokens of all samples, concatenated."""
     loss: float
     gradients: Mapping[str, FloatArray]
-    """By Hugging Face's names."""
+    """Gradients, keyed by Hugging Face parameter name."""
 
 
 def run_config(model_dir: Path, layout: Layout, **changes: Any) -> RunConfig:
-    """A run of one model, which is also its own teacher."""
+    """Build the config of a run in which one model is both the student and the teacher."""
     settings: dict[str, Any] = {
         "name": "parity",
         "steps": 1,
@@ -62,7 +62,7 @@ def run_config(model_dir: Path, layout: Layout, **changes: Any) -> RunConfig:
 
 
 def random_spans(lengths: Sequence[int], vocab_size: int, seed: int = 0) -> list[TokenSpan]:
-    """Spans of these lengths; about two thirds of each are scored."""
+    """Create random spans of these lengths, with about two thirds of each scored."""
     rng = np.random.default_rng(seed)
     return [
         TokenSpan(token_ids_N=rng.integers(0, vocab_size, n, dtype=np.int32), num_scored=2 * n // 3)
@@ -71,7 +71,7 @@ def random_spans(lengths: Sequence[int], vocab_size: int, seed: int = 0) -> list
 
 
 def random_samples(lengths: Sequence[int], vocab_size: int, seed: int = 0) -> list[Sample]:
-    """Samples of these lengths with weights of both signs, some zero."""
+    """Create random samples of these lengths, with positive, negative and zero token weights."""
     rng = np.random.default_rng(seed + 1)
     samples = []
     for span in random_spans(lengths, vocab_size, seed):
@@ -91,7 +91,7 @@ def random_samples(lengths: Sequence[int], vocab_size: int, seed: int = 0) -> li
 def nll(
     head: VocabularyHead, hidden_WD: Tensor, batch: MicroBatch
 ) -> tuple[Tensor, Mapping[str, Tensor]]:
-    """-sum of weights x log-probabilities, and three metrics."""
+    """Return the loss `-sum(weights * log-probabilities)` and three metrics."""
     loss, statistics = weighted_nll(head, hidden_WD, batch.targets_W, batch.weights_W)
     return loss, {
         "loss": loss,
@@ -101,7 +101,7 @@ def nll(
 
 
 def measure_engine(config: RunConfig, samples: Sequence[Sample]) -> Measured:
-    """What the student of a run gives; collective, the gradients are on rank 0."""
+    """Measure a run's student. This is a collective operation; rank 0 gets the gradients."""
     engine = Engine(config)
     logprobs = engine.score(STUDENT, [sample.span for sample in samples])
     loss = engine.measure(samples, nll)["loss"]
@@ -113,9 +113,9 @@ def measure_engine(config: RunConfig, samples: Sequence[Sample]) -> Measured:
 def measure_all(
     configs: Sequence[tuple[RunConfig, int]], samples: Sequence[Sample]
 ) -> list[Measured]:
-    """On every rank of a world: each run, which meets at a port of its own."""
-    found = []
+    """Measure each config in turn, each with its own rendezvous port. Call this on every rank."""
+    results = []
     for config, port in configs:
         os.environ["MASTER_PORT"] = str(port)
-        found.append(measure_engine(config, samples))
-    return found
+        results.append(measure_engine(config, samples))
+    return results

@@ -1,4 +1,4 @@
-"""Runs a function on several real processes, numbered as trainers are, and brings its result back."""
+"""Execution of a function on several processes, with the environment of trainer ranks."""
 
 import multiprocessing
 import os
@@ -11,35 +11,36 @@ from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 
 
 def run_ranks(function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240) -> Any:
-    """What `function(*args)` returns on rank 0 of `size` processes that can meet (any: it is pickled).
+    """Run `function(*args)` on `size` processes and return its result on rank 0.
 
-    `function` is importable and runs on every rank; RANK, LOCAL_RANK, MASTER_PORT and the like are set.
-    Raises `RuntimeError` with the traceback of the rank that failed first, or if they are not done in
-    time; no process is left behind.
+    `function` must be importable, and its result picklable. RANK, LOCAL_RANK, MASTER_PORT and
+    related variables are set. Raises `RuntimeError` on a timeout, or with the traceback of the
+    first rank that fails. No process is left running.
     """
     context = multiprocessing.get_context("spawn")
-    answers = context.SimpleQueue()
-    places = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size)}
-    places |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(free_port())}
+    queue = context.SimpleQueue()
+    environment = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size)}
+    environment |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(free_port())}
     processes = [
-        context.Process(target=_rank, args=(rank, places, answers, function, args))
+        context.Process(target=_rank, args=(rank, environment, queue, function, args))
         for rank in range(size)
     ]
-    deadline, results = time.monotonic() + timeout_s, dict[int, Any]()
+    deadline = time.monotonic() + timeout_s
+    results: dict[int, Any] = {}
     try:
         for process in processes:
             process.start()
         while len(results) < size:
             codes = [process.exitcode for process in processes]
-            if not answers.empty():
-                rank, result, failure = answers.get()
+            if not queue.empty():
+                rank, result, failure = queue.get()
                 if failure:
                     raise RuntimeError(f"rank {rank} of {size}:\n{failure}")
                 results[rank] = result
             elif any(codes):
-                raise RuntimeError(f"a rank is gone, exit codes: {codes}")
+                raise RuntimeError(f"a rank exited unexpectedly; exit codes: {codes}")
             elif time.monotonic() > deadline:
-                raise RuntimeError(f"not done in {timeout_s:g} s, exit codes of the ranks: {codes}")
+                raise RuntimeError(f"timed out after {timeout_s:g} s; exit codes: {codes}")
             else:
                 time.sleep(0.02)
     finally:
@@ -51,15 +52,15 @@ def run_ranks(function: Callable[..., Any], size: int, *args: Any, timeout_s: fl
 
 def _rank(
     rank: int,
-    places: dict[str, str],
-    answers: "multiprocessing.SimpleQueue[tuple[int, Any, str]]",
+    environment: dict[str, str],
+    queue: "multiprocessing.SimpleQueue[tuple[int, Any, str]]",
     function: Callable[..., Any],
     args: Sequence[Any],
 ) -> None:
-    os.environ.update({**places, "RANK": str(rank), "LOCAL_RANK": str(rank)})
+    os.environ.update({**environment, "RANK": str(rank), "LOCAL_RANK": str(rank)})
     try:
         result = function(*args)
-        answers.put((rank, None if rank else result, ""))
-    except BaseException:  # noqa: BLE001 - reported, and the process ends with an error
-        answers.put((rank, None, traceback.format_exc()))
+        queue.put((rank, None if rank else result, ""))
+    except BaseException:  # noqa: BLE001 - sent to the parent, and the process exits with an error
+        queue.put((rank, None, traceback.format_exc()))
         raise SystemExit(1) from None

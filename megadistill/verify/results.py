@@ -1,4 +1,4 @@
-"""The outcomes of all stages: a table for the terminal, JSON for programs, Markdown for the record."""
+"""Reports of `megadistill verify`: a terminal table, JSON and Markdown."""
 
 import json
 import os
@@ -20,13 +20,13 @@ from megadistill.verify.doctor import COLOURS, STACK, Finding
 from megadistill.verify.findings import Device
 from megadistill.verify.stages import Outcome
 
-WORDS = {"pass": "passed", "warn": "warning", "fail": "failed", "skip": "not shown here"}
-MOST_SHOWN = 2
-"""Figures of a stage in its line; the others are in the files."""
+WORDS = {"pass": "passed", "warn": "warning", "fail": "failed", "skip": "skipped"}
+MAX_SHOWN = 2
+"""Number of measurements in a stage's summary line. The files list all of them."""
 
 
 def write_results(folder: Path, device: Device, outcomes: Sequence[Outcome]) -> None:
-    """`verify.json` and `verify.md` of what has been found so far."""
+    """Write `verify.json` and `verify.md` with the outcomes so far."""
     report = {"date": date.today().isoformat(), "device": device, **machine()}
     stages = [{**asdict(outcome), "verdict": outcome.verdict} for outcome in outcomes]
     (folder / "verify.json").write_text(json.dumps({**report, "stages": stages}, indent=1) + "\n")
@@ -34,69 +34,71 @@ def write_results(folder: Path, device: Device, outcomes: Sequence[Outcome]) -> 
 
 
 def machine() -> dict[str, Any]:
-    """Versions and hardware (any: they go into JSON)."""
-    own = {"megadistill": megadistill.__version__, "python": platform.python_version()}
+    """Describe the software versions and hardware of this machine."""
+    versions = {"megadistill": megadistill.__version__, "python": platform.python_version()}
     memory = psutil.virtual_memory().total / 2**30
     hardware = {
         "processor": f"{processor_name()}, {len(os.sched_getaffinity(0))} cores, {memory:.0f} GiB",
         "gpus": gpu_lines() or [],
     }
-    return {"versions": own | dict(versions_of(STACK)), "hardware": hardware}
+    return {"versions": versions | dict(versions_of(STACK)), "hardware": hardware}
 
 
 def processor_name() -> str:
-    """As Linux has it."""
+    """Read the CPU model name from /proc/cpuinfo."""
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     named = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
     return next(named, platform.machine())
 
 
 def line_of(outcome: Outcome) -> tuple[str, str]:
-    """What a stage found, and what to do next where it failed."""
-    bad = [finding for finding in outcome.findings if finding.verdict in ("warn", "fail")]
+    """Return a stage's summary, and the advice for its first warning or failure."""
+    problems = [finding for finding in outcome.findings if finding.verdict in ("warn", "fail")]
     numbers = [f for f in outcome.findings if f.value is not None] or list(outcome.findings)
-    shown = bad or numbers[:MOST_SHOWN]
+    shown = problems or numbers[:MAX_SHOWN]
     count = sum(finding.verdict == "pass" for finding in outcome.findings)
     text = "; ".join(f"{finding.check} {finding.found}" for finding in shown)
-    if not bad and count:
+    if not problems and count:
         text = f"{count} checks, e.g. {text}"
-    return text, next((finding.advice for finding in bad), "")
+    return text, next((finding.advice for finding in problems), "")
 
 
 def table(outcomes: Sequence[Outcome]) -> Table:
-    """A line a stage."""
-    shown = Table(box=None, pad_edge=False)
-    for heading in ("", "stage", "s", "found", "next"):
-        shown.add_column(heading, overflow="fold")
+    """Format the outcomes as a table with one row per stage."""
+    result = Table(box=None, pad_edge=False)
+    for heading in ("", "stage", "seconds", "found", "what to do"):
+        result.add_column(heading, overflow="fold")
     for outcome in outcomes:
         verdict = Text(WORDS[outcome.verdict], style=COLOURS[outcome.verdict])
-        words = outcome.stage, f"{outcome.seconds:.0f}", *line_of(outcome)
-        shown.add_row(verdict, *(Text(word) for word in words))
-    return shown
+        cells = outcome.stage, f"{outcome.seconds:.0f}", *line_of(outcome)
+        result.add_row(verdict, *(Text(cell) for cell in cells))
+    return result
 
 
 def markdown(report: dict[str, Any], outcomes: Sequence[Outcome]) -> Iterator[str]:
-    """The machine, a line a stage, then all that was found."""
+    """Yield the Markdown report: the machine, a summary of each stage, and all findings."""
     versions = ", ".join(f"{name} {version}" for name, version in report["versions"].items())
     hardware = [report["hardware"]["processor"], *report["hardware"]["gpus"]]
     command = f"megadistill verify --device {report['device']}"
     yield from (f"# {command}", "")
     yield from (f"{report['date']}, {'; '.join(hardware)}. {versions}.", "")
-    yield from _rows("result", "stage", "s", "found", "next")
-    for one in outcomes:
-        yield _row(WORDS[one.verdict], one.stage, f"{one.seconds:.0f}", *line_of(one))
-    yield from ("", "All that was found:", "")
-    yield from _rows("stage", "check", "result", "found", "what to do")
-    for one in outcomes:
-        for finding in one.findings:
-            yield _row(one.stage, *_cells(finding))
+    yield from _header("result", "stage", "seconds", "found", "what to do")
+    for outcome in outcomes:
+        yield _row(
+            WORDS[outcome.verdict], outcome.stage, f"{outcome.seconds:.0f}", *line_of(outcome)
+        )
+    yield from ("", "All checks:", "")
+    yield from _header("stage", "check", "result", "found", "what to do")
+    for outcome in outcomes:
+        for finding in outcome.findings:
+            yield _row(outcome.stage, *_cells(finding))
 
 
 def _cells(finding: Finding) -> tuple[str, ...]:
     return finding.check, WORDS[finding.verdict], finding.found, finding.advice
 
 
-def _rows(*headings: str) -> tuple[str, str]:
+def _header(*headings: str) -> tuple[str, str]:
     return _row(*headings), _row(*["---"] * len(headings))
 
 

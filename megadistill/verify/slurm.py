@@ -1,4 +1,4 @@
-"""A job of two minutes that has itself requeued, as runs do before their time limit."""
+"""The slurm stage: a two-minute job that requeues itself, as runs do before their time limit."""
 
 import os
 import time
@@ -21,34 +21,34 @@ from megadistill.verify.doctor import Finding, judge, refusal_of
 from megadistill.verify.findings import StageContext, figure
 
 JOB = ClusterConfig(time_minutes=2, signal_seconds=60, exclusive=False, cpus_per_node=1)
-"""MEGADISTILL_CPU_PARTITION, SBATCH_PARTITION and the like say where it runs and who pays."""
+"""The test job. MEGADISTILL_CPU_PARTITION, SBATCH_PARTITION etc. set its partition and account."""
 QUEUE_S = 120.0
-"""So long it may wait for a node."""
-ADVICE = "runs of this cluster end at their time limit: see JobRequeue, and `megadistill doctor`"
+"""Maximum time that the job may wait in the queue, in seconds."""
+ADVICE = "runs will not resume after their time limit; see JobRequeue and `megadistill doctor`"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """Nothing to show where no Slurm answers."""
+    """Submit the job and check that it is requeued. Skip the check if Slurm is unavailable."""
     if not slurm_settings():
-        yield Finding(check="requeue", verdict="skip", found="no Slurm answers here")
+        yield Finding(check="requeue", verdict="skip", found="Slurm is not available")
         return
-    begun = time.monotonic()
+    start = time.monotonic()
     executor = batch_executor("verify", requeue_job(context), context.folder)
     job = submit_task(executor, start_twice, context.folder)
     while live_jobs().get(job.job_id) == "PENDING" and not (context.folder / "refusal").exists():
-        if time.monotonic() - begun > QUEUE_S:
+        if time.monotonic() - start > QUEUE_S:
             complaint_of("scancel", job.job_id)
-            found = f"its job was in the queue for {QUEUE_S:.0f} s; again when a node is free"
+            found = f"the job was still queued after {QUEUE_S:.0f} s; retry when a node is free"
             yield Finding(check="requeue", verdict="skip", found=found)
             return
         time.sleep(1)
     wait_for(job)
-    yield figure("two starts and the queue", time.monotonic() - begun, " s")
+    yield figure("total time, including the queue", time.monotonic() - start, " s")
     yield requeued(context.folder)
 
 
 def requeue_job(context: StageContext) -> ClusterConfig:
-    """Choose the job's settings: those of the enclosing job, with one GPU only if the site demands it."""
+    """Reuse the enclosing job's settings, and request a GPU only if the site requires one."""
     enclosing = {
         key: os.environ.get(f"SLURM_JOB_{key.upper()}") for key in ("partition", "account", "qos")
     }
@@ -60,7 +60,7 @@ def requeue_job(context: StageContext) -> ClusterConfig:
 
 
 def requeued(folder: Path) -> Finding:
-    """By what the job has left."""
+    """Check from the job's files whether it was requeued."""
     if (folder / "again").exists():
         return Finding(check="requeue", verdict="pass", found="the job was started again")
     refusal = (folder / "refusal").read_text(encoding="utf-8")
@@ -68,7 +68,7 @@ def requeued(folder: Path) -> Finding:
 
 
 def start_twice(folder: Path) -> int:
-    """The job: its first start asks Slurm for the second."""
+    """Request a requeue on the job's first start, and record the second start."""
     context = slurm_context()
     if context.restarts:
         (folder / "again").touch()
@@ -77,5 +77,5 @@ def start_twice(folder: Path) -> int:
     problem = requeue(context.job_id)
     (folder / "refusal").write_text(problem or "")
     if problem is None:
-        os._exit(0)  # submitit would wait until Slurm kills it
+        os._exit(0)  # Otherwise submitit would wait until Slurm kills the job.
     return 0

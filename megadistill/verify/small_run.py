@@ -1,6 +1,6 @@
-"""A whole run small enough to try a machine by: random models, prompts, a configuration, processes.
+"""A tiny end-to-end run for checking a machine: random models, prompts, config and processes.
 
-All but the sizes is real: Megatron-Core, vLLM, checkpoints. Nothing is downloaded.
+It uses the real Megatron-Core, vLLM and checkpointing code, and downloads nothing.
 """
 
 import os
@@ -36,7 +36,7 @@ FAMILIES: dict[Family, dict[str, Any]] = {
         "norm_topk_prob": True,
     },
 }
-"""What a model of each has beside the common shape."""
+"""Config settings of each model family, in addition to the common shape."""
 QWEN3_0_6B: dict[str, Any] = {
     "vocab_size": 151936,
     "hidden_size": 1024,
@@ -53,13 +53,13 @@ CHAT_TEMPLATE = (
     "{% for message in messages %}<|{{ message['role'] }}|> {{ message['content'] }} <|end|> "
     "{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"
 )
-"""Every part stands between spaces, so that the word-level tokenizer below sees it whole."""
+"""All parts are separated by spaces, so that the word-level tokenizer sees each as one token."""
 SPECIAL_TOKENS = ("<unk>", "<|end|>", "<|system|>", "<|user|>", "<|assistant|>")
 WORDS = [f"word{index}" for index in range(200)]
 
 
 def make_tokenizer(texts: Iterable[str]) -> PreTrainedTokenizerFast:
-    """One token a word of `texts`, and a chat template; nothing is downloaded."""
+    """Build a word-level tokenizer over the words of `texts`, with a chat template."""
     words = sorted({word for text in texts for word in text.split()} - set(SPECIAL_TOKENS))
     ids = {token: index for index, token in enumerate([*SPECIAL_TOKENS, *words])}
     backend = Tokenizer(WordLevel(ids, unk_token="<unk>"))
@@ -73,13 +73,13 @@ def make_tokenizer(texts: Iterable[str]) -> PreTrainedTokenizerFast:
 
 
 def word_settings() -> dict[str, Any]:
-    """What the configurations of small models over the words have in common."""
+    """Return the config settings shared by the tiny models that use the `WORDS` vocabulary."""
     tokenizer = make_tokenizer([" ".join(WORDS)])
     return {
         "vocab_size": len(tokenizer),
         "intermediate_size": 128,
         "num_attention_heads": 4,
-        "head_dim": 32,  # the smallest that vLLM runs on a CPU
+        "head_dim": 32,  # The smallest size that vLLM supports on a CPU.
         "num_key_value_heads": 2,
         "max_position_embeddings": 512,
         "tie_word_embeddings": True,
@@ -90,7 +90,7 @@ def word_settings() -> dict[str, Any]:
 
 
 def make_model(family: Family = "llama", seed: int = 0, **shape: Any) -> PreTrainedModel:
-    """Random fp32 weights, those of norms included: a wrong place of one would not show otherwise."""
+    """Create a random fp32 model. Norm weights are random too, so that mixing them up shows."""
     small = {"hidden_size": 64, "num_hidden_layers": 4}
     config = AutoConfig.for_model(
         family, **{**word_settings(), **small, **FAMILIES[family], **shape}
@@ -106,14 +106,14 @@ def make_model(family: Family = "llama", seed: int = 0, **shape: Any) -> PreTrai
 
 
 def save_model(model: PreTrainedModel, directory: Path) -> Path:
-    """Weights, configuration and the tokenizer of the words."""
+    """Save a model's weights and config, along with the `WORDS` tokenizer."""
     model.save_pretrained(directory)
     make_tokenizer([" ".join(WORDS)]).save_pretrained(directory)
     return directory
 
 
 def make_models(directory: Path, make: Callable[[], PreTrainedModel] = make_model) -> None:
-    """`directory/general` and `directory/domain`: two unlike models with one tokenizer."""
+    """Save two different models, `general` and `domain`, with one tokenizer in `directory`."""
     torch.manual_seed(0)
     model = make()
     for name in ("general", "domain"):
@@ -124,18 +124,18 @@ def make_models(directory: Path, make: Callable[[], PreTrainedModel] = make_mode
 
 
 def write_prompts(file: Path, first_word: int) -> None:
-    """Thirty prompts of eight words."""
+    """Write 30 prompts of eight words each."""
     lines = []
     for index in range(30):
-        words = [WORDS[(first_word + 7 * index + 3 * place) % len(WORDS)] for place in range(8)]
+        words = [WORDS[(first_word + 7 * index + 3 * offset) % len(WORDS)] for offset in range(8)]
         lines.append(f'{{"id": "{file.stem}-{index}", "prompt": "{" ".join(words)}"}}\n')
     file.write_text("".join(lines))
 
 
 def write_run(directory: Path, name: str, **changes: Any) -> Path:
-    """A configuration file of a four-step fp32 CaMOPD run on the CPU, on the models in `directory`.
+    """Write the config of a four-step fp32 CaMOPD run on a CPU, using the models in `directory`.
 
-    `changes` replace whole top-level sections.
+    `changes` replace entire top-level sections.
     """
     for pool, first_word in (("general", 0), ("medical", 50)):
         write_prompts(directory / f"{pool}.jsonl", first_word)
@@ -173,7 +173,7 @@ def write_run(directory: Path, name: str, **changes: Any) -> Path:
 
 
 def start(command: Sequence[str]) -> "subprocess.Popen[str]":
-    """A command in a process group of its own, its output kept."""
+    """Start a command in its own process group, capturing its output."""
     return subprocess.Popen(
         command,
         stdout=subprocess.PIPE,
@@ -185,12 +185,12 @@ def start(command: Sequence[str]) -> "subprocess.Popen[str]":
 
 
 def train_command(config: Path) -> list[str]:
-    """What starts a run, or goes on with one, on this machine."""
+    """Return the command that starts or resumes a run on this machine."""
     return [sys.executable, "-m", "megadistill", "train", str(config)]
 
 
 def finish(process: "subprocess.Popen[str]", timeout_s: float = RUN_TIMEOUT_S) -> str:
-    """Wait for success and return the output. Raises `RuntimeError`, which shows it, otherwise."""
+    """Wait for a process and return its output. Raises `RuntimeError` with it on failure."""
     try:
         output, _ = process.communicate(timeout=timeout_s)
     except subprocess.TimeoutExpired:
@@ -203,21 +203,21 @@ def finish(process: "subprocess.Popen[str]", timeout_s: float = RUN_TIMEOUT_S) -
 
 
 def kill_when(process: "subprocess.Popen[str]", reached: Callable[[], bool]) -> None:
-    """SIGKILL the launcher at the moment; its roles must die with it."""
+    """SIGKILL the launcher once `reached()` is true. Its child processes must exit with it."""
     deadline = time.monotonic() + RUN_TIMEOUT_S
     while not reached():
         if process.poll() is not None:
             output = process.communicate()[0]
-            raise RuntimeError(f"ended before it could be killed:\n{output[-4000:]}")
+            raise RuntimeError(f"the run exited before it could be killed:\n{output[-4000:]}")
         if time.monotonic() > deadline:
             os.killpg(process.pid, signal.SIGKILL)
-            raise RuntimeError(f"the moment to kill did not come in {RUN_TIMEOUT_S} s")
+            raise RuntimeError(f"the run did not reach its kill point in {RUN_TIMEOUT_S} s")
         time.sleep(0.005)
     process.kill()
     process.communicate()
 
 
 def losses(run: RunDir) -> list[tuple[int, float, float]]:
-    """(step, loss, gradient norm) of every step, as exact floats."""
+    """Read the exact (step, loss, gradient norm) of every training step."""
     rows = read_metrics(run.metrics_file)
     return [(row["step"], row["loss"], row["grad_norm"]) for row in rows if row["step"]]

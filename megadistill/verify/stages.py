@@ -1,7 +1,8 @@
-"""The stages of `megadistill verify`: each a process of its own, which is ended when it takes too long.
+"""The stage runner of `megadistill verify`. Each stage is a process with a time limit.
 
-A stage is a module of this package with `findings(context)`, which yields what it finds as it finds it.
-`python -m megadistill.verify.stages NAME FOLDER cpu|cuda full|quick` runs one and writes a line for each.
+A stage is a module of this package whose `findings(context)` yields results as they are ready.
+`python -m megadistill.verify.stages NAME FOLDER cpu|cuda full|quick` runs one stage and writes a
+JSON line per finding.
 """
 
 import json
@@ -34,12 +35,12 @@ LIMITS_S: Mapping[str, Mapping[Device, float]] = {
     "loop": {"cpu": 900, "cuda": 1800},
     "slurm": {"cpu": 300, "cuda": 900},
 }
-"""Every stage, in the order in which they build on each other, and the seconds it may take."""
+"""Stage -> time limit in seconds per device, in dependency order."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
-    """How a stage ended."""
+    """The findings and duration of one stage."""
 
     stage: str
     seconds: float
@@ -47,13 +48,13 @@ class Outcome:
 
     @property
     def verdict(self) -> Verdict:
-        """The worst of its findings; `skip` where it could show nothing here."""
+        """The worst verdict among the findings, or `skip` if all checks were skipped."""
         verdicts = {finding.verdict for finding in self.findings}
         return next((v for v in ("fail", "warn", "pass") if v in verdicts), "skip")
 
 
 def chosen_stages(only: str | None) -> list[str]:
-    """All, or those of a list with commas; raises `ValueError` for a name that is none."""
+    """Parse a comma-separated list of stages (None means all). Raises `ValueError` if unknown."""
     names = list(LIMITS_S) if only is None else [name.strip() for name in only.split(",")]
     if unknown := [name for name in names if name not in LIMITS_S]:
         raise ValueError(f"--only: found {unknown[0]!r}, expected some of {', '.join(LIMITS_S)}")
@@ -63,18 +64,19 @@ def chosen_stages(only: str | None) -> list[str]:
 def run_stage(
     name: str, device: Device, out: Path, *, quick: bool, limit_s: float | None = None
 ) -> Outcome:
-    """Run a stage to its end or its limit; whatever it has started ends with it.
+    """Run a stage until it finishes or times out, then kill any processes that it started.
 
-    It works in a new folder below `out`, which is kept where the stage did not pass.
+    The stage works in a new directory under `out`, which is kept only if the stage fails.
     """
-    limit_s, begun = limit_s or LIMITS_S[name][device], time.monotonic()
+    limit_s = limit_s or LIMITS_S[name][device]
+    start = time.monotonic()
     out.mkdir(parents=True, exist_ok=True)
     folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=out))
     log = folder / "stage.log"
-    words = [name, str(folder), device, "quick" if quick else "full"]
+    argv = [name, str(folder), device, "quick" if quick else "full"]
     with log.open("wb") as stream:
         process = subprocess.Popen(
-            [sys.executable, "-m", __spec__.name, *words],
+            [sys.executable, "-m", __spec__.name, *argv],
             stdin=subprocess.DEVNULL,
             stdout=stream,
             stderr=subprocess.STDOUT,
@@ -84,20 +86,23 @@ def run_stage(
     code = end_within(process, limit_s)
     findings = read_findings(folder)
     if code != 0:
-        problem = f"not done after {limit_s:g} s" if code is None else f"exit code {code}"
-        after = f" after {findings[-1].check!r}" if findings else ""
-        last = Exit(name=name, code=0, log=log).tail().strip().rpartition("\n")[2]
-        advice = f"see {log}; again: megadistill verify --only {name}"
-        said = f"{problem}{after}: {last or 'it said nothing'}"
-        findings.append(Finding(check="the stage", verdict="fail", found=said, advice=advice))
-    outcome = Outcome(stage=name, seconds=time.monotonic() - begun, findings=tuple(findings))
+        problem = f"timed out after {limit_s:g} s" if code is None else f"exit code {code}"
+        after = f" (last check: {findings[-1].check!r})" if findings else ""
+        last_line = Exit(name=name, code=0, log=log).tail().strip().rpartition("\n")[2]
+        advice = f"see {log}; rerun with: megadistill verify --only {name}"
+        found = f"{problem}{after}: {last_line or 'no output'}"
+        findings.append(Finding(check="the stage", verdict="fail", found=found, advice=advice))
+    outcome = Outcome(stage=name, seconds=time.monotonic() - start, findings=tuple(findings))
     if outcome.verdict != "fail":
         shutil.rmtree(folder)
     return outcome
 
 
 def end_within(process: "subprocess.Popen[bytes]", limit_s: float) -> int | None:
-    """Its exit code, None where it had to be killed; what it has started is gone, too, also after Ctrl-C."""
+    """Wait for a process and return its exit code, or None on a timeout.
+
+    The process and its descendants are always killed afterward, even on Ctrl-C.
+    """
     code = None
     try:
         with suppress(subprocess.TimeoutExpired):
@@ -106,16 +111,16 @@ def end_within(process: "subprocess.Popen[bytes]", limit_s: float) -> int | None
         if code is None:
             for child in psutil.Process(process.pid).children(recursive=True):
                 with suppress(psutil.NoSuchProcess):
-                    child.kill()  # a run's launcher leads a session of its own
+                    child.kill()  # A run's launcher has its own session, outside this group.
         kill_group(process.pid, signal.SIGKILL)
         process.wait()
     return code
 
 
 def environment(device: Device) -> dict[str, str]:
-    """Of a stage's process: no network, and on a CPU neither GPUs nor more threads than asked for."""
+    """Build a stage's environment: offline, and on a CPU with no GPUs and one thread by default."""
     result = {**os.environ, "HF_HUB_OFFLINE": "1", "WANDB_MODE": "offline", "PYTHONUNBUFFERED": "1"}
-    # Megatron and torch warn dozens of times at import of what no user of this project can change.
+    # Megatron and torch emit dozens of import warnings that users cannot act on.
     result["PYTHONWARNINGS"] = "ignore"
     if device == "cpu":
         result |= {"CUDA_VISIBLE_DEVICES": "", "TRITON_INTERPRET": "1"}
@@ -124,13 +129,13 @@ def environment(device: Device) -> dict[str, str]:
 
 
 def read_findings(folder: Path) -> list[Finding]:
-    """What the stage of this folder has found so far."""
+    """Read the findings that a stage has written to `folder` so far."""
     file = folder / "findings.jsonl"
     return [as_kind(Finding, row, file) for row in read_json_lines(file)]
 
 
 def main(name: str, folder: str, device: Device, extent: str) -> None:
-    """Write down each finding of a stage when it is there."""
+    """Run a stage, writing each finding as soon as it is available."""
     context = StageContext(device=device, quick=extent == "quick", folder=Path(folder))
     stage = import_module(f"megadistill.verify.{name}")
     with (context.folder / "findings.jsonl").open("w", encoding="utf-8") as stream:
@@ -140,4 +145,4 @@ def main(name: str, folder: str, device: Device, extent: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])  # type: ignore[arg-type]  # as `run_stage` writes them
+    main(*sys.argv[1:])  # type: ignore[arg-type]  # `run_stage` passes valid arguments

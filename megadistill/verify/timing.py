@@ -1,4 +1,4 @@
-"""Time of a piece of work, by the clock on a GPU, by the processor on a CPU; and its memory on a GPU."""
+"""Timing (wall time on a GPU, process time on a CPU) and peak GPU memory of a function."""
 
 import gc
 import time
@@ -10,33 +10,37 @@ ROUNDS = 5
 
 
 def on_gpu() -> bool:
-    """Whether new tensors lie on a GPU, so that its work is what is timed."""
+    """Check whether the default device is a GPU, in which case GPU work is timed."""
     return torch.get_default_device().type == "cuda"
 
 
 def settle() -> None:
-    """Wait until a GPU has done what it was told."""
+    """Wait for queued GPU work to finish."""
     if on_gpu():
         torch.cuda.synchronize()
 
 
 def clocks(work: Callable[[], object]) -> tuple[float, float]:
-    """Seconds of the processor and of the clock that it takes once."""
+    """Run `work` once and return its CPU time and wall time in seconds."""
     settle()
-    cpu, wall = time.process_time(), time.perf_counter()
+    cpu = time.process_time()
+    wall = time.perf_counter()
     work()
     settle()
     return time.process_time() - cpu, time.perf_counter() - wall
 
 
 def best_seconds(work: Callable[[], object]) -> float:
-    """Of the quickest of some tries after a first one, by the clock that others disturb least."""
+    """Return the best time of several runs after a warmup.
+
+    On a CPU this is process time, which is less affected by other processes than wall time.
+    """
     work()
     return min(clocks(work)[on_gpu()] for _ in range(ROUNDS))
 
 
 def peak_extra_mb(work: Callable[[], object]) -> float:
-    """How much further a GPU's memory rises while `work` runs."""
+    """Measure the peak increase in allocated GPU memory while `work` runs, in MiB."""
     gc.collect()
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
