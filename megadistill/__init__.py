@@ -1,9 +1,62 @@
-"""megadistill: on-policy distillation on Slurm with Megatron-Core and vLLM."""
+"""megadistill: on-policy distillation on Slurm with Megatron-Core and vLLM.
+
+    import megadistill
+
+    run = megadistill.submit("configs/camopd/medical.yaml", {"steps": 40}).run
+    run.wait()
+    print(run.metrics(), run.export_dir)
+
+The names in `__all__` are the Python API. Each is imported on first use, and none needs torch.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from megadistill.compat import importer
 from megadistill.support.media_packages import guard_against_broken_packages
 
 __version__ = "0.2.0"
+
+__all__ = [
+    "Cancelled",
+    "ConfigError",
+    "Run",
+    "RunConfig",
+    "RunStatus",
+    "Submitted",
+    "check_run",
+    "load",
+    "run_here",
+    "submit",
+]
+
+if TYPE_CHECKING:
+    from megadistill.api.checks import check_run
+    from megadistill.api.launching import Submitted, run_here, submit
+    from megadistill.api.run import Cancelled, Run, RunStatus
+    from megadistill.config import ConfigError, RunConfig, load
+else:  # hidden from type checkers, which would otherwise accept any misspelled name
+    _MODULES = {
+        "Cancelled": "api.run",
+        "ConfigError": "config",
+        "Run": "api.run",
+        "RunConfig": "config",
+        "RunStatus": "api.run",
+        "Submitted": "api.launching",
+        "check_run": "api.checks",
+        "load": "config",
+        "run_here": "api.launching",
+        "submit": "api.launching",
+    }
+
+    def __getattr__(name: str) -> object:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
+
 
 importer.install()
 guard_against_broken_packages()

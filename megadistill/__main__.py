@@ -1,4 +1,4 @@
-"""`python -m megadistill` is the `megadistill` command."""
+"""Run the `megadistill` command as `python -m megadistill`."""
 
 from megadistill.cli import main
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
-from megadistill.cli.sets import SMALL_ENCODER, SMALL_MODEL
+from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
 from megadistill.resolve import resolve
 from tests.emulator.environment import missing as missing_emulator
 

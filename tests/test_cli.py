@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from megadistill.cli import main
-from megadistill.cli.verbs import Verb, check_words
+from megadistill.cli.application import Command, check_words
 from megadistill.config import RunConfig, parse
 from megadistill.rundir import RunDir
 from tests.tiny import (
@@ -92,7 +92,7 @@ def test_earlier_spellings_mean_the_same(
 ) -> None:
     called: list[tuple[str, Tree]] = []
     monkeypatch.setattr(
-        Verb, "invoke", lambda _, ctx: called.append((ctx.command_path, ctx.params))
+        Command, "invoke", lambda _, ctx: called.append((ctx.command_path, ctx.params))
     )
     for line in (before, now):
         assert run_cli(*line.split()) == 0

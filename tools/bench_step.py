@@ -31,7 +31,7 @@ import yaml
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from megadistill.cli.sets import SMALL_MODEL
+from megadistill.cli.hub import SMALL_MODEL
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
 from megadistill.launch.runtime.trial import trial

@@ -1,16 +1,28 @@
-"""The command line, one file a family of verbs. Each verb imports what it runs when it runs."""
+"""The command line. Each command imports its implementation when it runs, to keep `--help` fast."""
 
 import sys
 from collections.abc import Sequence
 from io import TextIOWrapper
 
-from megadistill.cli import campaigns, configs, convert, evaluation, planning, runs, sets, studies  # noqa: F401 - each adds its verbs
-from megadistill.cli.verbs import app
+from megadistill.cli import (  # noqa: F401 - importing a module registers its commands
+    campaigns,
+    cluster,
+    configs,
+    convert,
+    data,
+    evaluation,
+    hub,
+    internal,
+    planning,
+    runs,
+    studies,
+)
+from megadistill.cli.application import app
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """Entry point of `megadistill`; a user's mistake ends with one message and code 2."""
+    """Run the `megadistill` command. A user error prints one message and exits with code 2."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
-            stream.reconfigure(errors="replace")  # what an older locale cannot write
+            stream.reconfigure(errors="replace")  # the locale may not be able to encode everything
     app(None if argv is None else list(argv), prog_name="megadistill")

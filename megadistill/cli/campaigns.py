@@ -1,4 +1,4 @@
-"""Verbs of a campaign: stages of different sizes as dependent jobs."""
+"""Commands for campaigns, which run several stages as dependent jobs."""
 
 import shutil
 from pathlib import Path
@@ -6,64 +6,95 @@ from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.verbs import Overrides, Source, check_words, family, verb
+from megadistill.cli.application import check_words, command, command_group
+from megadistill.cli.arguments import Local, Overrides, Source, WorkDirectory
 
 if TYPE_CHECKING:
     from megadistill.launch.workflow.campaign import Campaign
 
-campaign = family(
+campaign = command_group(
     "campaign",
-    "Stages as dependent Slurm jobs. `campaign CONFIG` is short for `campaign submit CONFIG`.",
+    "Run a pipeline of stages as dependent Slurm jobs.\n\n"
+    "`campaign CONFIG` is short for `campaign submit CONFIG`. Follow a campaign with "
+    "`megadistill status DIR`, and stop it with `megadistill cancel DIR`.",
     example="campaign configs/campaign/embedded_table.yaml",
     implied=True,
 )
 
-Directory = Annotated[str, Argument(metavar="DIR", help="the campaign's, RUNS/NAME")]
-Local = Annotated[bool, Option("--local", help="Run the stages here, also where there is Slurm.")]
+Directory = Annotated[
+    str, Argument(metavar="DIR", help="The campaign's directory, such as runs/embedded_table.")
+]
+# In 0.1, `campaign status` and `campaign cancel` accepted this option and ignored it.
+_UnusedLocal = Annotated[bool, Option("--local", hidden=True)]
 
 
 def check_stages(chosen: "Campaign") -> None:
-    """Raise `ValueError` for a stage whose command line could not even be read."""
+    """Raise `ValueError` if a stage's command line is invalid."""
     for name, commands in chosen.commands().items():
         for words in commands:
             check_words(f"stages.{name}", words)
 
 
-@verb(campaign, example="campaign submit configs/campaign/embedded_table.yaml")
+@command(campaign, example="campaign submit configs/campaign/embedded_table.yaml")
 def submit(config: Source, overrides: Overrides = None, local: Local = False) -> int:
-    """Submit what is not done of a campaign; without Slurm, run it here unless it was submitted."""
+    """Submit a campaign's unfinished stages.
+
+    On a machine without Slurm the stages run here, one after another, unless the campaign was
+    submitted to Slurm before.
+    """
     from megadistill.launch.workflow.campaign import Campaign
 
-    chosen = Campaign.load(config, overrides or ())
-    check_stages(chosen)
-    if local or (shutil.which("sbatch") is None and not chosen.was_submitted):
-        return 0 if chosen.run_here() else 1
-    chosen.submit()
-    print(f"follow it with: megadistill campaign status {chosen.root}")
+    loaded = Campaign.load(config, overrides or ())
+    check_stages(loaded)
+    if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
+        return 0 if loaded.run_here() else 1
+    loaded.submit()
+    print(f"follow it with: megadistill status {loaded.root}")
     return 0
 
 
-@verb(campaign, example="campaign resume runs/embedded_table")
+@command(campaign, example="campaign resume runs/embedded_table")
 def resume(directory: Directory, overrides: Overrides = None, local: Local = False) -> int:
-    """Submit again what is neither done nor in the queue."""
+    """Resubmit the stages that are neither done nor queued."""
     return submit(directory, overrides, local)
 
 
-@verb(campaign, example="campaign status runs/embedded_table")
-def status(directory: Directory) -> None:
-    """What each stage has done, and its last trouble. Also of a refinement or an evaluation."""
+@command(campaign, hidden=True, example="campaign status runs/embedded_table")
+def status(
+    directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
+) -> None:
+    """Show each stage's progress and latest error, like `megadistill status`."""
     from rich.console import Console
 
     from megadistill.launch.workflow import staged_work
 
-    staged_work.show(Path(directory).absolute(), Console())
+    staged_work.show(_root_of(directory, overrides), Console())
 
 
-@verb(campaign, example="campaign cancel runs/embedded_table")
-def cancel(directory: Directory) -> None:
-    """Cancel what is in the queue. Also of a refinement or an evaluation."""
+@command(campaign, hidden=True, example="campaign cancel runs/embedded_table")
+def cancel(
+    directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
+) -> None:
+    """Cancel the Slurm jobs of every stage, like `megadistill cancel`."""
+    jobs = cancel_jobs(_root_of(directory, overrides))
+    print(f"cancelled: {', '.join(jobs) or 'nothing was in the queue'}")
+
+
+def cancel_jobs(root: Path) -> list[str]:
+    """Cancel the Slurm jobs of every stage in a directory, and return their IDs."""
     from megadistill.launch.workflow import staged_work
 
-    plan = staged_work.read_plan(Path(directory).absolute())
-    jobs = staged_work.cancel([stage.root for stage in plan.stages])
-    print(f"cancelled: {', '.join(jobs) or 'nothing was in the queue'}")
+    # A stage's run may also have been submitted on its own, which only its run directory records.
+    stages = staged_work.read_plan(root).stages
+    return staged_work.cancel(
+        [path for stage in stages for path in (stage.run, stage.root) if path]
+    )
+
+
+def _root_of(source: str, overrides: list[str] | None) -> Path:
+    """Return the directory that `source` names. As in 0.1, it may be the campaign's config."""
+    from megadistill.launch.workflow.campaign import Campaign
+
+    if overrides or Path(source).is_file():
+        return Campaign.load(source, overrides or ()).root
+    return Path(source).absolute()

@@ -1,4 +1,4 @@
-"""Verbs of configuration files: show, check and describe them, and those that ship to begin from."""
+"""Commands that show and validate configs, and that copy the packaged ones."""
 
 import json
 import sys
@@ -8,59 +8,78 @@ from typing import Annotated
 from typer import Argument, Option
 
 from megadistill import recipes as shipped
-from megadistill.cli.verbs import Overrides, Source, family, verb
+from megadistill.cli.application import command, command_group
+from megadistill.cli.arguments import Overrides, Source
 from megadistill.config import KINDS, KindName, dump, json_schema, kind_of, load
 
-config = family(
+config = command_group(
     "config",
-    "Show, check, or describe configurations.",
+    "Show or validate a config, or print the config schema.",
     example="config show configs/camopd/medical.yaml",
 )
-recipes = family("recipes", "List and copy what ships with the package.", example="recipes list")
+recipes = command_group(
+    "recipes", "List or copy the packaged configs and job scripts.", example="recipes list"
+)
 
 
-@verb(config, example="config show configs/camopd/medical.yaml batch.size=64")
+@command(config, example="config show configs/camopd/medical.yaml batch.size=64")
 def show(file: Source, overrides: Overrides = None) -> None:
-    """The resolved configuration: includes, defaults and overrides."""
+    """Print a config with its includes, defaults and overrides applied."""
     print(dump(load(KINDS[kind_of(file)], file, overrides or ())), end="")
 
 
-@verb(config, example="config check configs/*/[!_]*.yaml    (or: my.yaml batch.size=64)")
+@command(
+    config,
+    example=["config check my.yaml batch.size=64 --models", "config check configs/*/[!_]*.yaml"],
+)
 def check(
     words: Annotated[
         list[str],
-        Argument(metavar="CONFIG", help="files or run directories; KEY=VALUE for them all"),
+        Argument(
+            metavar="CONFIG",
+            help="Config files or run directories. KEY=VALUE overrides apply to all of them.",
+        ),
     ],
-    models: Annotated[bool, Option("--models", help="Also models, data and disk.")] = False,
+    models: Annotated[
+        bool, Option("--models", help="Also check the models, data and disk space.")
+    ] = False,
 ) -> int:
-    """Every problem of every file; with --models also what models, data and disk say."""
+    """Validate configs and list all of their problems.
+
+    The exit code is 1 if any config is invalid.
+    """
     from megadistill.cli.check import problem_of
 
-    overrides = [word for word in words if "=" in word and not _is_there(word)]
+    overrides = [word for word in words if "=" in word and not _path_exists(word)]
     files = [word for word in words if word not in overrides]
     if not files:
         raise ValueError(f"CONFIG: found only {' '.join(overrides)}, expected a file to check")
-    found = (problem_of(file, overrides, with_models=models) for file in files)
-    problems = [text for text in found if text]
+    reports = (problem_of(file, overrides, with_models=models) for file in files)
+    problems = [report for report in reports if report]
     for problem in problems:
         print(problem, file=sys.stderr)
     print(f"{len(files) - len(problems)} of {len(files)} files are valid")
     return 1 if problems else 0
 
 
-def _is_there(word: str) -> bool:
+def _path_exists(word: str) -> bool:
     try:
         return Path(word).exists()
-    except OSError:  # a setting longer than the name of a file may be
+    except OSError:  # an override can be longer than any file name
         return False
 
 
-@verb(config, example="config schema --kind campaign")
+@command(config, example="config schema --kind campaign")
 def schema(
-    kind: Annotated[KindName, Option(help="Of which kind of file.")] = "run",
-    write: Annotated[str | None, Option(metavar="DIR", help="Of all kinds, into files.")] = None,
+    kind: Annotated[KindName, Option(help="The kind of config.")] = "run",
+    write: Annotated[
+        str | None, Option(metavar="DIR", help="Write the schemas of all kinds to DIR instead.")
+    ] = None,
 ) -> None:
-    """The JSON schema, for editors: what configs/schemas holds."""
+    """Print the JSON schema of a config, for use in editors.
+
+    These are the schemas in configs/schemas.
+    """
     texts = {name: json.dumps(json_schema(KINDS[name]), indent=2) + "\n" for name in KINDS}
     if write is None:
         print(texts[kind], end="")
@@ -69,24 +88,29 @@ def schema(
             (Path(write) / f"{name}.json").write_text(text, encoding="utf-8")
 
 
-@verb(recipes, "list", example="recipes list")
+@command(recipes, "list", example="recipes list")
 def list_recipes() -> None:
-    """The configurations and job scripts that ship with the package."""
+    """List the packaged configs and job scripts."""
     from rich.console import Console
     from rich.table import Table
 
     table = Table(box=None, show_header=False, pad_edge=False)
-    table.add_column(no_wrap=True, overflow="ignore")  # names are for copying
+    table.add_column(no_wrap=True, overflow="ignore")  # keep names whole, so they can be copied
+    table.add_column(overflow="fold")
     for name, sentence in shipped.recipes().items():
         table.add_row(name, sentence)
     Console().print(table)
 
 
-@verb(recipes, "copy", example="recipes copy camopd/medical .")
+@command(recipes, "copy", example="recipes copy camopd/medical .")
 def copy_recipe(
-    name: Annotated[str, Argument(help="as `recipes list` shows it, or a folder")],
-    directory: Annotated[str, Argument(metavar="DIR", help="where configs/ and slurm/ go")],
+    name: Annotated[
+        str, Argument(metavar="NAME", help="A name from `recipes list`, or a folder of recipes.")
+    ],
+    directory: Annotated[
+        str, Argument(metavar="DIR", help="The directory in which to create configs/ and slurm/.")
+    ],
 ) -> None:
-    """Copy one, or a folder of them, with all that it includes or names, to begin from."""
+    """Copy a recipe and all the files that it refers to."""
     for path in shipped.copy(name, Path(directory)):
         print(path)

@@ -1,4 +1,4 @@
-"""Verbs that make checkpoints of checkpoints, and publish them."""
+"""Commands that convert, merge and prune checkpoints."""
 
 import os
 import shutil
@@ -7,130 +7,174 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.verbs import app, family, verb
+from megadistill.cli.application import command, command_group
 
-convert = family(
+convert = command_group(
     "convert",
-    "Hugging Face to Megatron and back; merging; FAPM's pruning.",
+    "Convert, merge or prune model checkpoints.",
     example="convert megatron Qwen/Qwen3-8B ckpt/",
 )
 
-Target = Annotated[str, Argument(metavar="TARGET", help="directory to write; must not exist")]
-MaxFileGb = Annotated[float, Option(metavar="GB", help="Size of one file.")]
+Target = Annotated[
+    str, Argument(metavar="TARGET", help="The directory to write. It must not exist yet.")
+]
+MaxFileGb = Annotated[float, Option(metavar="GB", help="The maximum size of each output file.")]
+
+# In 0.1, every conversion accepted all of these options and ignored those it had no use for.
+_UnusedModel = Annotated[str | None, Option("--model", hidden=True)]
+_UnusedKeep = Annotated[float | None, Option("--keep", hidden=True)]
+_UnusedMaxFileGb = Annotated[float | None, Option("--max-file-gb", hidden=True)]
 
 
-def own(target: str) -> str:
-    """The target; in a campaign's stage without what that has made there before.
+def claim_target(target: str) -> str:
+    """Return `target`. In a campaign stage, first delete what that stage wrote there earlier.
 
-    The stage is called again when it was killed before that was noted, or when what it needs is another.
+    A stage runs again if it was killed before its completion was recorded, or if its inputs have
+    changed. A marker file tells its own earlier output from a directory that belongs to the user.
     """
     from megadistill.launch.workflow.shards import OUTPUT
     from megadistill.support.hashing import content_hash
 
     if output := os.environ.get(OUTPUT):
-        place = Path(target).absolute()
-        mark = Path(output).parents[2] / f"made-{content_hash(str(place))}"
-        if mark.exists():
-            shutil.rmtree(place, ignore_errors=True)
-        elif not place.exists():
-            mark.touch()
+        path = Path(target).absolute()
+        marker = Path(output).parents[2] / f"made-{content_hash(str(path))}"
+        if marker.exists():
+            shutil.rmtree(path, ignore_errors=True)
+        elif not path.exists():
+            marker.touch()
     return target
 
 
-@verb(convert, example="convert megatron Qwen/Qwen3-8B ckpt/")
+@command(convert, example="convert megatron Qwen/Qwen3-8B ckpt/")
 def megatron(
-    source: Annotated[str, Argument(help="Hugging Face directory, or name on the hub")],
+    source: Annotated[
+        str, Argument(metavar="SOURCE", help="A Hugging Face model directory or Hub name.")
+    ],
     target: Target,
     max_file_gb: MaxFileGb = 5,
+    _model: _UnusedModel = None,
+    _keep: _UnusedKeep = None,
 ) -> None:
-    """Hugging Face to Megatron's distributed checkpoint, in bounded memory."""
+    """Convert a Hugging Face model to a Megatron checkpoint.
+
+    The result is a distributed checkpoint. The model does not have to fit in memory.
+    """
     from megadistill.convert.conversion import hf_to_megatron
 
-    print(hf_to_megatron(source, own(target), max_file_bytes=max_file_gb * 1e9))
+    print(hf_to_megatron(source, claim_target(target), max_file_bytes=max_file_gb * 1e9))
 
 
-@verb(convert, example="convert hf ckpt/ out/ --model Qwen/Qwen3-8B")
+@command(convert, example="convert hf ckpt/ out/ --model Qwen/Qwen3-8B")
 def hf(
-    source: Annotated[str, Argument(help="Megatron checkpoint")],
+    source: Annotated[str, Argument(metavar="SOURCE", help="A Megatron distributed checkpoint.")],
     target: Target,
     model: Annotated[
-        str | None, Option(help="Gives configuration and tokenizer, if the source has none.")
+        str | None,
+        Option(
+            "--model",
+            metavar="MODEL",
+            help="The model to take the config and tokenizer from, if the checkpoint has none.",
+        ),
     ] = None,
     max_file_gb: MaxFileGb = 5,
+    _keep: _UnusedKeep = None,
 ) -> None:
-    """Megatron's distributed checkpoint to Hugging Face, in bounded memory."""
+    """Convert a Megatron checkpoint to a Hugging Face model.
+
+    The model does not have to fit in memory.
+    """
     from megadistill.convert.conversion import megatron_to_hf
 
-    print(megatron_to_hf(source, own(target), model=model, max_shard_bytes=max_file_gb * 1e9))
+    max_bytes = max_file_gb * 1e9
+    print(megatron_to_hf(source, claim_target(target), model=model, max_shard_bytes=max_bytes))
 
 
-@verb(convert, example="convert adapter runs/lora/export merged/")
+@command(convert, example="convert adapter runs/lora/export merged/")
 def adapter(
-    source: Annotated[str, Argument(help="directory of the peft library, or name on the hub")],
+    source: Annotated[
+        str, Argument(metavar="SOURCE", help="A PEFT adapter directory or Hub name.")
+    ],
     target: Target,
 ) -> None:
-    """An adapter (LoRA) merged into the base that it names, in bounded memory."""
+    """Merge a LoRA adapter into its base model.
+
+    The base model is the one that the adapter's config names. It does not have to fit in memory.
+    """
     from megadistill.convert.peft_files import merge_adapter
 
-    print(merge_adapter(source, own(target)))
+    print(merge_adapter(source, claim_target(target)))
 
 
-@verb(convert, example="convert fapm runs/sft/export pruned/ --model Qwen/Qwen3-8B --keep 0.1")
+@command(convert, example="convert fapm runs/sft/export pruned/ --model Qwen/Qwen3-8B --keep 0.1")
 def fapm(
-    source: Annotated[str, Argument(help="the tuned model")],
+    source: Annotated[str, Argument(metavar="SOURCE", help="The fine-tuned model.")],
     target: Target,
-    model: Annotated[str, Option(help="The model before tuning.")],
-    keep: Annotated[float, Option(help="Share of the changes that stay.")] = 0.1,
+    model: Annotated[str, Option("--model", metavar="MODEL", help="The model before fine-tuning.")],
+    keep: Annotated[
+        float, Option(metavar="FRACTION", help="The fraction of weight changes to keep.")
+    ] = 0.1,
+    _max_file_gb: _UnusedMaxFileGb = None,
 ) -> None:
-    """FAPM: the part of a tuned model's changes that is least to blame for forgetting."""
+    """Prune a fine-tuned model's weight changes with FAPM.
+
+    FAPM keeps the changes that contribute least to catastrophic forgetting, and reverts the rest.
+    """
     from megadistill.convert.pruning import prune_change
 
-    print(prune_change(source, model, own(target), keep))
+    print(prune_change(source, model, claim_target(target), keep))
 
 
-@verb(convert, example="convert merge runs/a/export runs/b/export merged/ --model BASE")
+@command(convert, example="convert merge runs/a/export runs/b/export merged/ --model BASE")
 def merge(
-    sources: Annotated[list[str], Argument(help="the models, at least two")],
+    sources: Annotated[
+        list[str], Argument(metavar="SOURCE", help="Two or more models of the same shape.")
+    ],
     target: Target,
     weight: Annotated[
-        list[float] | None, Option(help="Of each model in turn; without it all count alike.")
+        list[float] | None,
+        Option(
+            metavar="NUMBER",
+            help="A model's weight in the average. Repeat it for each model, in order. By default "
+            "all weights are equal.",
+        ),
     ] = None,
     model: Annotated[
-        str | None, Option(help="What all were tuned from: TIES instead of the weighted mean.")
+        str | None,
+        Option(
+            "--model",
+            metavar="MODEL",
+            help="The base model that all were fine-tuned from. Selects TIES instead of averaging.",
+        ),
     ] = None,
     keep: Annotated[
         float | None,
-        Option(help="TIES: share of each model's changes that stays, 0.2 if not given."),
+        Option(
+            metavar="FRACTION",
+            help="For TIES, the fraction of each model's changes to keep. Defaults to 0.2.",
+        ),
     ] = None,
     scale: Annotated[
         float | None,
-        Option(help="TIES: lambda, which multiplies the merged change, 1 if not given."),
+        Option(
+            metavar="NUMBER",
+            help="For TIES, the factor (lambda) on the merged change. Defaults to 1.",
+        ),
     ] = None,
 ) -> None:
-    """One model out of several of one shape: the weighted mean, or TIES against a base."""
+    """Merge several models by weighted averaging or with TIES."""
     from megadistill.convert.merging import merge_linear, merge_ties
 
     ties = {name: value for name, value in (("keep", keep), ("scale", scale)) if value is not None}
     if model is None and ties:
         raise ValueError(
-            f"--{next(iter(ties))}: found it without --model, expected TIES's base, too"
+            f"--{next(iter(ties))}: this is an option of TIES, so also pass the base model with "
+            "--model."
         )
     if model is None:
-        print(merge_linear(sources, own(target), weight))
+        print(merge_linear(sources, claim_target(target), weight))
     elif weight:
-        raise ValueError("--weight: found it beside --model, expected one of them: TIES has none")
+        raise ValueError(
+            "--weight: cannot be combined with --model, which selects TIES. Pass only one of them."
+        )
     else:
-        print(merge_ties(sources, model, own(target), **ties))
-
-
-@verb(app, example="push runs/camopd_medical/export my-org/my-model --private --dry-run")
-def push(
-    model: Annotated[str, Argument(metavar="EXPORT", help="a model's directory, e.g. RUN/export")],
-    name: Annotated[str, Argument(metavar="ORG/NAME", help="what it is to be called on the hub")],
-    private: Annotated[bool, Option("--private", help="For your organisation alone.")] = False,
-    dry_run: Annotated[bool, Option("--dry-run", help="Only list what would be uploaded.")] = False,
-) -> None:
-    """Upload a model to the Hugging Face hub, with its card, README.md: read that first."""
-    from megadistill.convert.pushing import push_model
-
-    print("\n".join(push_model(Path(model), name, private=private, dry_run=dry_run)))
+        print(merge_ties(sources, model, claim_target(target), **ties))

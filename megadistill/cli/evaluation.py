@@ -1,22 +1,23 @@
-"""Verbs of an evaluation: run it, and compare what several have found."""
+"""Commands that run benchmarks and compare their results."""
 
 from pathlib import Path
 from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.verbs import Overrides, Source, Wait, family, verb
+from megadistill.cli.application import command, command_group
+from megadistill.cli.arguments import Overrides, Source, Wait
 from megadistill.config import EvaluateConfig, load
 
-evaluation = family(
+evaluation = command_group(
     "eval",
-    "Benchmarks, and tables that compare models. `eval CONFIG` is short for `eval run CONFIG`.",
+    "Run benchmarks and compare models.\n\n`eval CONFIG` is short for `eval run CONFIG`.",
     example="eval configs/eval/embedded.yaml",
     implied=True,
 )
 
 
-@verb(evaluation, example="eval run configs/eval/embedded.yaml cluster=null")
+@command(evaluation, example="eval run configs/eval/embedded.yaml cluster=null")
 def run(
     config: Source,
     overrides: Overrides = None,
@@ -25,8 +26,15 @@ def run(
         bool,
         Option("--download-only", help="Only download the benchmarks into the Hugging Face cache."),
     ] = False,
+    # 0.1 accepted the options of `compare` here too, and ignored them.
+    _output: Annotated[str | None, Option("--output", hidden=True)] = None,
+    _confidence: Annotated[float | None, Option("--confidence", hidden=True)] = None,
 ) -> None:
-    """Run benchmarks and make their table, or submit that as jobs; again, what is not done."""
+    """Run benchmarks and write a table of scores.
+
+    If the config has a `cluster` section, the work is submitted to Slurm. Otherwise it runs on this
+    machine. Rerunning skips completed shards.
+    """
     from megadistill.evaluate.pipeline import download_benchmarks, run_evaluation
 
     settings = load(EvaluateConfig, config, overrides or ())
@@ -36,25 +44,35 @@ def run(
         print(run_evaluation(settings, wait=wait))
 
 
-@verb(evaluation, example="eval compare base=RUN/results/a mine=RUN/results/b,RUN2/results/b")
+@command(evaluation, example="eval compare base=RUN/results/a mine=RUN/results/b,RUN2/results/b")
 def compare(
     systems: Annotated[
         list[str],
         Argument(
             metavar="[NAME=]DIR[,DIR...]",
-            help="RUN/results/SYSTEM of each system, one of each seed; the baseline first",
+            help="The results of each system (RUN/results/SYSTEM), with one directory per seed. "
+            "The first system is the baseline.",
         ),
     ],
-    output: Annotated[str, Option(metavar="DIR", help="Where tables go.")] = "report",
-    confidence: Annotated[float, Option(min=0.51, max=0.999, help="Of the intervals.")] = 0.95,
+    output: Annotated[str, Option(metavar="DIR", help="Where to write the tables.")] = "report",
+    confidence: Annotated[
+        float,
+        Option(min=0.51, max=0.999, metavar="LEVEL", help="The level of the confidence intervals."),
+    ] = 0.95,
     most_holes: Annotated[
         float,
         Option(
-            min=0, max=1, help="Share of answers without a score up to which a benchmark has one."
+            "--max-missing-fraction",
+            "--most-holes",
+            min=0,
+            max=1,
+            metavar="FRACTION",
+            help="Report a benchmark's score only if at most this fraction of its answers have no "
+            "score.",
         ),
     ] = 0.05,
 ) -> None:
-    """Tables of systems that have results, from one run of `eval` or several."""
+    """Compare the results of one or more evaluations."""
     from megadistill.evaluate.compare import parse_systems, write_tables
     from megadistill.evaluate.results import Rules
 

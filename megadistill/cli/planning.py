@@ -1,33 +1,51 @@
-"""Verbs before a run: what it would take, a first configuration, and whether runs work here."""
+"""Commands that write a first config and estimate what a run will need."""
 
 from pathlib import Path
 from typing import Annotated, Literal
 
 from typer import Argument, Option
 
-from megadistill.cli.verbs import Overrides, RunOrSource, app, verb
+from megadistill.cli.application import app, command
+from megadistill.cli.arguments import Overrides, RunOrSource
 from megadistill.config import RunConfig, load
 from megadistill.planning.hardware import HardwareName
 
 Kind = Literal["camopd", "mopd", "raft", "sft"]
 
 
-@verb(app, example="plan configs/camopd/medical.yaml --hardware h200 --price 2.5")
+@command(app, example="plan configs/camopd/medical.yaml --hardware h200 --price 2.5")
 def plan(
     config: RunOrSource,
     overrides: Overrides = None,
     hardware: Annotated[
-        HardwareName | None, Option(help="Without it h100 where the run has GPUs, else cpu.")
+        HardwareName | None,
+        Option(help="The hardware to model. Defaults to h100 if the run has GPUs, otherwise cpu."),
     ] = None,
     prompt_tokens: Annotated[
-        int | None, Option(min=1, help="Mean length; else that of the data, if they are here.")
+        int | None,
+        Option(
+            min=1,
+            metavar="N",
+            help="The mean prompt length. By default it is measured, if the data is available.",
+        ),
     ] = None,
     response_tokens: Annotated[
-        int | None, Option(min=1, help="Mean length; else by rollout.max_tokens.")
+        int | None,
+        Option(
+            min=1,
+            metavar="N",
+            help="The mean response length. By default it is estimated from rollout.max_tokens.",
+        ),
     ] = None,
-    price: Annotated[float | None, Option(min=0, help="Of a GPU-hour.")] = None,
+    price: Annotated[
+        float | None, Option(min=0, metavar="AMOUNT", help="The price of one GPU-hour.")
+    ] = None,
 ) -> None:
-    """Memory, time and cost of a run by calculation. Of a run directory, beside what it measured."""
+    """Estimate a run's memory, time and cost.
+
+    The figures come from an analytical model, and nothing is trained. For a run directory, the
+    estimates are shown next to the run's measurements.
+    """
     from megadistill.planning import plan as planning
     from megadistill.rundir import RunDir
 
@@ -41,27 +59,49 @@ def plan(
     planning.show_plan(planning.make_job(settings, hardware, **lengths), price, run)
 
 
-@verb(
+@command(
     app, example="new camopd --student my/specialist --general org/base --domain-prompts my.jsonl"
 )
 def new(  # noqa: PLR0913 - each is an option
-    kind: Annotated[Kind, Argument(metavar="KIND", help="camopd, mopd, raft or sft")],
+    kind: Annotated[Kind, Argument(metavar="KIND", help="The method: camopd, mopd, raft or sft.")],
     student: Annotated[
-        str, Option(help="The model to train: your specialist; for raft, sft a base.")
+        str,
+        Option(
+            metavar="MODEL",
+            help="The model to train: your fine-tuned model for camopd and mopd, or a base model "
+            "for raft and sft.",
+        ),
     ],
-    domain_prompts: Annotated[str, Option(metavar="FILE", help="Yours; raft, sft: with answers.")],
+    domain_prompts: Annotated[
+        str, Option(metavar="FILE", help="Your domain's prompts, with answers for raft and sft.")
+    ],
     general: Annotated[
         str | None,
-        Option(help="The model whose general ability counts; else the student. Not for sft."),
+        Option(
+            metavar="MODEL",
+            help="The model whose general ability to preserve. Defaults to the student. Not used "
+            "by sft.",
+        ),
     ] = None,
     general_prompts: Annotated[
-        str, Option(metavar="FILE", help="Without it the few that come with the package.")
+        str,
+        Option(
+            metavar="FILE",
+            help="General-purpose prompts. The default is a small set that is model-written and "
+            "unreviewed.",
+        ),
     ] = "packaged:general_prompts",
-    nodes: Annotated[int, Option(min=1)] = 1,
-    gpus: Annotated[int, Option(min=0, max=64, help="Of a node; 0 is a CPU run.")] = 0,
-    hardware: Annotated[HardwareName | None, Option(help="Which GPUs; h100 if not given.")] = None,
+    nodes: Annotated[int, Option(min=1, metavar="N", help="The number of nodes.")] = 1,
+    gpus: Annotated[
+        int, Option(min=0, max=64, metavar="N", help="GPUs per node, or 0 to train on CPU.")
+    ] = 0,
+    hardware: Annotated[HardwareName | None, Option(help="The GPU type. Defaults to h100.")] = None,
 ) -> None:
-    """Print a commented configuration that fits. The shortest way to a run of one's own."""
+    """Generate a config for your own model, data and hardware.
+
+    This prints a commented YAML config whose parallel layout is estimated to fit in memory.
+    Redirect it to a file, and pass that file to `train` or `submit`.
+    """
     from megadistill.planning.new import Wishes, new_run
 
     wishes = Wishes(
@@ -75,30 +115,3 @@ def new(  # noqa: PLR0913 - each is an option
         hardware=hardware,
     )
     print(new_run(wishes), end="")
-
-
-@verb(app, example="verify --device cuda    (the first thing to run on a GPU node)")
-def verify(
-    device: Annotated[
-        Literal["cpu", "cuda"] | None, Option(help="Without it cuda where nvidia-smi shows GPUs.")
-    ] = None,
-    quick: Annotated[bool, Option("--quick", help="Fewer models, sizes and steps.")] = False,
-    only: Annotated[str | None, Option(metavar="STAGE,...", help="These stages alone.")] = None,
-    out: Annotated[str, Option(metavar="DIR", help="Gets verify.md and verify.json.")] = "verify",
-) -> int:
-    """Show that runs work on this machine, from versions to CaMOPD. Needs no network and no model."""
-    from rich.console import Console
-
-    from megadistill.launch.node_checks import gpu_lines
-    from megadistill.verify.results import table, write_results
-    from megadistill.verify.stages import Outcome, chosen_stages, run_stage
-
-    console, stages = Console(), chosen_stages(only)
-    outcomes: list[Outcome] = []
-    device = device or ("cuda" if gpu_lines() else "cpu")
-    for name in stages:
-        with console.status(f"{name} ({len(outcomes) + 1} of {len(stages)})"):
-            outcomes.append(run_stage(name, device, Path(out).absolute(), quick=quick))
-            write_results(Path(out), device, outcomes)
-    console.print(table(outcomes))
-    return 1 if any(outcome.verdict == "fail" for outcome in outcomes) else 0

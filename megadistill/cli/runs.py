@@ -1,69 +1,93 @@
-"""Verbs of a run: start it here, on a node or as a job, follow it, report on it."""
+"""Commands that start a training run, follow it and report on it."""
 
+import sys
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any
 
 from typer import Argument, Option
 
-from megadistill.cli.verbs import Overrides, Run, RunOrSource, app, existing_run, verb
+from megadistill.cli.application import Command, app, command
+from megadistill.cli.arguments import Overrides, Run, RunOrSource, WorkDirectory
 
 
-@verb(app, example="train configs/embedded/camopd_medical.yaml steps=4")
+@command(
+    app, example=["train configs/embedded/camopd_medical.yaml steps=4", "train runs/camopd_medical"]
+)
 def train(config: RunOrSource, overrides: Overrides = None) -> int:
-    """Run here, all roles on this machine."""
-    from megadistill.cli.check import check_run
-    from megadistill.launch.runtime.node import run_here
-    from megadistill.launch.runtime.node_context import local_context
+    """Train on this machine, without Slurm.
 
-    check_run(config, overrides or (), local_context())
+    Ctrl-C saves a checkpoint and stops. Run the command again to resume. The exit code is 0 if the
+    run is done, 75 if it was stopped, 1 if it failed and 2 if it could not start.
+    """
+    from megadistill.api.launching import run_here
+
     return run_here(config, overrides or ())
 
 
-@verb(app, example="node configs/camopd/medical.yaml    (in a job script, behind srun)")
-def node(config: RunOrSource, overrides: Overrides = None) -> int:
-    """This node's part of a Slurm job."""
-    from megadistill.cli.check import check_run
-    from megadistill.launch.runtime.node import run_under_slurm
-    from megadistill.launch.runtime.node_context import slurm_context
+class _SubmitCommand(Command):
+    """`submit`, which also accepts its earlier spelling, `submit train CONFIG`."""
 
-    check_run(config, overrides or (), slurm_context())
-    return run_under_slurm(config, overrides or ())
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        first, second, *_ = [word for word in args if not word.startswith("-")] + ["", ""]
+        # `submit train` can also resume a run whose directory is called "train".
+        is_run = Path("train/config.yaml").exists() and ("=" in second or not second)
+        if first == "train" and not is_run:
+            args.remove("train")
+        return super().parse_args(ctx, args)
 
 
-@verb(app, example="submit train configs/camopd/medical.yaml cluster.partition=hopper")
+@command(
+    app,
+    cls=_SubmitCommand,
+    example=[
+        "submit configs/camopd/medical.yaml cluster.partition=hopper",
+        "submit configs/camopd/medical.yaml --dry-run",
+    ],
+)
 def submit(
-    job: Annotated[Literal["train"], Argument(metavar="VERB", help="verb to run as a job")],
     config: RunOrSource,
     overrides: Overrides = None,
-    dry_run: Annotated[bool, Option("--dry-run", help="Print job script and layout.")] = False,
+    dry_run: Annotated[
+        bool,
+        Option("--dry-run", help="Print the sbatch script and process layout without submitting."),
+    ] = False,
 ) -> None:
-    """The same verb as a Slurm job, through submitit."""
-    from megadistill.cli.check import check_run
-    from megadistill.launch import submit as submit_job
+    """Submit a training run to Slurm.
 
-    if not dry_run:
-        check_run(config, overrides or ())
-    submitted = submit_job(config, overrides or (), dry_run=dry_run)
+    The config, models, data and disk space are checked first. The job requeues itself until the run
+    is done. Submitting an unfinished run again resumes it.
+    """
+    from megadistill.api import launching
+
+    submitted = launching.submit(config, overrides or (), dry_run=dry_run)
     if not dry_run:
         print(f"job {submitted.job_id}, run directory {submitted.run_dir}")
         print(f"follow it with: megadistill status {submitted.run_dir} --watch")
 
 
-@verb(app, example="status runs/camopd_medical --watch")
+@command(app, example="status runs/camopd_medical --watch")
 def status(
-    run: Run,
-    watch: Annotated[bool, Option("--watch", help="Follow it from start to end.")] = False,
-    give_up: Annotated[float, Option(metavar="S", help="End after S silent seconds.")] = 1800,
+    run: WorkDirectory,
+    watch: Annotated[bool, Option("--watch", help="Follow a training run until it ends.")] = False,
+    give_up: Annotated[
+        float,
+        Option(metavar="SECONDS", help="Stop watching if the run writes nothing for this long."),
+    ] = 1800,
 ) -> None:
-    """Where a run stands: nodes, attempts, last steps, time left. Or the stages of other work."""
+    """Show the progress of a run or of any other submitted work.
+
+    For a training run, this shows its nodes, attempts, latest steps and remaining time. For a
+    campaign, study, evaluation or refinement, it shows each stage and its latest error.
+    """
+    from megadistill.api.inputs import existing_run
+    from megadistill.api.run import is_staged
     from megadistill.cli import campaigns
-    from megadistill.launch.workflow.staged_work import PLAN
     from megadistill.report import status as reporting
     from megadistill.rundir import RunDir
 
-    if (Path(run) / PLAN).exists():
+    if is_staged(Path(run)):
         if watch:
-            raise ValueError(f"--watch: {run} is no run, ask for its status again instead")
+            raise ValueError(f"--watch: {run} is not a training run. Run `status` without --watch.")
         campaigns.status(run)
     elif watch:
         reporting.watch(RunDir(Path(run).absolute()), interval_s=1.0, give_up_s=give_up)
@@ -71,90 +95,136 @@ def status(
         reporting.show(existing_run(run))
 
 
-@verb(app, example="report runs/camopd_medical runs/mopd_medical --page compared.html")
+@command(app, example="cancel runs/camopd_medical")
+def cancel(directory: WorkDirectory) -> int:
+    """Cancel a run or any other submitted work.
+
+    This cancels the queued and running Slurm jobs of a run, campaign, study, evaluation or
+    refinement. A run started with `train` saves a checkpoint after its current step and stops. Jobs
+    that a run has submitted for its exports (checkpoint.on_export) continue.
+
+    Nothing is deleted. To resume, repeat the command that started the work.
+    """
+    from megadistill.api.run import Run, is_staged
+
+    if is_staged(Path(directory)):
+        return _cancel_stages(directory)
+    run = Run(directory)
+    cancelled = run.cancel()
+    if cancelled.jobs:
+        print(f"{directory}: cancelled Slurm job {', '.join(cancelled.jobs)}")
+    if cancelled.stop_requested:
+        print(f"{directory}: the run will save a checkpoint after its current step and stop")
+    if not (cancelled.jobs or cancelled.stop_requested):
+        state = "already done" if run.status().done else "neither queued nor running"
+        print(f"{directory}: nothing to cancel, the run is {state}")
+    return 0
+
+
+def _cancel_stages(directory: str) -> int:
+    """Cancel the jobs of all stages. Return 1 if a stage is running where Slurm cannot stop it."""
+    from megadistill.cli.campaigns import cancel_jobs
+    from megadistill.launch.workflow.staged_work import read_states
+
+    root = Path(directory).absolute()
+    if jobs := cancel_jobs(root):
+        print(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")
+        return 0
+    if running := [stage.name for stage in read_states(root) if stage.status == "running"]:
+        print(
+            f"megadistill: {directory}: stage {', '.join(running)} is running outside Slurm. "
+            "Press Ctrl-C in the terminal that started it.",
+            file=sys.stderr,
+        )
+        return 1
+    print(f"{directory}: nothing to cancel, no job is in the queue")
+    return 0
+
+
+@command(
+    app,
+    example=[
+        "report runs/camopd_medical",
+        "report runs/camopd_medical runs/mopd_medical --page compared.html",
+    ],
+)
 def report(
-    runs: Annotated[list[str], Argument(metavar="RUN", help="run directories")],
+    runs: Annotated[list[str], Argument(metavar="RUN", help="One or more run directories.")],
     picture: Annotated[
-        str | None, Option(metavar="FILE", help="PNG to write; absent: RUN/report.")
+        str | None,
+        Option(
+            "--plot",
+            "--picture",
+            metavar="FILE",
+            help="The PNG file to write. By default, a single run's plot goes to RUN/report.",
+        ),
     ] = None,
     page: Annotated[
-        str | None, Option(metavar="FILE", help="HTML to write; absent: RUN/report.")
+        str | None,
+        Option(metavar="FILE", help="The HTML file to write. By default it goes to RUN/report."),
     ] = None,
 ) -> None:
-    """A run's effect and cost: table, picture, page. Of several runs, a page that compares them."""
+    """Summarize a run's results, or compare several runs.
+
+    For one run, this prints a table of held-out metrics and writes a plot and an HTML page with its
+    results and cost. For several, it writes a page that compares them.
+    """
+    from megadistill.api.inputs import existing_run
     from megadistill.report.writing import write_report
 
-    # One that several patterns of the shell have named is no second seed.
+    # Drop duplicates, so that a run that two shell patterns match does not count as two seeds.
     write_report([*dict.fromkeys(existing_run(path) for path in runs)], picture, page)
 
 
-@verb(app, example="probe runs/camopd_medical --every --jobs")
+@command(app, example="probe runs/camopd_medical --every --jobs")
 def probe(
     run: Run,
     overrides: Overrides = None,
-    samples: Annotated[int, Option(min=1, help="Most responses of a branch's last batch.")] = 32,
-    every: Annotated[bool, Option("--every", help="At every checkpoint that is kept.")] = False,
-    jobs: Annotated[bool, Option("--jobs", help="As a Slurm array, a task a checkpoint.")] = False,
+    samples: Annotated[
+        int,
+        Option(min=1, metavar="N", help="Use at most N responses from each branch's last batch."),
+    ] = 32,
+    every: Annotated[
+        bool, Option("--every", help="Probe every saved checkpoint, not only the last.")
+    ] = False,
+    jobs: Annotated[
+        bool, Option("--jobs", help="Submit a Slurm array with one task per checkpoint.")
+    ] = False,
     exact: Annotated[
-        bool, Option("--exact", help="Keep whole gradients, no sketches: of small models.")
+        bool, Option("--exact", help="Use full gradients instead of sketches (small models only).")
     ] = False,
 ) -> None:
-    """How coherent each branch's gradients are, and how branches agree (CaMOPD section 4.4).
+    """Measure gradient agreement within and between branches.
 
-    At the last checkpoint, in the run's layout with one replica; `parallel.tp=2` and the like change it.
+    This is the analysis of section 4.4 of the CaMOPD paper. It loads the run's last checkpoint with
+    the run's parallel layout and one data-parallel replica. Overrides such as parallel.tp=2 change
+    the layout.
     """
+    from megadistill.api.inputs import existing_run
     from megadistill.evaluate.probe_runs import probe_run
 
     changes = overrides or ()
     probe_run(existing_run(run), changes, samples=samples, exact=exact, every=every, jobs=jobs)
 
 
-@verb(app, example="profile configs/embedded/mopd_medical.yaml --steps 3")
+@command(app, example="profile configs/embedded/mopd_medical.yaml --steps 3")
 def profile(
     config: RunOrSource,
     overrides: Overrides = None,
-    steps: Annotated[int, Option(min=1, help="Recorded, after one that warms up.")] = 3,
+    steps: Annotated[
+        int, Option(min=1, metavar="N", help="Record N steps, after one warmup step.")
+    ] = 3,
 ) -> None:
-    """Where the time of a run's first steps goes. They are real; the run is given up after them."""
-    from megadistill.cli.check import check_run
+    """Profile the first training steps on this machine.
+
+    This trains for a few steps in a temporary directory, prints where the time went, and keeps a
+    trace for Perfetto or Chrome.
+    """
+    from megadistill.api.checks import check_run
     from megadistill.launch.runtime.node_context import local_context
     from megadistill.launch.runtime.trial import record_steps
 
     check_run(config, overrides or (), local_context())
     summary = record_steps(config, overrides or (), steps)
     print(summary.read_text(encoding="utf-8"), end="")
-    print(f"trace for Perfetto or Chrome, and this table: {summary.parent}")
-
-
-@verb(app, example="doctor --cluster configs/clusters/_mysite.yaml")
-def doctor(
-    config: Annotated[
-        str | None, Option(metavar="FILE", help="A run with a `cluster` section.")
-    ] = None,
-    cluster: Annotated[
-        str | None, Option(metavar="FILE", help="A site's profile, merged over it.")
-    ] = None,
-    shared: Annotated[str, Option(metavar="DIR", help="Directory that all nodes see.")] = "runs",
-) -> int:
-    """Check the cluster, here and in a tiny job. Ends with code 1 where no run could go."""
-    from rich.console import Console
-
-    from megadistill.config.campaign import load_cluster
-    from megadistill.verify.doctor import examine, table, with_default_gpus
-
-    settings = load_cluster(config, cluster)
-    if config is None:
-        settings = with_default_gpus(settings)
-    folder = Path(shared).absolute()
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    findings = list(examine(settings, folder))
-    Console().print(table(findings))
-    return 1 if any(finding.verdict == "fail" for finding in findings) else 0
-
-
-@verb(app, example="shard runs/NAME/stages/STAGE/shards/KEY    (in a job)")
-def shard(directory: Annotated[str, Argument(help="as in the example")]) -> None:
-    """One try of one shard. Its directory holds what it is to do."""
-    from megadistill.launch.workflow.shards import run_shard
-
-    run_shard(Path(directory))
+    print(f"This table and a trace for Perfetto or Chrome are in {summary.parent}")

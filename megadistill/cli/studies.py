@@ -1,24 +1,29 @@
-"""Verbs of a study: a grid of runs and the work that they share."""
+"""Commands for studies, which are grids of runs."""
 
 import shutil
 from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.campaigns import Local, check_stages
-from megadistill.cli.verbs import Overrides, family, verb
+from megadistill.cli.application import command, command_group
+from megadistill.cli.arguments import Local, Overrides
+from megadistill.cli.campaigns import check_stages
 
-study = family(
+study = command_group(
     "study",
-    "Grids of runs, method x seed x any setting. `study CONFIG` is short for `study run CONFIG`.",
+    "Run a grid of methods, seeds and settings.\n\n"
+    "`study CONFIG` is short for `study run CONFIG`. Follow a study with `megadistill status DIR`, "
+    "and stop it with `megadistill cancel DIR`.",
     example="study configs/studies/main_embedded.yaml",
     implied=True,
 )
 
-Source = Annotated[str, Argument(metavar="CONFIG", help="YAML file, or a study's directory")]
+Source = Annotated[
+    str, Argument(metavar="CONFIG", help="A YAML config file, or a study's directory.")
+]
 
 
-@verb(study, example="study run configs/studies/main_embedded.yaml --local --minutes 110")
+@command(study, example="study run configs/studies/main_embedded.yaml --local --minutes 110")
 def run(
     config: Source,
     overrides: Overrides = None,
@@ -26,28 +31,38 @@ def run(
     minutes: Annotated[
         float | None,
         Option(
-            min=1, help="Run here, and begin no run that would not end within so many; go on later."
+            min=1,
+            metavar="N",
+            help="Run on this machine with a time budget in minutes, and start no run that would "
+            "exceed it. Rerun the command to continue.",
         ),
     ] = None,
 ) -> int:
-    """Submit what is not done, and the page behind it; without Slurm, run it here."""
-    from megadistill.cli.check import check_run
+    """Submit a study's unfinished runs, followed by its report.
+
+    On a machine without Slurm they run here, one after another, unless the study was submitted to
+    Slurm before.
+    """
+    from megadistill.api.checks import check_run
     from megadistill.study.work import Study
 
-    chosen = Study.load(config, overrides or ())
-    check_stages(chosen.campaign)
-    for stage in chosen.ready():
+    loaded = Study.load(config, overrides or ())
+    check_stages(loaded.campaign)
+    for stage in loaded.ready():
         check_run(str(stage.config), stage.args)
-    if local or minutes or (shutil.which("sbatch") is None and not chosen.campaign.was_submitted):
-        return 0 if chosen.run_here(minutes) else 1
-    chosen.submit()
-    print(f"follow it with: megadistill campaign status {chosen.root}")
+    if local or minutes or (shutil.which("sbatch") is None and not loaded.campaign.was_submitted):
+        return 0 if loaded.run_here(minutes) else 1
+    loaded.submit()
+    print(f"follow it with: megadistill status {loaded.root}")
     return 0
 
 
-@verb(study, example="study report runs/main_embedded")
+@command(study, example="study report runs/main_embedded")
 def report(study: Source, overrides: Overrides = None) -> None:
-    """Tables, pictures and page of what is finished by now, or of a file's study whose figures are kept."""
+    """Write tables, plots and an HTML page for the finished runs.
+
+    Given a config file, the report covers the runs whose results are saved in its `results_dir`.
+    """
     from megadistill.study.work import write_report
 
     print(write_report(study, overrides or ()))

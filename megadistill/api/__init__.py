@@ -1,0 +1,1 @@
+"""The Python API: check, start and follow training runs. Import its names from `megadistill`."""

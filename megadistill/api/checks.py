@@ -1,0 +1,111 @@
+"""Run every preflight check of a training run and report all problems together."""
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+
+from megadistill.api.inputs import ConfigSource, Overrides, load_run, source_name
+from megadistill.config import ConfigError, RunConfig
+from megadistill.data.sources import check_pool
+from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.layout import layout
+from megadistill.launch.runtime.node import gpus_per_node
+from megadistill.launch.runtime.node_context import NodeContext
+from megadistill.preflight import machine_problems, setting_problems, used_pools
+
+Check = Callable[[], object]
+"""A function that raises `ValueError` if it finds a problem."""
+
+
+def check_run(
+    source: ConfigSource,
+    overrides: Overrides = (),
+    context: NodeContext | None = None,
+    *,
+    models: bool = True,
+    prompts: bool = False,
+) -> None:
+    """Check that a run can start, without creating or submitting it.
+
+    The config's keys are validated first. If they are valid, the process layout, models, data and
+    disk space are checked. A finished run needs no models or data, so they are not checked for it.
+
+    Args:
+        source: A `RunConfig`, a YAML file or a run directory.
+        overrides: Changes to the config, as for `submit`.
+        context: The nodes to run on. By default, those that the `cluster` section requests.
+        models: Whether to check models, data and disk space.
+        prompts: Whether to also tokenize every prompt, as the trainer will.
+
+    Raises:
+        ConfigError: Lists every problem with its config key.
+    """
+    config, run = load_run(source, overrides)
+    problems = collect_problems(
+        [
+            partial(check_run_roots, config, run.path),
+            partial(check_on_export, config),
+            partial(check_layout, config, context),
+        ]
+    )
+    if not models:
+        problems += setting_problems(config)
+    elif not run.has_done(config):
+        problems += machine_problems(config)
+        # Reading all of the data is slow, so do it only once everything else has passed.
+        problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
+    if problems:
+        raise ConfigError.listing(source_name(source), problems)
+
+
+def collect_problems(checks: Iterable[Check]) -> list[str]:
+    """Run each check in turn, and return the messages of those that fail."""
+    problems: list[str] = []
+    for check in checks:
+        try:
+            check()
+        except ConfigError as error:
+            problems += error.problems or [str(error)]
+        except ValueError as error:
+            problems.append(str(error))
+    return problems
+
+
+def check_layout(config: RunConfig, context: NodeContext | None = None) -> None:
+    """Raise `ValueError` unless the processes fit on the nodes of `context`, or of `cluster`."""
+    nodes = context.num_nodes if context else config.cluster.nodes
+    second_component = context.second_component if context else 0
+    layout(config, nodes, gpus_per_node(config), second_component=second_component)
+
+
+def check_on_export(config: RunConfig) -> None:
+    """Raise `ValueError` if `checkpoint.on_export` is not a valid command line."""
+    if (work := config.checkpoint.on_export) is None:
+        return
+    # Only the CLI's own parser can tell, and the CLI imports this module.
+    from megadistill.cli.application import check_words  # noqa: PLC0415
+
+    config_file = [] if work.config is None else [work.config]
+    check_words("checkpoint.on_export", [work.verb, *config_file, *work.args])
+
+
+def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
+    """Yield checks that read each pool or, if `rendered`, apply the student's chat template."""
+    names = used_pools(config)
+    if not rendered:
+        yield from (partial(check_pool, config.data.pools[name], name) for name in names)
+        return
+    # These import torch and transformers.
+    from megadistill.data.pools import PromptPool, make_pools  # noqa: PLC0415
+    from megadistill.data.tokenizer import load_tokenizer  # noqa: PLC0415
+    from megadistill.trainer.startup import check_pools  # noqa: PLC0415
+
+    tokenizer = load_tokenizer(config.student.path)
+    answered = config.algorithm.answered_pools
+    pools: dict[str, PromptPool] = {}
+
+    def build_pool(name: str) -> None:
+        pools.update(make_pools(config.data, tokenizer, config.seed, [name], answered=answered))
+
+    yield from (partial(build_pool, name) for name in names)
+    if len(pools) == len(names):
+        yield partial(check_pools, pools, config)

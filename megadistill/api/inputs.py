@@ -1,0 +1,60 @@
+"""Turn the `config` and `overrides` arguments of the API into a config and a run directory."""
+
+import json
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from pydantic_core import to_jsonable_python
+
+from megadistill.config import RunConfig, load, parse
+from megadistill.config.loading import apply_overrides
+from megadistill.rundir import RunDir
+
+ConfigSource = RunConfig | str | os.PathLike[str]
+"""A config object, or the path of a YAML file or of a run directory."""
+Overrides = Sequence[str] | Mapping[str, object]
+"""Either `key=value` strings and YAML files, as on the command line, or dotted keys and values."""
+
+
+def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig, RunDir]:
+    """Return the validated config with its overrides, and its run directory. Nothing is written."""
+    changes = override_strings(overrides)
+    if isinstance(source, RunConfig):
+        # Validate it again even without overrides, because `model_copy` accepts any value.
+        tree = source.model_dump(mode="json", warnings=False)
+        config = parse(RunConfig, apply_overrides(tree, changes), source_name(source))
+    elif not isinstance(source, str | os.PathLike):
+        raise TypeError(f"config: found {type(source).__name__}, expected a RunConfig or a path")
+    elif Path(source).is_dir():
+        run = existing_run(source)
+        return load(RunConfig, run.config_file, changes), run
+    else:
+        config = load(RunConfig, os.fspath(source), changes)
+    return config, RunDir.of(config)
+
+
+def override_strings(overrides: Overrides) -> list[str]:
+    """Return overrides in the form that the command line takes."""
+    if isinstance(overrides, str):
+        return [overrides] if overrides else []
+    if isinstance(overrides, Mapping):
+        # JSON is valid YAML, and its quotes keep a string such as "007" from becoming a number.
+        return [
+            f"{key}={json.dumps(to_jsonable_python(value), ensure_ascii=False)}"
+            for key, value in overrides.items()
+        ]
+    return list(overrides)
+
+
+def source_name(source: ConfigSource) -> str:
+    """Return the name under which error messages refer to a config."""
+    return f"config {source.name!r}" if isinstance(source, RunConfig) else os.fspath(source)
+
+
+def existing_run(path: str | os.PathLike[str]) -> RunDir:
+    """Return the run stored in a directory. Raises `ValueError` if there is none."""
+    run = RunDir(Path(path).absolute())
+    if not run.config_file.exists():
+        raise ValueError(f"{os.fspath(path)}: found no config.yaml, expected a run directory")
+    return run

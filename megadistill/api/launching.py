@@ -1,0 +1,150 @@
+"""Start a training run, as a Slurm job or on this machine."""
+
+import os
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from megadistill.api.checks import check_run
+from megadistill.api.inputs import ConfigSource, Overrides, load_run, override_strings
+from megadistill.api.run import Run
+from megadistill.config import RunConfig
+from megadistill.launch.allowed_paths import check_run_roots
+from megadistill.launch.gang import submit_gang
+from megadistill.launch.layout import describe, layout
+from megadistill.launch.runtime.attempts import queue_state
+from megadistill.launch.runtime.heartbeats import create_run
+from megadistill.launch.runtime.node import gpus_per_node, run_node
+from megadistill.launch.runtime.node_context import local_context
+from megadistill.launch.slurm import batch_executor, wait_for
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Submitted:
+    """A submitted job, or the job that a dry run would have submitted."""
+
+    job_id: str | None
+    """The Slurm job ID. None after a dry run."""
+    run_dir: Path
+    """The run directory. A dry run does not create it."""
+    log: Path | None
+    """The output file of the job's first node. None after a dry run."""
+    script: str
+    """The sbatch script."""
+    layout: str
+    """A table of the processes on each node."""
+
+    @property
+    def run(self) -> Run:
+        """The run, for its status and results. Raises `ValueError` if it does not exist."""
+        return Run(self.run_dir)
+
+
+def submit(  # noqa: PLR0913 - two of them are the keywords of earlier releases
+    config: ConfigSource | None = None,
+    overrides: Overrides = (),
+    *,
+    dry_run: bool = False,
+    wait: bool = False,
+    check: bool = True,
+    verb: str = "train",
+    config_path: str | Path | None = None,
+) -> Submitted:
+    """Submit a training run as a Slurm job that requeues itself until the run is done.
+
+    The resolved config is saved in the run directory at once, so editing the YAML file later does
+    not affect a queued job. Submitting an unfinished run again resumes it.
+
+    Args:
+        config: A `RunConfig`, a YAML file, or the directory of a run to resume.
+        overrides: Changes to the config, such as `{"batch.size": 64}` or `["batch.size=64"]`.
+            A list may also name YAML files to merge.
+        dry_run: Print the sbatch script and the process layout, and submit nothing. This needs
+            neither Slurm nor the models and data, which are not checked.
+        wait: Return only after the job has ended.
+        check: Run the preflight checks of `check_run` first.
+        verb: The command that the job runs. Only "train" is supported.
+        config_path: The earlier name of `config`.
+
+    Raises:
+        ValueError: The run cannot start, its directory holds a different run, it is already
+            queued or running, or Slurm rejected the job.
+        RuntimeError: With `wait`, the job did not complete.
+    """
+    if verb != "train":
+        raise ValueError(f"verb: found {verb!r}, expected 'train'")
+    source = _only_source(config=config, config_path=config_path)
+    overrides = override_strings(overrides)
+    if check and not dry_run:
+        check_run(source, overrides)
+    config, run = load_run(source, overrides)
+    check_run_roots(config, run.path)
+    table = describe(layout(config, config.cluster.nodes, gpus_per_node(config)))
+    script = batch_executor(config.name, config.cluster, run.path).script()
+    if dry_run:
+        sys.stdout.write(f"{script}\n{table}\n")
+        return Submitted(job_id=None, run_dir=run.path, log=None, script=script, layout=table)
+    if queued := queue_state(run):
+        raise ValueError(
+            f"{run.path}: this run is already in the queue: {queued}. Cancel that job, or change "
+            "`name` to start another run."
+        )
+    job = submit_gang(config, run)
+    if wait:
+        wait_for(job)
+    log = Path(job.task(0).paths.stdout)
+    return Submitted(job_id=job.job_id, run_dir=run.path, log=log, script=script, layout=table)
+
+
+def run_here(
+    config: ConfigSource | None = None,
+    overrides: Overrides = (),
+    *,
+    check: bool = True,
+    source: str | Path | None = None,
+    config_path: str | Path | None = None,
+) -> int:
+    """Train on this machine, without Slurm, and return when the run has ended.
+
+    Calling it again resumes an unfinished run. Call it from the main thread, because it handles
+    signals. To read the results, use `Run.of(config, overrides)`.
+
+    Args:
+        config: A `RunConfig`, a YAML file, or the directory of a run to resume.
+        overrides: Changes to the config, as for `submit`.
+        check: Run the preflight checks of `check_run` first.
+        source: An earlier name of `config`.
+        config_path: Another name of `config`, as in `submit`.
+
+    Returns:
+        The exit code of `megadistill train`: 0 if the run is done, 75 if it was stopped and can
+        be resumed, and 1 if it failed.
+
+    Raises:
+        ValueError: The run cannot start, its directory holds a different run, or it is already
+            running.
+    """
+    config = _only_source(config=config, source=source, config_path=config_path)
+    overrides = override_strings(overrides)
+    context = local_context()
+    if check:
+        check_run(config, overrides, context)
+    if not isinstance(config, RunConfig):
+        return run_node(os.fspath(config), overrides, context=context)
+    # A node reads its config from a file, so save the object in the run directory first.
+    config, run = load_run(config, overrides)
+    check_run_roots(config, run.path)
+    if not run.has_done(config):
+        create_run(run, config)
+    return run_node(run.path, context=context)
+
+
+def _only_source(**arguments: ConfigSource | None) -> ConfigSource:
+    """Return the config, which must have been passed under exactly one of its names."""
+    given = {name: value for name, value in arguments.items() if value is not None}
+    if not given:
+        raise TypeError("config: missing. Pass a RunConfig, a YAML file or a run directory.")
+    if len(given) > 1:
+        raise TypeError(f"{', '.join(given)}: these all name the config, so pass only one.")
+    (source,) = given.values()
+    return source

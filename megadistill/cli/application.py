@@ -1,0 +1,176 @@
+"""The Typer application: registers commands, and turns their errors into messages and exit codes.
+
+Contexts are typed as `Any`, because Typer has no public name for them.
+"""
+
+import errno
+import os
+import signal
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Annotated, Any, TypeVar
+
+import typer
+from typer import Option
+
+import megadistill
+from megadistill.cli.help_pages import CommandHelp, GroupHelp, RootHelp, examples
+from megadistill.support.imports import explained_imports
+
+app = typer.Typer(
+    cls=RootHelp,
+    context_settings={"help_option_names": ["-h", "--help"]},
+    rich_markup_mode=None,
+    pretty_exceptions_enable=False,
+    no_args_is_help=True,
+)
+
+Function = TypeVar("Function", bound=Callable[..., int | None])
+
+_PARSE_ONLY = "parse only"
+PERMISSION_HINT = (
+    ". Choose a location that you can read and write; see `runs_dir` and the other paths in the "
+    "config."
+)
+ERRNO_HINTS = {
+    **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), PERMISSION_HINT),
+    **dict.fromkeys((errno.ENOTDIR, errno.EEXIST), ". A file is in the place of a directory."),
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), ". Free some space, or choose another location."),
+}
+
+
+class Command(CommandHelp):
+    """A command whose function returns its exit code, or None for success."""
+
+    def invoke(self, ctx: Any) -> None:
+        if ctx.obj == _PARSE_ONLY:
+            return
+        try:
+            with explained_imports():
+                code = super().invoke(ctx)
+            _flush_output()
+        except ImportError as error:
+            print(f"megadistill: {error}", file=sys.stderr)
+            code = 1
+        except ValueError as error:
+            print(f"megadistill: {error}", file=sys.stderr)
+            code = 2
+        except OSError as error:
+            if error.errno == errno.EPIPE:  # the reader has exited; Typer handles that quietly
+                raise
+            print(f"megadistill: {describe_os_error(error)}", file=sys.stderr)
+            with suppress(OSError):
+                _flush_output()
+            code = 2
+        except KeyboardInterrupt:
+            print("megadistill: interrupted. Run the same command to resume.", file=sys.stderr)
+            code = 128 + signal.SIGINT
+        raise typer.Exit(code or 0)
+
+
+def _flush_output() -> None:
+    """Flush stdout now. If that failed at exit instead, Python would print its own error."""
+    try:
+        print(end="", flush=True)
+    except OSError as error:
+        if error.errno != errno.EPIPE:  # for a broken pipe, Typer discards the rest itself
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            error.filename = "standard output"
+        raise
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return one line with the file, the system's message and, if there is one, a hint."""
+    message = error.strerror or str(error)
+    file = error.filename2 or error.filename  # for a copy, name the destination
+    prefix = f"{file}: " if file else ""
+    return f"{prefix}{message}{ERRNO_HINTS.get(error.errno or 0, '')}"
+
+
+class Group(GroupHelp):
+    """A group of subcommands, whose options may also come before the subcommand's name."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if args and args[0] not in (*self.commands, *ctx.help_option_names):
+            args = self.subcommand_first(args)
+        return super().parse_args(ctx, args)
+
+    def subcommand_first(self, args: list[str]) -> list[str]:
+        """Move the subcommand's name in front of any options that precede it."""
+        takes_value = {
+            name
+            for command in self.commands.values()
+            for parameter in command.params
+            if not getattr(parameter, "is_flag", False)
+            for name in parameter.opts
+        }
+        index = 0
+        while index < len(args) and args[index].startswith("-"):
+            index += 2 if args[index] in takes_value else 1
+        if index < len(args) and args[index] in self.commands:
+            return [args[index], *args[:index], *args[index + 1 :]]
+        return args
+
+
+class DefaultGroup(Group):
+    """A group whose first subcommand is the default. `--NAME` selects any of the others."""
+
+    def subcommand_first(self, args: list[str]) -> list[str]:
+        default, *others = self.commands
+        for name in others:
+            if f"--{name}" in args:
+                return [name, *(word for word in args if word != f"--{name}")]
+        args = super().subcommand_first(args)
+        return args if args[0] in self.commands else [default, *args]
+
+
+def command(
+    group: typer.Typer,
+    name: str | None = None,
+    *,
+    example: str | Sequence[str],
+    hidden: bool = False,
+    cls: type[Command] = Command,
+) -> Callable[[Function], Function]:
+    """Return a decorator that registers a function as a command of `group`.
+
+    The function's docstring is its help. A visible top-level command must also be listed in
+    `help_pages.SECTIONS`.
+    """
+    lines = [example] if isinstance(example, str) else example
+    return group.command(name, cls=cls, epilog=examples(*lines), hidden=hidden)
+
+
+def command_group(name: str, text: str, *, example: str, implied: bool = False) -> typer.Typer:
+    """Register a group of subcommands. With `implied`, its first subcommand is the default."""
+    cls = DefaultGroup if implied else Group
+    group = typer.Typer(cls=cls, epilog=examples(example), no_args_is_help=True)
+    app.add_typer(group, name=name, help=text)
+    return group
+
+
+def check_words(key: str, words: Sequence[str]) -> None:
+    """Parse a command line without running it. Raises `ValueError`, naming `key`, if invalid."""
+    try:
+        app(list(words), prog_name="megadistill", standalone_mode=False, obj=_PARSE_ONLY)
+    except typer.TyperException as error:
+        raise ValueError(f"{key}: {error.format_message()}") from None
+
+
+def _print_version(requested: bool) -> None:
+    if requested:
+        print(f"megadistill {megadistill.__version__}")
+        raise typer.Exit
+
+
+@app.callback(epilog="Run `megadistill COMMAND --help` for a command's options and examples.")
+def _root(
+    _version: Annotated[
+        bool,
+        Option(
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
+        ),
+    ] = False,
+) -> None:
+    """On-policy distillation on Slurm with Megatron-Core and vLLM."""

@@ -1,0 +1,87 @@
+"""Commands that test a cluster and an installation before the first run."""
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+from typer import Option
+
+from megadistill.cli.application import app, command
+
+
+@command(app, example="doctor --cluster configs/clusters/_mysite.yaml")
+def doctor(
+    config: Annotated[
+        str | None, Option(metavar="FILE", help="A run config whose `cluster` section to check.")
+    ] = None,
+    cluster: Annotated[
+        str | None, Option(metavar="FILE", help="A site profile. It overrides --config.")
+    ] = None,
+    shared: Annotated[
+        str, Option(metavar="DIR", help="A directory that all nodes should be able to see.")
+    ] = "runs",
+) -> int:
+    """Check the cluster's setup from a login node (run this first).
+
+    This checks package versions and Slurm's settings and limits, and then inspects the compute
+    nodes in a small test job. It exits with code 1 if a problem would keep runs from starting.
+
+    `doctor` trains nothing. Once it passes, run `megadistill verify` on a compute node to test that
+    training computes correct results there.
+    """
+    from rich.console import Console
+
+    from megadistill.config.campaign import load_cluster
+    from megadistill.verify.doctor import examine, table, with_default_gpus
+
+    settings = load_cluster(config, cluster)
+    if config is None:
+        settings = with_default_gpus(settings)
+    folder = Path(shared).absolute()
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    findings = list(examine(settings, folder))
+    Console().print(table(findings))
+    return 1 if any(finding.verdict == "fail" for finding in findings) else 0
+
+
+@command(app, example=["verify --device cuda", "verify --quick --only environment,layers"])
+def verify(
+    device: Annotated[
+        Literal["cpu", "cuda"] | None,
+        Option(help="The device to test. Defaults to cuda if nvidia-smi lists a GPU."),
+    ] = None,
+    quick: Annotated[bool, Option("--quick", help="Test fewer models, sizes and steps.")] = False,
+    only: Annotated[
+        str | None,
+        Option(
+            metavar="STAGE,...",
+            help="Run only these stages: environment, layers, head, fp8, engines, loop, slurm.",
+        ),
+    ] = None,
+    out: Annotated[
+        str, Option(metavar="DIR", help="Where to write verify.md and verify.json.")
+    ] = "verify",
+) -> int:
+    """Test that training computes correct results on this node.
+
+    The tests go from single layers up to a short CaMOPD run, and need no network and no downloaded
+    model. The command exits with code 1 if a stage fails.
+
+    The first stage repeats the version and node checks of `megadistill doctor`. Only `doctor`
+    checks a config's Slurm settings against the site's limits, so run it first.
+    """
+    from rich.console import Console
+
+    from megadistill.launch.node_checks import gpu_lines
+    from megadistill.verify.results import table, write_results
+    from megadistill.verify.stages import Outcome, chosen_stages, run_stage
+
+    console = Console()
+    stages = chosen_stages(only)
+    outcomes: list[Outcome] = []
+    device = device or ("cuda" if gpu_lines() else "cpu")
+    for name in stages:
+        with console.status(f"{name} ({len(outcomes) + 1} of {len(stages)})"):
+            outcomes.append(run_stage(name, device, Path(out).absolute(), quick=quick))
+            write_results(Path(out), device, outcomes)
+    console.print(table(outcomes))
+    return 1 if any(outcome.verdict == "fail" for outcome in outcomes) else 0

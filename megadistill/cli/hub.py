@@ -1,0 +1,56 @@
+"""Commands that download models from the Hugging Face Hub and upload them to it."""
+
+from pathlib import Path
+from typing import Annotated
+
+from typer import Argument, Option
+
+from megadistill.cli.application import app, command
+
+SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
+"""The model of the CPU-scale examples, pinned to a revision."""
+SMALL_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
+"""The sentence encoder of the CPU-scale refinements."""
+
+
+@command(app, "prepare-model", hidden=True, example="prepare-model")
+@command(app, example=["download", "download Qwen/Qwen3-8B"])
+def download(
+    names: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="MODEL",
+            help="Hub names (ORG/NAME or ORG/NAME@REVISION) or directories. By default, the two "
+            "small models that the CPU-scale examples use.",
+        ),
+    ] = None,
+) -> None:
+    """Download models into the Hugging Face cache.
+
+    This prints each model's directory. Run it before `train` or `submit`, on a machine that has
+    network access and shares HF_HOME with the compute nodes.
+    """
+    from megadistill.resolve import resolve
+
+    for name in names or (SMALL_MODEL, SMALL_ENCODER):
+        print(resolve("model", name))
+
+
+@command(app, example="push runs/camopd_medical/export my-org/my-model --private --dry-run")
+def push(
+    model: Annotated[
+        str, Argument(metavar="EXPORT", help="A model directory, such as RUN/export.")
+    ],
+    name: Annotated[str, Argument(metavar="ORG/NAME", help="The repository to upload to.")],
+    private: Annotated[bool, Option("--private", help="Make the repository private.")] = False,
+    dry_run: Annotated[
+        bool, Option("--dry-run", help="List the files without uploading them.")
+    ] = False,
+) -> None:
+    """Upload a model to the Hugging Face Hub.
+
+    The upload includes the model card, README.md, so review that file first.
+    """
+    from megadistill.convert.pushing import push_model
+
+    print("\n".join(push_model(Path(model), name, private=private, dry_run=dry_run)))
