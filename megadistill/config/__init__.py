@@ -1,7 +1,4 @@
-"""Configuration: frozen models, YAML with includes and overrides, all errors at once.
-
-This is the table of the kinds of files.
-"""
+"""Configuration: immutable pydantic models, read from YAML files with includes and overrides."""
 
 from pathlib import Path
 from typing import Literal
@@ -57,10 +54,10 @@ KINDS: dict[
     "campaign": CampaignConfig,
     "study": StudyConfig,
 }
-"""Name of a kind -> what its files say."""
+"""Name of a kind of configuration file -> its model."""
 
 
 def kind_of(path: str | Path) -> KindName:
-    """The kind that most settings of a file are of; a run in case of doubt."""
+    """Guess a file's kind from its top-level keys. A tie goes to `run`."""
     settings = read_tree(path).keys()
     return max(KINDS, key=lambda kind: len(settings & KINDS[kind].model_fields.keys()))

@@ -1,4 +1,4 @@
-"""A campaign: named stages, each a megadistill command line, and which of them need which."""
+"""The configuration of `megadistill campaign`: named stages and their dependencies."""
 
 from collections.abc import Iterator, Mapping
 from graphlib import CycleError, TopologicalSorter
@@ -12,25 +12,26 @@ from megadistill.config.work import WorkConfig
 
 
 class StageConfig(WorkConfig):
-    """One step of a campaign."""
+    """One stage of a campaign."""
 
     needs: list[str] = Field(default_factory=list)
-    """Stages that must be done before."""
+    """Stages that must finish successfully before this one starts."""
     lanes: list[Name] = Field(default_factory=list)
-    """Stages that share a lane never run at the same time: each waits for the end of those before it,
-    however they end."""
+    """Stages that share a lane never run at the same time. Each waits for the earlier ones to end,
+    whether or not they succeed.
+    """
     inputs: list[str] = Field(default_factory=list)
-    """Files or directories that exist beforehand and whose change means to run the stage again."""
+    """Existing files or directories that the stage reads. If they change, the stage runs again."""
 
 
 def in_order(stages: Mapping[str, StageConfig]) -> list[str]:
-    """The stages' names, each after those it needs. Raises `CycleError` for a circle."""
+    """Sort the stage names topologically. Raises `CycleError` for circular dependencies."""
     known = {name: [n for n in stage.needs if n in stages] for name, stage in stages.items()}
     return list(TopologicalSorter(known).static_order())
 
 
 def wrong_needs(stages: Mapping[str, StageConfig], key: str) -> Iterator[str]:
-    """What keeps the stages of a section from coming one after another."""
+    """Report unknown and circular dependencies among the stages in section `key`."""
     for name, stage in stages.items():
         for need in stage.needs:
             if need not in stages:
@@ -38,36 +39,40 @@ def wrong_needs(stages: Mapping[str, StageConfig], key: str) -> Iterator[str]:
     try:
         in_order(stages)
     except CycleError as error:
-        yield f"{key}: found {' -> '.join(error.args[1])}, expected no circle"
+        yield f"{key}: found a dependency cycle: {' -> '.join(error.args[1])}"
 
 
 class CampaignConfig(Config):
-    """Stages as dependent jobs; `megadistill campaign` takes exactly this."""
+    """A set of stages that run as dependent jobs, as read by `megadistill campaign`."""
 
     name: Name
-    """Names the campaign's directory, `runs_dir/name`, and begins its jobs' names."""
+    """Name of the campaign's directory, `runs_dir/name`, and the prefix of its job names."""
     runs_dir: Folder = "runs"
+    """Parent of the campaign's directory."""
     stages: dict[Name, StageConfig]
-    """By name; the order is that of the table only, `needs` decides who waits for whom."""
+    """The stages, by name. `needs` decides the order in which they run; their order here only
+    affects the status table.
+    """
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
-    """The site, and what a stage asks for unless its `resources` say otherwise. A train stage takes
-    from it what its own configuration leaves at the default."""
+    """Slurm settings for all stages, unless a stage's `resources` override them. A `train` stage
+    uses them for the settings that its own configuration leaves at the default.
+    """
 
     def contradictions(self) -> Iterator[str]:
         yield from wrong_needs(self.stages, "stages")
 
 
 class SiteConfig(Config):
-    """What a site's profile says, and of other files the part that is like it."""
+    """A site profile, or the `cluster` section of another configuration."""
 
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
 
 
 def load_cluster(config: str | None, profile: str | None) -> ClusterConfig:
-    """The `cluster` section of a run or campaign, with a site profile's settings over it."""
+    """Load the `cluster` section of a run or campaign, with a site profile merged on top."""
     files = [file for file in (config, profile) if file is not None]
     if not files:
         return ClusterConfig()
     tree = read_tree(files[0], files[1:])
-    own = {key: value for key, value in tree.items() if key in SiteConfig.model_fields}
-    return parse(SiteConfig, own, source=files[-1]).cluster
+    site = {key: value for key, value in tree.items() if key in SiteConfig.model_fields}
+    return parse(SiteConfig, site, source=files[-1]).cluster

@@ -1,4 +1,4 @@
-"""The `cluster` section: what a job asks of Slurm, and what the site's nodes have."""
+"""The `cluster` section: a job's Slurm request and the site's settings."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -17,10 +17,21 @@ SET_BY = {
     "signal": "cluster.signal_seconds",
     "clusters": "the variable SLURM_CLUSTERS",
 }
-"""sbatch options that have a setting of their own, which other decisions depend on."""
+"""sbatch options that must be given through their own setting, because other code reads it."""
 RESERVED = (
-    *("array", "dependency", "ntasks", "ntasks-per-node", "no-requeue", "wrap"),
-    *("output", "error", "open-mode", "parsable", "quiet", "test-only", "wait"),
+    "array",
+    "dependency",
+    "ntasks",
+    "ntasks-per-node",
+    "no-requeue",
+    "wrap",
+    "output",
+    "error",
+    "open-mode",
+    "parsable",
+    "quiet",
+    "test-only",
+    "wait",
 )
 """sbatch options that would keep megadistill from tracking or requeuing its jobs."""
 
@@ -44,106 +55,133 @@ class ContainerConfig(Config):
     """The container in which a job's processes run."""
 
     kind: Literal["pyxis", "apptainer"]
-    """Pyxis (srun's --container-image, Enroot) or Apptainer (also Singularity)."""
+    """The container runtime: Pyxis with Enroot, or Apptainer (also Singularity)."""
     image: str
-    """Image as the runtime takes it: a squashfs or SIF file, or a registry's name."""
+    """The image: a squashfs or SIF file, or a name in a registry."""
     mounts: list[str] = Field(default_factory=list)
-    """`directory` or `directory:inside[:flags]`; the run directory must be among them."""
+    """Bind mounts, as `directory` or `directory:inside[:flags]`. They must include the run
+    directory.
+    """
     python: str = "python3"
-    """Python inside the image that has megadistill."""
+    """The Python interpreter in the image that has megadistill installed."""
     options: list[str] = Field(default_factory=list)
-    """Further words for the runtime, e.g. `--container-writable` or `--no-home`."""
+    """Additional arguments for the runtime, such as `--container-writable` or `--no-home`."""
     share_caches: bool = False
-    """Mount the submitting user's `HF_HOME` and `MEGADISTILL_CACHE`, and keep the compiler caches of Triton,
-    vLLM and FlashInfer in the latter. Needed when the container has no writable home directory."""
+    """Mount the submitting user's `HF_HOME` and `MEGADISTILL_CACHE`, and keep the compiler caches
+    of Triton, vLLM and FlashInfer in the latter. Needed when the container has no writable home
+    directory.
+    """
 
 
 class CpuJobsConfig(Config):
-    """Slurm options for jobs without GPUs: scoring, result jobs, and stages with `gpus_per_node: 0`."""
+    """Slurm options for jobs without GPUs: scoring, reports, and stages with `gpus_per_node: 0`."""
 
     partition: str | None = None
-    """Absent: the partition of the other jobs."""
+    """Defaults to `cluster.partition`."""
     account: str | None = None
-    """Absent: the account of the other jobs."""
+    """Defaults to `cluster.account`."""
     qos: str | None = None
-    """Absent: your default QOS. `cluster.qos` is not inherited, because it may require GPUs."""
+    """Defaults to your default QOS. `cluster.qos` is not inherited, because it may require GPUs."""
     constraint: str | None = None
-    """Absent: none. `cluster.constraint` is not inherited, because it usually selects GPU nodes."""
+    """Unset by default. `cluster.constraint` is not inherited, because it usually selects GPU
+    nodes.
+    """
     sbatch_options: list[str] | None = None
-    """Replaces `cluster.sbatch_options` for these jobs; absent: the same options."""
+    """If set, replaces `cluster.sbatch_options` for these jobs."""
 
     def contradictions(self) -> Iterator[str]:
         return check_sbatch_options(self.sbatch_options or ())
 
 
 class ClusterConfig(Config):
-    """What the job asks of Slurm, and what each node has. A site profile sets most of it."""
+    """A job's Slurm request and the resources of each node. A site profile sets most of this."""
 
     nodes: PositiveInt = 1
+    """Number of nodes, including `rollout_nodes`."""
     gpus_per_node: NaturalInt = 0
-    """0 is a CPU run."""
+    """GPUs per node. 0 runs on CPUs."""
     gpu_type: str | None = None
-    """GRES type, where a site has several: `h100` asks for `--gpus-per-node=h100:8`."""
+    """GPU type, for sites that have several. `h100` requests `--gpus-per-node=h100:8`."""
     gpu_option: Literal["gpus-per-node", "gres"] = "gpus-per-node"
     """The sbatch option that requests GPUs: `--gpus-per-node=h100:8`, or `--gres=gpu:h100:8`."""
     rollout_nodes: NaturalInt = 0
-    """Nodes set aside for engines (placement: dedicated); 0 on one node shares it."""
+    """Nodes reserved for rollout engines with `rollout.placement: dedicated`. With 0, trainers and
+    engines share a single node.
+    """
     rollout_gpus_per_node: PositiveInt | None = None
-    """GPUs of a rollout node of a heterogeneous job; absent: as `gpus_per_node`."""
+    """GPUs per rollout node in a heterogeneous job. Defaults to `gpus_per_node`."""
     partition: str | None = None
+    """Slurm partition."""
     account: str | None = None
+    """Slurm account."""
     qos: str | None = None
+    """Slurm QOS."""
     constraint: str | None = None
+    """Required node features, as for `sbatch --constraint`."""
     cpu_jobs: CpuJobsConfig | None = None
-    """A separate partition, account and QOS for jobs without GPUs; absent: they go where the others go."""
+    """A separate partition, account and QOS for jobs without GPUs. By default, they use the same
+    ones as other jobs.
+    """
     sbatch_options: list[str] = Field(default_factory=list)
-    """Further sbatch options for every job, such as `--mail-type=FAIL` or `--gres=lscratch:100`."""
+    """More sbatch options for every job, like `--mail-type=FAIL` or `--gres=lscratch:100`."""
     time_minutes: PositiveInt = 720
+    """Time limit of one job, in minutes. A run that needs longer is requeued and resumes."""
     cpus_per_node: PositiveInt | None = None
+    """CPU cores to request on each node."""
     memory_gib: PositiveInt | None = None
-    """Memory to request on each node. Absent: all of an `exclusive` node; on a shared node
-    `memory_per_gpu_gib`, then `memory_per_cpu_gib`, then the site's default."""
+    """Memory to request on each node, in GiB. By default, a job takes all the memory of an
+    `exclusive` node. On a shared node it uses `memory_per_gpu_gib`, then `memory_per_cpu_gib`, then
+    the site's default.
+    """
     memory_per_gpu_gib: PositiveInt | None = None
-    """Memory per GPU for jobs on shared nodes, so that the request grows with the GPUs that a shard uses."""
+    """Memory per GPU for jobs on shared nodes, so that the request grows with the GPUs that a shard
+    uses.
+    """
     memory_per_cpu_gib: PositiveInt | None = None
     """Memory per CPU for the remaining jobs on shared nodes, such as scoring jobs."""
     request_memory: bool = True
-    """Set to false at sites that reject memory requests; no job then passes `--mem` or `--mem-per-cpu`."""
+    """Set to false at sites that reject memory requests. No job then passes `--mem` or
+    `--mem-per-cpu`.
+    """
     exclusive: bool = True
+    """Request whole nodes."""
     signal_seconds: PositiveInt | None = None
-    """Seconds before the time limit at which Slurm warns the run; absent: 900, or a quarter of a limit below an
-    hour. A step and its checkpoint must fit into four fifths of them, or the job begins again from the checkpoint
-    before."""
+    """How many seconds before the time limit Slurm signals the run to stop. Defaults to 900, or to
+    a quarter of a time limit below one hour. A step and its checkpoint must fit into 80% of this
+    time, or the job resumes from the previous checkpoint.
+    """
     max_attempts: PositiveInt = 20
-    """Requeues of one job after which the run gives up."""
+    """Maximum number of times that a job is requeued before the run fails."""
     modules: list[str] = Field(default_factory=list)
-    """Environment modules loaded before the job."""
+    """Environment modules to load before the job starts."""
     environment: dict[Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")], str] = Field(
         default_factory=dict
     )
-    """Variables of the job, e.g. NCCL_SOCKET_IFNAME, UCX_NET_DEVICES; taken literally."""
+    """Environment variables for the job, such as NCCL_SOCKET_IFNAME. The shell does not expand the
+    values.
+    """
     scratch: str | None = None
-    """Fast directory of each node; TMPDIR becomes `scratch/megadistill-JOB`."""
+    """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`."""
     container: ContainerConfig | None = None
-    """Absent: processes run on the node itself, in this environment."""
+    """Run the job in a container. By default, it runs in the submitting Python environment."""
     setup: list[str] = Field(default_factory=list)
-    """Shell lines run on the first node before the job, as they are."""
+    """Shell commands to run, verbatim, on the first node before the job starts."""
 
     @property
     def warning_s(self) -> int:
-        """`signal_seconds`, or what stands for them."""
+        """`signal_seconds`, or its default."""
         return self.signal_seconds or min(900, 15 * self.time_minutes)
 
     @property
     def saving_s(self) -> float:
-        """So long a job may take to save what it has once it is warned; in the rest it is requeued."""
+        """Seconds that a job has to save its state after the signal. The rest is for requeuing."""
         return 0.8 * self.warning_s
 
     @property
     def small_job_memory_gib(self) -> int | None:
         """`memory_gib` for a job on a shared node that only writes a report.
 
-        None where `memory_per_cpu_gib` covers it, or where the other jobs rely on the site's default too.
+        None where `memory_per_cpu_gib` covers it, or the other jobs use the site's default too.
         """
         sized_otherwise = self.memory_per_gpu_gib or self.exclusive
         return 4 if self.memory_gib or (sized_otherwise and not self.memory_per_cpu_gib) else None
@@ -163,7 +201,7 @@ class ClusterConfig(Config):
     def contradictions(self) -> Iterator[str]:
         yield from check_sbatch_options(self.sbatch_options)
         if ":" in (self.gpu_type or ""):
-            yield f"gpu_type: found {self.gpu_type!r}, expected the type alone: h100 for gpu:h100:8"
+            yield f"gpu_type: found {self.gpu_type!r}, expected only the type, such as h100"
         if self.warning_s >= 60 * self.time_minutes:
             yield (
                 f"signal_seconds: found {self.signal_seconds}, expected less than time_minutes = "

@@ -1,4 +1,4 @@
-"""The base class of all configuration: strict and immutable; numbers with bounds, paths."""
+"""The base class of all configuration sections, and the field types that they share."""
 
 import json
 import os
@@ -12,18 +12,19 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
 _VARIABLE = re.compile(r"\$\{?(\w+)", re.ASCII)
-_UNKNOWN = "expected another path than {path}: {what} is not known here"
+_UNKNOWN = "cannot expand {path} because {what} is not defined here"
 
 
 def cache_dir() -> Path:
-    """Where prepared models are kept: `$MEGADISTILL_CACHE`, or `~/.cache/megadistill`."""
+    """Return the directory of prepared models: `$MEGADISTILL_CACHE`, or `~/.cache/megadistill`."""
     return Path(_expanded(os.environ.get("MEGADISTILL_CACHE", "~/.cache/megadistill")))
 
 
 def resolve_path(path: str) -> str:
-    """`cache:NAME` below the cache, `~` and `$VARIABLES` expanded; hub names stay as they are.
+    """Expand `cache:NAME`, `~` and `$VARIABLES` in a path. Hub names are returned unchanged.
 
-    Raises `ValueError` for a home or a variable that is not known here, which would become a name.
+    Raises `ValueError` for an undefined home directory or variable, which would otherwise become
+    part of the name.
     """
     if path.startswith("cache:"):
         return str(cache_dir() / path.removeprefix("cache:"))
@@ -32,15 +33,15 @@ def resolve_path(path: str) -> str:
 
 def _expanded(path: str) -> str:
     try:
-        found = os.path.expandvars(str(Path(path).expanduser()))
+        expanded = os.path.expandvars(str(Path(path).expanduser()))
     except RuntimeError:
         home = path.partition("/")[0]
         what = "$HOME" if home == "~" else home
         raise PydanticCustomError("home", _UNKNOWN, {"path": path, "what": what}) from None
     unset = [name for name in _VARIABLE.findall(path) if name not in os.environ]
-    if unset and not Path(found).exists():
+    if unset and not Path(expanded).exists():
         raise PydanticCustomError("variable", _UNKNOWN, {"path": path, "what": f"${unset[0]}"})
-    return found
+    return expanded
 
 
 PositiveInt = Annotated[int, Field(ge=1)]
@@ -49,38 +50,39 @@ PositiveFloat = Annotated[float, Field(gt=0)]
 Fraction = Annotated[float, Field(gt=0, le=1)]
 Temperature = Annotated[float, Field(ge=0)]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$", max_length=200)]
-"""Becomes the name of a file, a directory or a job."""
+"""A string that is safe as the name of a file, a directory or a job."""
 Folder = Annotated[str, AfterValidator(resolve_path)]
-"""With `~` and `$VARIABLES` expanded where the configuration is read."""
+"""A path whose `~` and `$VARIABLES` are expanded when the configuration is read."""
 
 
 class Config(BaseModel):
-    """A configuration or a section of one: immutable, without unknown keys or contradictions."""
+    """An immutable configuration or section that rejects unknown keys and conflicting settings."""
 
     model_config = ConfigDict(
         frozen=True,
         extra="forbid",
-        use_attribute_docstrings=True,  # they are the descriptions in the schema
+        use_attribute_docstrings=True,  # The docstrings of fields are their descriptions.
         allow_inf_nan=False,
     )
 
     @model_validator(mode="before")
     @classmethod
-    def _texts(cls, tree: object) -> object:
-        """Text that looks like a whole number or a truth value, such as a run called 7.
+    def _convert_to_text(cls, tree: object) -> object:
+        """Convert integers and booleans to strings where a string is expected, as in `name: 7`.
 
-        A truth value is no number: Python would count `steps: true` as one step.
+        A boolean given for a number also becomes a string and so an error. Python would otherwise
+        count `steps: true` as one step.
         """
         if not isinstance(tree, dict):
             return tree
         return {key: _as_text(cls.model_fields.get(key), value) for key, value in tree.items()}
 
     def contradictions(self) -> Iterable[str]:
-        """Settings that are right one by one but not together, each as `key: what is wrong`."""
+        """Report settings that are valid individually but not together, each as `key: problem`."""
         return ()
 
     @model_validator(mode="after")
-    def _agrees_with_itself(self) -> Self:
+    def _reject_contradictions(self) -> Self:
         if problems := list(self.contradictions()):
             raise ValueError("\n".join(problems))
         return self

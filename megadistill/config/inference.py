@@ -13,76 +13,92 @@ from megadistill.config.fields import (
 
 
 class EngineConfig(Config):
-    """What one vLLM engine may take of a machine; none of it changes what is computed."""
+    """Resources of one vLLM engine. These settings do not change what is computed."""
 
     tp: PositiveInt = 1
-    """Tensor-parallel size, which is also the number of GPUs of one engine."""
+    """Tensor-parallel size, which is also the number of GPUs per engine."""
     max_num_seqs: PositiveInt = 256
-    """Most sequences decoded at once."""
+    """Maximum number of sequences decoded at once."""
     memory_fraction: Fraction = 0.85
-    """Share of a GPU's memory the engine may take."""
+    """Fraction of each GPU's memory that the engine may use."""
     kv_cache_gib: PositiveInt = 1
-    """Size of the key/value cache in GiB, on a CPU only."""
+    """Size of the KV cache in CPU runs, in GiB."""
     threads: PositiveInt = 1
-    """CPU threads (only used without a GPU)."""
+    """CPU threads per engine in CPU runs."""
 
 
 class EndpointConfig(Config):
-    """A model behind an OpenAI-compatible HTTP interface."""
+    """A model behind an OpenAI-compatible API."""
 
     kind: Literal["endpoint"] = "endpoint"
     base_url: str
-    """E.g. `http://node7:8000/v1`."""
+    """URL of the API, such as `http://node7:8000/v1`."""
     model: str
-    """The name by which the endpoint knows it. Answers are kept under it, from wherever it is served: give
-    other weights another name."""
+    """The model's name at the endpoint. Answers are cached under this name regardless of the URL,
+    so use a different name for different weights.
+    """
     api_key_env: str | None = None
-    """Environment variable that holds the key; absent: none is sent."""
+    """Environment variable that holds the API key. By default, no key is sent."""
     concurrency: PositiveInt = 32
-    """Most requests under way at once, of one shard."""
+    """Maximum number of concurrent requests per shard."""
     timeout_s: PositiveFloat = 1800.0
-    """Seconds a request may take in all."""
+    """Time limit for one request, in seconds."""
     tries: PositiveInt = 6
-    """How often a request that fails is sent before its record is given up."""
+    """Maximum number of attempts for a request. After that, its record has no answer."""
     give_up_after: PositiveInt = 20
-    """Requests in a row that fail every try, after which the shard ends and may be run again."""
+    """Stop the shard after this many consecutive requests have failed all their attempts. It can
+    then be rerun.
+    """
     give_up_alike: PositiveInt = 8
-    """Requests in a row that are refused with the same status, or replies of a judge in a row that
-    cannot be read, after which the shard ends with the last one's words."""
+    """Stop the shard, and report the last error, after this many consecutive requests are rejected
+    with the same status or this many consecutive judge replies cannot be parsed. Alias:
+    `max_repeated_errors`.
+    """
     extra_body: dict[str, Any] = Field(default_factory=dict)
-    """Sent along with every request (any JSON), e.g. `{reasoning_effort: low}`."""
+    """Additional JSON fields for every request, such as `{reasoning_effort: low}`."""
     price_prompt: Annotated[float, Field(ge=0)] = 0.0
-    """Price of a million prompt tokens, for the account at the end."""
+    """Price per million prompt tokens, for the cost summary."""
     price_completion: Annotated[float, Field(ge=0)] = 0.0
-    """Price of a million completion tokens."""
+    """Price per million completion tokens."""
 
 
 class ServedConfig(Config):
-    """A model that the shard itself serves with vLLM, on its own GPUs."""
+    """A model that each shard serves with vLLM on its own GPUs."""
 
     kind: Literal["serve"] = "serve"
     path: str
-    """Paths as in `student.path` of a run."""
+    """The model, written like a run's `student.path`."""
     precision: Literal["bf16", "fp32"] = "bf16"
+    """Compute precision."""
     max_model_len: PositiveInt = 8192
     """Context length in tokens."""
     engine: EngineConfig = Field(default_factory=EngineConfig)
     concurrency: PositiveInt = 64
+    """Maximum number of concurrent requests per shard."""
     timeout_s: PositiveFloat = 1800.0
+    """Time limit for one request, in seconds."""
     tries: PositiveInt = 3
+    """Maximum number of attempts for a request."""
     give_up_after: PositiveInt = 5
+    """Stop the shard after this many consecutive requests have failed all their attempts."""
     give_up_alike: PositiveInt = 8
+    """Stop the shard after this many identical errors in a row. Alias: `max_repeated_errors`."""
     start_timeout_s: PositiveFloat = 900.0
-    """Seconds it may take to load."""
+    """Time limit for the model to load, in seconds."""
     options: list[str] = Field(default_factory=list)
-    """Further words for `vllm serve`, by which it then answers in place of the bulk engine."""
+    """Additional arguments for `vllm serve`. If there are any, the model runs as a server instead
+    of in vLLM's offline engine.
+    """
     extra_body: dict[str, Any] = Field(default_factory=dict)
+    """Additional JSON fields for every request."""
 
     @property
     def thinking(self) -> bool | None:
-        """Whether its chat template is told to have it think; None: it is not told."""
-        found: bool | None = self.extra_body.get("chat_template_kwargs", {}).get("enable_thinking")
-        return found
+        """The `enable_thinking` value that is passed to the chat template, if any."""
+        enabled: bool | None = self.extra_body.get("chat_template_kwargs", {}).get(
+            "enable_thinking"
+        )
+        return enabled
 
 
 ChatModelConfig = Annotated[EndpointConfig | ServedConfig, Field(discriminator="kind")]

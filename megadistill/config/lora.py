@@ -1,4 +1,4 @@
-"""Low-rank adapters: what is trained beside a frozen student, and in which form it leaves the run."""
+"""The `student.lora` section: low-rank adapters and the form in which they are exported."""
 
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
@@ -34,32 +34,35 @@ def _listed(value: object) -> object:
 
 
 class LoraConfig(Config):
-    """LoRA (arXiv:2106.09685): every adapted weight W acts as W + alpha / rank x B A.
+    """LoRA (arXiv:2106.09685), which replaces each adapted weight W with W + (alpha / rank) B A.
 
-    W is frozen: it has no gradient, no optimizer state and no fp32 copy.
+    W is frozen, so it has no gradient, optimizer state or fp32 copy.
     """
 
     rank: PositiveInt
-    """Rows of A, columns of B."""
+    """Rank of the adapters."""
     alpha: PositiveFloat
-    """The adapter's part is scaled by alpha / rank."""
+    """The adapters' output is scaled by alpha / rank."""
     dropout: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Probability with which an input of A is zeroed while training."""
+    """Dropout probability on the adapters' input during training."""
     targets: Annotated[
         tuple[Target, ...], BeforeValidator(_listed, json_schema_input_type=Target | list[Target])
     ] = ("all",)
-    """The linear layers with an adapter: a group, or a list of groups and of Hugging Face's names."""
+    """The linear layers to adapt: `all`, `attention`, `mlp`, or a list of these and of Hugging Face
+    module names.
+    """
     experts: bool = False
-    """Whether experts have adapters, too; not implemented."""
+    """Adapt the experts of an MoE model. This is not implemented and must be false."""
     publish: Form = "merged"
-    """What the rollout engines load after a step: whole weights with the adapters added, or the adapters
-    alone, which the engines keep beside the frozen weights."""
+    """What weight sync sends to the rollout engines: the full `merged` weights, or only the
+    `adapter`, which the engines apply on top of the frozen weights. Alias: `weight_sync`.
+    """
     export: Form = "merged"
-    """What an export is: a Hugging Face model, or a directory of the `peft` library."""
+    """Export a `merged` Hugging Face model, or an `adapter` directory that PEFT loads."""
 
     @property
     def modules(self) -> tuple[str, ...]:
-        """The linear layers with an adapter, by Hugging Face's names, each once."""
+        """The Hugging Face names of the adapted linear layers, without duplicates."""
         named = (module for name in self.targets for module in GROUPS.get(name, (name,)))
         return tuple(dict.fromkeys(named))
 

@@ -1,4 +1,4 @@
-"""The configuration of `megadistill prepare`: from published data sets to the files that runs read."""
+"""The configuration of `megadistill prepare`, which turns public datasets into training files."""
 
 from collections.abc import Iterator
 from typing import Annotated, Literal
@@ -10,19 +10,24 @@ from megadistill.config.rows import RowConfig
 
 
 class DataFilesConfig(Config):
-    """Files of a data set: on the Hugging Face hub, or a user's own."""
+    """The files of a dataset, either on the Hugging Face Hub or local."""
 
     hub: str | None = None
-    """`org/name` on the hub; read from the Hugging Face cache, which `--download-only` fills."""
+    """The dataset's `org/name` on the Hub. Files are read from the Hugging Face cache, which
+    `--download-only` fills.
+    """
     revision: str = "main"
-    """Branch, tag or commit on the hub."""
+    """Branch, tag or commit on the Hub."""
     files: list[str] = Field(default_factory=list)
-    """Glob patterns inside the hub's repository, or paths as in `data.pools.NAME.sources` of a run."""
+    """Glob patterns within the Hub repository, or local paths as in a run's
+    `data.pools.NAME.sources`.
+    """
     shards: PositiveInt | None = None
-    """Download and read only this many of the matching files, evenly spaced in name order. If a part runs
-    out of usable rows, it adds more files one at a time. Absent: all files."""
+    """Download and read only this many of the matching files, evenly spaced in name order. If a
+    part runs out of usable rows, it adds more files one at a time. By default, all files are read.
+    """
     licence: str = "unknown"
-    """As the data card shall name it."""
+    """The license to state in the data card."""
 
     def contradictions(self) -> Iterator[str]:
         if not self.files:
@@ -35,36 +40,41 @@ class RowFilterConfig(Config):
     where: dict[str, str] = Field(default_factory=dict)
     """Field -> value. Only rows that have all of these values are used."""
     exclude: dict[str, list[Annotated[str, Field(min_length=1)]]] = Field(default_factory=dict)
-    """Field -> texts. A row is left out if the field contains one of the texts, ignoring case."""
+    """Field -> strings. Skip rows whose field contains one of the strings, ignoring case."""
 
 
 class PartConfig(RowFilterConfig):
-    """One share of a mixture."""
+    """One part of a data mixture."""
 
     source: DataFilesConfig
     row: RowConfig = Field(default_factory=RowConfig)
     prompts_only: bool = False
-    """Do not read the rows' answers, so that a row with a missing or unparsable answer is still usable."""
+    """Do not read the rows' answers, so that a row with a missing or unparsable answer is still
+    usable.
+    """
     count: PositiveInt | None = None
-    """Records of this part; absent: by `weight`, or all of them."""
+    """Number of records to draw. Defaults to the part's share of `total`, or to all records."""
     weight: PositiveInt | None = None
-    """Its size, for a share of `total` in proportion."""
+    """The part's relative share of `total`."""
 
 
 class MixtureConfig(Config):
-    """Records drawn at random from each of several parts."""
+    """A data mixture, drawn at random from several parts."""
 
     kind: Literal["mixture"] = "mixture"
     parts: dict[Name, PartConfig]
     total: PositiveInt | None = None
-    """Number of records to divide among the parts by largest remainder, in proportion to their weights or,
-    if they have none, to their counts."""
+    """Number of records to divide among the parts by largest remainder, in proportion to their
+    weights or, if they have none, to their counts.
+    """
     prompts: Literal["messages", "question"] = "messages"
-    """Write chat turns as `messages`, or one text as `question`, with `options` beside it."""
+    """Write each prompt as chat turns (`messages`), or as a single text (`question`) with its
+    `options`.
+    """
 
     @property
     def sources(self) -> dict[str, DataFilesConfig]:
-        """By the part that reads them."""
+        """The source of each part, by the part's name."""
         return {name: part.source for name, part in self.parts.items()}
 
     def contradictions(self) -> Iterator[str]:
@@ -79,23 +89,26 @@ class MixtureConfig(Config):
 
 
 class ConversationsConfig(RowFilterConfig):
-    """Conversations split by length: the longest become prompts, the rest supervised examples."""
+    """Conversations split by length. The longest become prompts, and the rest SFT examples."""
 
     kind: Literal["conversations"] = "conversations"
     source: DataFilesConfig
     id: str | None = None
+    """Field that identifies a row."""
     messages: str = "conversations"
     """Field with the turns, `role`/`content` or `from`/`value`."""
     reserve: PositiveInt = 10_000
-    """Conversations with the most turns, whose first n - 1 turns are the prompts."""
+    """Number of conversations to reserve as prompts. The longest are chosen, without their last
+    turn.
+    """
     min_turns: PositiveInt = 2
-    """Shorter conversations are left out (a system message counts as a turn)."""
+    """Skip conversations with fewer turns. A system message counts as a turn."""
     sft_turns: Literal["last", "all"] = "last"
-    """Which assistant turns of the others become examples."""
+    """Which assistant turns of the remaining conversations become SFT examples."""
 
     @property
     def sources(self) -> dict[str, DataFilesConfig]:
-        """By the part that reads them."""
+        """The single source, under the name that the data card uses."""
         return {"conversations": self.source}
 
 
@@ -103,64 +116,75 @@ RecipeConfig = Annotated[MixtureConfig | ConversationsConfig, Field(discriminato
 
 
 class DuplicatesConfig(Config):
-    """Removal of near duplicates: MinHash of word n-grams. It takes 6 kB of memory a record."""
+    """Near-duplicate removal by MinHash over word n-grams. It needs 6 kB of memory per record."""
 
     n: PositiveInt = 5
-    """Words of an n-gram; a shorter text is one n-gram. In scripts that put no blanks between words
-    (Chinese, Japanese, Thai) a character counts as a word."""
+    """Words per n-gram. A shorter text is one n-gram. In scripts without spaces between words
+    (Chinese, Japanese, Thai), each character counts as a word.
+    """
     threshold: Fraction = 0.8
-    """Least estimated Jaccard similarity to an earlier record at which one is dropped."""
+    """Drop a record if its estimated Jaccard similarity to an earlier one is at least this."""
 
 
 class ContaminationConfig(Config):
-    """Removal of records that contain a benchmark's item, by the n-grams of words they share.
+    """Decontamination: removal of records that share word n-grams with a benchmark item.
 
-    It takes 200 bytes of memory for each word of the benchmarks.
+    It needs 200 bytes of memory per word of the benchmarks.
     """
 
     benchmarks: dict[str, str | None]
-    """Benchmark name -> `hub`, `packaged` or a file, as in `benchmarks.NAME.path` of an evaluation.
-    Null skips the benchmark, and the data card says so."""
+    """Benchmark name -> `hub`, `packaged` or a file, as in an evaluation's `benchmarks.NAME.path`.
+    Null skips the benchmark, and the data card says so.
+    """
     unchecked: dict[str, str] = Field(default_factory=dict)
-    """Benchmark name -> why it is not checked by default. Unless it is added to `benchmarks`, the log and
-    the data card say so."""
+    """Benchmark name -> why it is not checked by default. Unless it is added to `benchmarks`, the
+    log and the data card say so.
+    """
     n: PositiveInt = 13
-    """Words of an n-gram; an item of fewer words, but `least`, counts as a whole."""
+    """Words per n-gram. A shorter item is matched as a whole if it has at least `least` words."""
     share: Fraction = 0.2
-    """Least share of an item's n-grams at which a record contains it."""
+    """Drop a record if it contains at least this fraction of an item's n-grams."""
     least: PositiveInt = 8
-    """Items with fewer words than this are not looked for; the card counts them."""
+    """Minimum number of words of an item. Shorter items are not checked, and the data card counts
+    them.
+    """
 
 
 class PrepareConfig(Config):
-    """One preparation; `megadistill prepare` takes exactly this."""
+    """The configuration of one prepared dataset, as read by `megadistill prepare`."""
 
     name: Name
-    """Names the files: `output_dir/NAME.jsonl`, `NAME.card.md`, `NAME.card.json`."""
+    """Base name of the output files: `NAME.jsonl`, `NAME.card.md` and `NAME.card.json`."""
     output_dir: str = "./data"
+    """Directory for the output files."""
     mirror: str | None = None
-    """Not read any more: what the hub has lies in the Hugging Face cache (HF_HOME)."""
+    """Ignored. Downloads are kept in the Hugging Face cache (HF_HOME)."""
     seed: int = 0
+    """Random seed."""
     recipe: RecipeConfig
     sft_name: Name | None = None
-    """Names the second file of a split of conversations."""
+    """Base name of the SFT file that a `conversations` recipe also writes."""
     duplicates: DuplicatesConfig | None = Field(default_factory=DuplicatesConfig)
-    """Absent (null): near duplicates stay."""
+    """Set to null to keep near duplicates."""
     contamination: ContaminationConfig | None = None
     tokenizer: str | None = None
-    """Model whose tokenizer and chat template measure lengths; absent: words are counted."""
+    """A model whose tokenizer and chat template measure lengths. By default, lengths are counted in
+    words.
+    """
     heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.02
-    """As `data.heldout_fraction` of the run that will read the file: the card counts both parts."""
+    """The `data.heldout_fraction` of the run that will read the file, so that the data card can
+    count both splits.
+    """
     unusable: NaturalInt = 0
-    """Maximum number of malformed rows and empty or placeholder prompts to skip. The data card counts
-    them by reason, and one more is an error."""
+    """Maximum number of malformed rows and empty or placeholder prompts to skip. The data card
+    counts them by reason, and one more is an error."""
     departures: list[str] = Field(default_factory=list)
     """Differences from the published recipe, with their reasons. The data card lists them."""
     max_line_mib: PositiveInt = 64
-    """Longest line of an input file; a longer one is an error."""
+    """Maximum length of an input line, in MiB. A longer line is an error."""
 
     def contradictions(self) -> Iterator[str]:
         if isinstance(self.recipe, ConversationsConfig) != (self.sft_name is not None):
-            yield "sft_name: expected exactly where recipe.kind is conversations"
+            yield "sft_name: set this if, and only if, recipe.kind is conversations"
         if self.sft_name == self.name:
-            yield f"sft_name: found {self.sft_name!r}, which is also `name`, expected another"
+            yield f"sft_name: found {self.sft_name!r}, expected a name that differs from `name`"

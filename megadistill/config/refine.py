@@ -1,4 +1,4 @@
-"""The configuration of `megadistill refine`: RAFT's stage 1, from raw answers to refined ones."""
+"""The configuration of `megadistill refine`, which is RAFT's first stage: refining answers."""
 
 from collections.abc import Iterator
 from typing import Annotated, Literal
@@ -27,103 +27,119 @@ REJECTED_PHRASES = (
 
 
 class InputConfig(RowConfig):
-    """Questions with raw answers, and which fields hold them."""
+    """The input questions and their original answers."""
 
     path: str
-    """Files as in `data.pools.NAME.sources` of a run, or `packaged:NAME` of `megadistill/data/sets`."""
+    """Input files, as in a run's `data.pools.NAME.sources`, or `packaged:NAME` for a set that ships
+    with megadistill.
+    """
     format: RowFormat = "auto"
     id: str | None = "id"
     limit: PositiveInt | None = None
     """Use only the first `limit` rows."""
     max_characters: PositiveInt = 100_000
-    """Records that are longer keep their answer and are not rewritten."""
+    """Longer records keep their original answer and are not rewritten."""
 
 
 class RefineShardsConfig(ShardsConfig):
-    """How a refinement is divided."""
+    """How a refinement is divided into shards."""
 
     fusion: PositiveInt = 1
-    """Shards of fusion; each serves the models of kind `serve` for itself."""
+    """Number of fusion shards. Each starts its own copy of the models of kind `serve`."""
 
 
 class RewriteConfig(Config):
-    """Eq. (1): the original instruct model writes each answer anew, with the answer before it."""
+    """Rewriting (RAFT, Eq. 1): the instruct model restates each answer in its own words."""
 
     model: str
-    """The original instruct model; paths as in `student.path` of a run."""
+    """The original instruct model, written like a run's `student.path`."""
     precision: Literal["bf16", "fp32"] = "bf16"
+    """Compute precision."""
     template: str = "packaged:rewrite-v1"
-    """Prompt template: a file, or `packaged:NAME` of `megadistill/inference/templates`."""
+    """Prompt template: a file, or `packaged:NAME` for one in `megadistill/inference/templates`."""
     temperature: Temperature = 0.7
+    """Sampling temperature."""
     top_p: Fraction = 0.95
+    """Nucleus sampling threshold."""
     max_tokens: PositiveInt = 1024
-    """Cap on the tokens of one rewrite; a rewrite cut by it is rejected."""
+    """Maximum length of a rewrite, in tokens. Truncated rewrites are rejected."""
     max_prompt_tokens: PositiveInt = 3072
-    """Records whose prompt is longer keep their answer."""
+    """Records with a longer prompt keep their original answer."""
     enable_thinking: bool | None = None
-    """For chat templates that know it; absent: as the template has it. Thoughts count against `max_tokens`."""
+    """Passed to chat templates that support it. Defaults to the template's own behavior. Reasoning
+    tokens count toward `max_tokens`.
+    """
     reject_phrases: list[str] = Field(default_factory=lambda: list(REJECTED_PHRASES))
-    """A rewrite that has one of these in it, in any case, is rejected."""
+    """Reject rewrites that contain one of these phrases, ignoring case."""
     reject_openings: list[str] = Field(default_factory=lambda: ["Your turn"])
-    """A rewrite that begins with one of these, in any case, is rejected."""
+    """Reject rewrites that start with one of these phrases, ignoring case."""
     check_final_answer: bool = True
-    """Where the answer ends in one that can be checked (a number after `####`, a box, `Final answer:
-    C`), a rewrite with another is rejected."""
+    """Reject a rewrite whose final answer differs from the original's, if that can be checked (a
+    number after `####`, a boxed answer, or `Final answer: C`).
+    """
 
 
 class FilterConfig(Config):
-    """Eq. (2)-(3): a rewrite must say what the answer said."""
+    """The semantic filter (RAFT, Eqs. 2 and 3): a rewrite must mean the same as the original."""
 
     encoder: str = "sentence-transformers/all-MiniLM-L6-v2"
-    """Model for sentence-transformers: a directory or a hub name. Similarities of two encoders do not
-    compare: match the pass rate."""
+    """A sentence-transformers model, as a directory or a Hub name. Similarities are not comparable
+    between encoders, so adjust `tau` to match the pass rate when you change it.
+    """
     tau: Annotated[float, Field(ge=-1, le=1)] = 0.8
-    """Least cosine similarity, itself included, at which a rewrite is kept."""
+    """Keep a rewrite if its cosine similarity to the original is at least this."""
     window: PositiveInt | None = None
-    """Tokens of one chunk of a long text; absent: as many as the encoder reads."""
+    """Chunk length for long texts, in tokens. Defaults to the encoder's maximum."""
     batch_size: PositiveInt = 64
-    """Chunks that the encoder reads at once."""
+    """Number of chunks encoded at once."""
 
 
 class FusionConfig(Config):
-    """Eq. (4): a strong model fuses answer and rewrite; judges choose among its attempts."""
+    """Fusion (RAFT, Eq. 4): a strong model merges answer and rewrite, and judges score it."""
 
     model: str
-    """Name in `models` of the one that fuses."""
+    """Name in `models` of the fusion model."""
     judges: list[str]
-    """Names in `models`."""
+    """Names in `models` of the judges."""
     template: str = "packaged:fuse-v1"
+    """Prompt template for fusion."""
     judge_template: str = "packaged:judge-v1"
+    """Prompt template for the judges."""
     rounds: PositiveInt = 3
-    """Most attempts."""
+    """Maximum number of fusion attempts per record."""
     accept: Score = 0.8
-    """Mean score, itself included, at which no further attempt is made."""
+    """Stop as soon as an attempt's mean score is at least this."""
     temperature: Temperature = 0.7
+    """Sampling temperature of the fusion model."""
     top_p: Fraction = 1.0
+    """Nucleus sampling threshold of the fusion model."""
     max_tokens: PositiveInt = 2048
+    """Maximum length of a fused answer, in tokens."""
     judge_temperature: Temperature = 0.0
+    """Sampling temperature of the judges."""
     judge_max_tokens: PositiveInt = 1024
+    """Maximum length of a judge's reply, in tokens."""
     judge_tries: PositiveInt = 2
-    """How often a judge is asked until its answer has a score."""
+    """Maximum number of times to ask a judge for a reply that contains a score."""
 
     def contradictions(self) -> Iterator[str]:
         if not self.judges or len(set(self.judges)) < len(self.judges):
-            yield f"judges: found {self.judges}, expected at least one, each once"
+            yield f"judges: found {self.judges}, expected at least one and no duplicates"
 
 
 class DiagnoseConfig(Config):
-    """What is measured on the result, on a sample of its changed records."""
+    """Diagnostics, which are measured on a sample of the records that changed."""
 
     sample: PositiveInt = 512
-    """Records measured."""
+    """Number of records to measure."""
     base_max_tokens: PositiveInt = 512
-    """Cap on the base model's own answers."""
+    """Maximum length of the base model's own answers, in tokens."""
     examples: PositiveInt = 5
-    """Worst and best records shown side by side."""
+    """Number of best and worst records to show side by side."""
 
 
 class RefineConfig(StagedConfig):
-    """One refinement; `megadistill refine` takes exactly this."""
+    """The configuration of one refinement, as read by `megadistill refine`."""
 
     input: InputConfig
     rewrite: RewriteConfig
@@ -131,11 +147,11 @@ class RefineConfig(StagedConfig):
     """The rewriting engine of each shard."""
     filter: FilterConfig = Field(default_factory=FilterConfig)
     models: dict[str, ChatModelConfig] = Field(default_factory=dict)
-    """What fuses and judges, by name."""
+    """The fusion and judge models, by name."""
     fusion: FusionConfig | None = None
-    """Absent: a rewrite that passes the filter is the refined answer."""
+    """Without this section, a rewrite that passes the filter becomes the refined answer."""
     diagnose: DiagnoseConfig | None = Field(default_factory=DiagnoseConfig)
-    """Absent: no diagnostics."""
+    """Set to null to skip the diagnostics."""
     shards: RefineShardsConfig = Field(default_factory=RefineShardsConfig)
 
     def contradictions(self) -> Iterator[str]:

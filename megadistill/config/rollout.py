@@ -1,4 +1,4 @@
-"""The rollout engines of a run: how many, where, how they sample, and how new weights reach them."""
+"""The `rollout` section: the vLLM engines of a run, sampling parameters and weight sync."""
 
 from collections.abc import Iterator
 from typing import Literal
@@ -10,61 +10,83 @@ from megadistill.config.inference import EngineConfig
 
 
 class CarryConfig(Config):
-    """What `rollout.tail: carry` leaves to later steps."""
+    """Settings for partial rollouts (`rollout.tail: carry`)."""
 
     after: Fraction = 0.9
-    """Share of a step's sequences that have to be finished."""
+    """Fraction of a step's sequences that must finish before the rest are carried over."""
     most: PositiveInt = 2
-    """How often a sequence is carried over; after that its step waits for it."""
+    """Maximum number of times that a sequence is carried over. After that, the step waits for it.
+    Alias: `max_carries`.
+    """
 
 
 class RolloutConfig(EngineConfig):
-    """vLLM engines that sample the student's responses."""
+    """The vLLM engines that sample the student's responses."""
 
     engines: PositiveInt = 1
-    """Number of engines; `dealing` says which gets which prompt."""
+    """Number of engines."""
     dealing: Literal["turns", "queue"] = "turns"
-    """`turns`: prompt i goes to engine i mod n, and scoring waits for all, so that a CPU repeats every bit
-    in bf16, too, whose sums depend on what is computed together. `queue`, for GPUs: whoever has fewer than
-    `max_num_seqs` takes the next, first those whose last response was longest, and what has finished is
-    scored while the rest is sampled, unless engines have the trainers' GPUs."""
+    """How prompts are assigned to engines. Alias: `dispatch`.
+
+    With `round_robin` (or `turns`), prompt i goes to engine i mod n and scoring waits for all
+    engines. This keeps CPU runs deterministic even in bf16, where results depend on which sequences
+    are batched together.
+
+    With `queue`, which is meant for GPUs, any engine that has fewer than `max_num_seqs` sequences
+    takes the next prompt, starting with the prompts whose previous responses were longest. Finished
+    responses are scored while the rest are sampled, unless the engines are colocated.
+    """
     threads: NaturalInt = 1
-    """CPU threads of one engine (only used without a GPU); 0: as `parallel.threads`, among engines."""
+    """CPU threads per engine in CPU runs. 0 divides a node's cores among its engines."""
     placement: Literal["dedicated", "split", "colocated"] = "dedicated"
-    """Own nodes, own GPUs on the trainers' nodes, or the trainers' GPUs with sleep and wake."""
+    """Where the engines run: on their own nodes (`dedicated`), on their own GPUs of the trainers'
+    nodes (`split`), or on the trainers' GPUs using vLLM's sleep mode (`colocated`).
+    """
     max_tokens: PositiveInt = 32768
-    """Cap on response tokens."""
+    """Maximum length of a response, in tokens."""
     temperature: PositiveFloat = 1.0
+    """Sampling temperature."""
     top_p: Fraction = 1.0
+    """Nucleus sampling threshold. 1 disables it."""
     top_k: NaturalInt = 0
-    """0 switches top-k sampling off."""
+    """Top-k sampling limit. 0 disables it."""
     max_model_len: PositiveInt | None = None
-    """Context length of the engine in tokens; absent: prompt cap + response cap."""
+    """Context length of the engines, in tokens. Defaults to `data.max_prompt_tokens` plus
+    `max_tokens`.
+    """
     publish: Literal["auto", "broadcast", "ipc", "files"] = "auto"
-    """How new weights reach the engines: `broadcast` sends them from memory to memory, by NCCL or on
-    a CPU by gloo; with `ipc` engines copy them out of the first trainer's memory, on one node, also where
-    they share its GPU (not yet run on GPUs); `files` writes them below the run directory. `auto` is
-    `broadcast` unless engines share the trainers' GPUs, where NCCL cannot, and then `files`."""
+    """Weight sync: how updated weights reach the engines. Alias: `weight_sync`.
+
+    `broadcast` sends them over NCCL, or Gloo on CPUs. With `ipc`, engines copy them from the first
+    trainer's memory, which requires a single node but allows a shared GPU; it has not run on GPUs
+    yet. `files` writes them to the run directory. `auto` uses `broadcast`, or `files` for colocated
+    engines, because NCCL cannot send within one GPU.
+    """
     replay_routing: bool = False
-    """A student with experts is scored and trained with those that the engine chose for each token, not with
-    its routers' own choice (arXiv:2510.11370)."""
+    """Routing replay for MoE students (arXiv:2510.11370): score and train each token with the
+    experts that the engine chose for it, instead of routing it again.
+    """
     max_staleness: NaturalInt = 0
-    """0: strictly on-policy; n: engines get new weights every n steps and sample the next n batches
-    together while the trainer takes so many steps; a batch is trained on 1 to n steps later."""
+    """Asynchronous rollouts. 0 is strictly on-policy. With n > 0, the engines receive new weights
+    every n steps and sample the next n batches while the trainer takes n steps, so each batch is 1
+    to n steps off-policy.
+    """
     tail: Literal["wait", "carry"] = "wait"
-    """`carry`: sequences that are unfinished when most are done go on in the next step with prompts of
-    their pool, under its weights; each token keeps the log-probability under those that sampled it."""
+    """What to do about the longest responses of a step. `wait` waits for them. `carry` enables
+    partial rollouts: they continue, with newer weights, in the next step that draws from their
+    pool, and each token keeps the log-probability that it was sampled with.
+    """
     carry: CarryConfig = Field(default_factory=CarryConfig)
     start_timeout_s: PositiveInt = 900
-    """Seconds an engine may take to load before the run gives up."""
+    """Time limit for an engine to start, in seconds."""
     timeout_s: PositiveInt = 3600
-    """Seconds one batch of rollouts or one weight update may take."""
+    """Time limit for one batch of rollouts or one weight sync, in seconds."""
 
     def contradictions(self) -> Iterator[str]:
         if (self.publish, self.placement) == ("broadcast", "colocated"):
             yield (
-                "publish: found broadcast with placement colocated, expected ipc or files: NCCL "
-                "sends between GPUs, not within one"
+                "publish: found broadcast with placement colocated, expected ipc or files, because "
+                "NCCL cannot send within one GPU"
             )
         if self.tail == "carry" and (self.max_staleness or self.replay_routing):
-            yield "tail: found carry, expected wait with max_staleness or replay_routing"
+            yield "tail: found carry, which cannot be combined with max_staleness or replay_routing"

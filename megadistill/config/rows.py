@@ -11,7 +11,7 @@ RowFormat = Literal["auto", "messages", "pairs", "instruction", "choices", "medm
 
 
 class Location(NamedTuple):
-    """Where rows lie."""
+    """The location of a set of rows: local files, or a dataset on the Hub."""
 
     kind: Literal["data", "dataset"]
     name: str
@@ -19,24 +19,34 @@ class Location(NamedTuple):
 
 
 class RowConfig(Config):
-    """Which format a row has, and which fields hold what."""
+    """The format of a row and the names of its fields."""
 
     format: RowFormat = "messages"
-    """`messages`: chat turns (`role` and `content`, or `from` and `value`), the last assistant turn is
-    the answer; `pairs`: question and answer; `instruction`: instruction, input, output; `choices`: a
-    question with lettered options (a mapping, a list, or lines `A. ...`) and the right letter or text;
-    `medmcqa`: opa to opd and cop; `auto`: whichever of the first three the row's fields allow."""
+    """Format of the rows.
+
+    `messages` is a list of chat turns (`role` and `content`, or `from` and `value`) whose last
+    assistant turn is the answer. `pairs` has a question and an answer. `instruction` has an
+    instruction, an input and an output. `choices` has a question, lettered options (a mapping, a
+    list, or lines such as `A. ...`) and the correct letter or text. `medmcqa` has the fields `opa`
+    to `opd` and `cop`. `auto` picks among the first three from the row's fields.
+    """
     id: str | None = None
-    """Field that identifies a row; absent, from the row too: file name and row number."""
+    """Field that identifies a row. Without one, the ID is the file name and row number."""
     question: str = "question"
+    """Field with the question."""
     answer: str = "answer"
+    """Field with the answer."""
     options: str = "options"
-    """May be the question's own field, where the options stand in its last lines."""
+    """Field with the options. It may be the question's field if the options are its last lines."""
     messages: str = "messages"
+    """Field with the chat turns."""
     instruction: str = "instruction"
+    """Field with the instruction."""
     instruction_input: str = "input"
+    """Field with the instruction's input."""
     output: str = "output"
+    """Field with the instruction's output."""
     letters_from: Literal[0, 1] = 0
-    """Number that stands for A in `cop` (the hub's files count from 0, MIRAGE's from 1)."""
+    """The value of `cop` that means option A: 0 in the Hub's files, 1 in MIRAGE's."""
     open_ended: bool = False
-    """Ask without the options (`choices`, `medmcqa`)."""
+    """Omit the options from the prompt (`choices` and `medmcqa` only)."""

@@ -1,4 +1,4 @@
-"""The configuration tree: every setting a run has, with its default, its meaning and its unit."""
+"""The configuration of a training run. Larger sections have their own modules."""
 
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
@@ -25,50 +25,63 @@ HeadBackend = Literal["auto", "torch", "triton"]
 Precision = Literal[
     "fp32", "bf16", "fp8_current", "fp8_blockwise", "fp8_emulated", "fp8_emulated_blockwise"
 ]
-"""FP8 multiplies bf16 weights in e4m3, with one scale a tensor or one a block: by Transformer Engine on a
-GPU, or emulated in plain torch anywhere, which rounds as much and is slower than bf16."""
+"""FP8 runs the matmuls of bf16 weights in e4m3, with one scale per tensor or per block. It uses
+Transformer Engine on GPUs. The emulated variants round the same way in plain PyTorch on any device,
+and are slower than bf16.
+"""
 
 
 class ModelConfig(Config):
-    """Where a model lies, and how it computes."""
+    """A model's location and precision."""
 
     path: str
-    """Hugging Face directory, hub name (`org/name` or `org/name@REVISION`), or `cache:NAME` below the
-    megadistill cache."""
+    """A Hugging Face model directory, a Hub name (`org/name` or `org/name@REVISION`), or
+    `cache:NAME` for a model in the megadistill cache.
+    """
     precision: Precision | None = None
-    """Overrides the run's precision for this model, e.g. an FP8 teacher; absent: the run's."""
+    """Precision of this model, for example to run a teacher in FP8. Defaults to the run's
+    `precision`.
+    """
 
 
 class StudentConfig(ModelConfig):
     """The model that is trained."""
 
     lora: LoraConfig | None = None
-    """Train adapters on a frozen model; absent: all of its weights."""
+    """Train LoRA adapters and freeze the model. By default, all weights are trained."""
 
 
 class ParallelConfig(Config):
-    """Megatron-Core's parallel sizes; student and teachers share them."""
+    """Parallelism settings, which the student and the teachers share."""
 
     tp: PositiveInt = 1
     """Tensor-parallel size."""
     pp: PositiveInt = 1
     """Pipeline-parallel size."""
     cp: PositiveInt = 1
-    """Context-parallel size; above 1 a micro-batch holds one sequence."""
+    """Context-parallel size. Above 1, each micro-batch holds one sequence."""
     dp: PositiveInt | None = None
-    """Data-parallel size; absent: all trainer GPUs divided by tp x pp x cp (1 on a CPU)."""
+    """Data-parallel size. Defaults to the number of trainer GPUs divided by tp x pp x cp, or to 1
+    on CPUs.
+    """
     ep: PositiveInt = 1
-    """Expert-parallel size: so many of a stage's tp x cp x dp ranks share the experts out."""
+    """Expert-parallel size: how many of a pipeline stage's tp x cp x dp ranks the experts are
+    divided among.
+    """
     sequence_parallel: bool = False
-    """Shard layer-norm activations over the tensor-parallel group; needs tp > 1."""
+    """Shard layer-norm activations across the tensor-parallel group. Requires tp > 1."""
     recompute: Literal["none", "selective", "full"] = "none"
-    """Which activations are recomputed in backward instead of kept: those of the MLPs and experts
-    (`selective`) or of whole layers."""
+    """Activation checkpointing: recompute the MLPs and experts (`selective`) or entire layers
+    (`full`) in the backward pass to save memory.
+    """
     threads: NaturalInt = 1
-    """CPU threads of one trainer process (only used without a GPU); 0: a node's cores are shared out
-    among its trainers, each of which keeps to its own."""
+    """CPU threads per trainer process in CPU runs. 0 divides a node's cores among its trainers and
+    pins each to its share.
+    """
     keep_heap: bool = True
-    """Without a GPU: a trainer keeps memory that it has freed for the next step, which is faster."""
+    """In CPU runs, keep freed memory for the next step instead of returning it to the system, which
+    is faster.
+    """
 
     def contradictions(self) -> Iterator[str]:
         if self.sequence_parallel and self.tp == 1:
@@ -76,83 +89,104 @@ class ParallelConfig(Config):
 
 
 class BatchConfig(Config):
-    """How much one optimizer step sees, and how it is cut up."""
+    """The global batch and its division into micro-batches."""
 
     size: PositiveInt = 512
-    """Prompts (or SFT examples) in one optimizer step, over all data-parallel ranks."""
+    """Prompts (or SFT examples) per optimizer step, summed over all data-parallel ranks."""
     responses: PositiveInt = 1
-    """Responses to each prompt, all in one step; a step trains on so many times `size`. Not for SFT."""
+    """Responses sampled per prompt. A step trains on `size` x `responses` sequences. Not used by
+    SFT.
+    """
     micro_batch_tokens: PositiveInt = 16384
-    """Most tokens packed into one micro-batch; one longer sequence still fits alone."""
+    """Maximum number of tokens packed into one micro-batch. A longer sequence gets its own
+    micro-batch.
+    """
     share_prefixes: bool = False
-    """Compute once what sequences of a micro-batch begin with alike: a system prompt, or the prompt of several
-    `responses`. Changes rounding alone, and nothing with `parallel.cp` above 1."""
+    """Compute a prefix that the sequences of a micro-batch share only once, such as a system prompt
+    or the prompt of several `responses`. Results change only by rounding. It has no effect when
+    `parallel.cp` > 1.
+    """
 
 
 class OptimizerConfig(Config):
-    """Adam with decoupled weight decay; fp32 master weights and moments."""
+    """AdamW, with fp32 master weights and moments."""
 
     lr: PositiveFloat = 2e-6
-    """Peak learning rate (CaMOPD A.7)."""
+    """Peak learning rate. The default is from the CaMOPD paper, Appendix A.7."""
     beta1: Annotated[float, Field(ge=0, lt=1)] = 0.9
+    """Decay rate of Adam's first moment."""
     beta2: Annotated[float, Field(ge=0, lt=1)] = 0.999
+    """Decay rate of Adam's second moment."""
     eps: PositiveFloat = 1e-8
+    """Adam's epsilon."""
     weight_decay: Annotated[float, Field(ge=0)] = 0.0
+    """Decoupled weight decay."""
     clip_grad: Annotated[float, Field(ge=0)] = 1.0
-    """Global gradient-norm clip; 0 switches it off."""
+    """Maximum global gradient norm. 0 disables clipping."""
     warmup_steps: NaturalInt = 0
-    """Steps of linear warm-up from 0 to lr."""
+    """Number of steps of linear warmup from 0 to `lr`."""
     decay: Literal["constant", "cosine", "linear"] = "constant"
-    """Shape of the learning rate after warm-up; it would reach 0 one step after the last."""
+    """Schedule after warmup. A decaying learning rate reaches 0 one step after the last."""
 
 
 class HeldoutConfig(Config):
-    """Full-vocabulary KL between the student and one teacher on held-out prompts."""
+    """Full-vocabulary KL divergence between the student and one teacher on held-out prompts."""
 
     pool: str
+    """Name of the pool in `data.pools` whose held-out prompts are used."""
     teacher: str
+    """Name of the teacher in `teachers`."""
     prompts: PositiveInt = 32
     """Number of held-out prompts."""
     max_tokens: PositiveInt = 64
-    """Length of the teacher's sampled continuation on which the KL is measured."""
+    """Maximum length, in tokens, of the teacher's sampled response on which the KL is measured."""
 
 
 class AnswersConfig(Config):
-    """Negative log-likelihood that the student gives the reference answers of held-out prompts."""
+    """The student's negative log-likelihood of the reference answers to held-out prompts."""
 
     pool: str
-    """Its records must have answers."""
+    """Name of a pool in `data.pools` whose records have answers."""
     prompts: PositiveInt = 32
     """Number of held-out prompts."""
 
 
 class ProbeConfig(Config):
-    """How coherent the gradients of each branch are, and how much branches counteract (CaMOPD section
-    4.4), while a run of mopd or camopd trains."""
+    """Gradient probes for `mopd` and `camopd` runs.
+
+    They measure how coherent each branch's gradients are and how much the branches counteract each
+    other (CaMOPD, Section 4.4).
+    """
 
     every: NaturalInt = 0
-    """Steps between measurements; 0: never."""
+    """Steps between probes. 0 disables them."""
     prompts: PositiveInt = 16
-    """Prompts of each branch, always the same ones. Each response takes a backward pass of its own."""
+    """Prompts per branch. Every probe uses the same ones, and each response costs one backward
+    pass.
+    """
 
 
 class HeldoutEvalConfig(Config):
-    """What is measured on held-out prompts, and when."""
+    """Held-out metrics that are measured during training."""
 
     every: NaturalInt = 10
-    """Steps between evaluations, also before the first and after the last; 0: never."""
+    """Steps between evaluations, which also run before the first step and after the last. 0
+    disables them.
+    """
     heldout: dict[str, HeldoutConfig] = Field(default_factory=dict)
-    """Named held-out measurements."""
+    """KL divergences to measure, by name."""
     answers: dict[str, AnswersConfig] = Field(default_factory=dict)
-    """Further ones, with other names than those of `heldout`."""
+    """Negative log-likelihoods to measure, by name. Names must differ from those in `heldout`."""
     texts: str | None = None
-    """A directory for the teachers' answers on which `heldout` measures. Runs that name the same one
-    measure on the same answers, whatever their seeds, and an equal start once; absent: each samples its own."""
+    """Directory for the teacher responses that `heldout` is measured on. Runs that share it use the
+    same responses regardless of their seeds, and measure an identical starting model only once. By
+    default, each run samples its own.
+    """
     probe: ProbeConfig = Field(default_factory=ProbeConfig)
 
     @property
     def quantities(self) -> list[str]:
-        """`NAME/QUANTITY` of all that is measured."""
+        """The names of all held-out metrics, as `NAME/QUANTITY`."""
         if not self.every:
             return []
         divergences = [
@@ -161,101 +195,122 @@ class HeldoutEvalConfig(Config):
         return [*divergences, *(f"{name}/nll" for name in self.answers)]
 
     def contradictions(self) -> Iterator[str]:
-        if twice := sorted(self.heldout.keys() & self.answers.keys()):
-            yield f"answers: found {twice} in heldout, too, expected other names"
+        if duplicates := sorted(self.heldout.keys() & self.answers.keys()):
+            yield f"answers: found {duplicates}, which `heldout` also uses; choose other names"
 
 
 class CheckpointConfig(Config):
-    """When the run is saved, and where the final student goes."""
+    """Checkpointing, and export of the student in Hugging Face format."""
 
     every: PositiveInt = 10
-    """Steps between checkpoints; the last step is always saved."""
+    """Steps between checkpoints. The last step is always saved."""
     keep: PositiveInt = 2
-    """Whole checkpoints kept; older ones are deleted."""
+    """Number of complete checkpoints to keep. Older ones are deleted."""
     start_over: bool = False
-    """Begin at step 0 when every checkpoint is damaged, instead of refusing."""
+    """If every checkpoint is corrupt, restart from step 0 instead of failing."""
     export: bool = True
-    """Write the final student in Hugging Face format."""
+    """Export the final student in Hugging Face format."""
     export_dir: str | None = None
-    """Where to (paths as in `student.path`); absent: `RUN/export`."""
+    """Directory of the final export, written like `student.path`. Defaults to `RUN/export`."""
     export_every: NaturalInt = 0
-    """Steps between students that are written to `RUN/exports` while the run goes on; 0: none."""
+    """Steps between intermediate exports to `RUN/exports`. 0 disables them."""
     keep_exports: PositiveInt = 4
-    """Of those, how many are kept; older ones are deleted, those first whose work is done."""
+    """Number of intermediate exports to keep. Older ones are deleted, starting with those whose
+    `on_export` work has finished.
+    """
     on_export: WorkConfig | None = None
-    """Work submitted as a Slurm array for every student in Hugging Face format that the run writes
-    (`RUN/export`, `RUN/exports/step-*`); the run does not wait for it. `{export}` and `{step}` in
-    its `args` stand for the directory and its step."""
+    """A command to submit as a Slurm job array for every export (`RUN/export` and
+    `RUN/exports/step-*`). Training does not wait for it. In its `args`, `{export}` is replaced by
+    the export's directory and `{step}` by its step.
+    """
 
     def contradictions(self) -> Iterator[str]:
         if self.export_every % self.every:
             yield (
-                f"export_every: found {self.export_every}, expected a multiple of `every`, "
-                f"{self.every}, so that a run that is resumed has the students it exported"
+                f"export_every: found {self.export_every}, expected a multiple of `every` "
+                f"({self.every}), so that every export has a checkpoint to resume from"
             )
 
 
 class ChecksConfig(Config):
-    """Limits of the start-up checks, the error budget of FP8 scores, and bad steps that a run bears."""
+    """Limits for the startup checks, the FP8 error budget, and the guard against bad steps."""
 
     max_mean_log_ratio: PositiveFloat = 0.02
-    """Largest mean |log pi - log mu| on the first batch."""
+    """Maximum mean absolute difference between the trainer's and the engines' log-probabilities on
+    the first batch, in nats.
+    """
     max_masked_fraction: Fraction = 0.005
-    """Largest share of tokens masked by the importance bounds on the first batch."""
+    """Maximum fraction of the first batch's tokens that the importance ratio bounds may mask."""
     fp8_every: NaturalInt = 50
-    """Where a model's precision is FP8: steps between comparisons of its scores with those of the same
-    weights in bf16, the first before the first step; 0: never."""
+    """Steps between comparisons of FP8 scores with bf16 scores from the same weights. The first
+    comparison runs before the first step. 0 disables them.
+    """
     fp8_prompts: PositiveInt = 4
-    """Of each branch's pool, whose responses are compared; sampled outside the training stream."""
+    """Prompts per branch for the FP8 comparison. They do not affect the training data order."""
     fp8_mean_gap_error: PositiveFloat = 0.02
-    """Largest |mean| error of the tokens' gaps, in nats."""
+    """Maximum absolute value of the mean error of the token gaps, in nats."""
     fp8_p99_gap_error: PositiveFloat = 1.0
-    """Largest |error| of a token's gap, in nats, the worst hundredth left out."""
+    """Maximum 99th percentile of the absolute error of the token gaps, in nats."""
     fp8_rank_flips: Fraction = 0.1
-    """Largest share of a branch's pairs of responses whose scores stand in the other order."""
+    """Maximum fraction of a branch's response pairs that FP8 and bf16 rank in opposite order."""
     fp8_over_budget: Literal["bf16", "refuse"] = "bf16"
-    """Beyond a limit the run scores in bf16 from there on, and says so, or it ends. Training stays FP8."""
+    """What to do when an FP8 limit is exceeded: log it and score in `bf16` from then on, or
+    `refuse` to continue. The training pass stays in FP8.
+    """
     max_skipped_steps: NaturalInt = 0
-    """Steps in a row that are left out, changing no weight, where loss or gradient is not finite or a
-    spike. One more ends the run, which saves its state first."""
+    """Maximum number of consecutive steps to skip, without updating weights, because the loss or
+    gradient is non-finite or spikes. One more saves a checkpoint and stops the run.
+    """
     max_spike: PositiveFloat | None = None
-    """How many times further above the median of its branch's last 16 steps than these lie around it a
-    step's loss or gradient norm may be, e.g. 20; more is a spike. Absent: nothing is."""
+    """Spike threshold for the loss and the gradient norm, in median absolute deviations above the
+    median of the branch's last 16 steps, for example 20. Disabled by default.
+    """
 
 
 class LogConfig(Config):
-    """Where metrics go besides `metrics.jsonl` and the terminal."""
+    """Logging, in addition to `metrics.jsonl` and the terminal."""
 
     wandb: Literal["off", "offline", "online"] = "offline"
+    """Weights & Biases mode."""
     project: str = "megadistill"
+    """Weights & Biases project."""
     profile: NaturalInt = 0
-    """Steps that torch's profiler records on rank 0, from the second of an attempt on, into `RUN/profile`."""
+    """Number of steps to record with the PyTorch profiler on rank 0, starting at the second step of
+    each attempt. Traces are written to `RUN/profile`.
+    """
 
 
 class RunConfig(Config):
-    """One training run; `megadistill train` takes exactly this."""
+    """The configuration of one training run, as read by `megadistill train` and `submit`."""
 
     name: Name
-    """Names the run directory and the Slurm job."""
+    """Name of the run directory and the Slurm job."""
     runs_dir: Folder = "runs"
     """The run directory is `runs_dir/name`."""
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
+    """Random seed."""
     steps: PositiveInt
+    """Number of optimizer steps."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """`auto` takes GPUs where `cluster.gpus_per_node` > 0 and torch sees them."""
+    """`auto` uses GPUs if `cluster.gpus_per_node` > 0 and PyTorch finds them."""
     precision: Precision = "bf16"
-    """Compute precision; master weights and log-softmax are fp32 in every case."""
+    """Compute precision. Master weights and the log-softmax are always fp32."""
     head: HeadBackend = "auto"
-    """What sweeps over the logits; `auto` is triton on a GPU where it is installed, else torch."""
+    """Backend of the fused LM head. `auto` uses Triton on GPUs if it is installed, and PyTorch
+    otherwise.
+    """
     student: StudentConfig
     teachers: dict[str, ModelConfig] = Field(default_factory=dict)
+    """The frozen teacher models, by name."""
     algorithm: AlgorithmConfig
     data: DataConfig
     batch: BatchConfig = Field(default_factory=BatchConfig)
     optimizer: OptimizerConfig = Field(default_factory=OptimizerConfig)
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
     rollout: RolloutConfig | None = None
-    """Required but for sft, which has use for one only where `evaluate.heldout` needs it."""
+    """Rollout engines. Required for on-policy algorithms. SFT needs them only for
+    `evaluate.heldout`.
+    """
     evaluate: HeldoutEvalConfig = Field(default_factory=HeldoutEvalConfig)
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
     checks: ChecksConfig = Field(default_factory=ChecksConfig)
@@ -264,7 +319,9 @@ class RunConfig(Config):
 
     @property
     def context(self) -> int:
-        """Tokens of the engines' context, or without engines of the longest text that is trained on."""
+        """The engines' context length or, without engines, the longest training sequence, in
+        tokens.
+        """
         if self.rollout is None:
             return self.algorithm.longest_answered or 0
         needed = self.data.max_prompt_tokens + self.rollout.max_tokens
@@ -272,12 +329,12 @@ class RunConfig(Config):
 
     @property
     def on_gpu(self) -> bool:
-        """Whether trainers and engines have GPUs."""
+        """Whether the trainers and engines run on GPUs."""
         return self.device != "cpu" and self.cluster.gpus_per_node > 0
 
     @property
     def publishes_files(self) -> bool:
-        """Whether new weights go to the engines as files."""
+        """Whether weight sync goes through files."""
         assert self.rollout is not None
         if self.rollout.publish != "auto":
             return self.rollout.publish == "files"
@@ -289,16 +346,16 @@ class RunConfig(Config):
                 yield f"{key}: found {name!r}, expected one of {sorted(known)}"
         algorithm = self.algorithm
         if algorithm.needs_rollouts and self.rollout is None:
-            yield f"rollout: missing, {algorithm.kind} needs one"
+            yield f"rollout: this section is missing, and {algorithm.kind} needs it"
         elif self.rollout is None and self.evaluate.heldout:
             yield "evaluate.heldout: needs rollout engines to sample the teachers' answers"
         elif not algorithm.needs_rollouts and self.rollout and not self.evaluate.heldout:
-            yield f"rollout: found one, expected none for {algorithm.kind} without evaluate.heldout"
+            yield f"rollout: {algorithm.kind} only uses this for evaluate.heldout; remove it"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
             yield from lost_graphs(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
-            yield f"evaluate.probe: found one, expected none: {algorithm.kind} has no branches"
+            yield f"evaluate.probe: {algorithm.kind} has no branches to probe; set `every` to 0"
         if self.optimizer.warmup_steps >= self.steps:
             yield (
                 f"optimizer.warmup_steps: found {self.optimizer.warmup_steps}, expected less than "
@@ -307,11 +364,11 @@ class RunConfig(Config):
         if self.checkpoint.export_every > self.steps:
             yield (
                 f"checkpoint.export_every: found {self.checkpoint.export_every}, expected at most "
-                f"steps = {self.steps}, or nothing would be exported on the way"
+                f"steps = {self.steps}, or there would be no intermediate exports"
             )
 
     def _references(self) -> Iterator[tuple[str, str, Mapping[str, object]]]:
-        """Key, name found there, and what it may be the name of."""
+        """Yield each reference to a pool or teacher as (key, name, valid names)."""
         pools, teachers = self.data.pools, self.teachers
         for key, pool in self.algorithm.pools.items():
             yield f"algorithm.{key}", pool, pools
@@ -325,28 +382,33 @@ class RunConfig(Config):
 
 
 def scores_student(config: RunConfig) -> bool:
-    """Whether a pass before the step says what the student makes of them, and not the step itself."""
+    """Return whether the student needs a scoring pass, apart from the training forward pass."""
     return config.algorithm.scores_student or bool(_dropout(config)) or _is_fp8(config)
 
 
 def lost_graphs(config: RunConfig) -> Iterator[str]:
-    """Why the graph of a forward cannot wait for the choice of samples."""
+    """Report the settings that conflict with `selection: kept_graph`."""
     parallel = config.parallel
     for key, found, allowed in (
-        ("parallel.pp", parallel.pp, "1"),  # its schedule goes backward right behind forward
-        ("parallel.ep", parallel.ep, "1"),  # ranks go backward together, whatever each has kept
-        ("parallel.recompute", parallel.recompute, "none or selective"),  # else nothing is kept
-        ("student.lora.dropout", f"{_dropout(config):g}", "0"),  # it would blur the gaps
+        # The pipeline schedule runs each backward pass right after its forward pass.
+        ("parallel.pp", parallel.pp, "1"),
+        # Expert-parallel ranks must run backward together, whichever samples each has kept.
+        ("parallel.ep", parallel.ep, "1"),
+        # Full recomputation keeps no activations to reuse.
+        ("parallel.recompute", parallel.recompute, "none or selective"),
+        # Dropout would add noise to the gaps.
+        ("student.lora.dropout", f"{_dropout(config):g}", "0"),
     ):
         if str(found) not in allowed.split(" or "):
             yield f"{key}: found {found} with selection kept_graph, expected {allowed}"
     routed = config.rollout is not None and config.rollout.replay_routing
-    if routed and parallel.recompute != "none":  # a record waits for each recomputation
+    # Replayed routing is queued for recomputation, which a discarded graph would never consume.
+    if routed and parallel.recompute != "none":
         yield (
             f"parallel.recompute: found {parallel.recompute} with selection kept_graph and "
             "rollout.replay_routing, expected none"
         )
-    if _is_fp8(config):  # whose scores have a budget of errors, and may go over to bf16
+    if _is_fp8(config):  # FP8 scoring may fall back to bf16 while training stays in FP8.
         yield "precision: found FP8 with selection kept_graph, expected fp32 or bf16"
 
 

@@ -18,38 +18,47 @@ from megadistill.config.work import LimitsConfig
 
 
 class ShardsConfig(LimitsConfig):
-    """How the work is divided."""
+    """How the work is divided into shards."""
 
     count: PositiveInt = 1
-    """Shards of rewriting and of filtering; of one benchmark for one system."""
+    """Number of shards for rewriting and for filtering or, in an evaluation, for each pair of
+    system and benchmark.
+    """
     block: PositiveInt = 64
-    """Rows that are saved together; a killed shard repeats at most those it had in work."""
+    """Number of rows that are saved together. An interrupted shard repeats only its unfinished
+    blocks.
+    """
 
 
 class StagedConfig(Config):
-    """Work in stages of shards, a refinement or an evaluation: where it lies and runs."""
+    """Settings that refinements and evaluations have in common."""
 
     name: Name
-    """Names the directory, `runs_dir/name`, and the Slurm jobs."""
+    """Name of the output directory, `runs_dir/name`, and of the Slurm jobs."""
     runs_dir: Folder = "runs"
+    """Parent of the output directory."""
     seed: int = 0
+    """Random seed."""
     device: Literal["auto", "cpu", "cuda"] = "auto"
-    """`auto`: GPUs where `cluster.gpus_per_node` > 0, or, without `cluster`, where torch sees some."""
+    """`auto` uses GPUs if `cluster.gpus_per_node` > 0 or, without `cluster`, if there are any."""
     cluster: ClusterConfig | None = None
-    """Absent: the shards run on this machine; otherwise each is a task of a Slurm array."""
+    """If set, each shard is a task of a Slurm job array. Otherwise they run on this machine."""
     shards: ShardsConfig = Field(default_factory=ShardsConfig)
     date: datetime.date | None = None
-    """What chat templates take for today, `2026-11-29`; absent: the day on which the work began."""
+    """The current date that chat templates see, as YYYY-MM-DD. Defaults to the day the work
+    started.
+    """
     most_holes: Annotated[float, Field(ge=0, le=1)] = 0.05
-    """Largest share of answers that models may leave without a score (refused, failed, or with a verdict
-    that cannot be read). Above it a benchmark has no score, and the table says why; a refinement ends
-    with the reasons."""
+    """Maximum fraction of answers without a score, because a request was rejected or failed or a
+    judge's verdict could not be parsed. Above it, a benchmark reports the reason instead of a
+    score, and a refinement fails. Alias: `max_missing_fraction`.
+    """
 
     @property
     def root(self) -> Path:
         return (Path(self.runs_dir) / self.name).absolute()
 
     def begun(self) -> Self:
-        """The same with the day on which the work began, where it names none."""
+        """Return a copy whose `date` defaults to the day the work started."""
         date = self.date or first_day(self.root / "config.yaml", "date")
         return self.model_copy(update={"date": date})

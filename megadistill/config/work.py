@@ -1,4 +1,4 @@
-"""A piece of work besides the run itself: a command line, how many of it, and what it needs."""
+"""Settings for running a megadistill command as a job, in a campaign or after an export."""
 
 from collections.abc import Iterator
 from typing import Annotated
@@ -8,15 +8,15 @@ from pydantic import Field
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
 
 Verb = Annotated[str, Field(pattern=r"^[a-z][a-z-]*$")]
-NOT_WORK = ("campaign", "doctor", "node", "shard", "status", "submit")
-"""Verbs that start or watch work and are none themselves."""
+NOT_WORK = ("campaign", "cancel", "doctor", "node", "shard", "status", "submit")
+"""Commands that only start, watch or stop other work, and so cannot be a stage."""
 
 
 class ResourcesConfig(Config):
-    """What one stage asks of Slurm where that differs from `cluster`; absent: as there."""
+    """Slurm resources for one stage. Settings that are left unset come from `cluster`."""
 
     nodes: PositiveInt | None = None
-    """Only training uses more than one."""
+    """Number of nodes. Only training uses more than one."""
     gpus_per_node: NaturalInt | None = None
     cpus_per_node: PositiveInt | None = None
     memory_gib: PositiveInt | None = None
@@ -29,41 +29,48 @@ class ResourcesConfig(Config):
 
 
 def names_each(word: str) -> bool:
-    """Whether an argument gives every task of an array a run of its own."""
+    """Return whether an argument gives each task of an array its own run name."""
     return word.startswith("name=") and "{shard}" in word
 
 
 class LimitsConfig(Config):
-    """Bounds of work that is divided into shards, or tasks."""
+    """Limits on work that is divided into shards or array tasks."""
 
     concurrency: PositiveInt = 4
-    """Of them that run at the same time."""
+    """Maximum number of shards that run at the same time."""
     tries: PositiveInt = 3
-    """How often one that fails is run before it is given up."""
+    """Maximum number of attempts for each shard."""
 
 
 class WorkConfig(LimitsConfig):
-    """One megadistill command line, or an array of them."""
+    """A megadistill command, or an array of them."""
 
     verb: Verb
-    """`train`, `refine`, `eval`, `convert`, `report`, ..."""
+    """The command to run, such as `train`, `refine`, `eval`, `convert` or `report`. Alias:
+    `command`.
+    """
     config: str | None = None
-    """The verb's configuration file; its content is kept as it is when the job is submitted."""
+    """The command's configuration file. It is copied at submission, so later edits do not affect
+    the job.
+    """
     args: list[str] = Field(default_factory=list)
-    """Further words, each passed as it is but for `{shard}` and `{shards}`: an array's task number,
-    from 0, and how many there are."""
+    """Additional arguments. In an array, `{shard}` is replaced by the task's index, starting from
+    0, and `{shards}` by the number of tasks.
+    """
     array: NaturalInt = 0
-    """Number of tasks; 0: one job. Of `train`, a sweep: each task is a run on one node."""
+    """Number of array tasks, or 0 for a single job. An array of `train` is a sweep in which each
+    task is a single-node run.
+    """
     concurrency: PositiveInt = 8
-    """Tasks of the array that run at the same time."""
+    """Maximum number of array tasks that run at the same time."""
     resources: ResourcesConfig = Field(default_factory=ResourcesConfig)
 
     def contradictions(self) -> Iterator[str]:
         if self.verb in NOT_WORK:
-            yield (f"verb: found {self.verb!r}, expected one that does work, e.g. 'train'")
+            yield f"verb: found {self.verb!r}, which cannot run as a stage; use one such as 'train'"
         if self.verb == "train" and self.config is None:
-            yield "verb: train needs `config`"
+            yield "verb: train needs `config`, the path of the run's configuration file"
         if self.verb == "train" and self.array and not any(map(names_each, self.args)):
-            yield "args: found an array of runs, expected a `name=` with {shard} in it"
+            yield "args: an array of runs needs a `name=` argument that contains {shard}"
         if not self.array and any("{shard" in word for word in self.args):
-            yield "args: found {shard}, expected `array` beside it"
+            yield "args: found {shard}, which is only available when `array` is set"

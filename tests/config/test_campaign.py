@@ -1,3 +1,4 @@
+import re
 from pathlib import Path
 from typing import Any
 
@@ -61,22 +62,21 @@ def test_needs_must_exist_and_not_go_in_circles() -> None:
     )
     assert found[0] == "stages.c.needs: found 'nobody', expected one of ['a', 'b', 'c']"
     assert found[1].startswith("stages: found ")
-    assert found[1].endswith("expected no circle")
+    assert "a -> b -> a" in found[1]
 
 
 @pytest.mark.parametrize(
     ("stage", "message"),
     [
-        ({"verb": "train"}, "train needs `config`"),
-        ({"verb": "train", "config": "x", "array": 2}, "expected a `name=` with {shard} in it"),
-        ({"verb": "submit"}, "expected one that does work"),
-        ({"verb": "eval", "args": ["{shard}"]}, "found {shard}, expected `array` beside it"),
+        ({"verb": "train"}, "verb: train .*`config`"),
+        ({"verb": "train", "config": "x", "array": 2}, "args: .*name=.*{shard}"),
+        ({"verb": "submit"}, "verb: found 'submit'"),
+        ({"verb": "eval", "args": ["{shard}"]}, "args: found {shard}.*`array`"),
     ],
 )
 def test_what_makes_no_sense_is_refused(stage: dict[str, Any], message: str) -> None:
     (found,) = problems(tree(only=stage))
-    assert found.startswith("stages.only.")
-    assert message in found
+    assert re.match(f"stages.only.{message}", found)
 
 
 def test_names_are_names_of_directories() -> None:

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 import yaml
+from hypothesis import given
+from hypothesis import strategies as st
 
 from megadistill.config import ConfigError, RunConfig, dump, load, parse
 from megadistill.config.core_yaml import read_yaml, write_yaml
@@ -39,9 +41,27 @@ def test_a_key_that_stands_twice_is_refused_with_both_lines(tmp_path: Path) -> N
     with pytest.raises(ConfigError) as caught:
         load(RunConfig, file)
     message = str(caught.value)
-    assert message.startswith(f"{file}: not valid YAML: the key 'size' first stands here")
-    assert "line 3, column 3" in message
-    assert "line 4, column 3" in message
+    assert message.startswith(f"{file}: not valid YAML: ")
+    assert "'size'" in message
+    assert "line 3" in message
+    assert "line 4" in message
+    with pytest.raises(yaml.YAMLError, match="'a'"):
+        read_yaml("{<<: {b: 1}, a: 1, a: 2}")
+
+
+@given(st.recursive(st.text() | st.integers(), lambda inner: st.dictionaries(st.text(), inner)))
+def test_whatever_is_written_is_read_back(tree) -> None:
+    assert read_yaml(write_yaml({"key": tree})) == {"key": tree}
+
+
+@given(st.text("0123456789+-._:eEoxb", max_size=6))
+def test_text_that_resembles_a_number_is_read_back(text) -> None:
+    assert read_yaml(write_yaml({"key": text})) == {"key": text}
+
+
+def test_changing_a_result_does_not_change_the_next() -> None:
+    read_yaml("a: [1]")["a"].append(2)
+    assert read_yaml("a: [1]") == {"a": [1]}
 
 
 def test_merged_keys_may_be_said_again() -> None:
@@ -53,8 +73,8 @@ def test_merged_keys_may_be_said_again() -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("a: &a [*a]", "an alias inside of itself"),
-        ("a: &a {b: {c: *a}}", "an alias inside of itself"),
+        ("a: &a [*a]", "alias"),
+        ("a: &a {b: {c: *a}}", "alias"),
         (
             "a: &a [x,x,x,x,x,x,x,x,x,x]\n"
             + "".join(

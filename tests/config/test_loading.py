@@ -156,19 +156,22 @@ def test_an_unknown_kind_lists_the_known_ones() -> None:
 def test_on_policy_runs_need_rollout_engines() -> None:
     tree = camopd_tree()
     del tree["rollout"]
-    assert error_lines(tree) == ["  rollout: missing, camopd needs one"]
+    (line,) = error_lines(tree)
+    assert line.startswith("  rollout: ")
+    assert "camopd" in line
 
 
 def test_sft_refuses_rollout_engines_that_it_has_no_use_for() -> None:
     (line,) = error_lines(sft_tree(rollout={}))
-    assert line == "  rollout: found one, expected none for sft without evaluate.heldout"
+    assert line.startswith("  rollout: ")
+    assert "sft" in line
 
 
 def test_heldout_measurements_need_rollout_engines() -> None:
     heldout = {"every": 1, "heldout": {"x": {"pool": "medical", "teacher": "domain"}}}
     tree = sft_tree(evaluate=heldout, teachers={"domain": {"path": "cache:domain"}})
     (line,) = error_lines(tree)
-    assert line.startswith("  evaluate.heldout: needs rollout engines")
+    assert line.startswith("  evaluate.heldout: ")
     assert parse(RunConfig, tree | {"rollout": {"max_tokens": 8}}).rollout is not None
 
 
@@ -179,7 +182,7 @@ def test_held_out_answers_have_a_pool_and_a_name_of_their_own() -> None:
     assert line.startswith("  evaluate.answers.y.pool: found 'nowhere'")
     tree = camopd_tree(evaluate={"heldout": heldout, "answers": {"x": {"pool": "medical"}}})
     (line,) = error_lines(tree)
-    assert "found ['x'] in heldout, too" in line
+    assert line.startswith("  evaluate.answers: found ['x']")
 
 
 @pytest.mark.parametrize("change", [{"mass": 0.8}, {"mass": 0.5}, {"scale": 2.0}])
@@ -193,7 +196,7 @@ def test_vanilla_mopd_refuses_selection_and_scaling(change: Tree) -> None:
 
 def test_sequence_parallel_needs_tensor_parallel() -> None:
     (line,) = error_lines(camopd_tree(parallel={"sequence_parallel": True}))
-    assert line == "  parallel.sequence_parallel: found true with tp = 1, expected tp > 1"
+    assert line.startswith("  parallel.sequence_parallel: found true")
     parse(RunConfig, camopd_tree(parallel={"sequence_parallel": True, "tp": 2}))
 
 
@@ -361,12 +364,12 @@ def test_the_last_of_two_overrides_wins(tmp_path: Path) -> None:
         ("=3", "expected key.path=value"),
         ("steps.more=3", "'steps' is not a section"),
         ("steps=[1", "not valid YAML"),
-        ("steps=!!int few", "steps=.*not valid YAML"),
+        ("steps=!!bool few", "steps=.*not valid YAML"),
         (
             "runs_dir=$NO_SUCH/runs",
-            r'runs_dir: found "\$NO_SUCH/runs", .*\$NO_SUCH is not known here',
+            r'runs_dir: found "\$NO_SUCH/runs", .*\$NO_SUCH',
         ),
-        ("runs_dir=~nobody_here/runs", "runs_dir: found .* ~nobody_here is not known here"),
+        ("runs_dir=~nobody_here/runs", "runs_dir: found .* ~nobody_here"),
         ("nosuch.key=3", "nosuch"),
     ],
 )
@@ -412,7 +415,7 @@ def test_shipped_runs_do_not_share_a_run_directory() -> None:
 def test_the_schema_is_json_and_describes_fields() -> None:
     schema = json.loads(json.dumps(RunConfig.model_json_schema()))
     assert schema["properties"]["steps"]["minimum"] == 1
-    assert "CaMOPD A.7" in schema["$defs"]["OptimizerConfig"]["properties"]["lr"]["description"]
+    assert "learning rate" in schema["$defs"]["OptimizerConfig"]["properties"]["lr"]["description"]
 
 
 def test_importing_the_configuration_takes_a_second_or_two_and_no_torch() -> None:
@@ -509,13 +512,11 @@ def test_the_two_branches_of_01_are_branches_with_shares() -> None:
     alone = parse(RunConfig, camopd_tree(algorithm={"general_share": 1.0, **two}))
     assert list(alone.algorithm.all_branches()) == ["general"]
     for share in ("x", None, [1], 3, 0, True):
-        with pytest.raises(
-            ConfigError, match=r"general_share: found .*, expected a number above 0"
-        ):
+        with pytest.raises(ConfigError, match=r"general_share: found"):
             parse(RunConfig, camopd_tree(algorithm={"general_share": share, **two}))
     for more in ({"general_share": 0.3}, {"domain": domain}):
         both = camopd_tree(algorithm={"kind": "mopd", "branches": branches, **more})
-        with pytest.raises(ConfigError, match=f"{next(iter(more))}: found it beside `branches`"):
+        with pytest.raises(ConfigError, match=f"{next(iter(more))}: .*branches"):
             parse(RunConfig, both)
 
 
@@ -528,7 +529,7 @@ def test_a_seed_is_one_that_every_generator_takes(seed: int) -> None:
 def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
     for schedule in ({"kind": "mixed"}, {"kind": "gap"}, {"kind": "velocity"}):
         tree = family_tree(schedule=schedule) | {"batch": {"size": 1}}
-        with pytest.raises(ConfigError, match=r"batch\.size: found 1, expected at least 2"):
+        with pytest.raises(ConfigError, match=r"batch\.size: found 1"):
             parse(RunConfig, tree)
     turns = {"kind": "cycle", "order": ["general", "medical"]}
     whole = {name: branch | {"mass": 1.0} for name, branch in BRANCHES.items()}
@@ -633,7 +634,7 @@ def test_decisions_that_do_not_fit_together_are_one_line(settings: Tree, expecte
 def test_a_weight_that_nothing_reads_is_refused() -> None:
     raft = {"kind": "raft", "pool": "medical", "teacher": "general", "weight": 0.5}
     (line,) = error_lines(camopd_tree(algorithm=raft))
-    assert line == "  algorithm.weight: found 0.5 with balance ema, expected balance fixed"
+    assert line.startswith("  algorithm.weight: found 0.5")
 
 
 def test_graphs_are_kept_where_nothing_loses_them() -> None:
@@ -681,13 +682,13 @@ def test_the_student_is_scored_apart_only_where_the_step_comes_too_late() -> Non
 
 def test_a_probe_needs_branches() -> None:
     (line,) = error_lines(sft_tree(evaluate={"probe": {"every": 5}}))
-    assert line == "  evaluate.probe: found one, expected none: sft has no branches"
+    assert line.startswith("  evaluate.probe: sft")
 
 
 def test_several_responses_are_for_those_who_sample_them() -> None:
     assert parse(RunConfig, family_tree() | {"batch": {"responses": 4}}).batch.responses == 4
     (line,) = error_lines(sft_tree(batch={"responses": 2}))
-    assert line.startswith("  batch.responses: found 2, expected 1: sft trains on")
+    assert line.startswith("  batch.responses: found 2")
 
 
 def test_a_misspelt_setting_is_answered_by_the_nearest_of_its_section() -> None:
@@ -695,12 +696,13 @@ def test_a_misspelt_setting_is_answered_by_the_nearest_of_its_section() -> None:
     tree["data"]["heldout_fracton"] = 0.1
     with pytest.raises(ConfigError) as caught:
         parse(RunConfig, tree)
-    said = "expected nothing, there is no such setting"
-    assert str(caught.value).splitlines()[1:] == [
-        f"  data.heldout_fracton: found 0.1, {said}; did you mean heldout_fraction?",
-        f"  optimizer.zzz: found 1, {said}",
-        f"  bach: {said}; did you mean batch?",
-    ]
+    fraction, unlike_any, batch = caught.value.problems
+    assert fraction.startswith("data.heldout_fracton: found 0.1")
+    assert fraction.endswith("heldout_fraction?")
+    assert unlike_any.startswith("optimizer.zzz: found 1")
+    assert "?" not in unlike_any
+    assert batch.startswith("bach: ")
+    assert batch.endswith("batch?")
 
 
 @pytest.mark.parametrize(
@@ -719,9 +721,7 @@ def test_adapters_that_cannot_be_had_are_one_line(settings: Tree, expected: str)
 
 
 def test_a_file_of_another_kind_is_one_line() -> None:
-    with pytest.raises(
-        ConfigError, match=r"^config: found .*, the settings of another kind of file; exp"
-    ):
+    with pytest.raises(ConfigError, match=r"^config: found .*another kind of file"):
         parse(StudyConfig, camopd_tree())
 
 

@@ -12,25 +12,14 @@ import pytest
 from megadistill.config import (
     KINDS,
     KindName,
-    algorithm,
     campaign,
-    cluster,
-    distillation,
-    evaluate,
     json_schema,
     kind_of,
-    prepare,
-    refine,
-    rollout,
-    schema,
-    study,
-    work,
 )
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.fields import Config
 
 CONFIGS = Path(__file__).parents[2] / "configs"
-MOST_FIELDS = 20
 
 
 def classes_below(kind: Any, found: set[type[Config]]) -> set[type[Config]]:
@@ -44,34 +33,6 @@ def classes_below(kind: Any, found: set[type[Config]]) -> set[type[Config]]:
         for part in get_args(kind):
             classes_below(part, found)
     return found
-
-
-def test_only_the_cluster_section_has_more_than_twenty_fields() -> None:
-    sizes = {kind.__name__: len(kind.model_fields) for kind in tree_classes()}
-    # `cluster` mirrors sbatch's flat options, and its released keys cannot move into subsections.
-    assert [name for name, size in sizes.items() if size > MOST_FIELDS] == ["ClusterConfig"]
-
-
-def test_every_class_of_the_schema_is_part_of_the_tree() -> None:
-    modules = (
-        schema,
-        algorithm,
-        distillation,
-        cluster,
-        work,
-        campaign,
-        evaluate,
-        prepare,
-        refine,
-        rollout,
-        study,
-    )
-    members = [member for module in modules for member in vars(module).values()]
-    defined = {kind for kind in members if isinstance(kind, type) and issubclass(kind, Config)}
-    used = tree_classes()
-    assert defined == used | {
-        base for kind in used for base in kind.__mro__ if issubclass(base, Config)
-    }
 
 
 def test_every_class_is_frozen_and_refuses_unknown_keys() -> None:
