@@ -1,8 +1,8 @@
-"""A row of data as a record: the only place that decides what a prompt contains.
+"""Converts raw rows to records. This is the only place that decides what a prompt contains.
 
-Nothing of the answer, its letter, its explanation or its reasoning is ever read into the prompt; of
-a chat everything from the answer on is dropped. A cell of a table may hold its list as JSON, or as
-Python or NumPy writes it. Values are whatever JSON users' files hold, hence `Any`.
+The answer, its letter, its explanation and its reasoning never enter the prompt. In a chat,
+everything from the answer onward is dropped. A table cell may hold a list as JSON or as a Python or
+NumPy repr. Values are typed `Any` because users' files can hold any JSON.
 """
 
 import ast
@@ -37,7 +37,7 @@ _OPTION = re.compile(r"^\s*\(?([A-J])\s*[.):]\s*(.+?)\s*$")
 Values = Mapping[str, Any]
 Turns = tuple[Message, ...]
 Parts = tuple[str | Turns, Mapping[str, str] | None, str | None]
-"""Prompt, options, answer."""
+"""A row's (prompt, options, answer)."""
 
 
 def to_record(
@@ -48,41 +48,41 @@ def to_record(
     answered: bool = False,
     prompt_only: bool = False,
 ) -> Record:
-    """Read a row as `fields` describe it.
+    """Convert a row to a record, using the field names and format in `fields`.
 
-    With `answered` it must have an answer; with `prompt_only` its answer is not read. Raises `BadRowError`
-    with the row's place.
+    With `answered`, the row must have an answer. With `prompt_only`, its answer is not read. Raises
+    `BadRowError` with the row's location.
     """
     values = row.values
     try:
         if isinstance(fields, RowsSource):
             prompt, options, answer = _from_prompt(values, fields)
-            name = _name(row, "id")
+            name = _record_name(row, "id")
         else:
             read = _without_answer if prompt_only else FORMATS[fields.format]
             prompt, options, answer = read(values, fields)
-            name = _name(row, fields.id)
+            name = _record_name(row, fields.id)
         if answered and answer is None:
-            raise BadRowError("no_answer", "has no answer of the assistant")
+            raise BadRowError("no_answer", "has no assistant answer")
         if answered and not (answer or "").strip():
-            raise BadRowError("empty_answer", "has an answer without text")
+            raise BadRowError("empty_answer", "has an empty answer")
     except BadRowError as error:
         raise error.at(row.place) from None
     record_id = f"{part}-{name}" if part else name
     return Record(id=record_id, prompt=prompt, options=options or None, answer=answer, part=part)
 
 
-def _name(row: Row, field: str | None) -> str:
-    """What the field says, where there is one; otherwise the file's name and the row's number."""
+def _record_name(row: Row, field: str | None) -> str:
+    """Return the value of the ID field, falling back to the file's stem and the row number."""
     value = row.values.get(field) if field is not None else None
     is_name = not isinstance(value, dict | list) and not _is_absent(value) and str(value).strip()
     return str(value) if is_name else row.name
 
 
 def read_chat(value: Any, name: str) -> tuple[list[Message], int]:
-    """The turns of a chat, and how many there are before the first that calls a tool.
+    """Parse a chat. Return its turns and the number of turns before the first tool call.
 
-    A turn has `role` and `content`, or `from` and `value`. Raises `BadRowError`.
+    A turn has `role` and `content`, or ShareGPT's `from` and `value`. Raises `BadRowError`.
     """
     value = parsed(value)
     if not isinstance(value, list) or not all(isinstance(turn, dict) for turn in value):
@@ -90,11 +90,11 @@ def read_chat(value: Any, name: str) -> tuple[list[Message], int]:
     turns: list[Message] = []
     calls: list[bool] = []
     for turn in value:
-        # Parquet gives every turn the fields of all turns.
+        # In Parquet, every turn has the union of all turns' fields, with nulls for missing ones.
         role = str(turn.get("role") or turn.get("from"))
         if role not in _ROLES:
             known = ", ".join(_ROLES)
-            why = f"has a turn of {role!r} in {name!r}, expected one of {known}"
+            why = f"has a turn with the unknown role {role!r} in {name!r}, expected one of {known}"
             raise BadRowError("bad_messages", why)
         called = turn.get("tool_calls") or turn.get("function_call") or role == "function_call"
         calls.append(bool(called))
@@ -105,27 +105,28 @@ def read_chat(value: Any, name: str) -> tuple[list[Message], int]:
 
 
 def split_chat(value: Any, name: str, *, is_open: bool = False) -> tuple[Turns, str | None]:
-    """What comes before the last answer, or before the first call of a tool, and the answer.
+    """Split a chat into its prompt and its last assistant answer.
 
-    An open chat is answered only by its last turn. Raises `BadRowError`.
+    A chat with a tool call is cut before the call and has no answer. With `is_open`, only the final
+    turn can be the answer. Raises `BadRowError`.
     """
     turns, end = read_chat(value, name)
-    answers = [at for at, turn in enumerate(turns) if turn["role"] == "assistant"]
+    answers = [index for index, turn in enumerate(turns) if turn["role"] == "assistant"]
     if not turns:
         raise BadRowError("no_answer", f"has no turns in {name!r}")
     answer = None
     if end == len(turns) and answers and (not is_open or answers[-1] == end - 1):
         end = answers[-1]
         answer = turns[end]["content"]
-    asked = turns[:end]
-    questions = [turn for turn in asked if turn["role"] == "user" and turn["content"].strip()]
+    prompt = turns[:end]
+    questions = [turn for turn in prompt if turn["role"] == "user" and turn["content"].strip()]
     if not questions or end - 1 in answers:
-        raise BadRowError("no_question", f"has no turn of the user to answer in {name!r}")
-    return tuple(asked), answer
+        raise BadRowError("no_question", f"has no user turn to answer in {name!r}")
+    return tuple(prompt), answer
 
 
 def parsed(value: Any) -> Any:
-    """What a cell's text holds, where that is a list or a mapping."""
+    """Parse a string that holds a list or a mapping. Return any other value unchanged."""
     text = value.strip() if isinstance(value, str) else ""
     if text[:1] + text[-1:] in ("[]", "{}"):
         for read in (json.loads, _from_python):
@@ -135,24 +136,27 @@ def parsed(value: Any) -> Any:
 
 
 def _from_python(text: str) -> Any:
-    """What Python writes, or NumPy, without commas: pandas' CSV files have its lists from Parquet so."""
-    words = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
-    words = [word for word in words if word.strip()]
-    commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*words, ","])]
-    return ast.literal_eval("".join(w + ", " * c for w, c in zip(words, commas, strict=True)))
+    """Parse a Python repr, or a NumPy repr, which has no commas between elements.
+
+    pandas writes NumPy reprs when it saves list columns from Parquet as CSV.
+    """
+    tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
+    tokens = [word for word in tokens if word.strip()]
+    commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*tokens, ","])]
+    return ast.literal_eval("".join(w + ", " * c for w, c in zip(tokens, commas, strict=True)))
 
 
 def _content(value: Any, name: str) -> str:
-    """A turn's text, also as the parts of OpenAI's interface."""
+    """Return a turn's text, given as a string or as OpenAI-style content parts."""
     parts = value if isinstance(value, list) else [value]
     texts = [part.get("text") if isinstance(part, dict) else part for part in parts]
     if not texts or not all(isinstance(t, str | int | float) and not _is_absent(t) for t in texts):
-        raise BadRowError("not_text", f"has a turn in {name!r} whose `content` is no text")
+        raise BadRowError("not_text", f"has a turn in {name!r} whose `content` is not text")
     return "\n".join(map(str, texts))
 
 
 def read_options(value: Any) -> dict[str, str]:
-    """Options by letter, whichever way they are written; empty where there are none."""
+    """Parse multiple-choice options in any supported form into a letter-to-text mapping."""
     value = parsed(value)
     lines = value.splitlines() if isinstance(value, str) else []
     pairs: list[tuple[Any, Any]] = [(m[1], m[2]) for line in lines if (m := _OPTION.match(line))]
@@ -163,15 +167,18 @@ def read_options(value: Any) -> dict[str, str]:
     elif isinstance(value, list) and all(_has(option, "key", "value") for option in value):
         pairs = [(option["key"], option["value"]) for option in value]
     elif isinstance(value, list) and len(value) <= len(LETTERS):
-        marks = [_OPTION.match(str(text)) for text in value]
-        found = [match for match in marks if match]
-        pairs = [(match[1], match[2]) for match in found]  # "A. yes", "B. no"
-        if "".join(match[1] for match in found) != LETTERS[: len(value)]:
+        matches = [_OPTION.match(str(text)) for text in value]
+        labeled = [match for match in matches if match]
+        pairs = [(match[1], match[2]) for match in labeled]  # "A. yes", "B. no"
+        if "".join(match[1] for match in labeled) != LETTERS[: len(value)]:
             pairs = list(zip(LETTERS, value, strict=False))
     else:
-        why = f"has the options {str(value)[:60]}, expected up to {len(LETTERS)} letters and texts"
+        why = (
+            f"has the options {str(value)[:60]}, expected up to {len(LETTERS)} options as a list, "
+            "a mapping from letter to text, or lines such as 'A. text'"
+        )
         raise BadRowError("bad_options", why)
-    # Parquet gives every row the letters of all rows.
+    # In Parquet, every row has the union of all rows' letters, with nulls for missing ones.
     return {
         str(key).strip(): _text(text, f"option {key}")
         for key, text in pairs
@@ -180,7 +187,7 @@ def read_options(value: Any) -> dict[str, str]:
 
 
 def lettered(options: Mapping[str, str]) -> dict[str, str]:
-    """Options whose letters run from A without a gap. Raises `BadRowError` for others."""
+    """Uppercase the letters. Raises `BadRowError` unless they are A, B, ... without gaps."""
     letters = "".join(options).upper()
     if letters != LETTERS[: len(options)] or len(options) == 1:
         why = f"has options with the letters {letters!r}, expected A, B, ... in order"
@@ -189,7 +196,7 @@ def lettered(options: Mapping[str, str]) -> dict[str, str]:
 
 
 def _from_prompt(values: Values, source: RowsSource) -> Parts:
-    """A field with the user's text, or with a chat, and others with the answer and the options."""
+    """Read a prompt field (text or chat) and the optional answer and options fields."""
     if source.prompt not in values:
         raise _missing(values, source.prompt)
     value = values[source.prompt]
@@ -198,13 +205,13 @@ def _from_prompt(values: Values, source: RowsSource) -> Parts:
     if isinstance(value, list) or _is_chat(parsed(value)):
         prompt, answer = split_chat(value, source.prompt, is_open=True)
     elif not isinstance(value, str) or not value.strip():
-        why = f"has {source.prompt!r} empty, or neither text nor chat messages"
+        why = f"has no text or chat messages in {source.prompt!r}"
         raise BadRowError("empty_question", why)
     if source.answer is not None:
         value = values.get(source.answer)
         answer = None if _is_absent(value) else _text(value, source.answer)
     options = read_options(values.get(source.options)) if source.options else None
-    # An empty cell of a CSV file is no answer.
+    # An empty CSV cell counts as a missing answer.
     return prompt, options, answer if answer and answer.strip() else None
 
 
@@ -221,7 +228,7 @@ def _has(value: Any, *names: str) -> bool:
 
 
 def _from_auto(values: Values, fields: RowConfig) -> Parts:
-    """Whichever of the formats its fields allow."""
+    """Detect the row's format from its fields, and read it."""
 
     def has(*names: str) -> bool:
         return not any(_is_absent(values.get(name)) for name in names)
@@ -253,31 +260,31 @@ def _from_instruction(values: Values, fields: RowConfig) -> Parts:
 
 
 def _instruction(values: Values, fields: RowConfig) -> str:
-    given = values.get(fields.instruction_input)
+    extra_input = values.get(fields.instruction_input)
     parts = [
         "" if _is_absent(part) else _text(part, fields.instruction)
-        for part in (values.get(fields.instruction), given)
+        for part in (values.get(fields.instruction), extra_input)
     ]
     question = "\n\n".join(part for part in parts if part.strip())
     if not question:
-        raise BadRowError("empty_question", f"has nothing in {fields.instruction!r}")
+        raise BadRowError("empty_question", f"has no text in {fields.instruction!r}")
     return question
 
 
 def _from_choices(values: Values, fields: RowConfig) -> Parts:
     question, options = _question_with_options(values, fields)
     answer = text_of(values, fields.answer, "empty_answer")
-    if not options:  # an open question among the others
+    if not options:  # An open-ended question in a multiple-choice dataset.
         return question, None, answer
     return _choice(question, options, _letter(answer, options), fields)
 
 
 def _question_with_options(values: Values, fields: RowConfig) -> tuple[str, dict[str, str]]:
     question = text_of(values, fields.question, "empty_question")
-    written = values.get(fields.options)
+    raw_options = values.get(fields.options)
     if fields.options == fields.question:
-        question, written = _split_question(question)
-    return question, lettered(read_options(written))
+        question, raw_options = _split_question(question)
+    return question, lettered(read_options(raw_options))
 
 
 def _medmcqa_options(values: Values) -> dict[str, str]:
@@ -286,7 +293,9 @@ def _medmcqa_options(values: Values) -> dict[str, str]:
 
 def _from_medmcqa(values: Values, fields: RowConfig) -> Parts:
     options = _medmcqa_options(values)
-    letters = {str(at): letter for at, letter in enumerate(options, start=fields.letters_from)}
+    letters = {
+        str(index): letter for index, letter in enumerate(options, start=fields.letters_from)
+    }
     number = str(values.get("cop"))
     if number not in letters:
         raise BadRowError("bad_answer", f"has {number!r} in 'cop', expected {', '.join(letters)}")
@@ -322,9 +331,9 @@ def _choice(question: str, options: dict[str, str], letter: str, fields: RowConf
 
 
 def _split_question(text: str) -> tuple[str, str]:
-    """A question whose last lines are its options, without these, and these."""
+    """Split a text into the question and the options on its last lines."""
     lines = text.rstrip().splitlines()
-    # In MedQA and the data sets built from it, a stray quotation mark may follow the last option.
+    # In MedQA and the datasets built from it, a stray quotation mark may follow the last option.
     if len(lines) > 1 and lines[-1].strip() == '"' and _OPTION.match(lines[-2]):
         lines.pop()
     first = len(lines)
@@ -334,22 +343,22 @@ def _split_question(text: str) -> tuple[str, str]:
 
 
 def _letter(answer: str, options: Mapping[str, str]) -> str:
-    """The letter that the answer field means."""
+    """Return the option letter for an answer given as a letter, an option's text, or both."""
     bare = answer.strip().strip("().").upper()
     if bare in options:
         return bare
-    same = [k for k, text in options.items() if text.strip().lower() == answer.strip().lower()]
-    if len(same) == 1:
-        return same[0]
-    begun = re.match(r"\(?([A-J])\s*[.):]", answer.strip())
-    if begun and begun[1] in options:
-        return begun[1]
-    why = f"has the answer {answer[:40]!r}, which is none of the options {', '.join(options)}"
+    matching = [k for k, text in options.items() if text.strip().lower() == answer.strip().lower()]
+    if len(matching) == 1:
+        return matching[0]
+    prefix = re.match(r"\(?([A-J])\s*[.):]", answer.strip())
+    if prefix and prefix[1] in options:
+        return prefix[1]
+    why = f"has the answer {answer[:40]!r}, which matches none of the options {', '.join(options)}"
     raise BadRowError("bad_answer", why)
 
 
 def text_of(values: Values, name: str, empty: str) -> str:
-    """A field's text. Raises `BadRowError`, `empty` its reason where there is only white space."""
+    """Return a field's text. Raises `BadRowError`, with the reason `empty` if the text is blank."""
     if _is_absent(values.get(name)):
         raise _missing(values, name)
     text = _text(values[name], name)
@@ -366,13 +375,13 @@ def _text(value: Any, name: str) -> str:
 
 
 def _is_absent(value: Any) -> bool:
-    """Whether it is null, or the NaN by which pandas says so."""
+    """Return whether a value is None or NaN, which pandas uses for missing values."""
     return value is None or value != value
 
 
 def _missing(values: Values, name: str) -> BadRowError:
     return BadRowError(
-        "missing_fields", f"has no field {name!r}; it has {sorted(map(str, values))}"
+        "missing_fields", f"has no field {name!r}; its fields are {sorted(map(str, values))}"
     )
 
 

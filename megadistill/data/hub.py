@@ -1,4 +1,4 @@
-"""Lists the files of a data set on the Hugging Face Hub, and downloads the chosen ones to its cache."""
+"""Lists the files of a dataset on the Hugging Face Hub, and downloads selected ones."""
 
 import glob
 import re
@@ -19,7 +19,7 @@ _SHARD_NUMBER = re.compile(r"\d+(?=-of-\d+)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HubFile:
-    """A file of a data set at one commit. It may not have been downloaded yet."""
+    """A file of a dataset at one commit. It may not have been downloaded yet."""
 
     repository: str
     commit: str
@@ -42,9 +42,9 @@ def list_files(
 ) -> list[HubFile]:
     """Return the files that match `patterns`, pattern by pattern and sorted by path within each.
 
-    Only the data set's card and listing are downloaded. Both stay in the cache, so the result is the same
-    offline. Raises `ValueError` if a pattern matches no data file. `remedy` is what an error tells a user
-    whose cache is incomplete.
+    Only the dataset's card and listing are downloaded. Both stay in the cache, so the result is the
+    same offline. Raises `ValueError` if a pattern matches no data file. `remedy` is the advice
+    given in the error when the cache is incomplete.
     """
     repository, pinned = split_hub_name(name)
     revision = revision or pinned
@@ -109,7 +109,7 @@ def download_files(
 def _snapshot_with_card(
     repository: str, revision: str | None, key: str, download: bool, remedy: str
 ) -> Path:
-    """Return the revision's directory in the cache. Downloading the card also caches the listing."""
+    """Return the revision's cache directory. Downloading the card also caches the listing."""
     from huggingface_hub.errors import IncompleteSnapshotError  # noqa: PLC0415 - slow to import
 
     try:
@@ -148,7 +148,7 @@ def _matching(pattern: str, paths: Sequence[str]) -> list[str]:
 
 
 def _matches(pattern: Sequence[str], parts: Sequence[str]) -> bool:
-    """Match path components, so that `*` stays within a directory and `**` spans any number of them."""
+    """Match path components. `*` stays within a directory and `**` spans any number of them."""
     if not pattern or not parts:
         return not pattern and not parts
     if pattern[0] == "**":
@@ -176,9 +176,9 @@ def _summarize(paths: Sequence[str]) -> str:
 
 
 def _download_command(repository: str, revision: str | None, patterns: Sequence[str]) -> str:
-    words = ["hf", "download", "--repo-type", "dataset", repository]
+    command = ["hf", "download", "--repo-type", "dataset", repository]
     if revision is not None:
-        words += ["--revision", revision]
+        command += ["--revision", revision]
     for pattern in patterns:
-        words += ["--include", pattern]
-    return f"run `{shlex.join(words)}` on a machine with network access, and share its HF_HOME"
+        command += ["--include", pattern]
+    return f"run `{shlex.join(command)}` on a machine with network access, and share its HF_HOME"

@@ -1,8 +1,10 @@
-"""Token sequences to packed micro-batches: which rank, which micro-batch, which rows.
+"""Distributes token sequences over ranks and packs them into micro-batches.
 
-A sequence of N tokens enters the model as its first N - 1: nobody reads what follows the last. A
-row is a position whose hidden state predicts a scored token. Shape legend: N tokens of a span,
-T packed input tokens, W rows, S those with one teacher, D hidden size, K ids, L layers, E experts.
+Only the first N - 1 tokens of a sequence are fed to the model, because the prediction after the
+last token is never used. A "row" is a position whose hidden state predicts a scored token.
+
+Shape legend: N tokens of a span, R scored tokens of a span, T packed input tokens, W rows, S rows
+of one teacher, D hidden size, K top-k IDs, L layers, E routed experts.
 """
 
 import math
@@ -18,31 +20,31 @@ from megadistill.data.prefixes import groups, num_computed, share_prefixes
 from megadistill.types import MicroBatch, Sample, TeacherRows, TokenSpan, TopK
 
 PAD_ID = 0
-"""Fills the tail of a micro-batch; nobody attends to it, nothing is scored on it."""
+"""Token that pads the end of a micro-batch. No real token attends to it, and it is not scored."""
 MIN_TOKENS = 2
-"""The shortest micro-batch. Transformer Engine rejects the strides of one token with one KV head."""
+"""Minimum micro-batch length. Transformer Engine rejects the strides of 1 token with 1 KV head."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PackingRules:
-    """What a layout asks of its micro-batches."""
+    """The constraints that a parallel layout puts on micro-batches."""
 
     max_tokens: int
-    """Most input tokens in a micro-batch; one longer sequence still fits alone."""
+    """Maximum input tokens per micro-batch. A longer sequence gets a micro-batch of its own."""
     multiple: int = 1
-    """The packed length of one context-parallel rank is a multiple of this."""
+    """The packed length on each context-parallel rank is padded to a multiple of this."""
     cp: int = 1
-    """Context-parallel ranks; above 1 a micro-batch holds one sequence, cut in zigzag."""
+    """Context-parallel size. Above 1, a micro-batch holds one sequence, split in zigzag order."""
     cp_rank: int = 0
     share_prefixes: bool = False
-    """Whether what sequences begin with alike is computed once."""
+    """Whether a prefix that several sequences share is computed only once."""
 
 
 def assign(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:
-    """Indices of sequences for each rank, so that ranks get about equally many tokens.
+    """Assign sequences to ranks, balancing tokens. Return each rank's sorted sequence indices.
 
-    The longest sequence goes first, each to the rank with the fewest tokens; ties go to the lower
-    index, so that every rank computes the same answer. Indices of a rank ascend.
+    Sequences are taken longest first, and each goes to the rank with the fewest tokens. Ties go to
+    the lower index, so that every rank computes the same assignment.
     """
     loads = [0] * num_ranks
     indices: list[list[int]] = [[] for _ in range(num_ranks)]
@@ -50,73 +52,85 @@ def assign(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:
         rank = loads.index(min(loads))
         loads[rank] += lengths[index]
         indices[rank].append(index)
-    return [sorted(own) for own in indices]
+    return [sorted(rank_indices) for rank_indices in indices]
 
 
 def pack(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
-    """Indices of the sequences of each micro-batch: first fit, longest first.
+    """Pack sequences by first-fit decreasing. Return each micro-batch's sorted sequence indices.
 
-    A sequence longer than `max_tokens` is alone. Indices of a micro-batch ascend.
+    A sequence longer than `max_tokens` gets a micro-batch of its own.
     """
     loads: list[int] = []
     bins: list[list[int]] = []
     for index in sorted(range(len(lengths)), key=lambda i: (-lengths[i], i)):
         length = lengths[index]
         fitting = (i for i, load in enumerate(loads) if load + length <= max_tokens)
-        place = next(fitting, len(bins))
-        if place == len(bins):
+        bin_index = next(fitting, len(bins))
+        if bin_index == len(bins):
             loads.append(0)
             bins.append([])
-        loads[place] += length
-        bins[place].append(index)
-    return [sorted(own) for own in bins]
+        loads[bin_index] += length
+        bins[bin_index].append(index)
+    return [sorted(members) for members in bins]
 
 
 def shares(spans: Sequence[TokenSpan], num_ranks: int, rules: PackingRules) -> list[list[int]]:
-    """As `assign`; responses that share their prompt stay together unless the busiest rank then computes more."""
+    """Assign spans to ranks like `assign`, but keep responses to the same prompt together.
+
+    Falls back to `assign` if grouping would increase the work of the busiest rank.
+    """
     lengths = [num_inputs(span) for span in spans]
-    apart = assign(lengths, num_ranks)
+    ungrouped = assign(lengths, num_ranks)
     if not rules.share_prefixes or rules.cp > 1:
-        return apart
+        return ungrouped
 
-    def busiest(of_ranks: list[list[int]]) -> int:
-        return max(num_computed([spans[i] for i in own], rules.max_tokens) for own in of_ranks)
+    def max_load(assignment: list[list[int]]) -> int:
+        return max(
+            num_computed([spans[i] for i in indices], rules.max_tokens) for indices in assignment
+        )
 
-    most = min(rules.max_tokens, sum(lengths) // num_ranks)
-    together = _dealt(spans, most, rules, partial(assign, num_ranks=num_ranks))
-    return min(together, apart, key=busiest)
+    max_group_tokens = min(rules.max_tokens, sum(lengths) // num_ranks)
+    grouped = _partition(spans, max_group_tokens, rules, partial(assign, num_ranks=num_ranks))
+    return min(grouped, ungrouped, key=max_load)
 
 
-def _dealt(
+def _partition(
     spans: Sequence[TokenSpan],
-    most: int,
+    max_group_tokens: int,
     rules: PackingRules,
-    deal: Callable[[Sequence[int]], list[list[int]]],
+    split_by_length: Callable[[Sequence[int]], list[list[int]]],
 ) -> list[list[int]]:
-    """Indices of spans as `deal` parts them by length, a group of at most `most` tokens counting as one."""
-    units = groups(spans, most) if rules.share_prefixes else [[i] for i in range(len(spans))]
-    parts = deal([sum(num_inputs(spans[i]) for i in unit) for unit in units])
+    """Partition span indices by length, treating each prefix-sharing group as a single item."""
+    units = (
+        groups(spans, max_group_tokens)
+        if rules.share_prefixes
+        else [[i] for i in range(len(spans))]
+    )
+    parts = split_by_length([sum(num_inputs(spans[i]) for i in unit) for unit in units])
     return [sorted(i for unit in part for i in units[unit]) for part in parts]
 
 
 def micro_batches(
     samples: Sequence[Sample], indices: Sequence[int], rules: PackingRules
 ) -> list[MicroBatch]:
-    """Pack `samples[i]` for i in `indices`; `sample_ids` are these i.
+    """Pack `samples[i]` for each i in `indices`. The micro-batches' `sample_ids` are these indices.
 
-    A sample without scored tokens is left out. Raises `ValueError` for one that scores its first
-    token or more.
+    Samples without scored tokens are skipped. Raises `ValueError` if a sample scores its first
+    token or has more scored tokens than tokens.
     """
     for index in indices:
         check_span(samples[index].span)
     scored = [i for i in indices if samples[i].span.num_scored]
     if rules.cp > 1:
-        return [_own_part(_packed([samples[i]], [i], rules), rules) for i in scored]
-    spans, most = [samples[i].span for i in scored], rules.max_tokens
+        return [
+            _context_parallel_slice(_pack_samples([samples[i]], [i], rules), rules) for i in scored
+        ]
+    spans = [samples[i].span for i in scored]
+    max_tokens = rules.max_tokens
     batches = []
-    for own in _dealt(spans, most, rules, partial(pack, max_tokens=most)):
-        ids = [scored[i] for i in own]
-        packed = partial(_packed, [samples[i] for i in ids], ids)
+    for members in _partition(spans, max_tokens, rules, partial(pack, max_tokens=max_tokens)):
+        ids = [scored[i] for i in members]
+        packed = partial(_pack_samples, [samples[i] for i in ids], ids)
         if rules.share_prefixes and len(ids) > 1:
             batches.append(share_prefixes(packed(replace(rules, multiple=1)), rules.multiple))
         else:
@@ -125,26 +139,26 @@ def micro_batches(
 
 
 def empty_micro_batch(rules: PackingRules) -> MicroBatch:
-    """A few padding tokens without a row: what a rank without work sends through the model."""
+    """Return a padding-only micro-batch, which an idle rank runs through the model."""
     span = TokenSpan(token_ids_N=np.full(2, PAD_ID, dtype=np.int32), num_scored=0)
-    batch = _packed([unweighted(span)], [0], rules)
+    batch = _pack_samples([unweighted(span)], [0], rules)
     batch = replace(batch, sample_ids=(), rows_per_sample=())
-    return _own_part(batch, rules) if rules.cp > 1 else batch
+    return _context_parallel_slice(batch, rules) if rules.cp > 1 else batch
 
 
 def unweighted(span: TokenSpan, top_k: TopK | None = None) -> Sample:
-    """A span that is only scored."""
+    """Wrap a span in a sample with zero weights, for scoring only."""
     zeros_R = np.zeros(span.num_scored, dtype=np.float32)
     return Sample(span=span, weights_R=zeros_R, top_k=top_k)
 
 
 def num_inputs(span: TokenSpan) -> int:
-    """Tokens of a span that enter the model."""
+    """Return the number of a span's tokens that are fed to the model."""
     return len(span.token_ids_N) - 1
 
 
 def check_span(span: TokenSpan) -> None:
-    """Raise `ValueError` if the scored tail holds the first token, which nothing predicts."""
+    """Raise `ValueError` if the scored tokens include the first one, which has no prediction."""
     if not 0 <= span.num_scored <= num_inputs(span):
         raise ValueError(
             f"num_scored: found {span.num_scored} in a span of {len(span.token_ids_N)} tokens, "
@@ -152,11 +166,11 @@ def check_span(span: TokenSpan) -> None:
         )
 
 
-def _packed(samples: Sequence[Sample], ids: Sequence[int], rules: PackingRules) -> MicroBatch:
-    """All sequences behind each other and the padding as one more."""
+def _pack_samples(samples: Sequence[Sample], ids: Sequence[int], rules: PackingRules) -> MicroBatch:
+    """Concatenate the sequences into a micro-batch, with the padding as an extra sequence."""
     spans = [sample.span for sample in samples]
     lengths = [num_inputs(span) for span in spans]
-    # A context-parallel rank holds two chunks of each sequence, so chunks are equally long.
+    # Each context-parallel rank holds two chunks of the sequence, and all must be equally long.
     multiple = rules.multiple * (2 * rules.cp if rules.cp > 1 else 1)
     padded = math.ceil(max(sum(lengths), MIN_TOKENS) / multiple) * multiple
     if missing := padded - sum(lengths):
@@ -168,7 +182,7 @@ def _packed(samples: Sequence[Sample], ids: Sequence[int], rules: PackingRules) 
         token_ids_T=_int64(tokens),
         position_ids_T=_int64([np.arange(length) for length in lengths]),
         cu_seqlens=torch.tensor([0, *np.cumsum(lengths)], dtype=torch.int32),
-        rows_W=_int64([*_tails(spans, lengths)]),
+        rows_W=_int64([*_scored_positions(spans, lengths)]),
         targets_W=_int64(
             [span.token_ids_N[len(span.token_ids_N) - span.num_scored :] for span in spans]
         ),
@@ -186,7 +200,7 @@ def _packed(samples: Sequence[Sample], ids: Sequence[int], rules: PackingRules) 
 
 
 def _routing(spans: Sequence[TokenSpan], num_tokens: int) -> torch.Tensor | None:
-    """The recorded routing of all sequences, where any has one."""
+    """Concatenate the sequences' recorded MoE routing, or return None if none has any."""
     shapes = {span.routing_NLE.shape[1:] for span in spans if span.routing_NLE is not None}
     if not shapes:
         return None
@@ -202,21 +216,21 @@ def _routing(spans: Sequence[TokenSpan], num_tokens: int) -> torch.Tensor | None
 
 
 def _known(samples: Sequence[Sample]) -> torch.Tensor | None:
-    found = [sample.known_RM for sample in samples if sample.known_RM is not None]
-    assert len(found) in (0, len(samples))
-    return _float32(found) if found else None
+    arrays = [sample.known_RM for sample in samples if sample.known_RM is not None]
+    assert len(arrays) in (0, len(samples))
+    return _float32(arrays) if arrays else None
 
 
 def _divergence_weights(samples: Sequence[Sample]) -> torch.Tensor | None:
-    found = [sample.divergence_weights_R for sample in samples]
-    if all(weights_R is None for weights_R in found):
+    weights = [sample.divergence_weights_R for sample in samples]
+    if all(weights_R is None for weights_R in weights):
         return None
     zeros = [np.zeros(sample.span.num_scored) for sample in samples]
-    return _float32([zeros[i] if w_R is None else w_R for i, w_R in enumerate(found)])
+    return _float32([zeros[i] if w_R is None else w_R for i, w_R in enumerate(weights)])
 
 
 def _branches(samples: Sequence[Sample]) -> dict[str, torch.Tensor]:
-    """Which rows are of each branch's samples."""
+    """Return a boolean mask over the rows for each branch."""
     names = dict.fromkeys(sample.branch for sample in samples if sample.branch is not None)
     lengths = torch.tensor([sample.span.num_scored for sample in samples])
     return {
@@ -226,7 +240,7 @@ def _branches(samples: Sequence[Sample]) -> dict[str, torch.Tensor]:
 
 
 def _top_k(samples: Sequence[Sample]) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-    """The rows' K ids and log-probabilities, where any sequence of the micro-batch has them."""
+    """Return the rows' top-k IDs and log-probs, or Nones if no sample has any."""
     sizes = {sample.top_k.ids_RK.shape[1] for sample in samples if sample.top_k}
     if not sizes:
         return None, None
@@ -240,79 +254,83 @@ def _top_k(samples: Sequence[Sample]) -> tuple[torch.Tensor | None, torch.Tensor
 
 
 def _teachers(samples: Sequence[Sample]) -> dict[str, TeacherRows]:
-    """Each teacher's hidden states, in the rows where they count."""
+    """Gather each teacher's hidden states at the rows with a nonzero divergence weight."""
     rows: dict[str, list[torch.Tensor]] = {}
     hidden: dict[str, list[torch.Tensor]] = {}
     start = 0
     for sample in samples:
         if sample.teacher is not None and sample.hidden_RD is not None:
             assert sample.divergence_weights_R is not None
-            counting_S = torch.from_numpy(sample.divergence_weights_R.nonzero()[0])
-            rows.setdefault(sample.teacher, []).append(start + counting_S)
-            hidden.setdefault(sample.teacher, []).append(sample.hidden_RD[counting_S])
+            active_S = torch.from_numpy(sample.divergence_weights_R.nonzero()[0])
+            rows.setdefault(sample.teacher, []).append(start + active_S)
+            hidden.setdefault(sample.teacher, []).append(sample.hidden_RD[active_S])
         start += sample.span.num_scored
-    found = {
+    teachers = {
         name: TeacherRows(rows_S=torch.cat(rows[name]), hidden_SD=torch.cat(hidden[name]))
         for name in rows
     }
-    return {name: teacher for name, teacher in found.items() if len(teacher.rows_S)}
+    return {name: teacher for name, teacher in teachers.items() if len(teacher.rows_S)}
 
 
-def _tails(spans: Sequence[TokenSpan], lengths: Sequence[int]) -> Iterator[npt.NDArray[np.int64]]:
-    """Packed positions of each span's last `num_scored` inputs."""
+def _scored_positions(
+    spans: Sequence[TokenSpan], lengths: Sequence[int]
+) -> Iterator[npt.NDArray[np.int64]]:
+    """Yield the packed positions of each span's last `num_scored` inputs."""
     ends = np.cumsum(lengths)
     for span, end in zip(spans, ends, strict=False):
         yield np.arange(end - span.num_scored, end)
 
 
-def _own_part(batch: MicroBatch, rules: PackingRules) -> MicroBatch:
-    """One context-parallel rank's chunks of a micro-batch with one sequence, and its rows there.
+def _context_parallel_slice(batch: MicroBatch, rules: PackingRules) -> MicroBatch:
+    """Return this context-parallel rank's share of a single-sequence micro-batch.
 
-    Of 2 cp chunks rank r holds r and 2 cp - 1 - r, in this order: Megatron's split.
+    As in Megatron, the sequence is split into 2 * cp chunks, and rank r holds chunks r and 2 * cp -
+    1 - r, in that order.
     """
     chunks = torch.arange(len(batch.token_ids_T)).chunk(2 * rules.cp)
-    own = torch.cat([chunks[rules.cp_rank], chunks[2 * rules.cp - 1 - rules.cp_rank]])
-    local = torch.full_like(batch.token_ids_T, -1)
-    local[own] = torch.arange(len(own))
-    rows = local[batch.rows_W]
-    mine = rows >= 0
-    num_rows = int(mine.sum())
+    positions = torch.cat([chunks[rules.cp_rank], chunks[2 * rules.cp - 1 - rules.cp_rank]])
+    local_index = torch.full_like(batch.token_ids_T, -1)
+    local_index[positions] = torch.arange(len(positions))
+    rows = local_index[batch.rows_W]
+    is_local_W = rows >= 0
+    num_rows = int(is_local_W.sum())
 
-    def cut(values: torch.Tensor | None) -> torch.Tensor | None:
-        return None if values is None else values[mine]
+    def select(values: torch.Tensor | None) -> torch.Tensor | None:
+        return None if values is None else values[is_local_W]
 
     return replace(
         batch,
-        token_ids_T=batch.token_ids_T[own],
-        # The padding continues the sequence: nobody before it attends to it.
-        position_ids_T=own,
+        token_ids_T=batch.token_ids_T[positions],
+        # Padding can be treated as part of the sequence, because attention is causal.
+        position_ids_T=positions,
         cu_seqlens=batch.cu_seqlens[[0, -1]],
-        rows_W=rows[mine],
-        targets_W=batch.targets_W[mine],
-        weights_W=batch.weights_W[mine],
-        known_WM=cut(batch.known_WM),
-        divergence_weights_W=cut(batch.divergence_weights_W),
-        teachers=_own_teachers(batch.teachers, mine),
-        top_ids_WK=cut(batch.top_ids_WK),
-        top_logprobs_WK=cut(batch.top_logprobs_WK),
+        rows_W=rows[is_local_W],
+        targets_W=batch.targets_W[is_local_W],
+        weights_W=batch.weights_W[is_local_W],
+        known_WM=select(batch.known_WM),
+        divergence_weights_W=select(batch.divergence_weights_W),
+        teachers=_local_teacher_rows(batch.teachers, is_local_W),
+        top_ids_WK=select(batch.top_ids_WK),
+        top_logprobs_WK=select(batch.top_logprobs_WK),
         rows_per_sample=(num_rows,) if batch.sample_ids else (),
-        branches={name: rows_W[mine] for name, rows_W in batch.branches.items()},
-        routing_TLE=None if batch.routing_TLE is None else batch.routing_TLE[own],
+        branches={name: rows_W[is_local_W] for name, rows_W in batch.branches.items()},
+        routing_TLE=None if batch.routing_TLE is None else batch.routing_TLE[positions],
     )
 
 
-def _own_teachers(
-    teachers: Mapping[str, TeacherRows], mine_W: torch.Tensor
+def _local_teacher_rows(
+    teachers: Mapping[str, TeacherRows], is_local_W: torch.Tensor
 ) -> dict[str, TeacherRows]:
-    """The rows that this rank has, counted among its own."""
-    places_W = mine_W.cumsum(0) - 1
-    found = {}
+    """Keep the teacher rows that are on this rank, and renumber them with local row indices."""
+    local_rows_W = is_local_W.cumsum(0) - 1
+    local = {}
     for name, teacher in teachers.items():
-        kept_S = mine_W[teacher.rows_S]
-        if kept_S.any():
-            rows_S, hidden_SD = places_W[teacher.rows_S[kept_S]], teacher.hidden_SD[kept_S]
-            found[name] = TeacherRows(rows_S=rows_S, hidden_SD=hidden_SD)
-    return found
+        is_local_S = is_local_W[teacher.rows_S]
+        if is_local_S.any():
+            rows_S = local_rows_W[teacher.rows_S[is_local_S]]
+            hidden_SD = teacher.hidden_SD[is_local_S]
+            local[name] = TeacherRows(rows_S=rows_S, hidden_SD=hidden_SD)
+    return local
 
 
 def _float32(arrays: Sequence[npt.NDArray[np.floating]]) -> torch.Tensor:

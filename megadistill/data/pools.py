@@ -37,7 +37,7 @@ class PromptPool:
     train: Sequence[Prompt]
     heldout: Sequence[Prompt]
     num_dropped: int
-    """Number of records that were too long, even when cut to one turn or because of their answer."""
+    """Number of records that were too long, even as a single turn, or with their answer."""
     seed: int
     num_unusable: int = 0
     """Number of records that the tokenizer or its chat template rejected."""

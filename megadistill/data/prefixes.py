@@ -1,7 +1,10 @@
-"""What sequences of a micro-batch begin with alike, a system prompt or a whole prompt, goes through the model once.
+"""Prefix sharing: computes a prefix that several sequences in a micro-batch share only once.
 
-A token's hidden states depend on nothing behind it, so that those of equal prefixes are equal. Attention alone sees
-the sequences whole (`megatron/self_attention.py`). Shape legend: A tokens of all sequences, T those that are computed.
+The shared prefix may be a system prompt or a whole prompt. In a causal model, a token's hidden
+states do not depend on later tokens, so equal prefixes have equal hidden states. Only attention
+sees the expanded sequences (`megatron/layers/self_attention.py`).
+
+Shape legend: A tokens of all sequences, T tokens that are computed.
 """
 
 from collections.abc import Sequence
@@ -16,23 +19,23 @@ from megadistill.types import Int64Array, MicroBatch, TokenSpan
 
 
 def groups(spans: Sequence[TokenSpan], max_tokens: int) -> list[list[int]]:
-    """Indices of spans that shall stay together: responses to one prompt, as many as `max_tokens` inputs allow."""
-    found: list[list[int]] = []
-    newest: dict[bytes, tuple[list[int], int]] = {}
+    """Group the indices of spans with the same prompt, up to `max_tokens` inputs per group."""
+    result: list[list[int]] = []
+    open_groups: dict[bytes, tuple[list[int], int]] = {}
     for index, span in enumerate(spans):
         size = len(span.token_ids_N)
         prompt = span.token_ids_N[: size - span.num_scored].tobytes()
-        group, load = newest.get(prompt, ([], 0))
+        group, load = open_groups.get(prompt, ([], 0))
         if not group or load + size - 1 > max_tokens:
             group, load = [], 0
-            found.append(group)
+            result.append(group)
         group.append(index)
-        newest[prompt] = group, load + size - 1
-    return found
+        open_groups[prompt] = group, load + size - 1
+    return result
 
 
 def num_computed(spans: Sequence[TokenSpan], max_tokens: int) -> int:
-    """Tokens that go through the model where each of the `groups` has its prompt once."""
+    """Count the tokens that are computed if each of the `groups` computes its prompt once."""
     return sum(
         len(spans[first].token_ids_N) - 1 + sum(spans[other].num_scored for other in others)
         for first, *others in groups(spans, max_tokens)
@@ -40,13 +43,16 @@ def num_computed(spans: Sequence[TokenSpan], max_tokens: int) -> int:
 
 
 def num_repeated(spans: Sequence[TokenSpan]) -> int:
-    """Tokens that sharing would save if all `spans` lay in one micro-batch."""
+    """Count the tokens that prefix sharing would save if all `spans` were in one micro-batch."""
     prompts = [span.token_ids_N[: -span.num_scored - 1, None] for span in spans]
     return sum(starmap(_num_common, pairwise(sorted(prompts, key=np.ndarray.tobytes))))
 
 
 def share_prefixes(batch: MicroBatch, multiple: int) -> MicroBatch:
-    """A micro-batch without padding, less the tokens that it repeats, padded to a `multiple` by one more sequence."""
+    """Remove repeated prefix tokens from an unpadded micro-batch, then pad it to `multiple`.
+
+    The padding forms an extra sequence.
+    """
     originals_A = _originals(batch)
     size = len(originals_A)
     missing = -len(np.unique(originals_A)) % multiple
@@ -68,9 +74,9 @@ def share_prefixes(batch: MicroBatch, multiple: int) -> MicroBatch:
 
 
 def _originals(batch: MicroBatch) -> Int64Array:
-    """Of each token the place of the one that is computed for it. Rows stand for themselves."""
+    """Map each token to the position computed in its place. Scored rows map to themselves."""
     inputs = batch.token_ids_T[:, None].numpy()
-    if batch.routing_TLE is not None:  # with other experts a token is another
+    if batch.routing_TLE is not None:  # Tokens routed to different experts cannot be shared.
         inputs = np.hstack([inputs, batch.routing_TLE.flatten(1).numpy()])
     bounds = pairwise(batch.cu_seqlens.tolist())
     prompts = [
@@ -78,14 +84,14 @@ def _originals(batch: MicroBatch) -> Int64Array:
         for (start, end), num_rows in zip(bounds, batch.rows_per_sample, strict=True)
     ]
     originals_A = np.arange(len(inputs))
-    # In a dictionary's order a prompt has most in common with the one before it.
-    for before, own in pairwise(sorted(prompts, key=lambda prompt: inputs[prompt].tobytes())):
-        common = _num_common(inputs[before], inputs[own])
-        originals_A[own][:common] = originals_A[before][:common]
+    # In lexicographic order, no earlier prompt shares a longer prefix than the previous one.
+    for previous, current in pairwise(sorted(prompts, key=lambda prompt: inputs[prompt].tobytes())):
+        common = _num_common(inputs[previous], inputs[current])
+        originals_A[current][:common] = originals_A[previous][:common]
     return originals_A
 
 
 def _num_common(first: np.ndarray, second: np.ndarray) -> int:
-    """Rows that two matrices begin with alike."""
-    most = min(len(first), len(second))
-    return int((first[:most] == second[:most]).all(1).cumprod().sum())
+    """Count the leading rows that two matrices have in common."""
+    length = min(len(first), len(second))
+    return int((first[:length] == second[:length]).all(1).cumprod().sum())

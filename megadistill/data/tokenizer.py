@@ -1,7 +1,7 @@
-"""A model's tokenizer, and a chat as the token ids that the model reads.
+"""Loads tokenizers and converts chats and text to token IDs.
 
-Control tokens, such as the end of a turn, come from chat templates alone: what looks like one in a
-prompt or an answer is text.
+Control tokens, such as end-of-turn, may come only from the chat template. Text in a prompt or an
+answer that looks like a control token is tokenized as ordinary text.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 PRIVATE = 0xF0000
-"""First of the characters that mean nothing; some stand for texts of control tokens in a chat."""
+"""First private-use code point. These stand in for control-token text while a chat is rendered."""
 
 
-ONLY_CONTROL = "found the text {!r}, which the tokenizer can only read as a control token"
+ONLY_CONTROL = "the text contains {!r}, which the tokenizer can only read as a control token"
 
 
 class UnreadableTextError(ValueError):
-    """A chat that its template refuses, or a text that the tokenizer cannot read as text."""
+    """The chat template rejected a chat, or some text can only be tokenized as a control token."""
 
 
 def load_tokenizer(model: str | Path) -> PreTrainedTokenizerBase:
-    """Load the tokenizer of a model, named as in a configuration.
+    """Load the tokenizer of a model, given its path or name as in a config.
 
-    Raises `ValueError` if it cannot be read or has ids for which the model has no embedding, and
+    Raises `ValueError` if it cannot be read or has IDs for which the model has no embedding, and
     `ImportError` if a library that it needs fails to import.
     """
     with explained_imports():
@@ -51,32 +51,31 @@ def load_tokenizer(model: str | Path) -> PreTrainedTokenizerBase:
         raise
     except Exception as error:  # the Rust tokenizers library raises nothing narrower
         raise ValueError(
-            f"{directory}: its tokenizer cannot be read: {error}; download it again, or install the "
-            "transformers version that its config.json names"
+            f"{directory}: its tokenizer cannot be read: {error}. Download it again, or install "
+            "the transformers version given in its config.json."
         ) from error
     check_ids(directory, tokenizer.get_vocab())
     return tokenizer
 
 
 def special_tokens(tokenizer: PreTrainedTokenizerBase) -> list[str]:
-    """Texts that the tokenizer reads as something other than text, such as the end of a turn."""
-    return list(_controls(tokenizer).values())
+    """Return the text of the tokenizer's control tokens, such as end-of-turn."""
+    return list(_control_tokens(tokenizer).values())
 
 
 def text_ids(
     text: str, tokenizer: PreTrainedTokenizerBase, *, add_special_tokens: bool = False
 ) -> list[int]:
-    """Token ids of a text, in which no control token is but those that the tokenizer adds.
+    """Tokenize text so that it yields no control tokens, except those the tokenizer itself adds.
 
-    Raises `UnreadableTextError` where the tokenizer reads a part of the text as nothing else.
+    Raises `UnreadableTextError` if part of the text can only be tokenized as a control token.
     """
-    controls = _controls(tokenizer)
-    found = [control for control in controls.values() if control in text]
-    # Any, because tokenizers take switches of their own.
-    switches: dict[str, Any] = {"split_special_tokens": True} if found else {}
-    if found and controls.keys() & tokenizer.encode(text, add_special_tokens=False, **switches):
-        raise UnreadableTextError(ONLY_CONTROL.format(*found))
-    ids: list[int] = tokenizer.encode(text, add_special_tokens=add_special_tokens, **switches)
+    controls = _control_tokens(tokenizer)
+    present = [control for control in controls.values() if control in text]
+    kwargs: dict[str, Any] = {"split_special_tokens": True} if present else {}
+    if present and controls.keys() & tokenizer.encode(text, add_special_tokens=False, **kwargs):
+        raise UnreadableTextError(ONLY_CONTROL.format(*present))
+    ids: list[int] = tokenizer.encode(text, add_special_tokens=add_special_tokens, **kwargs)
     return ids
 
 
@@ -86,114 +85,124 @@ def chat_ids(
     enable_thinking: bool | None = None,
     date: datetime.date | None = None,
 ) -> list[int]:
-    """Token ids up to where the answer is to begin; a last assistant turn is its beginning.
+    """Apply the chat template and return the token IDs up to where generation starts.
 
-    `date` is what the template takes for today. Raises `UnreadableTextError`.
+    A final assistant message is treated as a prefill. `date` overrides the current date in the
+    template. Raises `UnreadableTextError`.
     """
-    opened = messages[-1]["role"] == "assistant"
-    # `Any`, because the method has many other keyword arguments, of many types.
-    switches: dict[str, Any] = {
-        "add_generation_prompt": not opened,
-        "continue_final_message": opened,
+    has_prefill = messages[-1]["role"] == "assistant"
+    kwargs: dict[str, Any] = {
+        "add_generation_prompt": not has_prefill,
+        "continue_final_message": has_prefill,
     }
     if enable_thinking is not None:
-        switches["enable_thinking"] = enable_thinking
+        kwargs["enable_thinking"] = enable_thinking
     if date is not None:
-        switches["strftime_now"] = date.strftime
-    whole = "".join(message["content"] for message in messages)
-    found = [control for control in special_tokens(tokenizer) if control in whole]
-    if not found:
-        text = _rendered(messages, tokenizer, **switches)
+        kwargs["strftime_now"] = date.strftime
+    all_text = "".join(message["content"] for message in messages)
+    present = [control for control in special_tokens(tokenizer) if control in all_text]
+    if not present:
+        text = _render_chat(messages, tokenizer, **kwargs)
         ids: list[int] = tokenizer.encode(text, add_special_tokens=False)
         return ids
-    unused = (chr(code) for code in count(PRIVATE) if chr(code) not in whole)
-    marks = dict(zip(unused, sorted(found, key=len, reverse=True), strict=False))
-    text = _rendered([_marked(message, marks) for message in messages], tokenizer, **switches)
-    return _ids_with_marks(text, marks, tokenizer)
+    unused = (chr(code) for code in count(PRIVATE) if chr(code) not in all_text)
+    placeholders = dict(zip(unused, sorted(present, key=len, reverse=True), strict=False))
+    text = _render_chat(
+        [_insert_placeholders(message, placeholders) for message in messages], tokenizer, **kwargs
+    )
+    return _encode_with_placeholders(text, placeholders, tokenizer)
 
 
 def answer_opening(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None = None) -> str:
-    """The last few tokens before an answer begins, such as those that open a thought."""
+    """Return the last few tokens of the generation prompt, which may open a thinking block."""
     prompt = chat_ids([{"role": "user", "content": "?"}], tokenizer, enable_thinking)
     return str(tokenizer.decode(prompt[-8:]))
 
 
 def answer_end(tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
-    """What ends an answer in a rendered chat: mostly one control token.
+    """Return the tokens that end an assistant turn, usually a single control token.
 
-    The tokenizer's own end token where there is no template, or it has none behind an answer. Raises
-    `ValueError` when the tokenizer has none either.
+    Falls back to the EOS token if there is no chat template or it puts no control token after an
+    answer. Raises `ValueError` if the tokenizer has no EOS token.
     """
     if not isinstance(tokenizer.eos_token_id, int):
         raise ValueError(
-            f"student: its tokenizer has no end token (found {tokenizer.eos_token_id})"
+            f"student: its tokenizer has no end token (eos_token_id is {tokenizer.eos_token_id}). "
+            "Set eos_token in its tokenizer_config.json."
         )
     return _turn_end(tokenizer, str(tokenizer.chat_template)) or (tokenizer.eos_token_id,)
 
 
 @lru_cache(maxsize=8)
-def _controls(tokenizer: PreTrainedTokenizerBase) -> dict[int, str]:
-    """Id -> text of each token that is no text."""
+def _control_tokens(tokenizer: PreTrainedTokenizerBase) -> dict[int, str]:
+    """Map the ID of each control token to its text."""
     return {
-        number: str(token.content)
-        for number, token in tokenizer.added_tokens_decoder.items()
-        if token.special and number != tokenizer.unk_token_id
+        token_id: str(token.content)
+        for token_id, token in tokenizer.added_tokens_decoder.items()
+        if token.special and token_id != tokenizer.unk_token_id
     }
 
 
 @lru_cache(maxsize=8)
 def _turn_end(tokenizer: PreTrainedTokenizerBase, template: str) -> tuple[int, ...]:
-    """Token ids behind an answer up to the first control token; none where there is no such."""
+    """Return the IDs that follow an answer, through the first control token, or () if none."""
     answer = "megadistill"
     chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": answer}]
     try:
-        text = _rendered(chat, tokenizer)
-    except ValueError:  # there is no template, or it has no such chats
+        text = _render_chat(chat, tokenizer)
+    except ValueError:  # There is no template, or it rejects this chat.
         return ()
     ids = tokenizer.encode(text.rpartition(answer)[2], add_special_tokens=False)
-    ends = [at for at, number in enumerate(ids) if number in _controls(tokenizer)]
+    ends = [index for index, token_id in enumerate(ids) if token_id in _control_tokens(tokenizer)]
     return tuple(ids[: ends[0] + 1]) if answer in text and ends else ()
 
 
-def _rendered(
-    messages: Sequence[Message], tokenizer: PreTrainedTokenizerBase, **switches: Any
+def _render_chat(
+    messages: Sequence[Message], tokenizer: PreTrainedTokenizerBase, **kwargs: Any
 ) -> str:
     try:
         return str(
             tokenizer.apply_chat_template(
-                [dict(message) for message in messages], tokenize=False, **switches
+                [dict(message) for message in messages], tokenize=False, **kwargs
             )
         )
     except jinja2.TemplateError as error:
         raise UnreadableTextError(f"refused by the chat template: {error}") from None
 
 
-def _marked(message: Message, marks: Mapping[str, str]) -> Message:
-    """The message with a mark for each text of a control token."""
+def _insert_placeholders(message: Message, placeholders: Mapping[str, str]) -> Message:
+    """Replace the text of each control token in a message with its placeholder."""
     content = message["content"]
-    for mark, control in marks.items():
-        content = content.replace(control, mark)
+    for placeholder, control in placeholders.items():
+        content = content.replace(control, placeholder)
     return {**message, "content": content}
 
 
-def _ids_with_marks(
-    text: str, marks: Mapping[str, str], tokenizer: PreTrainedTokenizerBase
+def _encode_with_placeholders(
+    text: str, placeholders: Mapping[str, str], tokenizer: PreTrainedTokenizerBase
 ) -> list[int]:
-    """Token ids of a rendered chat; what lies between control tokens and has a mark is read anew."""
-    if not tokenizer.is_fast:  # it does not say where in a text its tokens lie
-        raise UnreadableTextError(ONLY_CONTROL.format(*marks.values()))
+    """Tokenize a rendered chat, restoring its placeholders as ordinary text.
+
+    Each segment between two control tokens is tokenized again if it contains a placeholder.
+    """
+    if not tokenizer.is_fast:  # Slow tokenizers do not report token offsets.
+        raise UnreadableTextError(ONLY_CONTROL.format(*placeholders.values()))
     encoded = tokenizer(text, add_special_tokens=False, return_offsets_mapping=True)
-    ids, places = encoded["input_ids"], [*encoded["offset_mapping"], (len(text), len(text))]
-    controls = [at for at, number in enumerate(ids) if number in _controls(tokenizer)]
-    meant = {ord(mark): control for mark, control in marks.items()}
+    ids = encoded["input_ids"]
+    offsets = [*encoded["offset_mapping"], (len(text), len(text))]
+    controls = [
+        index for index, token_id in enumerate(ids) if token_id in _control_tokens(tokenizer)
+    ]
+    restore = {ord(placeholder): control for placeholder, control in placeholders.items()}
     result: list[int] = []
-    first, begin = 0, 0
-    for at in (*controls, len(ids)):
-        between = text[begin : places[at][0]]
-        if marks.keys().isdisjoint(between):
-            result += ids[first:at]
+    token_start = char_start = 0
+    for index in (*controls, len(ids)):
+        segment = text[char_start : offsets[index][0]]
+        if placeholders.keys().isdisjoint(segment):
+            result += ids[token_start:index]
         else:
-            result += text_ids(between.translate(meant), tokenizer)
-        result += ids[at : at + 1]
-        first, begin = at + 1, places[at][1]
+            result += text_ids(segment.translate(restore), tokenizer)
+        result += ids[index : index + 1]
+        token_start = index + 1
+        char_start = offsets[index][1]
     return result

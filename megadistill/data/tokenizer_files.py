@@ -1,4 +1,4 @@
-"""The files of a model's tokenizer: what can be said of them without the library that reads them."""
+"""Inspects and validates a model's tokenizer files without importing transformers."""
 
 import math
 from collections.abc import Collection, Mapping
@@ -11,65 +11,68 @@ from megadistill.resolve import check_content, read_settings, read_text
 
 TOKENIZER = "tokenizer.json"
 OLDER = ("tokenizer.model", "vocab.json", "vocab.txt")
-"""What the library makes one from."""
+"""Legacy vocabulary files, from which transformers can build a tokenizer."""
 DEFAULT = "default"
-"""Name of the chat template that is taken unasked, where there are several."""
+"""Name of the chat template that transformers uses when a model has several."""
 
 
 def check_ids(directory: Path, vocabulary: Mapping[str, int]) -> None:
-    """Raise `ValueError` when a token has an id beyond the rows of the model's embedding.
+    """Raise `ValueError` if a token ID is out of range for the model's embedding.
 
-    A control token that no chat has does no harm: Gemma 3's text models have one for images.
+    Control tokens that chats never use are allowed. Gemma 3's text models have one for images.
     """
     size = read_settings(directory / "config.json").get("vocab_size") or math.inf
-    beyond = {token for token, number in vocabulary.items() if number >= size}
-    if beyond and (beyond := beyond - unused_tokens(directory, controls=True)):
+    out_of_range = {token for token, token_id in vocabulary.items() if token_id >= size}
+    if out_of_range and (out_of_range := out_of_range - unused_tokens(directory, controls=True)):
         raise ValueError(
-            f"{directory}: its tokenizer has {len(beyond)} ids beyond the {size} rows of the "
-            f"embedding (vocab_size), e.g. of {min(beyond)!r}; resize the embedding or remove the tokens"
+            f"{directory}: its tokenizer has {len(out_of_range)} ids beyond the {size} rows of the "
+            f"embedding (vocab_size), such as that of {min(out_of_range)!r}. Resize the embedding "
+            "or remove these tokens."
         )
 
 
 def check_same(
     vocabulary: Mapping[str, int], expected: Mapping[str, int], unused: Collection[str] = ()
 ) -> None:
-    """Raise `ValueError` unless a teacher knows every token of the student's by the same id.
+    """Raise `ValueError` unless a teacher's vocabulary gives every student token the same ID.
 
-    It may lack those that are `unused`, and have more.
+    The teacher may lack the `unused` tokens and may have additional ones.
     """
     absent = {token for token in unused if token not in vocabulary}
     if differing := sorted(
         token
-        for token, number in expected.items()
-        if token not in absent and vocabulary.get(token) != number
+        for token, token_id in expected.items()
+        if token not in absent and vocabulary.get(token) != token_id
     ):
         examples = ", ".join(
             f"{token!r} ({expected[token]}, {vocabulary.get(token, 'unknown')})"
             for token in differing[:5]
         )
         raise ValueError(
-            f"{len(differing)} tokens have another id than in the student's tokenizer "
-            f"(0 allowed), e.g. {examples}"
+            f"{len(differing)} tokens have a different id than in the student's tokenizer, for "
+            f"example (student id, teacher id): {examples}. Use a teacher that shares the "
+            "student's tokenizer."
         )
 
 
 def unused_tokens(directory: Path, *, controls: bool = False) -> set[str]:
-    """Tokens that were added to a vocabulary and are neither the end token nor in the chat template.
+    """Return the added tokens that are not the EOS token and do not appear in a chat template.
 
-    With `controls` only those that no text becomes.
+    With `controls`, return only control tokens, which ordinary text never produces.
     """
     tokens = read_settings(directory / TOKENIZER).get("added_tokens", ())
     added = {token["content"] for token in tokens if not controls or token["special"]}
-    end = read_settings(directory / "tokenizer_config.json").get("eos_token")
-    named = [end["content"] if isinstance(end, dict) else str(end)]
-    named += _templates(directory).values()
-    return {token for token in added if not any(token in text for text in named)}
+    eos = read_settings(directory / "tokenizer_config.json").get("eos_token")
+    uses = [eos["content"] if isinstance(eos, dict) else str(eos)]
+    uses += _templates(directory).values()
+    return {token for token in added if not any(token in text for text in uses)}
 
 
 def read_vocabulary(directory: Path) -> dict[str, int]:
-    """Token -> id; empty for tokenizers of older kinds, of which nothing is known.
+    """Read the token-to-ID mapping. It is empty for legacy tokenizers, which are not inspected.
 
-    Raises `ValueError` when there is no tokenizer, its file is not whole, or the model has fewer ids.
+    Raises `ValueError` if there is no tokenizer, its file is incomplete, or it has IDs that the
+    model lacks.
     """
     file = directory / TOKENIZER
     if not file.exists():
@@ -77,43 +80,45 @@ def read_vocabulary(directory: Path) -> dict[str, int]:
             for file in older:
                 check_content(file, "a tokenizer")
             return {}
-        raise ValueError(f"{directory}: found no {TOKENIZER}, expected the files of a tokenizer")
-    found = read_settings(file)
-    pieces = found.get("model", {}).get("vocab", {})
-    if isinstance(pieces, list):  # of pairs, each with its weight
-        pieces = {piece: number for number, (piece, _) in enumerate(pieces)}
-    added = {token["content"]: token["id"] for token in found.get("added_tokens", ())}
+        raise ValueError(
+            f"{directory}: found no {TOKENIZER}. Add the model's tokenizer files to this directory."
+        )
+    contents = read_settings(file)
+    pieces = contents.get("model", {}).get("vocab", {})
+    if isinstance(pieces, list):  # Unigram models store (piece, score) pairs.
+        pieces = {piece: token_id for token_id, (piece, _) in enumerate(pieces)}
+    added = {token["content"]: token["id"] for token in contents.get("added_tokens", ())}
     vocabulary = {**pieces, **added}
     if not vocabulary:
-        raise ValueError(
-            f"{file}: found no vocabulary, expected tokens with ids; download it again"
-        )
+        raise ValueError(f"{file}: found no vocabulary. Download the file again.")
     check_ids(directory, vocabulary)
     return vocabulary
 
 
 def check_chat_template(directory: Path) -> None:
-    """Raise `ValueError` when there is none that is taken unasked, or one that is no template."""
+    """Raise `ValueError` if there is no default chat template, or a template has a syntax error."""
     templates = _templates(directory)
     if not templates.get(DEFAULT, "").strip():
-        others = f", only {sorted(templates)}, expected one called {DEFAULT}" if templates else ""
+        others = f" named {DEFAULT!r}, only {sorted(templates)}" if templates else ""
         raise ValueError(f"{directory} has no chat template{others}")
-    # transformers has a tag of its own, `generation`.
     for template in templates.values():
         try:
             jinja2.Environment(extensions=["jinja2.ext.loopcontrols"]).parse(template)
         except jinja2.TemplateSyntaxError as error:
+            # transformers defines a `generation` tag that plain Jinja does not know.
             if "generation" not in str(error):
-                raise ValueError(f"{directory}: its chat template is none: {error}") from None
+                raise ValueError(
+                    f"{directory}: its chat template is not valid Jinja: {error}"
+                ) from None
 
 
 def _templates(directory: Path) -> dict[str, str]:
-    """Name -> chat template, as transformers finds them: where there are files, they alone count."""
+    """Return the chat templates by name. As in transformers, template files override the config."""
     files = {DEFAULT: directory / "chat_template.jinja"}
     files |= {file.stem: file for file in directory.glob("additional_chat_templates/*.jinja")}
-    if found := {name: read_text(f, "a template") for name, f in files.items() if f.is_file()}:
-        return found
+    if texts := {name: read_text(f, "a template") for name, f in files.items() if f.is_file()}:
+        return texts
     setting: Any = read_settings(directory / "tokenizer_config.json").get("chat_template") or {}
     if isinstance(setting, str):
         return {DEFAULT: setting}
-    return {some["name"]: some["template"] for some in setting}
+    return {entry["name"]: entry["template"] for entry in setting}

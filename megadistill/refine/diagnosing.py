@@ -231,7 +231,7 @@ def embedding_figures(cases: pd.DataFrame, encoder: Encoder) -> Values:
 
 
 def mmd_figures(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
-    """Compute the MMD^2 from the raw and refined answers to the base model's, with one bandwidth."""
+    """Compute the MMD^2 from R to B and from F to B, with a shared kernel bandwidth."""
     bandwidth = stats.median_distance(np.concatenate([raw, refined, base]))
     before = stats.mmd2(raw, base, bandwidth)
     after = stats.mmd2(refined, base, bandwidth)

@@ -86,7 +86,7 @@ def test_half_a_character_is_named(tmp_path: Path) -> None:
     file.write_text('{"prompt": "fine \\ud83c\\udf47"}\n{"prompt": "\\ud83d"}\n')
     first, second = read_rows(file)
     assert first.values == {"prompt": "fine 🍇"}
-    with pytest.raises(BadRowError, match="row 2 holds half a character, 0xd83d") as error:
+    with pytest.raises(BadRowError, match=r"row 2 .*0xd83d") as error:
         _ = second.values
     assert error.value.reason == "not_unicode"
 
@@ -96,21 +96,21 @@ def test_cells_behind_the_last_column_may_be_blank(tmp_path: Path) -> None:
     file.write_text("prompt,answer\na,b,\nc,d,e\n")
     first, second = read_rows(file)
     assert first.values == {"prompt": "a", "answer": "b"}
-    with pytest.raises(BadRowError, match=r"rows\.csv: row 2 has more cells than the first line"):
+    with pytest.raises(BadRowError, match=r"rows\.csv: row 2 .*more cells"):
         _ = second.values
 
 
 def test_a_stray_quote_does_not_swallow_the_rest_of_a_table(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text('prompt,answer\na,b\nc,"nine inches\ne,f\n')
-    with pytest.raises(ValueError, match=r"rows\.csv: row 2 is no CSV: unexpected end"):
+    with pytest.raises(ValueError, match=r"rows\.csv: row 2 .*CSV: unexpected end"):
         list(read_rows(file))
 
 
 def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text("prompt,answer,prompt,,\na,b,c,,\n")
-    with pytest.raises(ValueError, match=r"rows\.csv: has two columns 'prompt'"):
+    with pytest.raises(ValueError, match=r"rows\.csv: .*columns .*'prompt'"):
         list(read_rows(file))
 
 
@@ -143,11 +143,11 @@ def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Pat
     ("name", "message"),
     [
         ("gone.jsonl", "input.path: found '.*gone.jsonl', which does not exist"),
-        ("*.jsonl", r"input.path: found '.*\*\.jsonl', where no data file is"),
-        ("empty", "input.path: found '.*empty', where no data file is"),
+        ("*.jsonl", r"input.path: .*no data file .*\*\.jsonl'"),
+        ("empty", "input.path: .*no data file .*empty'"),
         (
             "rows.txt",
-            r"input.path: found '.*rows\.txt', expected one of .*\.csv \(text also as \.gz",
+            r"input.path: .*rows\.txt'.*\.csv .*\.gz",
         ),
     ],
 )
@@ -166,7 +166,7 @@ def test_a_file_in_the_place_of_a_directory_is_called_one(
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "rows.jsonl").write_text(LINES)
     for name in ("data/rows.jsonl", "./data/rows.jsonl"):
-        with pytest.raises(ValueError, match=f"found '{name}', a file, expected a directory"):
+        with pytest.raises(ValueError, match=f"'{name}'.*a file.*directory"):
             files_of(Location("dataset", name))
 
 

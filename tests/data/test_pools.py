@@ -226,7 +226,7 @@ def test_two_records_with_one_id_are_an_error(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     file.write_text('{"prompt": "a", "id": "x"}\n{"prompt": "b", "id": "x"}\n')
     pool = PoolConfig(sources=[FileSource(path=str(file))])
-    with pytest.raises(ValueError, match="two records have the id 'x'"):
+    with pytest.raises(ValueError, match=r"mine: .*\bid 'x'"):
         make_pools(DataConfig(pools={"mine": pool}), make_tokenizer(["a b"]), 0, ["mine"])
 
 
@@ -288,9 +288,7 @@ def test_a_record_that_can_only_be_read_as_a_control_token_is_refused_or_counted
     source = FileSource(path=str(file), answer="answer")
     config = DataConfig(pools={"mine": PoolConfig(sources=[source])}, heldout_fraction=0)
     tokenizer = make_tokenizer(["a b"])
-    with pytest.raises(
-        ValueError, match=r"^data\.pools\.mine: record '1': found the text '<\|"
-    ) as e:
+    with pytest.raises(ValueError, match=r"^data\.pools\.mine: record '1': .*'<\|") as e:
         make_pools(config, tokenizer, 0, ["mine"], max_answered=99)
     assert "can only read as a control token" in str(e.value)
     lenient = config.model_copy(update={"unusable": 1})

@@ -208,7 +208,8 @@ def test_a_record_that_failed_is_fused_by_the_next_call_and_no_other(
     summary = world.run(most_holes=0.1)
     assert summary["decisions"] == {"fused": 9, "original": 1}
     assert summary["kept_original"] == {reason: 1}
-    assert "1 answers could not be fused" in describe(summary, world.root)
+    again = "1 answers could not be fused"
+    assert again in describe(summary, world.root)
     server.script = good_model
     sent = len(server.bodies)
     summary = world.run()
