@@ -1,1 +1,1 @@
-"""From published data sets to the files that runs read: sampled, cleaned, described."""
+"""Dataset preparation: samples and cleans published datasets, and writes a dataset card."""

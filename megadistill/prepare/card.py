@@ -1,4 +1,4 @@
-"""The data card: what a file was made of, as JSON for programs and Markdown for people."""
+"""The dataset card, which records how a prepared file was made, in JSON and in Markdown."""
 
 import hashlib
 from collections.abc import Mapping
@@ -10,12 +10,12 @@ from megadistill.convert.model_card import render
 from megadistill.prepare.cleaning import Cleaner
 from megadistill.prepare.files import commit_of, files_of
 
-Card = Mapping[str, Any]  # plain JSON values
+Card = Mapping[str, Any]  # JSON-serializable values
 TEMPLATE = Path(__file__).with_name("templates") / "card.md"
 
 
 def make_card(config: PrepareConfig, cleaner: Cleaner, outputs: Mapping[str, Path]) -> Card:
-    """`outputs`: file name -> the file as written so far. The same input makes the same card."""
+    """Build the card, deterministically. `outputs` maps final file names to the staged files."""
     sources = {}
     for name, source in config.recipe.sources.items():
         added = cleaner.counts[name].added_files if name in cleaner.counts else []
@@ -64,11 +64,11 @@ def unchecked_benchmarks(config: PrepareConfig) -> dict[str, str]:
 
 
 def describe(card: Card) -> str:
-    """The card as Markdown."""
+    """Render the card as Markdown."""
     return render(TEMPLATE, card)
 
 
 def hash_file(file: Path) -> str:
-    """SHA-256 of a file's content."""
+    """Return the SHA-256 digest of a file."""
     with file.open("rb") as stream:
         return hashlib.file_digest(stream, "sha256").hexdigest()

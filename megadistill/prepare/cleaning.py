@@ -1,4 +1,4 @@
-"""Drops and counts records that do not belong in the result."""
+"""Drops and counts unusable, excluded, duplicated and benchmark-contaminated records."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
@@ -19,20 +19,20 @@ from megadistill.prepare.filters import check_prompt, exclusion_of
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 
 Measure = Callable[[tuple[Message, ...]], int]
-"""Length of a prompt."""
+"""A function that returns the length of a prompt, in tokens or words."""
 
 
 @dataclass(slots=True)
 class PartCount:
-    """What became of the rows of one part, and how long its prompts are."""
+    """Row counts and prompt lengths for one part of a dataset."""
 
     read: int = 0
     kept: int = 0
     heldout: int = 0
     unusable: Counter[str] = field(default_factory=Counter)
-    """By reason."""
+    """Number of unusable rows, by reason."""
     excluded: Counter[str] = field(default_factory=Counter)
-    """By the condition of `where` or `exclude` that removed them."""
+    """Number of excluded rows, by the `where` or `exclude` condition that removed them."""
     duplicates: int = 0
     contaminated: Counter[str] = field(default_factory=Counter)
     lengths: list[int] = field(default_factory=list)
@@ -40,28 +40,29 @@ class PartCount:
     """Files read beyond the source's `shards`, because those had too few usable rows."""
 
     def quantiles(self) -> dict[str, int]:
+        """Return the minimum, median, 90th and 99th percentile, and maximum prompt length."""
         if not self.lengths:
             return {}
         points = {"least": 0.0, "median": 0.5, "p90": 0.9, "p99": 0.99, "most": 1.0}
         return {
-            name: int(np.quantile(self.lengths, share, method="inverted_cdf"))
-            for name, share in points.items()
+            name: int(np.quantile(self.lengths, quantile, method="inverted_cdf"))
+            for name, quantile in points.items()
         }
 
 
 def describe_dropped(counts: Iterable[PartCount]) -> str:
-    """Say in parentheses how many rows were dropped for each reason; empty if there were none."""
+    """Format the number of dropped rows by reason, in parentheses. Empty if none were dropped."""
     dropped: Counter[str] = Counter()
     for count in counts:
         dropped += count.unusable + count.excluded
-        dropped += Counter({f"in {name}": times for name, times in count.contaminated.items()})
+        dropped += Counter({f"in {name}": rows for name, rows in count.contaminated.items()})
         dropped += Counter({"near duplicates": count.duplicates})
-    reasons = ", ".join(f"{reason}: {times}" for reason, times in dropped.most_common())
+    reasons = ", ".join(f"{reason}: {rows}" for reason, rows in dropped.most_common())
     return f" (dropped {reasons})" if reasons else ""
 
 
 class Cleaner:
-    """Takes records one by one and says which stay."""
+    """Filters records one at a time, and keeps statistics for each part."""
 
     def __init__(
         self, config: PrepareConfig, benchmarks: BenchmarkItems | None, measure: Measure
@@ -71,8 +72,8 @@ class Cleaner:
         self.benchmarks = benchmarks
         self._measure = measure
         self._ids: dict[str, str] = {}
-        chosen = config.duplicates
-        self._duplicates = NearDuplicates(chosen.n, chosen.threshold) if chosen else None
+        dedup = config.duplicates
+        self._duplicates = NearDuplicates(dedup.n, dedup.threshold) if dedup else None
 
     def read(
         self,
@@ -96,7 +97,7 @@ class Cleaner:
                 return None
             record = read_record(row, fields, part, answered=answered, prompt_only=prompt_only)
         except BadRowError as error:
-            if not self._leaves_out(part, error.reason):
+            if not self._count_unusable(part, error.reason):
                 limit = self._config.unusable
                 why = f"{error.why}. That is one more unusable row than `unusable: {limit}` allows"
                 why += describe_dropped(self.counts.values()) if limit else ""
@@ -104,13 +105,13 @@ class Cleaner:
             return None
         if (first := self._ids.setdefault(record.id, row.place)) != row.place:
             raise ValueError(
-                f"{row.place}: its id {record.id!r} is also that of {first}; without `row.id` rows are named "
-                "by file and number"
+                f"{row.place}: its id {record.id!r} is already used by {first}. "
+                "Make the ids unique, or unset `row.id` to name rows by file and row number."
             )
         return record
 
     def is_new(self, record: Record) -> bool:
-        """Whether no earlier record is like it, and no benchmark has it; counted where not."""
+        """Return False, and count the record, if it is a near duplicate or is in a benchmark."""
         count = self.counts[record.part]
         text = record.bare_text
         if self.benchmarks is not None and (name := self.benchmarks.found_in(text)):
@@ -122,16 +123,18 @@ class Cleaner:
         return True
 
     def takes(self, record: Record) -> bool:
-        """Whether its chat can be read as tokens; counted either way. Raises `ValueError` where it
-        cannot, and no more records may be unusable."""
+        """Keep the record if its chat can be tokenized, and count it either way.
+
+        Raises `ValueError` if it cannot be tokenized and the limit on unusable rows is exceeded.
+        """
         count = self.counts[record.part]
         recipe = self._config.recipe
-        # A question gets the medical template in the run; messages are used as they are written.
+        # Training applies the medical template to questions, but uses messages as they are.
         is_question = isinstance(recipe, MixtureConfig) and recipe.prompts == "question"
         try:
             length = self._measure(record.medical_messages if is_question else record.messages)
         except UnreadableTextError as error:
-            if not self._leaves_out(record.part, "unreadable"):
+            if not self._count_unusable(record.part, "unreadable"):
                 raise ValueError(f"record {record.id!r}: {error}") from None
             return False
         count.kept += 1
@@ -139,8 +142,8 @@ class Cleaner:
         count.lengths.append(length)
         return True
 
-    def _leaves_out(self, part: str, reason: str) -> bool:
-        """Count a record as unusable; returns whether so many may be."""
+    def _count_unusable(self, part: str, reason: str) -> bool:
+        """Count an unusable record, and return whether the total is still within the limit."""
         self.counts[part].unusable[reason] += 1
         return sum(c.unusable.total() for c in self.counts.values()) <= self._config.unusable
 
@@ -148,7 +151,10 @@ class Cleaner:
 def read_record(
     row: Row, fields: RowConfig, part: str, *, answered: bool, prompt_only: bool = False
 ) -> Record:
-    """Read a row and drop an empty system message. Raises `BadRowError`, also for a placeholder prompt."""
+    """Convert a row to a record, dropping an empty system message.
+
+    Raises `BadRowError` if the row is unusable or its prompt is only a placeholder.
+    """
     record = to_record(row, fields, part=part, answered=answered, prompt_only=prompt_only)
     check_prompt(record, row.place)
     turns = record.messages

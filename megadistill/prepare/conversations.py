@@ -1,4 +1,4 @@
-"""Conversations split by their number of turns: the longest reserved as prompts, the rest for SFT."""
+"""Splits conversations by turn count: the longest become prompts, and the rest SFT examples."""
 
 import heapq
 from collections.abc import Iterable, Iterator
@@ -15,14 +15,16 @@ from megadistill.prepare.cleaning import Cleaner, read_record
 from megadistill.prepare.files import files_of, longest_of
 from megadistill.prepare.filters import exclusion_of
 
-PROMPTS, SFT = "prompts", "sft"
+PROMPTS = "prompts"
+SFT = "sft"
 
 
 def split(config: PrepareConfig, recipe: ConversationsConfig, cleaner: Cleaner) -> Iterator[Record]:
-    """Prompts and supervised examples, told apart by `part`; two passes over the files."""
+    """Yield prompts and SFT examples, distinguished by `part`. Reads the files twice."""
     fields = RowConfig(format="messages", id=recipe.id, messages=recipe.messages)
-    files, longest = files_of(recipe.source), longest_of(config)
-    reserved = _longest(read_all(files, longest), recipe, fields, config.seed)
+    files = files_of(recipe.source)
+    longest = longest_of(config)
+    reserved = _longest_conversations(read_all(files, longest), recipe, fields, config.seed)
     for row in read_all(files, longest):
         part = PROMPTS if row.place in reserved else SFT
         record = cleaner.read(row, fields, part, answered=True, conditions=recipe)
@@ -33,10 +35,13 @@ def split(config: PrepareConfig, recipe: ConversationsConfig, cleaner: Cleaner) 
             yield from filter(cleaner.takes, _turn_by_turn(record) if every_turn else [record])
 
 
-def _longest(
+def _longest_conversations(
     rows: Iterable[Row], recipe: ConversationsConfig, fields: RowConfig, seed: int
 ) -> set[str]:
-    """Places of the `reserve` conversations with the most turns; ties fall by a hash."""
+    """Return the locations of the `reserve` conversations with the most turns.
+
+    Ties are broken by a seeded hash.
+    """
     entries = (
         (
             _num_turns(row, fields, recipe),
@@ -48,23 +53,23 @@ def _longest(
     best = heapq.nlargest(recipe.reserve, (e for e in entries if e[0] >= recipe.min_turns))
     if len(best) < recipe.reserve:
         raise ValueError(
-            f"recipe.reserve: found {len(best)} conversations of at least {recipe.min_turns} turns, "
-            f"expected {recipe.reserve}"
+            f"recipe.reserve: found {len(best)} conversations of at least {recipe.min_turns} "
+            f"turns, expected {recipe.reserve}. Lower recipe.reserve or recipe.min_turns."
         )
     return {place for _, _, place in best}
 
 
 def _turn_by_turn(record: Record) -> Iterator[Record]:
-    """An example for each answer of the assistant to a user that has a text."""
+    """Yield one example for each non-empty assistant turn that follows a user turn."""
     turns = (*record.messages, {"role": "assistant", "content": record.raw_answer})
-    for at, turn in enumerate(turns):
+    for index, turn in enumerate(turns):
         text = turn["content"]
-        if turn["role"] == "assistant" and turns[at - 1]["role"] == "user" and text.strip():
-            yield replace(record, id=f"{record.id}{TURN}{at}", prompt=turns[:at], answer=text)
+        if turn["role"] == "assistant" and turns[index - 1]["role"] == "user" and text.strip():
+            yield replace(record, id=f"{record.id}{TURN}{index}", prompt=turns[:index], answer=text)
 
 
 def _num_turns(row: Row, fields: RowConfig, recipe: ConversationsConfig) -> int:
-    """Count a conversation's turns. Excluded and unusable rows have 0; the second pass reports them."""
+    """Count a conversation's turns, or return 0 for a row that the second pass will drop."""
     try:
         if exclusion_of(row, recipe):
             return 0

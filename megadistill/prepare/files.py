@@ -1,4 +1,4 @@
-"""Chooses and finds the input files of a recipe, on disk or in the Hugging Face cache."""
+"""Selects and locates the input files of a recipe, on disk or in the Hugging Face cache."""
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -23,7 +23,7 @@ File = TypeVar("File", Path, HubFile)
 
 
 def check_sources(sources: Mapping[str, DataFilesConfig]) -> None:
-    """Check every file pattern without downloading data. Raises one `ValueError` for all problems."""
+    """Check all file patterns without downloading data. Raises one `ValueError` for all errors."""
     problems = []
     chosen: set[HubFile] = set()
     for name, source in sources.items():
@@ -44,7 +44,8 @@ def check_sources(sources: Mapping[str, DataFilesConfig]) -> None:
 def files_of(source: DataFilesConfig, *, download: bool = False) -> list[Path]:
     """Return the source's files in order, or only its `shards` if that is set.
 
-    Files of the Hub are read from its cache, which `download` fills. Raises `ValueError` if one is missing.
+    Hub files are read from the cache, which `download` fills. Raises `ValueError` if a file is
+    missing.
     """
     if source.hub is None:
         return _first(_matching(source.files), source)
@@ -53,7 +54,7 @@ def files_of(source: DataFilesConfig, *, download: bool = False) -> list[Path]:
 
 
 def further_files(source: DataFilesConfig) -> Iterator[Path]:
-    """Yield the files beyond the source's `shards` in a fixed order, downloading each when it is reached."""
+    """Yield the files beyond the source's `shards` in a fixed order, downloading each on demand."""
     if source.hub is None:
         yield from _rest(_matching(source.files), source)
         return
@@ -63,7 +64,7 @@ def further_files(source: DataFilesConfig) -> Iterator[Path]:
 
 
 def commit_of(source: DataFilesConfig) -> str | None:
-    """Return `org/name@COMMIT` for a cached source of the Hub, and None for local files."""
+    """Return `org/name@COMMIT` for a cached Hub source, and None for local files."""
     if source.hub is None:
         return None
     file = _hub_files(source, download=False)[0]
@@ -76,8 +77,8 @@ def tokenizer_directory(model: str, *, download: bool = False) -> Path:
         return locate("model", model, key="tokenizer", files=TOKENIZER_FILES, download=download)
     except NotCachedError as error:
         raise ValueError(
-            f"tokenizer: {model!r} is neither a directory nor in the Hugging Face cache{error.reason}; "
-            f"{REMEDY}, or count words instead of tokens with tokenizer=null"
+            f"tokenizer: {model!r} is neither a directory nor in the Hugging Face "
+            f"cache{error.reason}; {REMEDY}, or count words instead of tokens with tokenizer=null"
         ) from error
 
 
@@ -89,9 +90,10 @@ def _hub_files(source: DataFilesConfig, *, download: bool) -> list[HubFile]:
         repository, source.files, revision=revision, key="files", download=download, remedy=REMEDY
     )
     if source.shards is not None and not files[0].is_listed:
-        # Choosing among the cached files would make the sample depend on what happens to be cached.
+        # Choosing among the cached files would make the sample depend on the cache's contents.
         raise ValueError(
-            f"shards: the Hugging Face cache has no listing of {repository} to choose from; {REMEDY}"
+            f"shards: the Hugging Face cache has no listing of {repository} to choose from; "
+            f"{REMEDY}"
         )
     return files
 
@@ -107,10 +109,10 @@ def _rest(files: Sequence[File], source: DataFilesConfig) -> list[File]:
 
 
 def _matching(patterns: Iterable[str]) -> list[Path]:
-    found = (files_at(Location("data", pattern), key="files") for pattern in patterns)
-    return [file for files in found for file in files]
+    matches = (files_at(Location("data", pattern), key="files") for pattern in patterns)
+    return [file for files in matches for file in files]
 
 
 def longest_of(config: PrepareConfig) -> Longest:
-    """The longest line that may be in an input file."""
+    """Return the configured limit on the length of an input line."""
     return Longest(config.max_line_mib << 20, "max_line_mib")

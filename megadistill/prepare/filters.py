@@ -8,13 +8,14 @@ from megadistill.data.files import BadRowError, Row
 from megadistill.data.records import Record
 
 PLACEHOLDERS = frozenset({"n/a", "nan", "none", "null", "[deleted]", "[redacted]", "[removed]"})
-"""Words that stand for a missing text. A text of punctuation alone, such as `-`, does too."""
+"""Words that mark a missing text. Text that is only punctuation, such as `-`, also counts."""
 
 
 def exclusion_of(row: Row, conditions: RowFilterConfig) -> str | None:
-    """Return the condition that removes the row, or None if it stays.
+    """Return the condition that excludes the row, or None if it is kept.
 
-    Raises `BadRowError` if the row lacks a field, because a misspelled field would otherwise exclude nothing.
+    Raises `BadRowError` if the row lacks a field, because a misspelled field would otherwise
+    exclude nothing.
     """
     for field, value in conditions.where.items():
         if _field_text(row, field) != value:
@@ -51,7 +52,8 @@ def _is_placeholder(text: str) -> bool:
 
 def _field_text(row: Row, field: str) -> str:
     if field not in row.values:
-        why = f"has no field {field!r} to filter on; it has {sorted(map(str, row.values))}"
+        fields = sorted(map(str, row.values))
+        why = f"has no field {field!r} to filter on; its fields are {fields}"
         raise BadRowError("missing_fields", why, row.place)
     value = row.values[field]
     return value if isinstance(value, str) else json.dumps(value, default=str, ensure_ascii=False)

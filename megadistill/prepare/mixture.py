@@ -1,4 +1,4 @@
-"""Records drawn at random from each part of a mixture, as many as the recipe says."""
+"""Samples the number of records that the recipe requests from each part of a data mixture."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -13,11 +13,11 @@ from megadistill.prepare.files import files_of, further_files, longest_of
 from megadistill.prepare.sampling import draw_rows, largest_remainder
 
 SPARE = 1.25
-"""Rows drawn for each record wanted, since some are dropped; when too few stay, more are drawn."""
+"""Initial oversampling factor, to allow for dropped rows. More are drawn if that is not enough."""
 
 
 def quotas(recipe: MixtureConfig) -> dict[str, int | None]:
-    """Records of each part; None means all it has."""
+    """Return the number of records to take from each part. None means all of them."""
     if recipe.total is None:
         return {name: part.count for name, part in recipe.parts.items()}
     weights = {name: part.weight or part.count or 0 for name, part in recipe.parts.items()}
@@ -38,7 +38,7 @@ def mix(config: PrepareConfig, recipe: MixtureConfig, cleaner: Cleaner) -> Itera
 def _sample(
     config: PrepareConfig, name: str, part: PartConfig, quota: int, cleaner: Cleaner
 ) -> Iterator[Record]:
-    """Yield `quota` records of the part's shards, adding further files while they run short."""
+    """Yield `quota` records from the part's shards, adding more files if those are not enough."""
     count = cleaner.counts[name]
     files = files_of(part.source)
     further = further_files(part.source)
@@ -48,14 +48,14 @@ def _sample(
         yield from islice(_clean(rows, name, part, cleaner), missing)
         if count.kept == quota:
             return
-        # Files that yield nothing point to a wrong recipe, which downloading the rest would not fix.
+        # If files yield nothing, the recipe is probably wrong and more downloads would not help.
         made_progress = quota - count.kept < missing
         files = list(islice(further, 1)) if made_progress else []
         if not files:
             raise ValueError(
                 f"recipe.parts.{name}: found {count.kept} usable records among {count.read} rows, "
-                f"expected {quota}{describe_dropped([count])}; lower its `count` or `recipe.total`, "
-                "or give it other files"
+                f"expected {quota}{describe_dropped([count])}. Lower its `count` or "
+                "`recipe.total`, or add more files."
             )
         count.added_files += files
 
@@ -70,24 +70,26 @@ def _clean(rows: Iterable[Row], name: str, part: PartConfig, cleaner: Cleaner) -
 def _draw(
     files: Sequence[Path], longest: Longest, quota: int, salt: tuple[int, str]
 ) -> Iterator[Row]:
-    """All rows in random order; more are read as long as too few of those read were clean."""
+    """Yield all rows in random order, reading them lazily in batches of growing size."""
     sizes = [count_rows(file, longest) for file in files]
-    seen, wanted = 0, int(quota * SPARE) + 16
+    seen = 0
+    wanted = int(quota * SPARE) + 16
     while seen < sum(sizes):
-        places = draw_rows(sizes, wanted, *salt)[seen:]
-        rows = _rows_at(files, longest, places)
-        yield from (rows.pop(place) for place in places if place in rows)
-        seen, wanted = seen + len(places), wanted * 2
+        locations = draw_rows(sizes, wanted, *salt)[seen:]
+        rows = _rows_at(files, longest, locations)
+        yield from (rows.pop(location) for location in locations if location in rows)
+        seen += len(locations)
+        wanted *= 2
 
 
 def _rows_at(
-    files: Sequence[Path], longest: Longest, places: Sequence[tuple[int, int]]
+    files: Sequence[Path], longest: Longest, locations: Sequence[tuple[int, int]]
 ) -> dict[tuple[int, int], Row]:
-    """The rows at (file index, row number); each file is read once."""
-    found = {}
+    """Read the rows at the given (file index, row number) locations, in one pass per file."""
+    rows = {}
     for index, (file, stem) in enumerate(zip(files, stems_of(files), strict=True)):
-        wanted = {number for at, number in places if at == index}
+        wanted = {number for file_index, number in locations if file_index == index}
         if wanted:
             for row in read_rows(file, longest, wanted, stem):
-                found[index, row.number] = row
-    return found
+                rows[index, row.number] = row
+    return rows

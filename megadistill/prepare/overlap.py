@@ -1,4 +1,4 @@
-"""Texts that say the same: near duplicates among records, and benchmark items inside them."""
+"""Detects near-duplicate records and benchmark contamination by n-gram overlap."""
 
 import re
 from collections import Counter
@@ -11,19 +11,19 @@ from megadistill.refine.answer_measures import words_of
 
 NUM_HASHES = 64
 ROWS = 4
-"""Hashes of one band: with 16 bands a pair of similarity 0.8 is found with probability 0.9998."""
+"""Hashes per LSH band. With 16 bands, a pair of similarity 0.8 is found with probability 0.9998."""
 _OPERATOR = re.compile(r"(?<=[\d)])\s*([-+*/^\u00d7\u00f7=<>])\s*(?=[\d(])")
 
 
 def grams(words: Sequence[str], n: int) -> Iterator[str]:
-    """Runs of `n` words; of fewer words the only run there is."""
+    """Yield the word n-grams, or the whole text if it has fewer than `n` words."""
     if words:
         for start in range(max(1, len(words) - n + 1)):
             yield " ".join(words[start : start + n])
 
 
 class NearDuplicates:
-    """Finds a text much like an earlier one, by MinHash and banding; about 6 KB a text."""
+    """Near-duplicate detection with MinHash LSH. Uses about 6 KB of memory per text."""
 
     def __init__(self, n: int, threshold: float) -> None:
         self._n = n
@@ -33,16 +33,17 @@ class NearDuplicates:
         self._signatures: list[LeanMinHash] = []
 
     def is_new(self, text: str) -> bool:
-        """Whether no earlier new text is like this one, which then counts as earlier itself."""
-        told = _OPERATOR.sub(lambda found: f" operator{ord(found[1])} ", text)  # 7 + 2 is not 7 - 2
-        found = {gram.encode() for gram in grams(words_of(told), self._n)}
-        if not found:
+        """Return whether the text resembles no indexed text, and if so add it to the index."""
+        # Spell out operators, so that "7 + 2" and "7 - 2" remain different.
+        text = _OPERATOR.sub(lambda match: f" operator{ord(match[1])} ", text)
+        shingles = {gram.encode() for gram in grams(words_of(text), self._n)}
+        if not shingles:
             return True
         minhash = self._empty.copy()
-        minhash.update_batch(found)
+        minhash.update_batch(shingles)
         signature = LeanMinHash(minhash)
-        alike = (self._signatures[number] for number in self._index.query(signature))
-        if any(other.jaccard(signature) >= self._threshold for other in alike):
+        candidates = (self._signatures[number] for number in self._index.query(signature))
+        if any(other.jaccard(signature) >= self._threshold for other in candidates):
             return False
         self._index.insert(len(self._signatures), signature, check_duplication=False)
         self._signatures.append(signature)
@@ -50,39 +51,41 @@ class NearDuplicates:
 
 
 class BenchmarkItems:
-    """The n-grams of benchmarks' items.
+    """An n-gram index of benchmark items.
 
-    One n-gram in common is no proof: examination questions share whole sentences of vital signs. So
-    a text counts as containing an item when it has a good share of that item's n-grams.
+    One shared n-gram does not prove contamination, because exam questions often share whole
+    sentences, such as vital signs. A text counts as containing an item only if it has at least the
+    fraction `share` of the item's n-grams.
     """
 
     def __init__(self, n: int, least: int, share: float) -> None:
         self._n = n
-        self._least = least
+        self._min_words = least
         self._share = share
         self._items: list[tuple[str, int]] = []
-        """Benchmark, and number of distinct n-grams."""
+        """Each item's benchmark and number of distinct n-grams."""
         self._grams: dict[int, list[int]] = {}
         self._lengths: set[int] = set()
         self.counts: dict[str, dict[str, int]] = {}
-        """Of each benchmark: items that are `looked_for`, and those `too_short` for it."""
+        """Number of items per benchmark that are indexed (`looked_for`) or `too_short`."""
 
     def add(self, benchmark: str, texts: Iterable[str]) -> None:
+        """Index a benchmark's items, skipping those that are too short."""
         count = self.counts.setdefault(benchmark, {"looked_for": 0, "too_short": 0})
         for text in texts:
             words = words_of(text)
-            is_short = len(words) < self._least
+            is_short = len(words) < self._min_words
             count["too_short" if is_short else "looked_for"] += 1
             if is_short:
                 continue
             self._lengths.add(min(len(words), self._n))
-            found = {stable_hash(gram) for gram in grams(words, self._n)}
-            for gram in found:
+            hashes = {stable_hash(gram) for gram in grams(words, self._n)}
+            for gram in hashes:
                 self._grams.setdefault(gram, []).append(len(self._items))
-            self._items.append((benchmark, len(found)))
+            self._items.append((benchmark, len(hashes)))
 
     def found_in(self, text: str) -> str | None:
-        """The benchmark of an item that a text contains, if any."""
+        """Return the name of a benchmark with an item that the text contains, if there is one."""
         words = words_of(text)
         shared: Counter[int] = Counter()
         for length in self._lengths:

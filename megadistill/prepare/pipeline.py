@@ -1,4 +1,4 @@
-"""One preparation from its configuration to a JSONL file with its card: all of it, or nothing."""
+"""Runs a preparation recipe, and writes its JSONL files and dataset card atomically."""
 
 import json
 import logging
@@ -23,33 +23,35 @@ from megadistill.support.atomic import atomic_files, remove_torn
 
 log = logging.getLogger(__name__)
 NO_MIRROR = (
-    "data sets of the hub lie in the Hugging Face cache, which `--download-only` fills; for files of "
-    "the mirror set `files` to their paths, and no `hub`"
+    "Hub datasets are read from the Hugging Face cache, which `--download-only` fills. To read "
+    "the mirror's files, set `files` to their paths and remove `hub`."
 )
 
 
 def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
-    """Write the files of a preparation and return its data card as Markdown.
+    """Write the files of a preparation and return its dataset card as Markdown.
 
-    With `download_only`, fill the Hugging Face cache instead and return the paths of the input files.
+    With `download_only`, fill the Hugging Face cache instead and return the paths of the input
+    files.
     """
     if config.mirror is not None:
-        log.warning("mirror: found %r, which is not read any more; %s", config.mirror, NO_MIRROR)
+        log.warning("mirror: %r is no longer used. %s", config.mirror, NO_MIRROR)
     files.check_sources(config.recipe.sources)
     if download_only:
         return "\n".join(str(file) for file in _download(config))
-    cleaner = _cleaner(config)  # it can fail, so it comes before the large downloads
-    found = _source_files(config)
+    cleaner = _cleaner(config)  # Built before the large downloads, so that errors show early.
+    inputs = _source_files(config)
     folder = Path(resolve_path(config.output_dir))
     written = {(folder / name).resolve() for name in outputs_of(config)}
-    if own := written & {file.resolve() for file in found}:
+    if conflicts := written & {file.resolve() for file in inputs}:
         raise ValueError(
-            f"{min(own)}: would be read and written, expected other files; change `name` or `output_dir`"
+            f"{min(conflicts)}: the output would overwrite this input file. Change `name` or "
+            "`output_dir`."
         )
     remove_torn(folder, config.name)
     try:
-        with atomic_files(folder, config.name) as made:
-            return _write(config, cleaner, made)
+        with atomic_files(folder, config.name) as staging:
+            return _write(config, cleaner, staging)
     except OSError as error:
         raise ValueError(f"{error.filename or folder}: {error.strerror}") from error
 
@@ -59,9 +61,9 @@ def _download(config: PrepareConfig) -> list[Path]:
     if any(source.shards for source in config.recipe.sources.values()):
         # Only drawing the sample shows whether it needs more shards than the recipe starts with.
         cleaner = _cleaner(config)
-        found = _source_files(config)
+        inputs = _source_files(config)
         deque(_records(config, cleaner), maxlen=0)
-        return found + [file for count in cleaner.counts.values() for file in count.added_files]
+        return inputs + [file for count in cleaner.counts.values() for file in count.added_files]
     for name, path in (config.contamination.benchmarks if config.contamination else {}).items():
         if path == HUB:
             locate_files(name, path)
@@ -80,12 +82,12 @@ def _cleaner(config: PrepareConfig) -> Cleaner:
 
 
 def outputs_of(config: PrepareConfig) -> list[str]:
-    """Names of the files with records: prompts, and examples behind them where there are any."""
+    """Return the names of the output files: the prompts, then the SFT examples if any."""
     return [f"{name}.jsonl" for name in (config.name, config.sft_name) if name is not None]
 
 
 def _write(config: PrepareConfig, cleaner: Cleaner, folder: Path) -> str:
-    """Every file of the preparation; returns its card for people."""
+    """Write the records and the dataset card to `folder`, and return the card as Markdown."""
     outputs = {name: folder / name for name in outputs_of(config)}
     is_empty = True
     with ExitStack() as stack:
@@ -98,23 +100,23 @@ def _write(config: PrepareConfig, cleaner: Cleaner, folder: Path) -> str:
             streams[-1 if record.part == conversations.SFT else 0].write(row + "\n")
     if is_empty:
         dropped = describe_dropped(cleaner.counts.values())
-        raise ValueError(f"recipe: its sources have no record that can be used{dropped}")
-    made = card.make_card(config, cleaner, outputs)
-    text = card.describe(made)
-    side = {"json": json.dumps(made, indent=1, ensure_ascii=False), "md": text}
-    for suffix, content in side.items():
+        raise ValueError(f"recipe: its sources have no usable record{dropped}")
+    values = card.make_card(config, cleaner, outputs)
+    text = card.describe(values)
+    cards = {"json": json.dumps(values, indent=1, ensure_ascii=False), "md": text}
+    for suffix, content in cards.items():
         (folder / f"{config.name}.card.{suffix}").write_text(content, encoding="utf-8")
     return text
 
 
 def to_row(record: Record, config: PrepareConfig) -> dict[str, Any]:
-    """What a run reads: the prompt in fields of its own, the answer in `answer` only."""
+    """Convert a record to an output row. The answer appears only in the `answer` field."""
     row: dict[str, Any] = {"id": record.id}
     recipe = config.recipe
     if isinstance(recipe, MixtureConfig) and recipe.prompts == "question":
         if not isinstance(record.prompt, str):
             raise ValueError(
-                "recipe.prompts: found question, but the rows are chats; set it to messages"
+                "recipe.prompts: found question, but the rows are chats. Set it to messages."
             )
         row |= {"question": record.prompt, "options": record.options}
     else:
@@ -130,12 +132,12 @@ def _records(config: PrepareConfig, cleaner: Cleaner) -> Iterator[Record]:
 
 
 def _benchmarks(config: PrepareConfig) -> BenchmarkItems | None:
-    chosen = config.contamination
-    if chosen is None:
+    settings = config.contamination
+    if settings is None:
         return None
-    items = BenchmarkItems(chosen.n, chosen.least, chosen.share)
+    items = BenchmarkItems(settings.n, settings.least, settings.share)
     problems = []
-    for name, path in chosen.benchmarks.items():
+    for name, path in settings.benchmarks.items():
         if path is None:
             continue
         try:
@@ -144,8 +146,9 @@ def _benchmarks(config: PrepareConfig) -> BenchmarkItems | None:
             problems.append(f"contamination.benchmarks.{name}: {error}")
     if problems:
         problems.append(
-            "`megadistill prepare CONFIG --download-only` fetches the benchmarks that are on the Hub. To "
-            "skip a benchmark that you will not evaluate on, set contamination.benchmarks.NAME=null."
+            "`megadistill prepare CONFIG --download-only` fetches the benchmarks that are on the "
+            "Hub. To skip a benchmark that you will not evaluate on, set "
+            "contamination.benchmarks.NAME=null."
         )
         raise ValueError("\n".join(problems))
     for name, why in card.unchecked_benchmarks(config).items():

@@ -123,7 +123,7 @@ def test_dropped_rows_are_replaced_by_others_that_were_not_drawn_at_first(tmp_pa
 
 def test_what_is_read_is_never_written_over(tmp_path: Path) -> None:
     file = write_jsonl(tmp_path / "out.jsonl", [{"question": "q", "answer": "a"}])
-    with pytest.raises(ValueError, match=r"out\.jsonl: would be read and written"):
+    with pytest.raises(ValueError, match=r"out\.jsonl: .*`output_dir`"):
         run_preparation(parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"})))
 
 
@@ -132,7 +132,7 @@ def test_a_preparation_without_a_record_leaves_the_last_one_alone(tmp_path: Path
     config = parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}))
     run_preparation(config)
     write_jsonl(file, [])
-    with pytest.raises(ValueError, match="no record that can be used"):
+    with pytest.raises(ValueError, match=r"^recipe: .*no usable record"):
         run_preparation(config)
     assert len(prepared(tmp_path)) == 1
 
@@ -204,16 +204,16 @@ BAD_ROWS: dict[str, tuple[bytes, str]] = {
     ),
     "answer": (
         b'{"question": "q", "options": ["a", "b"], "answer": "E"}',
-        "row 2 has the answer 'E', which is none of the options A, B",
+        "row 2 has the answer 'E'",
     ),
     "id": (
         b'{"id": "one", "question": "q", "options": ["a", "b"], "answer": "A"}',
-        "row 2: its id 'only-one' is also that of",
+        "row 2: its id 'only-one'",
     ),
     "utf-8": (b'{"id": "two", "question": "\xff"}', "row 2 is not UTF-8"),
     "surrogate": (
         b'{"id": "t", "question": "\\ud800", "options": ["a", "b"], "answer": "A"}',
-        "row 2 holds half a character",
+        "0xd800",
     ),
     "json": (b'{"id": "two", "question', "row 2 is not JSON"),
     "list": (b'["two"]', "row 2 is a list, expected an object"),
@@ -312,7 +312,7 @@ def test_the_mirror_of_an_old_configuration_is_left_alone_with_a_word(
     file = write_jsonl(tmp_path / "in.jsonl", [{"question": "why is it", "answer": "a"}])
     tree = tree_of(tmp_path, [file], {"format": "pairs"}) | {"mirror": "./data/mirror"}
     run_preparation(parse(PrepareConfig, tree))
-    assert "mirror: found './data/mirror', which is not read any more" in caplog.text
+    assert "mirror: './data/mirror'" in caplog.text
 
 
 def test_unusable_rows_are_counted_by_their_reason(tmp_path: Path) -> None:
