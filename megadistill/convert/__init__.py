@@ -1,1 +1,1 @@
-"""Hugging Face and Megatron-Core weights: one table, streamed both ways, without Megatron."""
+"""Converts weights between Hugging Face and Megatron-Core, streaming and without Megatron."""

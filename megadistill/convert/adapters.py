@@ -1,7 +1,9 @@
-"""The table between adapters (LoRA) on Megatron's linear layers and the tensors of the `peft` library.
+"""Maps LoRA adapters on Megatron's linear layers to the tensors of the `peft` library.
 
-A linear layer of ours may hold several of Hugging Face's, each of which has an adapter of its own. The rows
-follow from those of the weights. Shape legend: R rank, I inputs and O outputs of a Hugging Face layer.
+One Megatron linear layer may fuse several Hugging Face layers, each with its own adapter. The
+adapters' mapping entries are derived from those of the weights.
+
+Shape legend: R adapter rank, I inputs and O outputs of a Hugging Face layer.
 """
 
 import functools
@@ -18,82 +20,89 @@ from megadistill.convert.layouts import Replicated, Sharded
 from megadistill.convert.mapping import Entry
 
 PART = ".adapters."
-"""What the names of adapters have in Megatron, and those of weights have not."""
+"""Substring that distinguishes adapter parameters from base weights in Megatron names."""
 PEFT_PREFIX = "base_model.model."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdaptedLinear:
-    """A linear layer of Megatron's that has adapters, with `{i}` for the number of its layer."""
+    """A Megatron linear layer with adapters. Names contain `{i}` in place of the layer number."""
 
     weight: Entry
     num_outputs: Mapping[str, int]
-    """O of each Hugging Face layer in it, by the last part of its name."""
+    """Output size O of each fused Hugging Face layer, by the last component of its name."""
     rows: tuple[Entry, ...]
-    """A `[R, I]` and B `[O, R]` of those that have an adapter."""
+    """Entries for A `[R, I]` and B `[O, R]` of each Hugging Face layer that has an adapter."""
 
     def at(self, layer: int) -> "AdaptedLinear":
-        """That of one layer, by its global number."""
+        """Return a copy with the global layer number filled in."""
         rows = tuple(row.at(layer) for row in self.rows)
         return replace(self, weight=self.weight.at(layer), rows=rows)
 
 
 @functools.cache
 def adapted_linears(spec: ModelSpec) -> tuple[AdaptedLinear, ...]:
-    """Those of one transformer layer. Raises `ValueError` for adapters on what is not there."""
+    """Return the adapted linear layers of one transformer layer.
+
+    Raises `ValueError` if a LoRA target does not exist in the model.
+    """
     assert spec.adapters is not None
     linears = []
     known: set[str] = set()
     for weight in mapping.layer_entries(spec):
         if len(weight.dims) != 2 or (spec.mixture and ".mlp." in weight.megatron):
-            continue  # a bias or a norm; routers and experts have no adapters
+            continue  # Biases, norms, routers and experts have no adapters.
         modules = [name.removesuffix(".weight") for name in weight.hf]
         parts = weight.layout.split(spec, torch.empty(weight.shape(spec), device="meta"))
         rows = [
             row
             for module, part in zip(modules, parts, strict=True)
-            if _last(module) in spec.adapters.modules
-            for row in _pair(weight, module, part.shape, spec.adapters.rank)
+            if _leaf_name(module) in spec.adapters.modules
+            for row in _lora_entries(weight, module, part.shape, spec.adapters.rank)
         ]
-        num_outputs = {_last(m): part.shape[0] for m, part in zip(modules, parts, strict=True)}
-        known |= num_outputs.keys() & set(GROUPS["all"])  # not what holds several in one
+        num_outputs = {_leaf_name(m): part.shape[0] for m, part in zip(modules, parts, strict=True)}
+        known |= num_outputs.keys() & set(GROUPS["all"])  # Excludes fused projections.
         if rows:
             linears.append(AdaptedLinear(weight=weight, num_outputs=num_outputs, rows=tuple(rows)))
     if missing := sorted(set(spec.adapters.modules) - known):
         raise ValueError(
-            f"student.lora.targets: found {missing}, expected some of {sorted(known)}, which "
-            f"{spec.family} models have"
+            f"student.lora.targets: {missing} cannot be adapted in {spec.family} models. "
+            f"Choose from {sorted(known)}."
         )
     return tuple(linears)
 
 
-def _last(name: str) -> str:
+def _leaf_name(name: str) -> str:
     return name.rpartition(".")[2]
 
 
-def _pair(weight: Entry, module: str, shape: torch.Size, rank: int) -> tuple[Entry, Entry]:
-    """The matrix on the side where the weight is sharded is sharded, too; the other is on every rank."""
-    by_inputs = weight.layout == Sharded(1)
-    place, name = weight.megatron.removesuffix(".weight") + PART, _last(module)
+def _lora_entries(weight: Entry, module: str, shape: torch.Size, rank: int) -> tuple[Entry, Entry]:
+    """Return the entries for A and B.
+
+    The matrix on the weight's sharded side is sharded too, and the other is replicated.
+    """
+    is_row_parallel = weight.layout == Sharded(1)
+    prefix = weight.megatron.removesuffix(".weight") + PART
+    name = _leaf_name(module)
     num_outputs, num_inputs = shape
     return (
         Entry(
-            megatron=f"{place}A.{name}",
+            megatron=f"{prefix}A.{name}",
             hf=(f"{PEFT_PREFIX}{module}.lora_A.weight",),
-            layout=Sharded(1) if by_inputs else Replicated(),
+            layout=Sharded(1) if is_row_parallel else Replicated(),
             dims=(rank, num_inputs),
         ),
         Entry(
-            megatron=f"{place}B.{name}",
+            megatron=f"{prefix}B.{name}",
             hf=(f"{PEFT_PREFIX}{module}.lora_B.weight",),
-            layout=Replicated() if by_inputs else Sharded(0),
+            layout=Replicated() if is_row_parallel else Sharded(0),
             dims=(num_outputs, rank),
         ),
     )
 
 
 def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
-    """The row of a weight or an adapter with its global layer number, as `mapping.find_entry`."""
+    """Look up the entry of a weight or an adapter, like `mapping.find_entry`."""
     if PART not in megatron_name:
         return mapping.find_entry(spec, megatron_name)
     _, _, layer, rest = megatron_name.split(".", 3)
@@ -104,18 +113,18 @@ def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
 def with_adapters(
     tensors: Iterator[tuple[str, Tensor]], adapters: Mapping[str, Tensor], scale: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Hugging Face tensors, to each of which its adapter in `adapters`, by `peft`'s names, is added."""
+    """Yield the Hugging Face tensors with their adapters merged in. `adapters` uses peft names."""
     for name, weight_OI in tensors:
         module = PEFT_PREFIX + name.removesuffix(".weight")
         if (down_RI := adapters.get(f"{module}.lora_A.weight")) is None:
             yield name, weight_OI
         else:
-            up_OR, device = adapters[f"{module}.lora_B.weight"], down_RI.device
-            yield name, merged(weight_OI.to(device), down_RI, up_OR, scale)
+            up_OR = adapters[f"{module}.lora_B.weight"]
+            yield name, merged(weight_OI.to(down_RI.device), down_RI, up_OR, scale)
 
 
 def merged(weight_OI: Tensor, down_RI: Tensor, up_OR: Tensor, scale: float) -> Tensor:
-    """W + scale x B A, computed in fp32 (fp64 where W is) and rounded once to the type of W."""
-    wide = torch.promote_types(weight_OI.dtype, torch.float32)
-    change_OI = up_OR.to(wide) @ down_RI.to(wide)
-    return change_OI.mul_(scale).add_(weight_OI).to(weight_OI.dtype)
+    """Compute W + scale * B A in at least fp32, and round it once to the dtype of W."""
+    dtype = torch.promote_types(weight_OI.dtype, torch.float32)
+    delta_OI = up_OR.to(dtype) @ down_RI.to(dtype)
+    return delta_OI.mul_(scale).add_(weight_OI).to(weight_OI.dtype)

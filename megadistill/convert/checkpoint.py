@@ -1,9 +1,10 @@
-"""Megatron's distributed checkpoints (`torch_dist`) without Megatron: lazily written and read.
+"""Reads and writes Megatron's `torch_dist` checkpoints one tensor at a time, without Megatron.
 
-The format is `torch.distributed.checkpoint`'s, with Megatron-Core's keys: every parameter is one
-global tensor, those of the layers stacked to `[num_layers, ...]` under a name without the layer's
-number, those of experts to `[num_layers, num_experts, ...]`. Megatron-Core loads it at any tensor-,
-pipeline- and expert-parallel size; the vocabulary is stored without padding, which its loader adds.
+The format is that of `torch.distributed.checkpoint`, with Megatron-Core's keys. Each parameter is
+one global tensor. Layer parameters are stacked to `[num_layers, ...]` under a key without the layer
+number, and expert parameters to `[num_layers, num_experts, ...]`. Megatron-Core can load the result
+at any tensor-, pipeline- and expert-parallel size. The vocabulary is stored unpadded, because its
+loader adds the padding.
 """
 
 import io
@@ -51,9 +52,9 @@ _CONFIG = {
     "common_backend": "torch",
     "common_backend_version": 1,
 }
-"""What Megatron-Core reads in `metadata.json` to recognise the format."""
+"""Contents of `metadata.json`, by which Megatron-Core recognizes the format."""
 _COMMON = {"content_metadata": {"singleton_local_shards": False, "non_homogeneous_layers": False}}
-"""Content of `common.pt`: how the keys were made, for loaders that ask."""
+"""Contents of `common.pt`, which tells loaders how the keys were built."""
 _LAYERS = "decoder.layers."
 _EXPERTS = "mlp.experts."
 _STATEFUL = (
@@ -65,9 +66,9 @@ _STATEFUL_MLP = ("mlp.linear_fc1", "mlp.linear_fc2")
 _STATEFUL_QK_NORM = ("self_attention.q_layernorm", "self_attention.k_layernorm")
 _STATEFUL_SHARED = ("mlp.shared_experts.linear_fc1", "mlp.shared_experts.linear_fc2")
 _STATEFUL_EXPERT = ("mlp.experts.experts.linear_fc1", "mlp.experts.experts.linear_fc2")
-"""Modules of a layer that may ask for an FP8 state on loading; a fresh one is stored as `None`."""
+"""Layer modules that may request an FP8 state on load. An empty state is stored as `None`."""
 _EMPTY_STATE_BYTES = 2048
-"""More than a pickled `[None]` takes; only used to size the plan."""
+"""Upper bound on the size of a pickled `[None]`. Only used to size the save plan."""
 
 
 def write_checkpoint(
@@ -78,15 +79,16 @@ def write_checkpoint(
     max_file_bytes: float = 5e9,
     advance: Callable[[int], None] = lambda num_bytes: None,
 ) -> None:
-    """Write the model that `reader` reads into `directory`, one tensor in memory at a time.
+    """Write the model that `reader` reads into `directory`, holding one tensor at a time.
 
-    `advance` is told the bytes of each tensor. Raises `ValueError` for a tensor of wrong shape.
+    `advance` is called with the size in bytes of each tensor. Raises `ValueError` if a tensor has
+    the wrong shape.
     """
     sources: dict[MetadataIndex, Entry] = {}
     items: list[WriteItem] = []
     dtypes = _stored_dtypes(spec, reader)
     for entry in entries(spec):
-        item = _tensor_item(spec, entry, dtypes[_stacked(entry.megatron)[0]])
+        item = _tensor_item(spec, entry, dtypes[_stacked_key(entry.megatron)[0]])
         sources[item.index] = entry
         items.append(item)
 
@@ -96,7 +98,10 @@ def write_checkpoint(
         advance(full.nbytes)
         return full.reshape(item.tensor_data.chunk.sizes)
 
-    plans = [SavePlan(group) for group in _files([*items, *_states(spec)], max_file_bytes)]
+    plans = [
+        SavePlan(group)
+        for group in _split_into_files([*items, *_fp8_state_items(spec)], max_file_bytes)
+    ]
     plans, metadata = create_default_global_save_plan(plans)
     writer = FileSystemWriter(directory, overwrite=False)
     writer.set_up_storage_writer(is_coordinator=True)
@@ -110,29 +115,30 @@ def write_checkpoint(
 
 
 def _stored_dtypes(spec: ModelSpec, reader: SafetensorsReader) -> dict[str, torch.dtype]:
-    """Key of each tensor of a checkpoint -> the dtype that holds all its parts, of every layer."""
+    """Return a dtype for each checkpoint key that is wide enough for all tensors stacked in it."""
     dtypes: dict[str, torch.dtype] = {}
     for entry in entries(spec):
-        key, _ = _stacked(entry.megatron)
-        for found in map(reader.dtype, entry.hf):
-            known = dtypes.get(key, found)
-            dtypes[key] = known if known == found else torch.promote_types(known, found)
+        key, _ = _stacked_key(entry.megatron)
+        for dtype in map(reader.dtype, entry.hf):
+            current = dtypes.get(key, dtype)
+            dtypes[key] = current if current == dtype else torch.promote_types(current, dtype)
     return dtypes
 
 
 class CheckpointReader:
-    """Reads full tensors of a distributed checkpoint by Megatron name, one at a time."""
+    """Reads full tensors from a distributed checkpoint by Megatron name, one at a time."""
 
     def __init__(self, directory: str | Path) -> None:
-        """Raises `ValueError` when `directory` is no such checkpoint."""
+        """Open a checkpoint. Raises `ValueError` if `directory` is not a distributed checkpoint."""
         self.directory = Path(directory)
         if not (self.directory / ".metadata").exists():
             raise ValueError(
-                f"{directory}: no .metadata, expected a directory that Megatron-Core's "
-                "dist_checkpointing wrote (often `iter_0000010` below the one you gave)"
+                f"{directory}: found no .metadata file. Pass a directory written by "
+                "Megatron-Core's dist_checkpointing, which is often a subdirectory such as "
+                "`iter_0000010`."
             )
         self._storage = SafeFileSystemReader(self.directory)
-        with self._damage():
+        with self._reporting_corruption():
             metadata = self._storage.read_metadata()
         self._storage.set_up_storage_reader(metadata, is_coordinator=True)
         self._tensors = {
@@ -142,59 +148,62 @@ class CheckpointReader:
         }
 
     def dtype(self, name: str) -> torch.dtype:
-        """The dtype of the parameter called `name`, as in `read`."""
+        """Return the dtype of a parameter, named as in `read`."""
         return self._locate(name)[1].properties.dtype
 
     def read(self, name: str) -> torch.Tensor:
-        """The full tensor of a parameter, named with its global layer number.
+        """Read the full tensor of a parameter, named with its global layer number.
 
-        Finds it stacked over the layers or alone. Raises `ValueError` when it is missing or torn.
+        It may be stored stacked or on its own. Raises `ValueError` if it is missing or incomplete.
         """
-        key, stored, place = self._locate(name)
-        own = stored.size[len(place) :]
-        sizes = torch.Size([*[1] * len(place), *own])
-        offsets = torch.Size([*place, *[0] * len(own)])
+        key, stored, stack_index = self._locate(name)
+        shape = stored.size[len(stack_index) :]
+        sizes = torch.Size([*[1] * len(stack_index), *shape])
+        offsets = torch.Size([*stack_index, *[0] * len(shape)])
         target = torch.empty(sizes, dtype=stored.properties.dtype)
         region = ChunkStorageMetadata(offsets=offsets, sizes=sizes)
         items = create_read_items_for_chunk_list(key, stored, [region])
-        found = sum(item.lengths.numel() for item in items)
-        if found != target.numel():
+        num_stored = sum(item.lengths.numel() for item in items)
+        if num_stored != target.numel():
             raise ValueError(
-                f"{self.directory}: {name}: found {found} elements, expected {target.numel()}"
+                f"{self.directory}: {name}: found {num_stored} elements, expected {target.numel()}"
             )
-        with self._damage():
+        with self._reporting_corruption():
             self._storage.read_data(LoadPlan(items), _IntoTensor(target)).wait()
-        return target.view(own)
+        return target.view(shape)
 
     @contextmanager
-    def _damage(self) -> Iterator[None]:
-        """What torch and pickle say of files that are cut, as a `ValueError` with the directory."""
+    def _reporting_corruption(self) -> Iterator[None]:
+        """Convert torch's and pickle's errors for truncated files to a `ValueError`."""
         try:
             yield
         except (RuntimeError, EOFError, UnpicklingError) as error:
-            raise ValueError(f"{self.directory}: damaged, copy it again: {error}") from error
+            raise ValueError(
+                f"{self.directory}: the checkpoint is damaged ({error}). Copy it again."
+            ) from error
 
     def _locate(self, name: str) -> tuple[str, TensorStorageMetadata, tuple[int, ...]]:
-        """Key, description and place in the stack (empty: it is not stacked) of a parameter."""
+        """Return a parameter's key, metadata and index in the stack, which is () if unstacked."""
         if name in self._tensors:
             return name, self._tensors[name], ()
-        key, place = _stacked(name)
+        key, stack_index = _stacked_key(name)
         stored = self._tensors.get(key)
-        if stored is None or not place or any(map(ge, place, stored.size)):
+        if stored is None or not stack_index or any(map(ge, stack_index, stored.size)):
             if any(PART in name for name in self._tensors):
                 raise ValueError(
-                    f"{self.directory}: found adapters alone, expected a whole model; run `megadistill train` on "
-                    "the run's directory, which exports the student at its end"
+                    f"{self.directory}: the checkpoint holds only LoRA adapters, not a full model. "
+                    "Run `megadistill train` on the run directory, which exports the student when "
+                    "it finishes."
                 )
             raise ValueError(
-                f"{self.directory}: no parameter {name} among {len(self._tensors)} tensors; "
-                "was it trained with another model configuration?"
+                f"{self.directory}: no parameter {name} among the checkpoint's "
+                f"{len(self._tensors)} tensors. Was it trained with a different model config?"
             )
-        return key, stored, place
+        return key, stored, stack_index
 
 
 class _LazyPlanner(DefaultSavePlanner):
-    """Makes each tensor when the storage writer asks for it."""
+    """A save planner that materializes each tensor only when the storage writer requests it."""
 
     def __init__(self, resolve: Callable[[WriteItem], torch.Tensor]) -> None:
         super().__init__()
@@ -209,7 +218,7 @@ class _LazyPlanner(DefaultSavePlanner):
 
 
 class _IntoTensor(DefaultLoadPlanner):
-    """Lets the storage reader copy pieces into one tensor."""
+    """A load planner that copies the stored chunks into a single tensor."""
 
     def __init__(self, target: torch.Tensor) -> None:
         super().__init__()
@@ -217,17 +226,17 @@ class _IntoTensor(DefaultLoadPlanner):
 
     def resolve_tensor(self, read_item: ReadItem) -> torch.Tensor:
         piece = self._target
-        borders = zip(read_item.dest_offsets, read_item.lengths, strict=True)
-        for dim, (start, length) in enumerate(borders):
+        ranges = zip(read_item.dest_offsets, read_item.lengths, strict=True)
+        for dim, (start, length) in enumerate(ranges):
             piece = piece.narrow(dim, start, length)
         return piece
 
     def commit_tensor(self, read_item: ReadItem, tensor: torch.Tensor) -> None:
-        """Nothing to do: `tensor` is a view of the target."""
+        """Do nothing, because `tensor` is already a view of the target."""
 
 
-def _stacked(name: str) -> tuple[str, tuple[int, ...]]:
-    """Key of the global tensor that holds a parameter, and where: by layer, and by expert."""
+def _stacked_key(name: str) -> tuple[str, tuple[int, ...]]:
+    """Return the key of the stacked tensor that holds a parameter, and its layer/expert index."""
     if not name.startswith(_LAYERS):
         return name, ()
     number, rest = name.removeprefix(_LAYERS).split(".", 1)
@@ -238,12 +247,12 @@ def _stacked(name: str) -> tuple[str, tuple[int, ...]]:
 
 
 def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem:
-    """The plan to write one parameter: a slice of the stack, or a tensor of its own."""
-    key, place = _stacked(entry.megatron)
+    """Build the write item for one parameter, as a slice of a stack or as its own tensor."""
+    key, stack_index = _stacked_key(entry.megatron)
     shape = entry.shape(spec)
-    stack = _stack(spec)[: len(place)]
-    sizes = (*[1] * len(place), *shape)
-    offsets = (*place, *[0] * len(shape))
+    stack = _stack_shape(spec)[: len(stack_index)]
+    sizes = (*[1] * len(stack_index), *shape)
+    offsets = (*stack_index, *[0] * len(shape))
     chunk = ChunkStorageMetadata(offsets=torch.Size(offsets), sizes=torch.Size(sizes))
     return WriteItem(
         index=MetadataIndex(key, offsets),
@@ -254,36 +263,36 @@ def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem
     )
 
 
-def _stack(spec: ModelSpec) -> tuple[int, ...]:
-    """Sizes of the axes that stacked parameters have first: layers, and experts."""
+def _stack_shape(spec: ModelSpec) -> tuple[int, ...]:
+    """Return the leading dimensions of stacked parameters: layers and, for MoE, experts."""
     return (spec.num_layers, spec.mixture.num_experts) if spec.mixture else (spec.num_layers,)
 
 
-def _states(spec: ModelSpec) -> Iterator[WriteItem]:
-    """Empty FP8 states under the keys Megatron-Core gives its per-module objects."""
+def _fp8_state_items(spec: ModelSpec) -> Iterator[WriteItem]:
+    """Yield empty FP8 states, under the keys that Megatron-Core uses for per-module objects."""
     modules = [*_STATEFUL, *(_STATEFUL_QK_NORM if spec.qk_norm else ())]
     modules += ["pre_mlp_layernorm"] if spec.mixture else _STATEFUL_MLP
     modules += _STATEFUL_SHARED if spec.mixture and spec.ffn_size else ()
     for layer in range(spec.num_layers):
         for module in modules:
             yield _state_item(f"{_LAYERS}{module}", (layer,), (spec.num_layers,))
-    for place in product(*map(range, _stack(spec))) if spec.mixture else ():
+    for stack_index in product(*map(range, _stack_shape(spec))) if spec.mixture else ():
         for module in _STATEFUL_EXPERT:
-            yield _state_item(f"{_LAYERS}{module}", place, _stack(spec))
+            yield _state_item(f"{_LAYERS}{module}", stack_index, _stack_shape(spec))
     yield _state_item("decoder.final_layernorm", (0,), (1,))
 
 
-def _state_item(module: str, place: tuple[int, ...], stack: tuple[int, ...]) -> WriteItem:
-    at, of = (".".join(map(str, numbers)) for numbers in (place, stack))
+def _state_item(module: str, stack_index: tuple[int, ...], stack: tuple[int, ...]) -> WriteItem:
+    offset, shape = (".".join(map(str, numbers)) for numbers in (stack_index, stack))
     return WriteItem(
-        index=MetadataIndex(f"{module}._extra_state/shard_{at}_{of}"),
+        index=MetadataIndex(f"{module}._extra_state/shard_{offset}_{shape}"),
         type=WriteItemType.BYTE_IO,
         bytes_io_data=BytesIOWriteData(nbytes=_EMPTY_STATE_BYTES),
     )
 
 
-def _files(items: Sequence[WriteItem], max_bytes: float) -> list[list[WriteItem]]:
-    """Deal the items, in order, to files of at most `max_bytes` or one larger tensor."""
+def _split_into_files(items: Sequence[WriteItem], max_bytes: float) -> list[list[WriteItem]]:
+    """Group the items, in order, into files of at most `max_bytes`, or of one larger tensor."""
     files: list[list[WriteItem]] = [[]]
     filled = 0
     for item in items:

@@ -1,4 +1,4 @@
-"""Whole models between a Hugging Face directory and a Megatron distributed checkpoint."""
+"""Converts a model between a Hugging Face directory and a Megatron distributed checkpoint."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -18,18 +18,16 @@ from megadistill.resolve import resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
 
 HF_DIR = "hf"
-"""Subdirectory of a converted checkpoint that keeps `config.json`, the tokenizer and a card."""
-TO_MEGATRON = (
-    "Configuration and tokenizer of the Megatron checkpoint that this model was converted to."
-)
-TO_HF = "Converted from a Megatron checkpoint; what that was trained on is not known here."
+"""Subdirectory of a converted checkpoint with `config.json`, the tokenizer and a model card."""
+TO_MEGATRON = "The config and tokenizer of a model that was converted to a Megatron checkpoint."
+TO_HF = "Converted from a Megatron checkpoint. Its training data is not recorded here."
 
 
 def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 5e9) -> Path:
-    """Convert the model directory or hub name `src` to a Megatron checkpoint directory `dst`.
+    """Convert the model directory or Hub name `src` to a Megatron checkpoint directory `dst`.
 
-    Megatron-Core loads `dst` at any parallel sizes. `dst` is whole or absent; memory stays at a
-    few tensors. Raises `ValueError` for a model that we do not support, or when `dst` exists.
+    Megatron-Core can load `dst` with any parallel sizes. It is written atomically, with only a few
+    tensors in memory at a time. Raises `ValueError` if the model is unsupported or `dst` exists.
     """
     reader = SafetensorsReader(src)
     check_weights(reader.directory)
@@ -37,15 +35,15 @@ def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 
     check_names(spec, reader.names)
     dst = Path(dst).absolute()
     remove_torn(dst.parent, dst.name)
-    with atomic_directory(dst) as made:
-        (made / HF_DIR).mkdir()
-        shutil.copyfile(reader.directory / "config.json", made / HF_DIR / "config.json")
-        copy_companions(reader.directory, made / HF_DIR)
+    with atomic_directory(dst) as staging:
+        (staging / HF_DIR).mkdir()
+        shutil.copyfile(reader.directory / "config.json", staging / HF_DIR / "config.json")
+        copy_companions(reader.directory, staging / HF_DIR)
         origin = Origin(name=shown(str(src)), method=TO_MEGATRON, bases={"source": str(src)})
-        (made / HF_DIR / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
+        (staging / HF_DIR / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
         total = sum(_num_bytes(spec, entry, reader.dtype(entry.hf[0])) for entry in entries(spec))
-        with _bar(f"{spec.family} to Megatron", total) as advance:
-            write_checkpoint(made, spec, reader, max_file_bytes=max_file_bytes, advance=advance)
+        with _progress_bar(f"{spec.family} to Megatron", total) as advance:
+            write_checkpoint(staging, spec, reader, max_file_bytes=max_file_bytes, advance=advance)
     return dst
 
 
@@ -58,14 +56,15 @@ def megatron_to_hf(
 ) -> Path:
     """Convert the Megatron checkpoint `src`, of any parallel sizes, to a model directory `dst`.
 
-    Configuration and tokenizer come from `model` (a directory or hub name), by default from what
-    `hf_to_megatron` left in `src`. `dst` is whole or absent; memory stays at `max_shard_bytes`.
-    Raises `ValueError` when the checkpoint does not fit the configuration, or when `dst` exists.
+    The config and tokenizer come from `model`, a directory or Hub name. By default they are the
+    copies that `hf_to_megatron` saved in `src`. `dst` is written atomically, one tensor at a time,
+    in files of at most `max_shard_bytes`. Raises `ValueError` if the checkpoint does not match the
+    config or `dst` exists.
     """
     if model is None and not (Path(src) / HF_DIR).is_dir():
         raise ValueError(
-            f"{src}: has no {HF_DIR}/ with a config.json; "
-            "name the Hugging Face model that it was trained from"
+            f"{src}: has no {HF_DIR}/ directory with a config.json. Specify the Hugging Face model "
+            "that the checkpoint was trained from."
         )
     source = resolve("model", str(model or Path(src) / HF_DIR))
     spec = read_spec(source)
@@ -73,7 +72,7 @@ def megatron_to_hf(
     total = sum(_num_bytes(spec, entry, reader.dtype(entry.megatron)) for entry in entries(spec))
     with (
         writing_model(dst, max_shard_bytes) as writer,
-        _bar(f"{spec.family} to Hugging Face", total) as advance,
+        _progress_bar(f"{spec.family} to Hugging Face", total) as advance,
     ):
         for entry in entries(spec):
             full = reader.read(entry.megatron)
@@ -88,11 +87,14 @@ def megatron_to_hf(
 
 
 def _check_shape(spec: ModelSpec, entry: Entry, full: torch.Tensor) -> None:
-    """Raise `ValueError` unless the shape is the spec's, but for rows that pad the vocabulary."""
-    expected, found = entry.shape(spec), tuple(full.shape)
-    padded = entry.dims[0] == "V" and found[0] >= expected[0] and found[1:] == expected[1:]
-    if found != expected and not padded:
-        raise ValueError(f"{entry.megatron}: found {found}, expected {expected} by config.json")
+    """Raise `ValueError` unless the shape matches the spec, ignoring vocabulary padding."""
+    expected = entry.shape(spec)
+    actual = tuple(full.shape)
+    padded = entry.dims[0] == "V" and actual[0] >= expected[0] and actual[1:] == expected[1:]
+    if actual != expected and not padded:
+        raise ValueError(
+            f"{entry.megatron}: found shape {actual}, expected {expected} from config.json"
+        )
 
 
 def _num_bytes(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> int:
@@ -100,8 +102,8 @@ def _num_bytes(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> int:
 
 
 @contextmanager
-def _bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
-    """A progress bar over `total` bytes; yields the function that advances it."""
+def _progress_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
+    """Show a progress bar over `total` bytes, and yield the function that advances it."""
     columns = (*Progress.get_default_columns(), DownloadColumn())
     with Progress(*columns) as bar:
         task = bar.add_task(title, total=total)

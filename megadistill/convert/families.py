@@ -1,4 +1,4 @@
-"""The Hugging Face model families: shapes, read from `config.json` and checked."""
+"""The supported model families, and the parsing of a `config.json` into a `ModelSpec`."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -25,83 +25,84 @@ from megadistill.convert.positions import (
 from megadistill.resolve import read_settings, resolve
 
 Norms = Literal["before", "after", "both"]
-"""Where a layer normalises: what attention and feed-forward read, what they give, or both."""
+"""Where a layer normalizes: at the inputs of attention and the MLP, at their outputs, or both."""
 Activation = Literal["silu", "gelu_pytorch_tanh"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdapterSpec:
-    """Low-rank adapters beside a model's weights: W + scale x B A."""
+    """LoRA adapters on a model's weights: W + scale * B A."""
 
     rank: int
     scale: float
     modules: tuple[str, ...]
-    """The linear layers that have one, by the last part of Hugging Face's names."""
+    """The adapted linear layers, by the last component of their Hugging Face names."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelSpec:
-    """Everything that decides a model's parameters and their meaning."""
+    """A model's architecture: everything that determines its parameters and how they are used."""
 
     family: str
-    """Name in `FAMILIES`."""
+    """Key in `FAMILIES`."""
     num_layers: int
     hidden_size: int
     num_heads: int
     num_kv_heads: int
     head_dim: int
     ffn_size: int
-    """Feed-forward units that every token passes; in a mixture the shared expert's, 0 without one."""
+    """Intermediate size of the MLP. For MoE, that of the shared expert, or 0 if there is none."""
     vocab_size: int
-    """Rows of the embedding in the Hugging Face model, before padding for tensor parallelism."""
+    """Rows of the Hugging Face embedding, before padding for tensor parallelism."""
     max_positions: int
     rms_norm_eps: float
     tied_embeddings: bool
     qkv_bias: bool
     qk_norm: bool
     attention: tuple[LayerAttention, ...]
-    """Of each layer."""
+    """Attention settings of each layer."""
     fused_projections: bool = False
-    """Whether the Hugging Face model holds query, key and value, and gate and up, in one tensor."""
+    """Whether the Hugging Face model fuses the QKV projections and the gate and up projections."""
     adapters: AdapterSpec | None = None
     mixture: MixtureSpec | None = None
     norms: Norms = "before"
     joint_qk_norm: bool = False
-    """Whether queries are normalised over all heads at once, and keys."""
+    """Whether queries and keys are each normalized across all heads, instead of per head."""
     zero_centred_norms: bool = False
-    """Whether norms multiply by one plus their weight."""
+    """Whether norms multiply by `1 + weight`."""
     activation: Activation = "silu"
     embedding_scale: float = 1.0
-    """What embeddings are multiplied by, but not the output layer that shares their weight."""
+    """Multiplier for the input embeddings. It does not apply to a tied LM head."""
     softmax_scale: float | None = None
-    """What products of queries and keys are multiplied by; None: 1 / sqrt(head_dim)."""
+    """Multiplier for the attention logits. None means 1 / sqrt(head_dim)."""
 
     @property
     def rotaries(self) -> tuple[Rotary, ...]:
-        """The different rotary embeddings, in the order of the layers."""
+        """The distinct rotary embeddings, in layer order."""
         return tuple(dict.fromkeys(layer.rotary for layer in self.attention if layer.rotary))
 
     @property
     def num_parameters(self) -> int:
-        """Numbers in the model, biases and the scales of norms included."""
-        queries, keys = self.num_heads * self.head_dim, self.num_kv_heads * self.head_dim
+        """The number of parameters, including biases and norm weights."""
+        queries = self.num_heads * self.head_dim
+        keys = self.num_kv_heads * self.head_dim
         attention = 2 * self.hidden_size * (queries + keys)
         attention += self.qkv_bias * (queries + 2 * keys) + self.qk_norm * 2 * self.head_dim
         attention += self.joint_qk_norm * (queries + keys)
         norms = (4 if self.norms == "both" else 2) * self.hidden_size
         layer = attention + 3 * self.hidden_size * self.ffn_size + norms
-        if self.mixture:  # a router's row each, and the gate of a shared one
+        if self.mixture:  # Includes one router row per expert, and the shared expert's gate.
             layer += self.mixture.num_experts * self.hidden_size * (3 * self.mixture.ffn_size + 1)
             layer += self.hidden_size * bool(self.ffn_size)
         embeddings = (1 if self.tied_embeddings else 2) * self.vocab_size * self.hidden_size
         return self.num_layers * layer + embeddings + self.hidden_size
 
     def for_context(self, num_tokens: int) -> Self:
-        """The model as it is in a run whose rollout engines have a context of so many tokens.
+        """Return the spec for a run whose rollout engines have a context length of `num_tokens`.
 
-        With LongRoPE an engine takes the long factors for all sequences if its context is longer than
-        the original one, else the short ones; the trainer must do the same. Short factors serve
-        sequences of at most the original context.
+        With LongRoPE, an engine uses the long factors for all sequences if its context exceeds the
+        original context length, and the short factors otherwise. The trainer must do the same. The
+        short factors apply only to sequences within the original context length.
         """
         for rotary in self.rotaries:
             if isinstance(rotary.scaling, LongRopeScaling):
@@ -118,12 +119,13 @@ class ModelSpec:
             )
 
 
-WHOLE, WINDOWS = Positions(), Positions(windows=True)
+WHOLE = Positions()
+WINDOWS = Positions(windows=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Family:
-    """What a family fixes in code rather than in `config.json`, and its defaults there."""
+    """What a family's modeling code hardcodes, and its defaults for `config.json`."""
 
     name: str
     """`model_type` in `config.json`."""
@@ -135,18 +137,18 @@ class Family:
     zero_centred_norms: bool = False
     activation: Activation = "silu"
     scaled_embeddings: bool = False
-    """By the root of the hidden size."""
+    """Whether embeddings are multiplied by the square root of the hidden size."""
     positions: Positions = WHOLE
     mixture: bool = False
-    """Whether its feed-forward blocks are mixtures of experts."""
+    """Whether the MLPs are mixture-of-experts (MoE) layers."""
     shared_expert: bool = False
-    """Whether such a block has one more expert, with a gate of its own, that takes every token."""
+    """Whether MoE layers also have a gated shared expert that processes every token."""
     defaults: Json = field(default_factory=dict)
-    """Keys that `config.json` may lack, where other than for most."""
+    """Family-specific defaults for keys that `config.json` may omit."""
 
 
 _QWEN = {"use_sliding_window": False, "sliding_window": 4096, "max_window_layers": 28}
-"""What holds for all of Qwen's families where their `config.json` does not speak of windows."""
+"""Sliding-window defaults of all Qwen families."""
 
 FAMILIES: Mapping[str, Family] = {
     family.name: family
@@ -224,20 +226,20 @@ _FIXED: Mapping[str, Any] = {
     "attn_logit_softcapping": None,
     "final_logit_softcapping": None,
 }
-"""Settings that only one value of is implemented; a missing key has it."""
+"""Settings with only one supported value, which is also the default."""
 
 
 def num_shared_ids(config: RunConfig) -> int:
-    """Token ids that the student and all teachers have: the fewest rows of an embedding."""
+    """Return the number of token IDs common to the student and all teachers (smallest vocab)."""
     models = (config.student, *config.teachers.values())
     return min(read_spec(resolve("model", model.path)).vocab_size for model in models)
 
 
 def read_spec(model_dir: str | Path) -> ModelSpec:
-    """The shape of the model in `model_dir`, from its `config.json`.
+    """Read a model's architecture from its `config.json`.
 
-    Reads the rotary settings both as `rope_parameters` (transformers 5) and as `rope_theta` with
-    `rope_scaling` (before). Raises one `ValueError` with every key that we do not support.
+    Rotary settings may be given as `rope_parameters` (transformers 5) or as `rope_theta` and
+    `rope_scaling` (earlier versions). Raises one `ValueError` that lists every unsupported setting.
     """
     file = Path(model_dir) / "config.json"
     if not file.is_file():
@@ -249,20 +251,21 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
         raise ValueError(f"{file}: {error}") from None
     except (TypeError, ArithmeticError, LookupError, AttributeError) as error:
         raise ValueError(
-            f"{file}: found a setting that is none of its kind ({error!r}); download it again"
+            f"{file}: a setting has an invalid type or value ({error!r}). Download the file again."
         ) from error
 
 
 def parse_spec(config: Json) -> ModelSpec:
-    """The shape that a decoded `config.json` describes; errors as in `read_spec`."""
+    """Parse a decoded `config.json`. Raises `ValueError` like `read_spec`."""
     if config.get("model_type") not in FAMILIES:
-        found = config.get("model_type")
-        raise ValueError(f"model_type: found {found!r}, expected one of {sorted(FAMILIES)}")
+        model_type = config.get("model_type")
+        raise ValueError(f"model_type: found {model_type!r}, expected one of {sorted(FAMILIES)}")
     family = FAMILIES[config["model_type"]]
     config = {**family.defaults, **config}
     if problems := [*_problems(config, family)]:
         raise ValueError("; ".join(problems))
-    heads, hidden = config["num_attention_heads"], config["hidden_size"]
+    heads = config["num_attention_heads"]
+    hidden = config["hidden_size"]
     head_dim = config.get("head_dim") or hidden // heads
     return ModelSpec(
         family=family.name,
@@ -291,39 +294,40 @@ def parse_spec(config: Json) -> ModelSpec:
 
 
 def padded_vocab(spec: ModelSpec, tp: int) -> int:
-    """Rows of the embedding over `tp` ranks: the smallest multiple of `tp` that holds them all."""
+    """Return the vocabulary size rounded up to a multiple of the tensor-parallel size `tp`."""
     return -(-spec.vocab_size // tp) * tp
 
 
 def parallel_problems(spec: ModelSpec, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:
-    """One line for each parallel size that the model cannot have."""
-    for key, size, count, what in (
+    """Yield an error message for each parallel size that the model does not support."""
+    for key, size, count, unit in (
         ("tp", parallel.tp, spec.num_heads, "attention heads"),
         ("tp", parallel.tp, spec.num_kv_heads, "key/value heads"),
         ("tp", parallel.tp, spec.ffn_size, "feed-forward units"),
         ("pp", parallel.pp, spec.num_layers, "layers"),
     ):
         if count % size:
-            yield f"parallel.{key}: found {size}, expected a divisor of the {count} {what}"
+            yield f"parallel.{key}: found {size}, expected a divisor of the {count} {unit}"
     if spec.mixture:
         yield from layout_problems(spec.mixture, parallel)
     if gpu and parallel.cp > 1 and any(layer.window for layer in spec.attention):
         yield (
-            f"parallel.cp: found {parallel.cp}, expected 1 on GPUs for the windowed attention of a "
-            f"{spec.family} model, which Transformer Engine does not share out"
+            f"parallel.cp: found {parallel.cp}, expected 1 on GPUs, because Transformer Engine "
+            f"does not support context parallelism for the sliding-window attention of "
+            f"{spec.family} models"
         )
 
 
 def _problems(config: Json, family: Family) -> Iterator[str]:
-    """One line for each key whose value we cannot honour."""
+    """Yield an error message for each unsupported setting."""
     missing = [k for k in _REQUIRED if not isinstance(n := config.get(k), int) or n < 1]
     for key in missing:
-        yield f"{key}: found {config.get(key)!r}, expected a positive whole number"
+        yield f"{key}: found {config.get(key)!r}, expected a positive integer"
     fixed = {"hidden_act": family.activation, "hidden_activation": family.activation, **_FIXED}
     fixed["qkv_bias"] = family.qkv_bias
     for key, expected in fixed.items():
-        if (found := config.get(key)) is not None and found != expected:
-            yield f"{key}: found {found!r}, expected {expected!r}"
+        if (value := config.get(key)) is not None and value != expected:
+            yield f"{key}: found {value!r}, expected {expected!r}"
     if missing:
         return
     yield from position_problems(config, family.positions)

@@ -1,4 +1,4 @@
-"""Hugging Face model directories: find one, read its tensors one by one, write one in shards."""
+"""Reads and writes the safetensors files of Hugging Face models, one tensor at a time."""
 
 import json
 import shutil
@@ -17,58 +17,70 @@ from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
 
 _COPIED = ("generation_config.json", "LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*")
-"""What belongs to a model beside weights, `config.json` and tokenizer; its terms go with it, too."""
+"""Files copied with a model besides its config and tokenizer, including its license terms."""
 _TOKENIZER = (
-    *("tokenizer.json", "tokenizer.model", "tokenizer_config.json", "special_tokens_map.json"),
-    *("added_tokens.json", "vocab.json", "merges.txt"),
-    *("chat_template.json", "*.jinja", "additional_chat_templates/*.jinja"),
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "vocab.json",
+    "merges.txt",
+    "chat_template.json",
+    "*.jinja",
+    "additional_chat_templates/*.jinja",
 )
 
 
 class SafetensorsReader:
-    """Reads tensors of a model directory by name; one weights file is mapped at a time.
+    """Reads a model's tensors by name, with one weight file memory-mapped at a time.
 
-    A tensor is a view of the mapped file: copy it to keep it past the next call.
-    Calling the reader is the same as `read`, so that it serves as `mapping.Read`.
+    A returned tensor is a view of the mapped file, so copy it to keep it past the next call.
+    Calling the reader is the same as calling `read`, which lets it serve as a `mapping.Read`.
     """
 
     def __init__(self, model: str | Path) -> None:
-        """`model` as a configuration names it.
+        """Open a model, given its path or name as in a config.
 
-        Raises `ValueError` when it holds no safetensors, or quantised ones, whose numbers are no weights.
+        Raises `ValueError` if it has no safetensors weights or is quantized.
         """
         self.directory = resolve("model", str(model))
         file = self.directory / "config.json"
-        if found := read_settings(file).get("quantization_config"):
-            raise ValueError(f"{file}: quantization_config: found {found!r}, expected None")
+        if quantization := read_settings(file).get("quantization_config"):
+            raise ValueError(
+                f"{file}: quantization_config: found {quantization!r}, but quantized models are "
+                "not supported. Use the unquantized model."
+            )
         self._files = weight_map(self.directory)
         self._open_name: str | None = None
-        self._open: Any = None  # a `safe_open`, which has no type annotations
+        self._open: Any = None  # A `safe_open` handle, which is untyped.
 
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(self._files)
 
     def read(self, name: str) -> torch.Tensor:
-        """The tensor called `name`. Raises `ValueError` when the model has none."""
+        """Read a tensor. Raises `ValueError` if the model has none of that name."""
         tensor: torch.Tensor = self._file_of(name).get_tensor(name)
         return tensor
 
     __call__ = read
 
     def shape(self, name: str) -> tuple[int, ...]:
-        """Its shape, without reading its data."""
+        """Return a tensor's shape without reading its data."""
         return tuple(self._file_of(name).get_slice(name).get_shape())
 
     def dtype(self, name: str) -> torch.dtype:
-        """Its dtype, without reading its data."""
+        """Return a tensor's dtype without reading its data."""
         piece = self._file_of(name).get_slice(name)
         sample: torch.Tensor = piece[...] if not piece.get_shape() else piece[:0]
         return sample.dtype
 
     def _file_of(self, name: str) -> Any:
         if name not in self._files:
-            raise ValueError(f"{self.directory}: no tensor {name!r} among {len(self._files)}")
+            raise ValueError(
+                f"{self.directory}: no tensor {name!r} among the model's {len(self._files)} tensors"
+            )
         file = self._files[name]
         if self._open is None or file != self._open_name:
             self._open = open_weights(self.directory / file, "pt")
@@ -80,11 +92,14 @@ class SafetensorsReader:
 def writing_model(
     out_dir: str | Path, max_shard_bytes: float = 5e9, *, replace: bool = False, sync: bool = True
 ) -> Iterator["SafetensorsWriter"]:
-    """A new model directory, whole when the block ends well, otherwise absent; as `atomic_directory`."""
+    """Yield a writer for a new model directory, which appears only if the block succeeds.
+
+    See `atomic_directory` for `replace` and `sync`.
+    """
     target = Path(out_dir).absolute()
     remove_torn(target.parent, target.name)
-    with atomic_directory(target, replace=replace, sync=sync) as made:
-        writer = SafetensorsWriter(made, max_shard_bytes)
+    with atomic_directory(target, replace=replace, sync=sync) as staging:
+        writer = SafetensorsWriter(staging, max_shard_bytes)
         try:
             yield writer
         finally:
@@ -93,7 +108,7 @@ def writing_model(
 
 
 class SafetensorsWriter:
-    """Streams tensors into a Hugging Face model directory; no tensor is kept in memory."""
+    """Streams tensors into a Hugging Face model directory without keeping them in memory."""
 
     def __init__(self, directory: Path, max_shard_bytes: float) -> None:
         self._directory = directory
@@ -102,13 +117,15 @@ class SafetensorsWriter:
         self._dtypes: Counter[torch.dtype] = Counter()
 
     def write(self, name: str, tensor: torch.Tensor) -> None:
-        """Add one tensor, from any device; it may be a view. A shard holds at least one.
+        """Append a tensor, which may be a view and on any device.
 
-        Raises `ValueError` for a type that is not written.
+        A tensor larger than the shard limit gets a shard of its own. Raises `ValueError` for an
+        unsupported dtype.
         """
         if tensor.dtype not in _DTYPE_NAMES:
             raise ValueError(
-                f"{name}: found the type {tensor.dtype}, expected one of {sorted(map(str, _DTYPE_NAMES))}"
+                f"{name}: found the dtype {tensor.dtype}, expected one of "
+                f"{sorted(map(str, _DTYPE_NAMES))}"
             )
         if not self._shards or not self._shards[-1].has_room(name, tensor, self._max_shard_bytes):
             self.close()
@@ -122,13 +139,14 @@ class SafetensorsWriter:
         tokenizer: Path | None = None,
         changed: Mapping[str, object] = MappingProxyType({}),
     ) -> None:
-        """Copy `config.json` of the model directory `source`, but for what has `changed`, and its companions.
+        """Copy the config of `source`, with `changed` overriding keys, and its companion files.
 
-        Call it after the last `write`: the dtype in `config.json` becomes that of most elements.
+        Call this after the last `write`, because the config's dtype is set to the one with the most
+        written elements.
         """
         source = Path(source)
         config = read_settings(source / "config.json") | dict(changed)
-        config.pop("auto_map", None)  # names Python files beside it, which are not copied
+        config.pop("auto_map", None)  # It refers to Python files, which are not copied.
         for dtype, _ in self._dtypes.most_common(1):
             set_dtype(config, dtype)
         text = json.dumps(config, indent=2, ensure_ascii=False) + "\n"
@@ -136,11 +154,11 @@ class SafetensorsWriter:
         copy_companions(source, self._directory, tokenizer)
 
     def write_card(self, origin: Origin) -> None:
-        """Say in a model card what the model was made of."""
+        """Write the model card."""
         (self._directory / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
 
     def close(self) -> None:
-        """Complete the shard that is being written."""
+        """Finish the shard that is being written."""
         for shard in self._shards[-1:]:
             shard.close()
 
@@ -160,15 +178,15 @@ class SafetensorsWriter:
 
 
 class _Shard:
-    """One safetensors file, written front to back.
+    """One safetensors file, written sequentially.
 
-    Its header tells where each tensor lies, which is known last, so that room is kept for it;
-    the format allows the spaces that fill what remains.
+    The header holds the tensors' offsets, which are known only at the end, so space is reserved for
+    it. The format allows padding the header with spaces.
     """
 
     header_bytes = 128 * 1024 - 8
     bytes_per_name = 200
-    """More than one tensor's line in the header takes beside its name."""
+    """Upper bound on the size of a tensor's header entry, excluding its name."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -179,7 +197,7 @@ class _Shard:
         self._stream.seek(8 + self.header_bytes)
 
     def has_room(self, name: str, tensor: torch.Tensor, max_bytes: float) -> bool:
-        """Whether `tensor` may follow: in size, in the header, and by its alignment."""
+        """Return whether `tensor` fits the size limit and the header, and would be aligned."""
         return (
             self.num_bytes + tensor.nbytes <= max_bytes
             and self._room >= len(name) + self.bytes_per_name
@@ -200,7 +218,7 @@ class _Shard:
         self._room -= len(name) + self.bytes_per_name
 
     def close(self) -> None:
-        """Write the header into the room that was kept."""
+        """Write the header into the reserved space and close the file."""
         header = {"__metadata__": {"format": "pt"}, **self.header}
         text = json.dumps(header, separators=(",", ":")).encode().ljust(self.header_bytes)
         self._stream.seek(0)
@@ -221,19 +239,21 @@ _DTYPE_NAMES = {
 
 
 def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
-    """Record `dtype` under the keys the configuration already uses, `dtype` or `torch_dtype`."""
+    """Record `dtype` under the keys that the config already uses, `dtype` or `torch_dtype`."""
     for key in {"dtype", "torch_dtype"} & config.keys() or {"dtype"}:
         config[key] = str(dtype).removeprefix("torch.")
 
 
 def copy_companions(source: Path, target: Path, tokenizer: Path | None = None) -> None:
-    """Copy generation settings, terms, tokenizer and chat template, those that exist.
+    """Copy the generation config, license files, tokenizer and chat template, where present.
 
-    The last two are those of the directory `tokenizer`, if it has any.
+    The tokenizer and chat template come from the directory `tokenizer` if it has a tokenizer.
     """
-    own = tokenizer if tokenizer and (tokenizer / "tokenizer_config.json").is_file() else source
-    places = dict.fromkeys(_COPIED, source) | dict.fromkeys(_TOKENIZER, own)
-    for pattern, directory in places.items():
+    tokenizer_dir = source
+    if tokenizer and (tokenizer / "tokenizer_config.json").is_file():
+        tokenizer_dir = tokenizer
+    directories = dict.fromkeys(_COPIED, source) | dict.fromkeys(_TOKENIZER, tokenizer_dir)
+    for pattern, directory in directories.items():
         for file in filter(Path.is_file, directory.glob(pattern)):
             copy = target / file.relative_to(directory)
             copy.parent.mkdir(exist_ok=True)

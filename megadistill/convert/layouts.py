@@ -1,7 +1,9 @@
-"""How Hugging Face tensors become a full Megatron tensor, and that one becomes shards: bit-exact both ways.
+"""Tensor layouts: how Hugging Face tensors are fused for Megatron and sharded across ranks.
 
-Shape legend: V vocabulary, H hidden, Q = heads x head size, K = kv_heads x head size, A = Q + 2 K,
-F feed-forward, G = 2 F.
+All transformations are bitwise exact in both directions.
+
+Shape legend: V vocabulary, H hidden size, Q = heads * head_dim, K = kv_heads * head_dim, A = Q + 2
+K, F MLP intermediate size, G = 2 F.
 """
 
 from collections.abc import Sequence
@@ -14,28 +16,28 @@ from megadistill.convert.families import ModelSpec
 
 @dataclass(frozen=True, slots=True)
 class Replicated:
-    """One tensor, the same on every rank; the other layouts say what is otherwise with them."""
+    """A tensor that is identical on every rank. This is also the base class of all layouts."""
 
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Hugging Face tensors to the full Megatron tensor."""
+        """Combine Hugging Face tensors into the full Megatron tensor."""
         return parts[0]
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Inverse of `merge`; drops the rows that pad the vocabulary."""
+        """Invert `merge`, dropping any vocabulary padding."""
         return (full,)
 
     def shard(self, full: torch.Tensor, tp: int, rank: int) -> torch.Tensor:
-        """What tensor-parallel rank `rank` of `tp` holds; may be a view."""
+        """Return the shard of tensor-parallel rank `rank` of `tp`. It may be a view."""
         return full
 
     def unshard(self, shards: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Inverse of `shard` over all ranks in order; rows that pad the vocabulary remain."""
+        """Invert `shard`, given all ranks' shards in order. Vocabulary padding is kept."""
         return shards[0]
 
 
 @dataclass(frozen=True, slots=True)
 class Sharded(Replicated):
-    """One tensor, cut in equal pieces along `dim`."""
+    """A tensor split into equal shards along `dim`."""
 
     dim: int = 0
 
@@ -48,7 +50,7 @@ class Sharded(Replicated):
 
 @dataclass(frozen=True, slots=True)
 class Vocabulary(Sharded):
-    """[V, H], cut along V after zero rows made its length a multiple of the ranks."""
+    """A [V, H] matrix, zero-padded to a multiple of the number of ranks and split along V."""
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return (full[: spec.vocab_size],)
@@ -63,7 +65,7 @@ class Vocabulary(Sharded):
 
 @dataclass(frozen=True, slots=True)
 class QueryKeyValue(Sharded):
-    """[Q, ...], [K, ...], [K, ...] interleaved: each kv head's queries, then its key and value."""
+    """Query [Q, ...], key [K, ...] and value [K, ...], interleaved by KV head in that order."""
 
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         groups = [part.reshape(spec.num_kv_heads, -1, *part.shape[1:]) for part in parts]
@@ -72,13 +74,13 @@ class QueryKeyValue(Sharded):
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         queries = spec.num_heads // spec.num_kv_heads * spec.head_dim
         groups = full.reshape(spec.num_kv_heads, -1, *full.shape[1:])
-        borders = (queries, queries + spec.head_dim)
-        return tuple(piece.flatten(0, 1) for piece in groups.tensor_split(borders, 1))
+        boundaries = (queries, queries + spec.head_dim)
+        return tuple(piece.flatten(0, 1) for piece in groups.tensor_split(boundaries, 1))
 
 
 @dataclass(frozen=True, slots=True)
 class FusedQueryKeyValue(QueryKeyValue):
-    """The same of one tensor [A, ...] that holds all queries, then all keys, then all values."""
+    """Like `QueryKeyValue`, for one Hugging Face tensor [A, ...] that concatenates Q, K and V."""
 
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         keys = spec.num_kv_heads * spec.head_dim
@@ -91,7 +93,7 @@ class FusedQueryKeyValue(QueryKeyValue):
 
 @dataclass(frozen=True, slots=True)
 class GateUp(Replicated):
-    """Gate [F, H] above up [F, H]; a rank holds its piece of the gate above its piece of up."""
+    """Gate [F, H] and up [F, H], concatenated. Each rank concatenates its shards of both."""
 
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         return torch.cat(tuple(parts))
@@ -111,7 +113,7 @@ class GateUp(Replicated):
 
 @dataclass(frozen=True, slots=True)
 class FusedGateUp(GateUp):
-    """The same of one tensor [G, H] that holds the gate above up."""
+    """Like `GateUp`, for one Hugging Face tensor [G, H] that concatenates gate and up."""
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         return (full,)

@@ -1,11 +1,12 @@
-"""The table between Megatron parameters and Hugging Face tensors, and how each is sharded.
+"""The mapping between Megatron parameters and Hugging Face tensors.
 
-A row names one Megatron parameter, the tensors it is made of, and a layout that merges, splits
-and shards. Everything is bit-exact and keeps the dtype. The "full" Megatron tensor of a row is what
-one rank without tensor parallelism holds; `{i}` stands for the layer number.
+Each entry names a Megatron parameter, the Hugging Face tensors it consists of, and a layout that
+merges, splits and shards them. All conversions are bitwise exact and keep the dtype. The "full"
+Megatron tensor is the one that a rank holds without tensor parallelism. In names, `{i}` stands for
+the layer number.
 
-Shape legend: V vocabulary, H hidden, D head_dim, Q = heads x D, K = kv_heads x D, A = Q + 2 K,
-F feed-forward, G = 2 F, E experts, M feed-forward of one, N = 2 M.
+Shape legend: V vocabulary, H hidden size, D head_dim, Q = heads * D, K = kv_heads * D, A = Q + 2 K,
+F MLP intermediate size, G = 2 F, E experts, M expert intermediate size, N = 2 M.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,28 +28,28 @@ from megadistill.convert.layouts import (
 from megadistill.convert.mixtures import renumbered
 
 Read = Callable[[str], torch.Tensor]
-"""Returns the Hugging Face tensor of that name."""
+"""A function that returns a Hugging Face tensor by name."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """One row: a Megatron parameter, the Hugging Face tensors it holds, and their layout."""
+    """A Megatron parameter, the Hugging Face tensors it consists of, and their layout."""
 
     megatron: str
     hf: tuple[str, ...]
     layout: Replicated
     dims: str | tuple[int, ...]
-    """Shape of the full Megatron tensor, in numbers or one letter of `_size` a dimension."""
+    """Shape of the full Megatron tensor, as sizes or as a string of shape legend letters."""
     expert: int | None = None
-    """Number of the expert it belongs to, who is whole on one rank; absent: it belongs to none."""
+    """Index of the expert that owns the parameter, if any. Experts are not sharded."""
 
     def at(self, layer: int) -> "Entry":
-        """The row of one layer, its pattern filled in."""
+        """Return a copy with the layer number filled in."""
         names = tuple(name.format(i=layer) for name in self.hf)
         return replace(self, megatron=self.megatron.format(i=layer), hf=names)
 
     def shape(self, spec: ModelSpec) -> tuple[int, ...]:
-        """Shape of the full Megatron tensor."""
+        """Return the shape of the full Megatron tensor."""
         return tuple(_size(spec, dim) if isinstance(dim, str) else dim for dim in self.dims)
 
 
@@ -104,7 +105,7 @@ def _norm(dims: str, megatron: str, hf: str) -> Entry:
 
 
 def _gated(megatron: str, hf: str, sizes: str) -> tuple[Entry, Entry]:
-    """Gate and up, and down; `sizes` are the letters of the first's rows and the second's columns."""
+    """Return a gated MLP's fc1 and fc2 entries. `sizes` names fc1's rows and fc2's columns."""
     parts = f"{hf}.gate_proj.weight", f"{hf}.up_proj.weight"
     return (
         _layer(f"{sizes[0]}H", GateUp(), f"{megatron}.linear_fc1.weight", *parts),
@@ -132,7 +133,7 @@ _NORMS: Mapping[str, tuple[tuple[Entry, ...], ...]] = {
         _OUTPUT_NORMS,
     ),
 }
-"""Of what attention reads, of what the feed-forward reads, of what both give."""
+"""Norm entries by placement: (before attention, before the MLP, on the outputs of both)."""
 _GATE_UP, _MLP_OUTPUT = _gated("mlp", "mlp", "GF")
 _PROJECTIONS = (_qkv("AH", "weight"), _GATE_UP)
 _FUSED_PROJECTIONS = (
@@ -161,9 +162,9 @@ _JOINT_QK_NORM = (
 )
 
 
-@lru_cache  # a mixture has hundreds of rows, each of which is looked up by name
+@lru_cache  # An MoE layer has hundreds of entries, and each lookup by name calls this.
 def layer_entries(spec: ModelSpec) -> tuple[Entry, ...]:
-    """The rows of one transformer layer, with `{i}` in their names."""
+    """Return the entries of one transformer layer, with `{i}` in their names."""
     qkv, gate_up = _FUSED_PROJECTIONS if spec.fused_projections else _PROJECTIONS
     bias = _QKV_BIAS if spec.qkv_bias else ()
     norm = _QK_NORM if spec.qk_norm else ()
@@ -175,20 +176,20 @@ def layer_entries(spec: ModelSpec) -> tuple[Entry, ...]:
         return (*attention, *mlp, *bias, *norm, *joint_norm, *after)
     shared = _SHARED_EXPERT if spec.ffn_size else ()
     experts = (
-        replace(row, megatron=f"{row.megatron}{expert}", expert=expert)
+        replace(entry, megatron=f"{entry.megatron}{expert}", expert=expert)
         for expert in range(spec.mixture.num_experts)
-        for row in _gated("mlp.experts", f"mlp.experts.{expert}", "NM")
+        for entry in _gated("mlp.experts", f"mlp.experts.{expert}", "NM")
     )
     return (*attention, *_ROUTER, *shared, *experts, *bias, *norm)
 
 
 def outer_entries(spec: ModelSpec) -> tuple[Entry, ...]:
-    """The rows outside the layers; with tied embeddings there is no output layer of its own."""
+    """Return the entries outside the layers. Tied embeddings have no separate output layer."""
     return (_EMBEDDING, _FINAL_NORM) if spec.tied_embeddings else (_EMBEDDING, _FINAL_NORM, _OUTPUT)
 
 
 def entries(spec: ModelSpec) -> Iterator[Entry]:
-    """Every row of the model, with global layer numbers, in the order of the forward pass."""
+    """Yield all entries of the model, with global layer numbers, in forward order."""
     yield _EMBEDDING
     for layer in range(spec.num_layers):
         for entry in layer_entries(spec):
@@ -197,7 +198,7 @@ def entries(spec: ModelSpec) -> Iterator[Entry]:
 
 
 def hf_names(spec: ModelSpec) -> tuple[str, ...]:
-    """Names of all tensors of the Hugging Face model."""
+    """Return the names of all tensors of the Hugging Face model."""
     return tuple(name for entry in entries(spec) for name in entry.hf)
 
 
@@ -205,10 +206,10 @@ _BUFFERS = ("self_attn.bias", "self_attn.masked_bias", ".position_ids")
 
 
 def check_names(spec: ModelSpec, names: Sequence[str]) -> None:
-    """Raise `ValueError` unless `names` are the model's tensors, neither more nor fewer.
+    """Raise `ValueError` unless `names` are exactly the model's tensors.
 
-    A stored head of a tied model and the buffers of old checkpoints may be there: masks, and
-    frequencies, cosines and sines of the rotary embedding.
+    A tied model may also store its LM head. The buffers in older checkpoints are allowed too:
+    attention masks and the rotary embedding's frequencies, cosines and sines.
     """
     expected = set(hf_names(spec))
     missing = sorted(expected.difference(names))
@@ -219,12 +220,12 @@ def check_names(spec: ModelSpec, names: Sequence[str]) -> None:
     )
     if missing or extra:
         raise ValueError(
-            f"not the tensors of a {spec.family} model of {spec.num_layers} layers: "
+            f"the weights do not match a {spec.family} model of {spec.num_layers} layers: "
             f"{len(missing)} missing {missing[:3]}, {len(extra)} unexpected {extra[:3]}"
         )
 
 
-def load_shard(  # noqa: PLR0913 - a rank's place takes six values
+def load_shard(  # noqa: PLR0913 - six values define a rank's position
     spec: ModelSpec,
     read: Read,
     *,
@@ -235,13 +236,13 @@ def load_shard(  # noqa: PLR0913 - a rank's place takes six values
     last: bool,
     experts: range = range(0),
 ) -> Iterator[tuple[str, torch.Tensor]]:
-    """The parameters of one rank, one at a time: (local Megatron name, this rank's tensor).
+    """Yield one rank's parameters, one at a time, as (local Megatron name, tensor) pairs.
 
-    `layers` are the global numbers of this pipeline stage's layers; local names count from 0.
-    `experts` likewise are the numbers of the experts that this rank holds of each layer's mixture.
-    `first` and `last` tell whether the stage holds the embedding and the output layer. With tied
-    embeddings a last stage that is not the first gets its output layer from the embedding.
-    Raises `ValueError` when a tensor has not its shape.
+    `layers` holds the global numbers of this pipeline stage's layers, and `experts` those of the
+    experts that this rank holds in each MoE layer. Local names count both from 0. `first` and
+    `last` say whether the stage holds the embedding and the output layer. With tied embeddings, a
+    last stage that is not also the first loads its output layer from the embedding. Raises
+    `ValueError` if a tensor has the wrong shape.
     """
     for entry, name in _stage_entries(spec, layers, first=first, last=last):
         if entry.expert is None:
@@ -251,25 +252,27 @@ def load_shard(  # noqa: PLR0913 - a rank's place takes six values
 
 
 def merged(spec: ModelSpec, entry: Entry, read: Read) -> torch.Tensor:
-    """The full Megatron tensor of a row. Raises `ValueError` when it has not the spec's shape."""
+    """Build an entry's full Megatron tensor. Raises `ValueError` if its shape is wrong."""
     full = entry.layout.merge(spec, [read(name) for name in entry.hf])
     if full.shape != entry.shape(spec):
         raise ValueError(
-            f"{', '.join(entry.hf)}: found {tuple(full.shape)} together, "
-            f"expected {entry.shape(spec)} by config.json"
+            f"{', '.join(entry.hf)}: found the merged shape {tuple(full.shape)}, "
+            f"expected {entry.shape(spec)} from config.json"
         )
     return full
 
 
 def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
-    """The row of a Megatron parameter with its global layer number.
+    """Look up the entry of a Megatron parameter, named with its global layer number.
 
-    Raises `ValueError` for a name that the model does not have.
+    Raises `ValueError` if the model has no such parameter.
     """
-    pattern, layer = megatron_name, 0
+    pattern = megatron_name
+    layer = 0
     if megatron_name.startswith("decoder.layers."):
         _, _, number, rest = megatron_name.split(".", 3)
-        pattern, layer = f"decoder.layers.{{i}}.{rest}", int(number)
+        pattern = f"decoder.layers.{{i}}.{rest}"
+        layer = int(number)
     for entry in (*layer_entries(spec), *outer_entries(spec)):
         if entry.megatron == pattern and layer < spec.num_layers:
             return entry.at(layer)
@@ -281,7 +284,7 @@ def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
 def _stage_entries(
     spec: ModelSpec, layers: range, *, first: bool, last: bool
 ) -> Iterator[tuple[Entry, str]]:
-    """The rows of one pipeline stage, each with its local Megatron name."""
+    """Yield the entries of one pipeline stage, each with its local Megatron name."""
     if first:
         yield _EMBEDDING, _EMBEDDING.megatron
     for local, layer in enumerate(layers):

@@ -1,10 +1,12 @@
-"""Weight merging: several models of one shape become one without training.
+"""Merges the weights of several models with the same architecture, without training.
 
-`linear` is the weighted mean of the weights. `ties` is TIES (arXiv:2306.01708): of each model's
-change of a base the entries of the largest magnitude are kept, at every entry the sign of the larger
-mass is elected, and the mean of the changes that agree with it is added to the base, scaled.
+`linear` takes the weighted mean of the weights. `ties` is TIES (arXiv:2306.01708): it trims each
+model's delta from a base model to the entries of largest magnitude, elects the sign with the larger
+total magnitude at each entry, and adds the scaled mean of the agreeing deltas to the base.
 
-Tensors are read, merged and written one at a time: memory stays at a few. Shape legend: M models, P entries.
+Tensors are read, merged and written one at a time, so only a few are in memory.
+
+Shape legend: M models, P tensor entries.
 """
 
 import math
@@ -22,43 +24,49 @@ from megadistill.data.tokenizer_files import TOKENIZER, read_vocabulary
 from megadistill.resolve import read_settings
 
 COMPUTATION = (
-    *("model_type", "num_attention_heads", "num_key_value_heads", "head_dim", "hidden_act"),
+    "model_type",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "head_dim",
+    "hidden_act",
     "rms_norm_eps",
 )
-"""Settings of `config.json` that tensors of equal shapes may be meant for differently."""
+"""Config keys that must match, because they change the computation even if all shapes agree."""
 LOCAL = "rope_local_base_freq"
-"""The same of windowed layers alone, as `rope_theta`."""
+"""The config key for the `rope_theta` of sliding-window layers."""
 BLOCK = 1 << 24
-"""Entries that are merged at once, in wider types than they are kept in."""
+"""Number of entries merged at a time, which bounds the memory used by upcasting."""
 HALF_BITS = 16
-"""Of an fp32 magnitude, whose bits are ordered like itself: half of them is searched in a pass."""
+"""Bits examined per pass of the radix selection. Non-negative floats sort like their bits."""
 
 
 def merge_linear(
     sources: Sequence[str | Path], target: str | Path, weights: Sequence[float] | None = None
 ) -> Path:
-    """Write the mean of `sources`, weighted by `weights` over their sum, to the new directory.
+    """Write the weighted mean of `sources` to the new directory `target`.
 
-    Configuration, tokenizer and types are the first one's. Raises `ValueError` for models that
-    differ in a tensor's name or shape, in how they compute or in what an id means, or weights that
-    are none.
+    `weights` are normalized to sum to one. The config, tokenizer and dtypes come from the first
+    model. Raises `ValueError` if the weights are invalid, or if the models differ in tensor names,
+    shapes, computation or token IDs.
     """
-    readers = _opened(sources)
+    readers = _open_compatible(sources)
     weights = [1.0] * len(readers) if not weights else list(weights)
     if len(weights) != len(readers):
-        raise ValueError(f"weight: found {len(weights)} of them, expected one of each model")
+        raise ValueError(
+            f"weight: found {len(weights)} weights for {len(readers)} models, expected one each"
+        )
     if not all(weight > 0 for weight in weights) or not math.isfinite(sum(weights)):
         raise ValueError(f"weight: found {weights}, expected positive numbers with a finite sum")
-    shares_M = torch.tensor(weights, dtype=torch.float64) / math.fsum(weights)
-    parts = [f"merged {number}, weight {weight:g}" for number, weight in enumerate(weights, 1)]
+    fractions_M = torch.tensor(weights, dtype=torch.float64) / math.fsum(weights)
+    roles = [f"merged {number}, weight {weight:g}" for number, weight in enumerate(weights, 1)]
     origin = Origin(
         name=Path(target).name,
-        method="The weighted mean of several models' weights.",
-        bases=dict(zip(parts, map(str, sources), strict=True)),
+        method="A linear merge: the weighted mean of several models' weights.",
+        bases=dict(zip(roles, map(str, sources), strict=True)),
         relation="merge",
     )
-    return _write(
-        readers, target, origin, lambda parts_MP: (shares_M[:, None] * parts_MP.double()).sum(0)
+    return _write_merged(
+        readers, target, origin, lambda parts_MP: (fractions_M[:, None] * parts_MP.double()).sum(0)
     )
 
 
@@ -70,57 +78,59 @@ def merge_ties(
     keep: float = 0.2,
     scale: float = 1.0,
 ) -> Path:
-    """Write TIES of `sources` against `base` to the new directory; the rest is `base`'s.
+    """Write the TIES merge of `sources`, relative to `base`, to the new directory `target`.
 
-    `keep` is the share of each model's changes that stays, over all of its tensors; `scale` is
-    lambda. Reads every model three times. Raises `ValueError` as `merge_linear` does.
+    `keep` is the fraction of each model's delta that is kept, counted over all of its tensors, and
+    `scale` is the paper's lambda. The config, tokenizer and dtypes come from `base`. Each model is
+    read three times. Raises `ValueError` like `merge_linear`.
     """
     if not 0 < keep <= 1:
-        raise ValueError(f"keep: found {keep}, expected a share above 0, at most 1")
+        raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
     if not 0 < scale < math.inf:
         raise ValueError(f"scale: found {scale}, expected a positive number")
-    origin, *readers = _opened([base, *sources])
+    base_reader, *readers = _open_compatible([base, *sources])
 
-    @cache  # after the target is known to be free, for it reads all models twice
+    @cache  # Lazy, so that an existing target is reported before all models are read twice.
     def thresholds() -> Tensor:
-        return torch.tensor([_threshold(reader, origin, keep) for reader in readers])
+        return torch.tensor([_threshold(reader, base_reader, keep) for reader in readers])
 
     def merged(parts_MP: Tensor) -> Tensor:
-        changes_MP = parts_MP[1:] - parts_MP[0]
-        changes_MP[changes_MP.abs() < thresholds()[:, None]] = 0.0
-        return parts_MP[0] + scale * elected_mean(changes_MP)
+        deltas_MP = parts_MP[1:] - parts_MP[0]
+        deltas_MP[deltas_MP.abs() < thresholds()[:, None]] = 0.0
+        return parts_MP[0] + scale * elected_mean(deltas_MP)
 
     bases = {f"merged {number}": str(source) for number, source in enumerate(sources, 1)}
-    made_of = Origin(
+    origin = Origin(
         name=Path(target).name,
-        method=f"TIES (arXiv:2306.01708) with keep {keep:g} and scale {scale:g}.",
+        method=f"A TIES merge (arXiv:2306.01708) with keep {keep:g} and scale {scale:g}.",
         bases={"base": str(base), **bases},
         relation="merge",
     )
-    return _write([origin, *readers], target, made_of, merged)
+    return _write_merged([base_reader, *readers], target, origin, merged)
 
 
 def elected_mean(changes_MP: Tensor) -> Tensor:
-    """Mean of the changes that have the sign of the larger mass; 0 where both weigh the same."""
+    """Average the deltas whose sign has the larger total magnitude. A tie gives 0."""
     sign_P = changes_MP.double().sum(0).sign()
     agreeing_MP = (changes_MP.sign() == sign_P) & (sign_P != 0)
     total_P = (changes_MP.double() * agreeing_MP).sum(0)
     return (total_P / agreeing_MP.sum(0).clamp(min=1)).float()
 
 
-def _opened(models: Sequence[str | Path]) -> list[SafetensorsReader]:
-    """Readers of models that agree in every tensor's name and shape, in settings and ids."""
+def _open_compatible(models: Sequence[str | Path]) -> list[SafetensorsReader]:
+    """Open the models, checking that their tensor names, shapes, settings and token IDs agree."""
     if len(models) < 2:
         raise ValueError(f"merge: found {len(models)} model, expected at least two")
     first, *others = readers = [SafetensorsReader(model) for model in models]
-    settings = [_computation(reader.directory) for reader in readers]
-    for other, its in zip(others, settings[1:], strict=True):
-        for key, found in its.items():
+    settings = [_computation_settings(reader.directory) for reader in readers]
+    for other, other_settings in zip(others, settings[1:], strict=True):
+        for key, value in other_settings.items():
             expected = settings[0].get(key)
-            if None not in (found, expected) and found != expected:
+            if None not in (value, expected) and value != expected:
                 raise ValueError(
-                    f"{other.directory}/config.json: {key}: found {found!r}, expected {expected!r} as "
-                    f"in {first.directory}; only models that compute alike merge"
+                    f"{other.directory}/config.json: {key}: found {value!r}, expected {expected!r} "
+                    f"as in {first.directory}. Only models with the same architecture can be "
+                    "merged."
                 )
         _check_tokens(other.directory, first.directory)
         for name in dict.fromkeys((*first.names, *other.names)):
@@ -128,58 +138,63 @@ def _opened(models: Sequence[str | Path]) -> list[SafetensorsReader]:
                 reader.shape(name) if name in reader.names else None for reader in (first, other)
             ]
             if shapes[0] != shapes[1]:
+                in_first, in_other = ("absent" if shape is None else shape for shape in shapes)
                 raise ValueError(
-                    f"{name}: found {shapes[1] if shapes[1] is not None else 'no such tensor'} in {other.directory}, expected "
-                    f"{shapes[0] if shapes[0] is not None else 'none'} as in {first.directory}; only models of one shape merge"
+                    f"{name}: is {in_other} in {other.directory}, but {in_first} in "
+                    f"{first.directory}. Only models with the same tensors and shapes can be "
+                    "merged."
                 )
     return readers
 
 
 def _check_tokens(directory: Path, first: Path) -> None:
-    """Raise `ValueError` where an id is another token's; only one of both may know a token.
+    """Raise `ValueError` if the two tokenizers map the same ID to different tokens.
 
-    Nothing is known of models without a tokenizer.
+    IDs that only one of them has are allowed. Models without a tokenizer are not checked.
     """
-    if not all((one / TOKENIZER).exists() for one in (directory, first)):
+    if not all((model / TOKENIZER).exists() for model in (directory, first)):
         return
-    names, expected = (
-        {number: token for token, number in read_vocabulary(one).items()}
-        for one in (directory, first)
+    tokens, expected = (
+        {token_id: token for token, token_id in read_vocabulary(model).items()}
+        for model in (directory, first)
     )
-    differing = [n for n in sorted(names.keys() & expected) if names[n] != expected[n]]
+    differing = [n for n in sorted(tokens.keys() & expected) if tokens[n] != expected[n]]
     if differing:
-        number = differing[0]
+        token_id = differing[0]
         raise ValueError(
-            f"{directory}/{TOKENIZER}: found {len(differing)} ids of other tokens, e.g. {number} of "
-            f"{names[number]!r}, expected {expected[number]!r} as in {first}; their rows of the "
-            "embedding do not merge"
+            f"{directory}/{TOKENIZER}: {len(differing)} ids map to different tokens than in "
+            f"{first}. For example, {token_id} is {tokens[token_id]!r}, expected "
+            f"{expected[token_id]!r}. Embeddings with different vocabularies cannot be merged."
         )
 
 
-def _computation(directory: Path) -> dict[str, object]:
-    """What `config.json` says of `COMPUTATION` and rotary embeddings; None where it says nothing.
+def _computation_settings(directory: Path) -> dict[str, object]:
+    """Return the `COMPUTATION` and rotary settings of `config.json`, with None for unset keys.
 
-    Raises `ValueError` without settings.
+    Raises `ValueError` if there is no config.
     """
-    found = read_settings(directory / "config.json")
-    if not found:
-        raise ValueError(f"{directory}/config.json: no such file, expected a model's settings")
-    rope = {**(found.get("rope_scaling") or {}), **(found.get("rope_parameters") or {})}
-    # Kinds of layers have settings of their own in transformers 5, keys of their own before.
+    config = read_settings(directory / "config.json")
+    if not config:
+        raise ValueError(f"{directory}/config.json: no such file. Pass a model directory.")
+    rope = {**(config.get("rope_scaling") or {}), **(config.get("rope_parameters") or {})}
+    # transformers 5 nests these settings by layer type. Earlier versions use separate keys.
     windowed = rope.pop(WINDOWED, {})
     rope |= rope.pop(FULL, {})
-    usual = {"rope_theta": found.get("rope_theta", 1e4), "rope_type": rope.get("type", "default")}
-    usual[LOCAL] = found.get(LOCAL, windowed.get("rope_theta"))
-    return {key: found.get(key) for key in COMPUTATION} | usual | rope
+    defaults = {
+        "rope_theta": config.get("rope_theta", 1e4),
+        "rope_type": rope.get("type", "default"),
+    }
+    defaults[LOCAL] = config.get(LOCAL, windowed.get("rope_theta"))
+    return {key: config.get(key) for key in COMPUTATION} | defaults | rope
 
 
-def _write(
+def _write_merged(
     readers: Sequence[SafetensorsReader],
     target: str | Path,
     origin: Origin,
     merged: Callable[[Tensor], Tensor],
 ) -> Path:
-    """A new model of the first one's kind, from `merged` of `[M, P]` blocks of all models."""
+    """Write a model like the first, applying `merged` to `[M, P]` blocks of all models' tensors."""
     with writing_model(target) as writer:
         for name in readers[0].names:
             result = readers[0].read(name).clone()
@@ -188,8 +203,8 @@ def _write(
                 block_P.copy_(merged(parts_MP))
                 if not block_P.float().isfinite().all():
                     raise ValueError(
-                        f"{name}: found NaN or infinity in the merged values, expected "
-                        f"numbers that {result.dtype} holds"
+                        f"{name}: found NaN or infinity in the merged values, which do not fit "
+                        f"in {result.dtype}"
                     )
             writer.write(name, result)
         writer.copy_metadata(readers[0].directory)
@@ -198,45 +213,46 @@ def _write(
 
 
 def _blocks(readers: Sequence[SafetensorsReader], name: str) -> Iterator[Tensor]:
-    """fp32 `[M, P]` blocks of one tensor of every model."""
+    """Yield one tensor of all models as stacked fp32 `[M, P]` blocks."""
     parts = [torch.split(reader.read(name).flatten(), BLOCK) for reader in readers]
     for block in zip(*parts, strict=True):
         parts_MP = torch.stack([part_P.float() for part_P in block])
         for reader, finite in zip(readers, parts_MP.isfinite().all(dim=1), strict=True):
             if not finite:
-                raise ValueError(
-                    f"{name}: found NaN or infinity in {reader.directory}, expected numbers"
-                )
+                raise ValueError(f"{name}: found NaN or infinity in {reader.directory}")
         yield parts_MP
 
 
 def _threshold(reader: SafetensorsReader, base: SafetensorsReader, keep: float) -> float:
-    """The smallest magnitude among the share `keep` of a model's changes, exactly.
+    """Find the exact smallest magnitude among the largest fraction `keep` of a model's deltas.
 
-    No sort of all changes fits in memory, so two passes count them: by the upper half of their
-    bits, then by the lower half of those that share the upper half of the one that is sought.
+    Sorting all deltas would not fit in memory, so this is a two-pass radix selection. The first
+    pass counts them by their upper 16 bits. The second counts those in the selected bin by their
+    lower 16 bits.
     """
     upper = torch.zeros(1 << HALF_BITS, dtype=torch.int64)
     for bits_P in _magnitude_bits(reader, base):
         upper += torch.bincount(bits_P >> HALF_BITS, minlength=len(upper))
-    above, top = _descend(upper, max(1, round(keep * int(upper.sum()))))
+    rank_in_bin, high_bits = _select_bin(upper, max(1, round(keep * int(upper.sum()))))
     lower = torch.zeros_like(upper)
     for bits_P in _magnitude_bits(reader, base):
-        inside_P = bits_P[bits_P >> HALF_BITS == top]
+        inside_P = bits_P[bits_P >> HALF_BITS == high_bits]
         lower += torch.bincount(inside_P & ((1 << HALF_BITS) - 1), minlength=len(lower))
-    _, bottom = _descend(lower, above)
-    return float(torch.tensor(top << HALF_BITS | bottom, dtype=torch.int32).view(torch.float32))
+    _, low_bits = _select_bin(lower, rank_in_bin)
+    return float(
+        torch.tensor(high_bits << HALF_BITS | low_bits, dtype=torch.int32).view(torch.float32)
+    )
 
 
-def _descend(counts: Tensor, rank: int) -> tuple[int, int]:
-    """From the top the bin with the entry of this rank (from 1), and its rank inside the bin."""
-    reached = counts.flip(0).cumsum(0)
-    place = int((reached >= rank).nonzero()[0])
-    bin_ = len(counts) - 1 - place
-    return rank - int(reached[place] - counts[bin_]), bin_
+def _select_bin(counts: Tensor, rank: int) -> tuple[int, int]:
+    """Locate the `rank`-th largest entry (1-based). Return its rank in its bin, and the bin."""
+    cumulative = counts.flip(0).cumsum(0)
+    from_top = int((cumulative >= rank).nonzero()[0])
+    bin_index = len(counts) - 1 - from_top
+    return rank - int(cumulative[from_top] - counts[bin_index]), bin_index
 
 
 def _magnitude_bits(reader: SafetensorsReader, base: SafetensorsReader) -> Iterator[Tensor]:
     for name in reader.names:
-        for changed_P, start_P in _blocks([reader, base], name):
-            yield (changed_P - start_P).abs_().view(torch.int32).long()
+        for tuned_P, base_P in _blocks([reader, base], name):
+            yield (tuned_P - base_P).abs_().view(torch.int32).long()

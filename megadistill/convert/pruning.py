@@ -1,12 +1,12 @@
-"""FAPM: after fine-tuning, undo the changes that forgetting is most likely due to (arXiv:2509.08255).
+"""FAPM (arXiv:2509.08255): prunes the weight updates most likely to cause catastrophic forgetting.
 
-Of each weight matrix the changes D = W_tuned - W_base are ranked by
+In each weight matrix, the updates D = W_tuned - W_base are ranked by
 
     S = |D| - mean|W_base| * |D| / |W_base|
 
-so that a change counts the less, the smaller the weight that it changed; those of the highest rank are
-kept, the others undone. The formula and the usual share, a tenth, are from summaries of the paper, not
-from its text or code.
+so an update scores lower when the weight that it changes is small. The highest-scoring updates are
+kept and the others are reverted. The formula and the usual fraction to keep, 10%, come from
+summaries of the paper, not from its text or code.
 """
 
 from pathlib import Path
@@ -18,47 +18,54 @@ from megadistill.convert.hf_files import SafetensorsReader, writing_model
 from megadistill.convert.model_card import Origin
 
 TINY = 1e-12
-"""Stands for a weight of exactly zero, whose change has the lowest rank."""
+"""Lower bound on |W_base|. It avoids division by zero and ranks updates to zero weights last."""
 
 
 def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: float) -> Path:
-    """Write `tuned` to the new directory `target` with the share `keep` of its changes of `base`.
+    """Write `tuned` to the new directory `target`, keeping the fraction `keep` of its updates.
 
-    Vectors (norms, biases) stay as they were tuned. Raises `ValueError` for models that differ in
-    their tensors, or a share that is none.
+    Vectors (norms and biases) keep their tuned values. Raises `ValueError` if the models' tensors
+    do not match or `keep` is not in (0, 1].
     """
     if not 0 < keep <= 1:
-        raise ValueError(f"keep: found {keep}, expected a share above 0, at most 1")
-    source, origin = SafetensorsReader(tuned), SafetensorsReader(base)
-    if differing := sorted(set(source.names) ^ set(origin.names)):
+        raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
+    tuned_reader = SafetensorsReader(tuned)
+    base_reader = SafetensorsReader(base)
+    if differing := sorted(set(tuned_reader.names) ^ set(base_reader.names)):
         raise ValueError(
-            f"{tuned} and {base}: {len(differing)} tensors are in one only, e.g. {differing[0]}"
+            f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "
+            f"such as {differing[0]}"
         )
     with writing_model(target) as writer:
-        for name in source.names:
-            found, original = source.read(name), origin.read(name)
-            if found.shape != original.shape:
+        for name in tuned_reader.names:
+            weight = tuned_reader.read(name)
+            original = base_reader.read(name)
+            if weight.shape != original.shape:
                 raise ValueError(
-                    f"{name}: found {tuple(found.shape)} in {tuned}, {tuple(original.shape)} in {base}"
+                    f"{name}: has shape {tuple(weight.shape)} in {tuned}, but "
+                    f"{tuple(original.shape)} in {base}"
                 )
-            for tensor, model in ((found, tuned), (original, base)):
+            for tensor, model in ((weight, tuned), (original, base)):
                 if not tensor.float().isfinite().all():
-                    raise ValueError(f"{name}: found NaN or infinity in {model}, expected numbers")
-            writer.write(name, pruned(found, original, keep) if found.dim() > 1 else found)
-        writer.copy_metadata(source.directory)
-        method = f"FAPM (arXiv:2509.08255): the share {keep:g} of a tuned model's changes."
+                    raise ValueError(f"{name}: found NaN or infinity in {model}")
+            writer.write(name, pruned(weight, original, keep) if weight.dim() > 1 else weight)
+        writer.copy_metadata(tuned_reader.directory)
+        method = (
+            f"Pruned with FAPM (arXiv:2509.08255), keeping a fraction {keep:g} of the fine-tuned "
+            "model's weight updates."
+        )
         bases = {"tuned": str(tuned), "before tuning": str(base)}
         writer.write_card(Origin(name=Path(target).name, method=method, bases=bases))
     return Path(target).absolute()
 
 
 def pruned(tuned: Tensor, base: Tensor, keep: float) -> Tensor:
-    """`base` with the changes of the highest rank, as many as the share `keep`, in tuned's dtype."""
+    """Apply the highest-scoring fraction `keep` of the updates to `base`, in `tuned`'s dtype."""
     weights = base.float()
-    change = (tuned.float() - weights).abs_()
-    size = weights.abs().clamp_min(TINY)
-    ranks = change - size.mean() * change / size
-    count = max(1, round(keep * change.numel()))
-    kept = torch.zeros(change.numel(), dtype=torch.bool)
-    kept[ranks.flatten().topk(count).indices] = True
-    return torch.where(kept.view_as(tuned), tuned, base.to(tuned.dtype))
+    update = (tuned.float() - weights).abs_()
+    magnitude = weights.abs().clamp_min(TINY)
+    scores = update - magnitude.mean() * update / magnitude
+    count = max(1, round(keep * update.numel()))
+    mask = torch.zeros(update.numel(), dtype=torch.bool)
+    mask[scores.flatten().topk(count).indices] = True
+    return torch.where(mask.view_as(tuned), tuned, base.to(tuned.dtype))

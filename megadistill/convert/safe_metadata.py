@@ -1,4 +1,4 @@
-"""The `.metadata` file of a distributed checkpoint, unpickled without running what it says."""
+"""Unpickles a distributed checkpoint's `.metadata` file without executing arbitrary code."""
 
 import pathlib
 import pickle
@@ -12,23 +12,25 @@ from torch.distributed.checkpoint import filesystem, metadata, planner, storage
 
 
 class SafeFileSystemReader(filesystem.FileSystemReader):
-    """Reads a checkpoint from somebody else: its metadata may hold plain descriptions only."""
+    """A reader for untrusted checkpoints, whose metadata may contain only allowlisted classes."""
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> metadata.Metadata:
-        """The checkpoint's description. Raises `ValueError` for anything that is not one."""
+        """Read the checkpoint's metadata. Raises `ValueError` if the file holds anything else."""
         file = Path(self.path) / ".metadata"
         with file.open("rb") as stream:
-            found = MetadataUnpickler(stream, file).load()
-        if not isinstance(found, metadata.Metadata):
-            raise ValueError(f"{file}: found {type(found).__name__}, expected Metadata")
-        for info in found.storage_data.values():
+            loaded = MetadataUnpickler(stream, file).load()
+        if not isinstance(loaded, metadata.Metadata):
+            raise ValueError(f"{file}: found {type(loaded).__name__}, expected Metadata")
+        for info in loaded.storage_data.values():
             if Path(info.relative_path).name != info.relative_path:
-                raise ValueError(f"{file}: found {info.relative_path!r}, expected a plain name")
-        return found
+                raise ValueError(
+                    f"{file}: found {info.relative_path!r}, expected a plain file name"
+                )
+        return loaded
 
 
 class _Opaque:
-    """Stands for an object of Megatron's own that we have no use for."""
+    """A stand-in for Megatron objects that we do not need."""
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         pass
@@ -38,20 +40,19 @@ class _Opaque:
 
 
 class MetadataUnpickler(pickle.Unpickler):
-    """Builds the classes that describe a checkpoint, and nothing else."""
+    """An unpickler that builds only the classes used in checkpoint metadata."""
 
     def __init__(self, stream: BinaryIO, file: Path) -> None:
         super().__init__(stream)
         self._file = file
 
     def find_class(self, module: str, name: str) -> Any:
-        """The class or constant called `name`; Any because a pickle may name either."""
+        """Resolve an allowlisted class or constant, and reject everything else."""
         if (module, name) in _ALLOWED:
             return _ALLOWED[module, name]
-        if module == "torch" and isinstance(
-            found := vars(torch).get(name), torch.dtype | torch.layout
-        ):
-            return found
+        value = vars(torch).get(name) if module == "torch" else None
+        if isinstance(value, torch.dtype | torch.layout):
+            return value
         if module.startswith("megatron.core.dist_checkpointing."):
             return _Opaque
         if (module, name) == ("builtins", "getattr"):
@@ -59,15 +60,15 @@ class MetadataUnpickler(pickle.Unpickler):
         raise self._refusal(f"{module}.{name}")
 
     def _member(self, kind: Any, name: str) -> Any:
-        """What Python 3.11.2, Debian 12's, has `getattr` do: name a member of an enumeration."""
+        """Look up an enum member, which Python 3.11.2 (Debian 12) pickles as a `getattr` call."""
         if not isinstance(kind, EnumType):
             raise self._refusal(f"{kind}.{name}")
         return kind[name]
 
     def _refusal(self, what: str) -> ValueError:
         return ValueError(
-            f"{self._file}: refusing to load {what}, which has no place in a "
-            "checkpoint's metadata; do not trust this checkpoint"
+            f"{self._file}: refusing to load {what}, which does not belong in checkpoint "
+            "metadata. Do not trust this checkpoint."
         )
 
 

@@ -65,7 +65,7 @@ def test_files_keep_to_their_size(models: dict[str, Path], tmp_path: Path) -> No
 def test_missing_parameters_and_checkpoints_are_named(
     models: dict[str, Path], tmp_path: Path
 ) -> None:
-    with pytest.raises(ValueError, match=r"no \.metadata, expected a directory that Megatron-Core"):
+    with pytest.raises(ValueError, match=r"no \.metadata"):
         CheckpointReader(tmp_path)
     reader = CheckpointReader(write(models["llama-tied"], tmp_path / "checkpoint"))
     for name in ("output_layer.weight", "decoder.layers.4.mlp.linear_fc2.weight"):
@@ -100,7 +100,7 @@ def test_metadata_cannot_run_code(tmp_path: Path) -> None:
     trace = tmp_path / "it-ran"
     attack = Metadata(state_dict_metadata={}, planner_data=_Command(f"touch {trace}"))
     (tmp_path / ".metadata").write_bytes(pickle.dumps(attack))
-    with pytest.raises(ValueError, match=r"refusing to load posix.system, .* do not trust"):
+    with pytest.raises(ValueError, match=r"refusing to load posix\.system"):
         CheckpointReader(tmp_path)
     assert not trace.exists()
 
@@ -132,5 +132,5 @@ def test_metadata_cannot_lead_out_of_the_directory(models: dict[str, Path], tmp_
     metadata = FileSystemReader(directory).read_metadata()
     next(iter(metadata.storage_data.values())).relative_path = "../elsewhere"
     (directory / ".metadata").write_bytes(pickle.dumps(metadata))
-    with pytest.raises(ValueError, match="expected a plain name"):
+    with pytest.raises(ValueError, match=r"\.metadata: .*'\.\./"):
         CheckpointReader(directory)

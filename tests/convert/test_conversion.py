@@ -95,7 +95,7 @@ def test_the_tools_end_with_the_reason(
     arguments = (models["qwen2-tied"], tmp_path)
     (tmp_path / "something").touch()
     assert run_tool("hf_to_megatron.py", *arguments, monkeypatch=monkeypatch) == 2
-    assert f"{tmp_path}: already exists; delete it or" in capsys.readouterr().err
+    assert f"{tmp_path}: already exists" in capsys.readouterr().err
 
 
 def test_a_failed_conversion_leaves_nothing(models: dict[str, Path], tmp_path: Path) -> None:
@@ -103,10 +103,10 @@ def test_a_failed_conversion_leaves_nothing(models: dict[str, Path], tmp_path: P
     shutil.copytree(models["llama-tied"], broken)
     config = json.loads((broken / "config.json").read_text())
     (broken / "config.json").write_text(json.dumps({**config, "intermediate_size": 50}))
-    with pytest.raises(ValueError, match=r"found \(96, 32\) together, expected \(100, 32\)"):
+    with pytest.raises(ValueError, match=r"\(96, 32\).*\(100, 32\)"):
         hf_to_megatron(broken, tmp_path / "megatron")
     hf_to_megatron(models["llama-tied"], tmp_path / "good")
-    with pytest.raises(ValueError, match=r"found \(96, 32\), expected \(100, 32\) by config"):
+    with pytest.raises(ValueError, match=r"\(96, 32\).*\(100, 32\).*config\.json"):
         megatron_to_hf(tmp_path / "good", tmp_path / "hf", model=broken)
     assert {path.name for path in tmp_path.iterdir()} == {"broken", "good"}
 
@@ -116,7 +116,7 @@ def test_a_checkpoint_without_configuration_needs_a_model(
 ) -> None:
     checkpoint = hf_to_megatron(models["llama-tied"], tmp_path / "megatron")
     shutil.rmtree(checkpoint / "hf")
-    with pytest.raises(ValueError, match="name the Hugging Face model that it was trained from"):
+    with pytest.raises(ValueError, match=r"hf/ .*config\.json"):
         megatron_to_hf(checkpoint, tmp_path / "hf")
 
 

@@ -76,15 +76,15 @@ def model(models: dict[str, Path], tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (text(SINGLE_FILE, POINTER), "model.safetensors: found a Git LFS pointer"),
-        (text(SINGLE_FILE, ""), "model.safetensors: found no whole safetensors file"),
-        (cut, "model.safetensors: found no whole safetensors file .*; download it again"),
-        (text(INDEX_FILE, POINTER), "index.json: found a Git LFS pointer, expected JSON"),
-        (index(None), "index.json: weight_map: found None, expected the file of each tensor"),
-        (index({"a": 3}), r"index.json: found \['3'\], expected plain file names"),
-        (index({"a": SINGLE_FILE}), "names 1 tensors that their files lack, e.g. a in model.safe"),
-        (byte_order_mark("config.json"), "config.json: begins with a byte order mark"),
-        (text("config.json", "{"), "config.json: not valid JSON"),
+        (text(SINGLE_FILE, POINTER), "model.safetensors: .*Git LFS pointer"),
+        (text(SINGLE_FILE, ""), "model.safetensors: .*safetensors file"),
+        (cut, "model.safetensors: .*safetensors file .*Download"),
+        (text(INDEX_FILE, POINTER), "index.json: .*Git LFS pointer"),
+        (index(None), "index.json: weight_map: found None"),
+        (index({"a": 3}), r"index.json: .*\['3'\]"),
+        (index({"a": SINGLE_FILE}), "index.json: .* 1 tensors .* a in model.safe"),
+        (byte_order_mark("config.json"), "config.json: .*byte order mark"),
+        (text("config.json", "{"), "config.json: .*JSON"),
         (weights(lm_head__weight=None), "tie_word_embeddings: found false, but .* no lm_head"),
         (
             settings(tie_word_embeddings=True),
@@ -106,16 +106,16 @@ def test_weights_that_would_be_misread_are_refused(
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (text("chat_template.jinja", POINTER), "chat_template.jinja: found a Git LFS pointer"),
-        (byte_order_mark("chat_template.jinja"), "jinja: begins with a byte order mark"),
-        (byte_order_mark("tokenizer.json"), "tokenizer.json: begins with a byte order mark"),
+        (text("chat_template.jinja", POINTER), "chat_template.jinja: .*Git LFS pointer"),
+        (byte_order_mark("chat_template.jinja"), "jinja: .*byte order mark"),
+        (byte_order_mark("tokenizer.json"), "tokenizer.json: .*byte order mark"),
         (settings(vocab_size=7), "its tokenizer has 1 ids beyond the 7 rows of the embedding"),
         (
             lambda model: (
                 (model / "additional_chat_templates").mkdir(),
                 (model / "chat_template.jinja").rename(model / "additional_chat_templates/a.jinja"),
             ),
-            r"has no chat template, only \['a'\], expected one called default",
+            r"no chat template .*'default'.*\['a'\]",
         ),
     ],
 )

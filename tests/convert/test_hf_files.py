@@ -81,7 +81,7 @@ def test_a_failed_write_leaves_nothing(tmp_path: Path) -> None:
 
 def test_an_existing_model_is_not_overwritten(tmp_path: Path) -> None:
     write(tmp_path / "model")
-    with pytest.raises(ValueError, match="already exists; delete it or choose another"):
+    with pytest.raises(ValueError, match="already exists"):
         write(tmp_path / "model")
 
 
@@ -124,10 +124,10 @@ def test_readers_say_what_is_missing(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=f"found neither {INDEX_FILE} nor"):
         SafetensorsReader(tmp_path)
     directory = write(tmp_path / "model", max_shard_bytes=20)
-    with pytest.raises(ValueError, match="no tensor 'z' among 4"):
+    with pytest.raises(ValueError, match="no tensor 'z'"):
         SafetensorsReader(directory).read("z")
     (directory / "model-00002-of-00003.safetensors").unlink()
-    with pytest.raises(ValueError, match=r"names missing files \['model-00002-of-00003"):
+    with pytest.raises(ValueError, match=r"missing files \['model-00002-of-00003"):
         SafetensorsReader(directory)
 
 
@@ -137,10 +137,10 @@ def test_a_file_that_is_cut_or_only_a_pointer_is_named(tmp_path: Path) -> None:
     file = tmp_path / "model" / SINGLE_FILE
     whole = file.read_bytes()
     file.write_bytes(whole[:-3])
-    with pytest.raises(ValueError, match=rf"{file}: found no whole safetensors file .*download it"):
+    with pytest.raises(ValueError, match=rf"{file}: .*safetensors file .*Download"):
         SafetensorsReader(tmp_path / "model")
     file.write_bytes(b"version https://git-lfs.github.com/spec/v1\noid sha256:0\nsize 9\n")
-    with pytest.raises(ValueError, match=rf"{file}: found a Git LFS pointer, expected weights"):
+    with pytest.raises(ValueError, match=rf"{file}: .*Git LFS pointer"):
         SafetensorsReader(tmp_path / "model")
 
 
@@ -163,7 +163,7 @@ def test_models_are_found_by_path_and_by_cache_name(
 
 
 def test_models_that_are_not_here_say_what_to_run(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"model: found .*absent', which does not exist"):
+    with pytest.raises(ValueError, match=r"model: .*absent'"):
         resolve("model", str(tmp_path / "absent"))
-    with pytest.raises(ValueError, match="run `hf download no-such-org/no-such-model`"):
+    with pytest.raises(ValueError, match="`hf download no-such-org/no-such-model`"):
         resolve("model", "no-such-org/no-such-model")

@@ -161,7 +161,7 @@ def test_missing_and_unexpected_tensors_are_named(models: dict[str, Path]) -> No
 def test_a_tensor_of_another_shape_is_refused(models: dict[str, Path]) -> None:
     spec, tensors = read_spec(models["llama-tied"]), read_all(models["llama-tied"])
     tensors["model.embed_tokens.weight"] = torch.zeros(50, 32)
-    with pytest.raises(ValueError, match=r"embed_tokens.weight: found \(50, 32\) together"):
+    with pytest.raises(ValueError, match=r"embed_tokens.weight: .*\(50, 32\)"):
         shards(spec, tensors, tp=1, pp=1)
 
 

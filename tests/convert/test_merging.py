@@ -1,6 +1,7 @@
 """Merging against its definition on whole models in dense float64."""
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -144,15 +145,13 @@ def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
     more = write(tmp_path / "more", {**make_tensors(2), "lm_head.weight": torch.ones(2)})
     out = tmp_path / "out"
     dot = write(tmp_path / "dot", {**make_tensors(2), "norm.weight": torch.tensor(1.0)})
-    with pytest.raises(ValueError, match=r"^norm\.weight: found \(\) in .*dot, expected \(8,\)"):
+    with pytest.raises(ValueError, match=r"^norm\.weight: .*\(\) in .*dot.*\(8,\)"):
         merge_linear([first, dot], out)
-    with pytest.raises(ValueError, match=r"^layer\.weight: found \(17, 8\) in .*tall, expected"):
+    with pytest.raises(ValueError, match=r"^layer\.weight: .*\(17, 8\) in .*tall"):
         merge_linear([first, tall], out)
-    with pytest.raises(
-        ValueError, match=r"^lm_head\.weight: found \(2,\) in .*more, expected none"
-    ):
+    with pytest.raises(ValueError, match=r"^lm_head\.weight: .*\(2,\) in .*more.*absent"):
         merge_ties([first, more], first, out)
-    with pytest.raises(ValueError, match=r"^lm_head\.weight: found no such tensor in .*first"):
+    with pytest.raises(ValueError, match=r"^lm_head\.weight: .*absent in .*first"):
         merge_ties([first], more, out)
     for weights in ([1.0], [1.0, -1.0], [1.0, float("nan")], [1e308, 1e308]):
         with pytest.raises(ValueError, match="weight: found"):
@@ -179,7 +178,7 @@ def test_what_is_no_number_is_not_merged(tmp_path: Path, number: float) -> None:
     tensors["layer.weight"][3, 2] = number
     broken = write(tmp_path / "broken", tensors)
     out = tmp_path / "out"
-    named = r"^layer\.weight: found NaN or infinity in .*broken, expected numbers$"
+    named = r"^layer\.weight: found NaN or infinity in .*broken$"
     with pytest.raises(ValueError, match=named):
         merge_linear([good, broken], out)
     with pytest.raises(ValueError, match=named):
@@ -214,7 +213,7 @@ def test_models_of_equal_shapes_that_compute_otherwise_are_not_merged(tmp_path: 
         settings.write_text(json.dumps({"model_type": "llama"} | {key: value}))
         with pytest.raises(ValueError, match=f"{key}: found {value!r}, expected {expected!r}"):
             merge_linear(models, out)
-    for text, message in [("[]", "expected a JSON object"), ("{nope", "not valid JSON")]:
+    for text, message in [("[]", "JSON object"), ("{nope", "valid JSON")]:
         settings.write_text(text)
         with pytest.raises(ValueError, match=rf"second/config\.json: .*{message}"):
             merge_linear(models, out)
@@ -256,9 +255,7 @@ def test_models_whose_ids_are_other_tokens_are_not_merged(tmp_path: Path) -> Non
     for model, vocabulary in zip(models, ({"a": 0, "b": 1}, {"b": 0, "a": 1, "c": 2}), strict=True):
         text = json.dumps({"model": {"vocab": vocabulary}})
         (model / "tokenizer.json").write_text(text)
-    with pytest.raises(
-        ValueError, match=r"second/tokenizer\.json: found 2 ids .* 0 of 'b', .* 'a'"
-    ):
+    with pytest.raises(ValueError, match=r"second/tokenizer\.json: 2 ids .* 0 .*'b'.*'a'"):
         merge_linear(models, tmp_path / "out")
     (models[1] / "tokenizer.json").write_text(json.dumps({"model": {"vocab": {"a": 0, "c": 2}}}))
     assert merge_linear(models, tmp_path / "out").exists()
@@ -267,7 +264,7 @@ def test_models_whose_ids_are_other_tokens_are_not_merged(tmp_path: Path) -> Non
 def test_a_type_that_is_not_written_is_named(tmp_path: Path) -> None:
     tensors = {"norm.weight": torch.ones(8).to(torch.float8_e5m2)}
     models = [write(tmp_path / name, tensors) for name in ("a", "b")]
-    with pytest.raises(ValueError, match=r"^norm\.weight: found the type torch\.float8_e5m2"):
+    with pytest.raises(ValueError, match=r"^norm\.weight: .*torch\.float8_e5m2"):
         merge_linear(models, tmp_path / "out")
 
 
@@ -279,7 +276,7 @@ def test_what_only_ties_reads_needs_its_base(
     with pytest.raises(SystemExit) as ended:
         main(["convert", "merge", model, model, str(tmp_path / "out"), option, "0.5"])
     assert ended.value.code == 2
-    assert f"{option}: found it without --model" in capsys.readouterr().err
+    assert re.search(f"{option}.*--model", capsys.readouterr().err)
     assert not (tmp_path / "out").exists()
 
 
@@ -289,4 +286,4 @@ def test_ties_takes_no_weights(tmp_path: Path, capsys: pytest.CaptureFixture[str
     with pytest.raises(SystemExit) as ended:
         main([*words, "--weight", "1"])
     assert ended.value.code == 2
-    assert "--weight: found it beside --model" in capsys.readouterr().err
+    assert re.search("--weight.*--model", capsys.readouterr().err)

@@ -35,7 +35,7 @@ def test_a_mixture_is_read_by_either_name_of_its_size() -> None:
         ({"num_experts_per_tok": 9}, "num_experts_per_tok: found 9, expected 2 to 8"),
         ({"num_experts_per_tok": 1}, "num_experts_per_tok: found 1, expected 2 to 8"),
         ({"model_type": "qwen2_moe", "qkv_bias": False}, "qkv_bias: found False, expected True"),
-        ({"num_experts": None}, "num_experts: found None, expected a positive whole number"),
+        ({"num_experts": None}, "num_experts: found None"),
         (
             {"model_type": "qwen2_moe"},
             "shared_expert_intermediate_size: found None, expected a pos",

@@ -66,19 +66,17 @@ def test_a_push_says_what_it_would_do_or_what_it_lacks(
     *files, total = push_model(model, "org/name", dry_run=True)
     names = ["README.md", "config.json", "generation_config.json", "model.safetensors"]
     assert [line.split()[1] for line in files] == names
-    assert total.endswith(
-        "bytes would go to https://huggingface.co/org/name, public unless the organisation's are private"
-    )
+    assert "https://huggingface.co/org/name (public" in total
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ValueError, match="HF_HUB_OFFLINE=1; push from where there is a network"):
+    with pytest.raises(ValueError, match="HF_HUB_OFFLINE=1"):
         push_model(model, "org/name")
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     monkeypatch.setattr("megadistill.convert.pushing.get_token", lambda: None)
-    with pytest.raises(ValueError, match="found no token of the hub; run `hf auth login`"):
+    with pytest.raises(ValueError, match="`hf auth login`"):
         push_model(model, "org/name")
     with pytest.raises(ValueError, match="name: expected ORG/NAME"):
         push_model(model, "name")
-    with pytest.raises(ValueError, match=r"found no config\.json, expected a model"):
+    with pytest.raises(ValueError, match=r"no config\.json"):
         push_model(model.parent, "org/name")
 
 
@@ -117,8 +115,8 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("hub")
 def test_what_the_hub_refuses_is_one_line(model: Path) -> None:
-    with pytest.raises(ValueError, match=r"/org/name: not uploaded: .*403") as caught:
+    with pytest.raises(ValueError, match=r"/org/name: .*403") as caught:
         push_model(model, "org/name")
     assert "\n" not in str(caught.value)
-    with pytest.raises(ValueError, match="is public already, expected none, or a private one"):
+    with pytest.raises(ValueError, match=r"/org/name: .*is public"):
         push_model(model, "org/name", private=True)

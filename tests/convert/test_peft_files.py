@@ -151,7 +151,7 @@ def test_peft_loads_what_we_write_and_the_directory_is_a_model_of_ours(
         ({"init_lora_weights": "pissa_niter_4"}, "init_lora_weights: found 'pissa_niter_4'"),
         ({"init_lora_weights": "lora_ga"}, "init_lora_weights: found 'lora_ga'"),
         ({"lora_alpha": None}, "lora_alpha: found None, expected a number"),
-        ({"base_model_name_or_path": "/none"}, "base_model_name_or_path: found '/none'"),
+        ({"base_model_name_or_path": "/none"}, "base_model_name_or_path: .*/none"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
@@ -186,7 +186,7 @@ def test_the_chats_of_an_adapter_are_those_that_it_was_trained_on(
 
 
 def test_a_model_is_no_adapter(base: Path, tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"found no adapter_config\.json, expected an adapter"):
+    with pytest.raises(ValueError, match=r"no adapter_config\.json"):
         merge_adapter(base, tmp_path / "merged")
 
 
@@ -206,5 +206,5 @@ def test_targets_that_a_family_lacks_are_answered_with_those_that_may_be_named(
     """Phi holds projections together, which no configuration names."""
     adapters = AdapterSpec(rank=2, scale=1.0, modules=LoraConfig(rank=2, alpha=2).modules)
     spec = replace(read_spec(models["phi3-tied"]), adapters=adapters)
-    with pytest.raises(ValueError, match=r"expected some of \['down_proj', 'o_proj'\]"):
+    with pytest.raises(ValueError, match=r"student\.lora\.targets: .*\['down_proj', 'o_proj'\]"):
         adapted_linears(spec)

@@ -54,7 +54,7 @@ def test_what_is_no_number_is_named(tmp_path: Path) -> None:
     good = write(tmp_path / "good", torch.ones(2, 2))
     bad = write(tmp_path / "bad", torch.tensor([[1.0, float("nan")], [1.0, 1.0]]))
     for tuned, base in ((bad, good), (good, bad)):
-        with pytest.raises(ValueError, match=r"NaN or infinity in .*bad, expected numbers"):
+        with pytest.raises(ValueError, match=r"NaN or infinity in .*bad$"):
             prune_change(tuned, base, tmp_path / "out", 0.5)
     assert not (tmp_path / "out").exists()
 
@@ -62,9 +62,9 @@ def test_what_is_no_number_is_named(tmp_path: Path) -> None:
 def test_models_must_match(tmp_path: Path) -> None:
     base = write(tmp_path / "base", torch.ones(2, 2))
     more = write(tmp_path / "more", torch.ones(2, 2), extra=torch.ones(2))
-    with pytest.raises(ValueError, match=r"1 tensors are in one only, e\.g\. extra"):
+    with pytest.raises(ValueError, match=r": 1 tensors .* extra"):
         prune_change(more, base, tmp_path / "out", 0.1)
-    with pytest.raises(ValueError, match=r"layer\.weight: found \(3, 2\)"):
+    with pytest.raises(ValueError, match=r"layer\.weight: .*\(3, 2\)"):
         prune_change(write(tmp_path / "tall", torch.ones(3, 2)), base, tmp_path / "out", 0.1)
     with pytest.raises(ValueError, match="keep: found 0"):
         prune_change(base, base, tmp_path / "out", 0.0)
