@@ -1,4 +1,4 @@
-"""Algorithms are small files of decisions, which their configurations name."""
+"""Training algorithms. They choose prompts and compute token weights; the engine does the rest."""
 
 import importlib
 from collections.abc import Mapping
@@ -8,15 +8,16 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.mopd import Mopd
 from megadistill.algorithms.protocol import OnPolicy, Selection, Supervised
+from megadistill.algorithms.sft import Sft
 from megadistill.config.schema import RunConfig
 
-__all__ = ["Mopd", "OnPolicy", "Selection", "Supervised", "make_algorithm"]
+__all__ = ["Mopd", "OnPolicy", "Selection", "Sft", "Supervised", "make_algorithm"]
 
 
 def make_algorithm(
     config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, Any]
 ) -> OnPolicy | Supervised:
-    """The decisions that `config.algorithm` names; `state` is what they had learnt."""
+    """Construct the algorithm of `config.algorithm` and restore its checkpointed `state`."""
     module = importlib.import_module(f"{__name__}.{config.algorithm.decisions}")
-    made: OnPolicy | Supervised = module.make(config, tokenizer, state)
-    return made
+    algorithm: OnPolicy | Supervised = module.make(config, tokenizer, state)
+    return algorithm

@@ -1,4 +1,4 @@
-"""What a step logs of its rollouts and of its loss."""
+"""The metrics that a step logs about its rollouts and its loss."""
 
 from collections.abc import Mapping, Sequence
 
@@ -7,6 +7,7 @@ import numpy as np
 from megadistill.algorithms.gaps import log_odds
 from megadistill.algorithms.weights import ResponseWeights
 from megadistill.config.algorithm import DistillationConfig
+from megadistill.losses.custom import METRIC_PREFIX
 from megadistill.types import Scored
 
 MEANS = {
@@ -15,7 +16,7 @@ MEANS = {
     "student_mass": ("divergence/student_mass_sum", "divergence/rows"),
     "teacher_mass": ("divergence/teacher_mass_sum", "divergence/rows"),
 }
-"""Metric -> the sum that a loss reports, and the number of tokens in it."""
+"""Metric name -> the keys under which a loss reports its sum and its token count."""
 
 
 def branch_metrics(
@@ -25,8 +26,8 @@ def branch_metrics(
     num_kept: int,
     weights: Sequence[ResponseWeights],
 ) -> dict[str, float]:
-    """The diagnostics of a branch at one step, from the weights of each of its responses."""
-    importance = np.concatenate([own.importance_R for own in weights]).astype(np.float64)
+    """Compute one branch's metrics for a step from its responses and their weights."""
+    importance = np.concatenate([response.importance_R for response in weights]).astype(np.float64)
     low, median, high = np.quantile(scores, [0.1, 0.5, 0.9])
     return {
         "selected_fraction": num_kept / len(group),
@@ -36,8 +37,10 @@ def branch_metrics(
         "score_p90": float(high),
         "importance": float(importance.mean()),
         "masked_fraction": float((importance == 0).mean()),
-        "counted": float(np.concatenate([own.rule_R for own in weights]).mean(dtype=np.float64)),
-        **_bounded(config, weights),
+        "counted": float(
+            np.concatenate([response.rule_R for response in weights]).mean(dtype=np.float64)
+        ),
+        **_clipping_metrics(config, weights),
         **rollout_metrics(group),
         **_support_metrics(group),
     }
@@ -46,36 +49,41 @@ def branch_metrics(
 def choice_metrics(
     scores: Sequence[float], exact: Sequence[float], kept: Sequence[int], exactly: Sequence[int]
 ) -> dict[str, float]:
-    """How a choice by other scores than the exact ones agrees with that by these.
+    """Compare selection by approximate scores with selection by the exact ones.
 
-    Spearman's correlation of the scores, and the share of samples that one of the two keeps alone.
+    Returns Spearman's correlation of the scores, and the fraction of samples that only one of the
+    two selections keeps.
     """
     different = len({*kept} ^ {*exactly}) / len(scores)
-    # Ties go by place, as in the selection.
-    ranks = [np.argsort(np.argsort(one, kind="stable")) for one in (scores, exact)]
+    # Ties are broken by position, as in the selection itself.
+    ranks = [np.argsort(np.argsort(values, kind="stable")) for values in (scores, exact)]
     agreement = float(np.corrcoef(ranks)[0, 1]) if len(scores) > 1 else 1.0
     return {"selection_different": different, "selection_rank_agreement": agreement}
 
 
-def _bounded(config: DistillationConfig, weights: Sequence[ResponseWeights]) -> dict[str, float]:
-    """Fractions of tokens at a bound of their importance weight, and at the floor of the advantage."""
-    found: dict[str, float] = {}
+def _clipping_metrics(
+    config: DistillationConfig, weights: Sequence[ResponseWeights]
+) -> dict[str, float]:
+    """Return the fractions of tokens at an importance bound and at the advantage floor."""
+    metrics: dict[str, float] = {}
     if config.importance.kind == "truncate":
         low, high = np.asarray(config.importance.bounds, dtype=np.float32)
-        importance = np.concatenate([own.importance_R for own in weights])
-        found["truncated_fraction"] = float(((importance <= low) | (importance >= high)).mean())
+        importance = np.concatenate([response.importance_R for response in weights])
+        metrics["truncated_fraction"] = float(((importance <= low) | (importance >= high)).mean())
     if config.advantage.floor is not None:
-        advantages = np.concatenate([own.advantage_R for own in weights])
+        advantages = np.concatenate([response.advantage_R for response in weights])
         floor = np.float32(log_odds(config.advantage.floor))
-        found["floored_fraction"] = float((advantages <= floor).mean())
-    return found
+        metrics["floored_fraction"] = float((advantages <= floor).mean())
+    return metrics
 
 
 def _support_metrics(group: Sequence[Scored]) -> dict[str, float]:
-    """Where both sides' most probable ids are known: how far they overlap, and the teacher's mass."""
-    overlaps, masses = [], []
+    """Return the overlap of the two models' top-K ids and the teacher's top-K mass, if known."""
+    overlaps = []
+    masses = []
     for item in group:
-        student, teacher = item.student.top_k, item.teacher.top_k
+        student = item.student.top_k
+        teacher = item.teacher.top_k
         if teacher is not None:
             masses.append(np.exp(teacher.logprobs_RK.astype(np.float64)).sum(axis=1))
         if student is not None and teacher is not None:
@@ -87,20 +95,22 @@ def _support_metrics(group: Sequence[Scored]) -> dict[str, float]:
 
 
 def token_means(sums: Mapping[str, float]) -> dict[str, float]:
-    """What a loss has summed over tokens, as means: entropy, divergence in nats, masses.
-
-    Of the step, and as `BRANCH/...` of each branch.
-    """
+    """Turn a loss's sums into token means, for the whole step and as `BRANCH/...` per branch."""
+    custom = {
+        key.removesuffix("_sum"): (key, "train/rows")
+        for key in sums
+        if key.startswith(METRIC_PREFIX) and key.count("/") == 1 and key.endswith("_sum")
+    }
     return {
-        summed.removesuffix(key) + name: value / number
-        for name, (key, rows) in MEANS.items()
+        summed.removesuffix(key) + name: value / count
+        for name, (key, rows) in (MEANS | custom).items()
         for summed, value in sums.items()
-        if summed.endswith(key) and (number := sums.get(summed.removesuffix(key) + rows))
+        if summed.endswith(key) and (count := sums.get(summed.removesuffix(key) + rows))
     }
 
 
 def rollout_metrics(group: Sequence[Scored]) -> dict[str, float]:
-    """Diagnostics of a group of rollouts; token means unless the name says otherwise."""
+    """Compute metrics of a group of rollouts. They are token means unless the name says otherwise."""
     gap = np.concatenate([item.gap_R for item in group]).astype(np.float64)
     student = np.concatenate([item.student.logprobs_R for item in group])
     rollout = np.concatenate([item.rollout.logprobs_R for item in group])

@@ -1,10 +1,13 @@
-"""MOPD and CaMOPD: on-policy updates from any number of teachers, as a handful of decisions.
+"""Multi-teacher on-policy distillation: MOPD, CaMOPD and their variants.
 
-Vanilla MOPD mixes its branches in every step; CaMOPD alternates them, keeps the samples with the gap mass,
-and scales recovery. Schedule, token rule, advantage, importance weight, loss and normaliser are set one
-by one. Formulas: CaMOPD, arXiv:2605.27115. Shape legend: R response tokens.
+Vanilla MOPD mixes its branches in every step. CaMOPD alternates between them, keeps the samples
+that hold most of the gap mass, and scales the recovery branch. The schedule, token rule, advantage,
+importance weight, loss and normalizer are configured independently.
+
+Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response tokens.
 """
 
+import copy
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -18,12 +21,14 @@ from transformers import PreTrainedTokenizerBase
 from megadistill import losses
 from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, token_means
 from megadistill.algorithms.gaps import mean_absolute_gap, mean_positive_gap, select_by_mass
-from megadistill.algorithms.protocol import Loss, Measure, ScoringPlan, Selection
+from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.schedules import BranchSchedule, Counteraction, Reading, make_schedule
 from megadistill.algorithms.weights import (
     ResponseWeights,
     as_sampled,
     known_before,
+    loss_inputs,
+    response_advantage,
     response_weights,
     weights_of,
 )
@@ -31,6 +36,7 @@ from megadistill.config.algorithm import CamopdConfig, DistillationConfig, MopdC
 from megadistill.config.distillation import (
     AcceptedTokens,
     BranchConfig,
+    CustomLoss,
     EntropyAwareLoss,
     EntropyTokens,
     FullVocabularyLoss,
@@ -41,6 +47,9 @@ from megadistill.config.distillation import (
     TopKLoss,
 )
 from megadistill.config.schema import RunConfig, scores_student
+from megadistill.losses import Loss
+from megadistill.losses.custom import load_loss
+from megadistill.support.extensions import under_key
 from megadistill.types import (
     FloatArray,
     Rollout,
@@ -55,20 +64,27 @@ from megadistill.types import (
 log = logging.getLogger(__name__)
 
 STEPS = "_steps"
-"""Key of the number of steps in the state; the name of no branch."""
+"""State key of the step count. Branch names cannot start with an underscore, so it cannot clash."""
+CUSTOM_STATE = "_custom"
+"""State key of `Mopd.custom_state`."""
 
 COMPARED_EVERY = 10
-"""Steps between looks at what `selection: rollout` changes; each costs a pass of the student."""
+"""Steps between comparisons of `selection: rollout` with exact selection. Each costs one forward
+pass of the student."""
 
 SCORES: Mapping[str, Callable[[FloatArray], float]] = {
-    "recover": mean_absolute_gap,  # Eq. (6): wherever the two models differ
-    "preserve": mean_positive_gap,  # Eq. (7): only what the teacher prefers
+    "recover": mean_absolute_gap,  # Eq. (6): any difference between the two models
+    "preserve": mean_positive_gap,  # Eq. (7): only tokens that the teacher prefers
 }
 
 
 @dataclass
 class Mopd:
-    """The decisions of `config`; every rank computes the same of the same rollouts."""
+    """On-policy distillation. Every rank computes the same weights from the same rollouts.
+
+    A custom algorithm subclasses this and overrides methods such as `score`, `keep`, `advantages`
+    and `teacher_spans`; see docs/extending.md.
+    """
 
     config: DistillationConfig
     schedule: BranchSchedule
@@ -76,25 +92,40 @@ class Mopd:
     num_steps: int
     steps_taken: int = 0
     selects: bool = True
-    """Whether branches keep only the samples with their mass; else all."""
+    """Whether branches select samples. If false, every sample is kept."""
     scores_student: bool = True
-    """Whether the student's log-probabilities are known before the step, as the run's settings say."""
+    """Whether the student has a scoring pass before the training step."""
     _readings: dict[str, Reading] = field(default_factory=dict)
+    custom_state: dict[str, Any] = field(default_factory=dict)
+    """JSON values of a subclass, which are saved in checkpoints and restored on resume."""
+    tokenizer: PreTrainedTokenizerBase | None = None
+    """The student's tokenizer; set for custom algorithms."""
 
     @classmethod
-    def of(cls, config: RunConfig, state: Mapping[str, Any]) -> Self:
-        """The decisions of a run, with what `state` says that its schedule has learnt."""
+    def of(cls, config: RunConfig, state: Mapping[str, Any], **fields: Any) -> Self:
+        """Construct a run's algorithm from its checkpointed `state`, passing `fields` along."""
         algorithm = config.algorithm
         assert isinstance(algorithm, MopdConfig | CamopdConfig)
-        learnt = {key: value for key, value in state.items() if key != STEPS}
+        schedule_state = {
+            key: value for key, value in state.items() if key not in (STEPS, CUSTOM_STATE)
+        }
+        if CUSTOM_STATE in state:
+            fields["custom_state"] = copy.deepcopy(state[CUSTOM_STATE])
         return cls(
             config=algorithm,
-            schedule=make_schedule(algorithm, config, learnt),
+            schedule=make_schedule(algorithm, config, schedule_state),
             seed=config.seed,
             num_steps=config.steps,
             steps_taken=int(state.get(STEPS, 0)),
             scores_student=scores_student(config),
+            **fields,
         )
+
+    def without_selection(self) -> Self:
+        """Return a shallow copy that keeps every sample."""
+        algorithm = copy.copy(self)
+        algorithm.selects = False
+        return algorithm
 
     @property
     def branches(self) -> Mapping[str, BranchConfig]:
@@ -102,8 +133,9 @@ class Mopd:
 
     @property
     def scoring(self) -> ScoringPlan:
-        """What token rule, advantage and loss need to know."""
-        loss, tokens = self.config.loss, self.config.tokens
+        """The quantities that the token rule, the advantage and the loss need."""
+        loss = self.config.loss
+        tokens = self.config.tokens
         temperature = getattr(loss, "temperature", 1.0)
         accepted = tokens.size if _is_greedy(tokens) else 0
         support = loss.size if isinstance(loss, TopKLoss | EntropyAwareLoss) else 0
@@ -129,42 +161,48 @@ class Mopd:
         )
 
     def draws(self, step: int) -> Mapping[str, int]:
-        """The active branches of a step: Eq. (5)."""
+        """Return the number of prompts of each active branch at `step`, Eq. (5)."""
         return self.schedule.draws(step)
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """The same ids that the student wrote."""
+        """Return the teacher's input for each rollout, which is exactly what the student saw."""
         return [rollout.span for rollout in rollouts]
 
     def select(self, scored: Sequence[Scored]) -> Selection:
-        """Score, keep and weight the global batch; every rank computes the same result."""
+        """Score, select and weight the global batch. This may be called several times per step."""
         weighted: dict[int, ResponseWeights] = {}
         scores: dict[int, float] = {}
         metrics: dict[str, float] = {}
         self._readings = {}
-        for branch, settings in self.branches.items():
+        for branch in self.branches:
             members = [index for index, item in enumerate(scored) if item.branch == branch]
             if not members:
                 continue
             group = [scored[index] for index in members]
-            exact = [_score(branch, settings, item) for item in group]
+            exact = [self._finite_score(branch, item) for item in group]
             branch_scores = exact
             if self.config.selection == "rollout":
-                branch_scores = [_score(branch, settings, as_sampled(item)) for item in group]
+                branch_scores = [self._finite_score(branch, as_sampled(item)) for item in group]
             if not any(branch_scores):
-                log.warning("branch %s: every score is 0, all samples are kept", branch)
-            kept = sorted(self.keep(branch, branch_scores))
+                log.warning("branch %s: every score is 0, so all samples are kept", branch)
+            kept = list(range(len(group)))
+            if self.selects:
+                kept = sorted({int(index) for index in self.keep(branch, branch_scores)})
             weights = response_weights(
-                self.config, group, explores=self._explores, seed=self.seed + self.steps_taken
+                self.config,
+                group,
+                explores=self._explores,
+                seed=self.seed + self.steps_taken,
+                advantages=self.advantages(branch, group),
             )
             for position in kept:
                 weighted[members[position]] = replace(weights[position], num_kept=len(kept))
             scores |= dict(zip(members, branch_scores, strict=True))
-            found = branch_metrics(self.config, group, branch_scores, len(kept), weights)
+            values = branch_metrics(self.config, group, branch_scores, len(kept), weights)
             if self._compares_choices:
-                found |= choice_metrics(branch_scores, exact, kept, self.keep(branch, exact))
-            self._readings[branch] = Reading(found["gap"], found["gap_absolute"])
-            metrics |= {f"{branch}/{name}": value for name, value in found.items()}
+                values |= choice_metrics(branch_scores, exact, kept, self.keep(branch, exact))
+            self._readings[branch] = Reading(values["gap"], values["gap_absolute"])
+            metrics |= {f"{branch}/{name}": value for name, value in values.items()}
         order = [
             i for branch in self.branches for i in sorted(weighted) if scored[i].branch == branch
         ]
@@ -173,20 +211,40 @@ class Mopd:
         samples = [self._sample(scored[i], weighted[i], factors[scored[i].branch]) for i in order]
         return Selection(samples=samples, selected=order, scores=scores, metrics=metrics)
 
+    def score(self, branch: str, item: Scored) -> float:
+        """Return the selection score s_b of one response, Eq. (6) or (7)."""
+        return SCORES[self.branches[branch].role](item.gap_R)
+
     def keep(self, branch: str, scores: Sequence[float]) -> list[int]:
-        """Eq. (8): the samples that hold rho_b of the branch's gap mass; without one all of them."""
+        """Return the indices of the responses to train on, given the branch's scores.
+
+        These hold the fraction rho_b of the gap mass, Eq. (8). Without a `mass`, all are kept.
+        """
         mass = self.branches[branch].mass if self.selects else None
         return list(range(len(scores))) if mass is None else select_by_mass(scores, mass)
 
+    def advantages(self, branch: str, group: Sequence[Scored]) -> Sequence[FloatArray]:
+        """Return the per-token advantages of each of the branch's responses, kept or not."""
+        return [response_advantage(self.config, item) for item in group]
+
+    def scale(self, branch: str) -> float:
+        """Return the factor r_b on the branch's loss, Eq. (9)."""
+        return self.branches[branch].scale
+
     def loss(self, measure: Measure) -> Loss:
-        """As `loss.kind` says."""
+        """Return the loss function that `algorithm.loss` configures."""
         loss = self.config.loss
+        if isinstance(loss, CustomLoss):
+            with under_key("algorithm.loss"):
+                token_loss = load_loss(loss)
+            inputs = partial(loss_inputs, config=self.config, precomputed=self.scores_student)
+            return partial(losses.per_token, token_loss=token_loss, make_inputs=inputs)
         weigh = None if self.scores_student else partial(weights_of, config=self.config)
         if isinstance(loss, SampledLoss):
             return partial(losses.policy_gradient, weigh=weigh)
         if isinstance(loss, EntropyAwareLoss):
-            unsure = partial(losses.top_k, temperature=loss.temperature)
-            return partial(losses.policy_gradient_and, divergence=unsure, weigh=weigh)
+            forward_kl = partial(losses.top_k, temperature=loss.temperature)
+            return partial(losses.policy_gradient_and, divergence=forward_kl, weigh=weigh)
         if isinstance(loss, TopKLoss):
             return partial(
                 losses.top_k, direction=loss.direction, tail=loss.tail, temperature=loss.temperature
@@ -197,54 +255,65 @@ class Mopd:
         )
 
     def observe(self, result: StepResult) -> dict[str, float]:
-        """Let the schedule learn from the step, and name what the loss has summed.
+        """Update the schedule from the step, and return the loss's token means.
 
-        The schedule also counts a step that was left out: its draws go by the run's steps.
+        A skipped step is counted too, because the schedule is indexed by the run's step number.
         """
         readings = self._readings if result.taken else {}
-        learnt = self.schedule.observe(self.steps_taken, readings)
+        schedule_metrics = self.schedule.observe(self.steps_taken, readings)
         self.steps_taken += 1
-        return learnt | token_means(result.metrics)
+        return schedule_metrics | token_means(result.metrics)
 
-    def state(self) -> dict[str, Any]:  # as the schedule's
-        """Steps taken, and what the schedule has learnt; `make` takes it back."""
-        return {STEPS: self.steps_taken, **self.schedule.state()}
+    def state(self) -> dict[str, Any]:
+        """Return the step count, the schedule's state and `custom_state`; `of` restores them."""
+        custom = {CUSTOM_STATE: copy.deepcopy(self.custom_state)} if self.custom_state else {}
+        return {STEPS: self.steps_taken, **self.schedule.state(), **custom}
 
     def num_compared(self) -> int:
-        """As the schedule counteraction says, every so many steps."""
+        """Return the number of prompts per branch on which to compare gradients now, or 0."""
         schedule = self.schedule
         if not isinstance(schedule, Counteraction) or self.steps_taken % schedule.config.every:
             return 0
         return schedule.config.prompts
 
     def compare(self, gradients: Mapping[str, FloatArray]) -> dict[str, float]:
-        """Let the schedule learn from them."""
+        """Update the counteraction schedule from the branches' gradients, and return its metrics."""
         assert isinstance(self.schedule, Counteraction)
         return self.schedule.learn(self.steps_taken, gradients)
 
     @property
     def _compares_choices(self) -> bool:
-        """Whether the student is asked only to see what it would have selected."""
+        """Whether this step scores the student only to compare with `selection: rollout`."""
         return self.config.selection == "rollout" and self.steps_taken % COMPARED_EVERY == 0
 
     @property
     def _explores(self) -> bool:
-        """Whether Relaxed OPD's phase I holds."""
+        """Whether the run is in phase I of Relaxed OPD."""
         tokens = self.config.tokens
-        part = tokens.explore if isinstance(tokens, EntropyTokens) else 0.0
-        return self.steps_taken < part * self.num_steps
+        fraction = tokens.explore if isinstance(tokens, EntropyTokens) else 0.0
+        return self.steps_taken < fraction * self.num_steps
+
+    def _finite_score(self, branch: str, item: Scored) -> float:
+        score = float(self.score(branch, item))
+        if not math.isfinite(score):
+            raise FloatingPointError(
+                f"branch {branch}: found the score {score} for prompt {item.rollout.prompt.id!r}, "
+                "expected a finite number. The student or the teacher probably gave a token a "
+                "non-finite log-prob."
+            )
+        return score
 
     def _factors(
         self, scored: Sequence[Scored], weighted: Mapping[int, ResponseWeights]
     ) -> dict[str, float]:
-        """Branch -> factor on its loss: r_b, the schedule's, and of `normalise` what is the branch's."""
+        """Return each branch's loss factor: r_b, times the schedule's, times the normalizer's."""
         lengths: dict[str, float] = {}
         prompts: dict[str, int] = {}
         for index, item in enumerate(scored):
             prompts[item.branch] = prompts.get(item.branch, 0) + 1
             if index in weighted:
                 lengths[item.branch] = lengths.get(item.branch, 0.0) + weighted[index].length
-        factors = {b: self.branches[b].scale * self.schedule.factor(b) for b in lengths}
+        factors = {b: self.scale(b) * self.schedule.factor(b) for b in lengths}
         if self.config.normalise == "sequence":
             return factors
         total = sum(lengths.values())
@@ -255,8 +324,9 @@ class Mopd:
         return {branch: factor / total if total else 0.0 for branch, factor in factors.items()}
 
     def _sample(self, scored: Scored, weights: ResponseWeights, factor: float) -> Sample:
-        """Eq. (9) as per-token weights: (1/|S_b|) (1/T_i) w_t r_b A_t, all without gradient."""
-        config, loss = self.config, self.config.loss
+        """Express Eq. (9) as frozen per-token weights, (1/|S_b|) (1/T_i) w_t r_b A_t."""
+        config = self.config
+        loss = config.loss
         scale = factor
         if config.normalise == "sequence":
             scale = factor / (weights.num_kept * weights.length) if weights.length else 0.0
@@ -267,16 +337,20 @@ class Mopd:
         if isinstance(loss, EntropyAwareLoss):
             assert scored.teacher.entropy_R is not None
             divergence_R = divergence_R * (scored.teacher.entropy_R > loss.above)
-        samples = isinstance(loss, SampledLoss | EntropyAwareLoss)
+        has_policy_gradient = isinstance(loss, SampledLoss | EntropyAwareLoss)
+        has_divergence = not isinstance(loss, SampledLoss | CustomLoss)
+        weights_R = token_R * weights.advantage_R if has_policy_gradient else 0 * token_R
+        known_RM = None
+        if not self.scores_student:
+            known_RM = known_before(scored, scale * weights.rule_R)
+        elif isinstance(loss, CustomLoss):
+            constants_RM = known_before(scored, scale * weights.rule_R)
+            known_RM = np.column_stack([constants_RM, weights.importance_R, weights.advantage_R])
         return Sample(
             span=scored.rollout.span,
-            weights_R=(token_R * weights.advantage_R if samples else 0 * token_R).astype(
-                np.float32
-            ),
-            divergence_weights_R=None
-            if isinstance(loss, SampledLoss)
-            else divergence_R.astype(np.float32),
-            known_RM=None if self.scores_student else known_before(scored, scale * weights.rule_R),
+            weights_R=weights_R.astype(np.float32),
+            divergence_weights_R=divergence_R.astype(np.float32) if has_divergence else None,
+            known_RM=known_RM,
             branch=scored.branch,
             teacher=self.branches[scored.branch].teacher,
             hidden_RD=scored.teacher.hidden_RD,
@@ -284,7 +358,7 @@ class Mopd:
         )
 
     def _support(self, scored: Scored) -> TopK | None:
-        """The ids that the loss compares both sides on, with the teacher's log-probabilities."""
+        """Return the token ids that a top-K loss compares, with the teacher's log-probs."""
         loss = self.config.loss
         if isinstance(loss, EntropyAwareLoss):
             return _first(scored.teacher.top_k, loss.size)
@@ -298,14 +372,14 @@ class Mopd:
 
 
 def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, Any]) -> Mopd:
-    """`mopd` and `camopd`, which differ in their configuration alone."""
+    """Construct the algorithm for `kind: mopd` or `camopd`, which differ only in their configs."""
     return Mopd.of(config, state)
 
 
 def share_factors(shares: Mapping[str, float], lengths: Mapping[str, float]) -> dict[str, float]:
-    """Factors that bring each branch's part of the loss tokens to its share (Open-MOPD, 2608.19098).
+    """Return factors that scale each branch's fraction of the loss tokens to its target share.
 
-    The sum of all tokens stays what it was.
+    The total token weight is unchanged (Open-MOPD, arXiv:2608.19098).
     """
     total = sum(lengths.values())
     return {
@@ -313,21 +387,10 @@ def share_factors(shares: Mapping[str, float], lengths: Mapping[str, float]) -> 
     }
 
 
-def _score(branch: str, settings: BranchConfig, scored: Scored) -> float:
-    """s_b of Eq. (6)-(7). Raises `FloatingPointError` where it is no number to select by."""
-    score = SCORES[settings.role](scored.gap_R)
-    if not math.isfinite(score):
-        raise FloatingPointError(
-            f"branch {branch}: found the score {score} of prompt {scored.rollout.prompt.id!r}, "
-            "expected a finite number: student or teacher gave a token no finite log-probability"
-        )
-    return score
-
-
 def _token_shares(
     scored: Sequence[Scored], weighted: Mapping[int, ResponseWeights]
 ) -> dict[str, float]:
-    """Each branch's part of the tokens that are trained on."""
+    """Return each branch's fraction of the trained tokens."""
     tokens: dict[str, int] = {}
     for index in weighted:
         branch = scored[index].branch
@@ -341,6 +404,6 @@ def _is_greedy(tokens: Tokens) -> TypeGuard[AcceptedTokens]:
 
 
 def _first(top_k: TopK | None, size: int) -> TopK:
-    """The first `size` of a model's most probable ids."""
+    """Return the first `size` of a model's top-K ids."""
     assert top_k is not None
     return TopK(ids_RK=top_k.ids_RK[:, :size], logprobs_RK=top_k.logprobs_RK[:, :size])

@@ -1,15 +1,12 @@
-"""The decisions of an algorithm, and nothing of how they are carried out."""
+"""The interfaces between the training loop and an algorithm."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
-from torch import Tensor
-
 from megadistill.config.distillation import BranchConfig
-from megadistill.head import VocabularyHead
+from megadistill.losses import Loss
 from megadistill.types import (
-    MicroBatch,
     Prompt,
     Rollout,
     Sample,
@@ -19,16 +16,13 @@ from megadistill.types import (
     TokenSpan,
 )
 
-Loss = Callable[[VocabularyHead, Tensor, MicroBatch], tuple[Tensor, Mapping[str, Tensor]]]
-"""`(head, hidden_WD, micro-batch) -> (sum over rows, named sums over rows)`."""
-
 Measure = Callable[[Loss], Mapping[str, float]]
-"""The named sums of a loss over the whole batch of a step, before the step."""
+"""Runs a loss over a step's whole batch without updating weights, and returns its metrics."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """What one step trains on, and what it saw."""
+    """The samples that one step trains on, with their diagnostics."""
 
     samples: Sequence[Sample]
     selected: Sequence[int]
@@ -40,61 +34,64 @@ class Selection:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoringPlan:
-    """What is asked of the models about each token of a response, beside its log-probabilities."""
+    """The quantities that an algorithm needs at each response token, in addition to log-probs."""
 
     student: ScoreRequest | None = field(default_factory=ScoreRequest)
-    """None: nothing before the step, whose own forward tells its log-probabilities."""
+    """None skips the student's scoring pass; the training forward pass then supplies its log-probs."""
     teacher: ScoreRequest = field(default_factory=ScoreRequest)
     at_student_ids: bool = False
-    """Whether teachers are also asked about the student's most probable ids."""
+    """Whether teachers also score the student's top-K token ids."""
     reference: str | None = None
-    """A further model whose log-probabilities of the response are wanted."""
+    """Name of a third model that also scores the response."""
     compares: bool = False
-    """Whether both whole distributions of every token are compared: their KL(student || teacher), and
-    the probability that they have in common."""
+    """Whether to compute KL(student || teacher) and the overlap of the two full distributions."""
 
 
 class Algorithm(Protocol):
-    """Whom a step learns from, and by which loss."""
+    """The methods that on-policy and supervised algorithms share."""
 
     def draws(self, step: int) -> Mapping[str, int]:
-        """Branch -> number of prompts that it draws at `step` (from 0); active branches only."""
+        """Return the number of prompts that each active branch draws at `step`, counted from 0."""
 
     def loss(self, measure: Measure) -> Loss:
-        """The loss of this step's samples."""
+        """Return the loss function for this step's samples."""
 
     def observe(self, result: StepResult) -> dict[str, float]:
-        """Learn from a step; returns what is worth logging. Where it was left out (`result.taken`), there is
-        nothing to learn but that it is over."""
+        """Update the algorithm's state after a step, and return metrics to log.
+
+        This is also called for a skipped step (`result.taken` is false), which should only be
+        counted.
+        """
 
     def state(self) -> dict[str, Any]:
-        """What `observe` has learnt, for the next attempt at the run (any: JSON)."""
+        """Return the JSON-serializable state to save in a checkpoint."""
 
 
 class OnPolicy(Algorithm, Protocol):
-    """Learns from the student's own responses, scored by a teacher."""
+    """An algorithm that trains on the student's own responses, scored by a teacher."""
 
     @property
     def branches(self) -> Mapping[str, BranchConfig]:
-        """Pool and teacher of every branch."""
+        """The pool and teacher of each branch."""
 
     @property
     def scoring(self) -> ScoringPlan:
-        """What is asked of student and teachers about the responses."""
+        """The quantities to compute for each response."""
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """What the teacher reads in place of each prompt and response; scored is the response."""
+        """Return the teacher's input for each rollout. The scored tokens must be the response."""
 
     def select(self, scored: Sequence[Scored]) -> Selection:
-        """Which rollouts are kept, and their token weights.
+        """Choose the rollouts to train on and compute their token weights.
 
-        Asked again when the step has told the student's log-probabilities, if it did: for the metrics.
+        If the student had no scoring pass, this is called again after the step with the log-probs
+        of the training forward pass, to compute the metrics.
         """
 
 
 @runtime_checkable
 class Supervised(Algorithm, Protocol):
-    """Learns from the answers that come with the prompts."""
+    """An algorithm that trains on the reference answers of the prompts."""
 
     def samples(self, answers: Sequence[tuple[Prompt, Sequence[int]]]) -> Selection:
-        """(prompt, answer ids) pairs to weighted samples."""
+        """Turn (prompt, answer token ids) pairs into weighted samples."""

@@ -11,7 +11,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import rollout_metrics, token_means
-from megadistill.algorithms.protocol import Loss, Measure, ScoringPlan, Selection
+from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.sft import answer_sample
 from megadistill.config.algorithm import RaftConfig
 from megadistill.config.data import DataConfig
@@ -19,7 +19,7 @@ from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import RunConfig, scores_student
 from megadistill.data.pools import answer_ids
 from megadistill.data.tokenizer import chat_ids, text_ids
-from megadistill.losses import answer_conditioned
+from megadistill.losses import Loss, answer_conditioned
 from megadistill.types import Prompt, Rollout, Sample, Scored, ScoreRequest, StepResult, TokenSpan
 
 BRANCH = "domain"

@@ -1,42 +1,46 @@
-"""What the tokens of a response weigh: importance, token rule, advantage, and what divides their sum.
+"""The factors of a token's weight: importance weight, token mask, advantage and normalizer.
 
-Shape legend: R response tokens.
+Shape suffixes: R response tokens, C rows of one chunk, M per-token constants.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
+import torch
+from torch import Tensor
 
 from megadistill.algorithms.gaps import advantage, importance_weights
 from megadistill.algorithms.tokens import token_weights
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.distillation import EntropyTokens
+from megadistill.losses import LossInputs
 from megadistill.types import FloatArray, Scored, TokenScores
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResponseWeights:
-    """How much the tokens of one response count."""
+    """The per-token factors of one response."""
 
     importance_R: FloatArray
     rule_R: FloatArray
     advantage_R: FloatArray
     length: float
-    """By which its sum is divided."""
+    """The token count that the response's summed loss is divided by."""
     num_kept: int = 0
-    """Responses that its branch keeps."""
+    """Number of responses that its branch keeps."""
 
 
 def as_sampled(scored: Scored) -> Scored:
-    """With the rollout engine's log-probabilities in place of the student's."""
+    """Return a copy with the rollout engine's log-probs in place of the student's."""
     return replace(scored, student=TokenScores(logprobs_R=scored.rollout.logprobs_R))
 
 
 def known_before(scored: Scored, factor_R: FloatArray) -> FloatArray:
-    """What `weights_of` needs of each token beside the student: fp32 `[R, 3]`, with a reference `[R, 4]`.
+    """Stack the per-token constants that `weights_of` needs: fp32 `[R, 3]`, or `[R, 4]`.
 
-    `factor_R` is all of the weight but importance and advantage.
+    The columns are `factor_R`, which is the token weight without importance weight and advantage,
+    and the log-probs of the rollout engine, the teacher and, if there is one, the reference model.
     """
     columns = [factor_R, scored.rollout.logprobs_R, scored.teacher.logprobs_R]
     if scored.reference_logprobs_R is not None:
@@ -47,41 +51,88 @@ def known_before(scored: Scored, factor_R: FloatArray) -> FloatArray:
 def weights_of(
     logprobs_R: FloatArray, known_RM: FloatArray, config: DistillationConfig
 ) -> FloatArray:
-    """Weights of any tokens by the student's log-probabilities, fp32 `[R]`; no token needs another's."""
-    factor_R, rollout_R, teacher_R, *reference = known_RM.T
-    importance_R, _ = importance_weights(logprobs_R, rollout_R, config.importance)
-    gaps = [reference_R - logprobs_R for reference_R in reference]
-    shaped_R = advantage(
-        teacher_R - logprobs_R, config.advantage, reference_gap_R=gaps[0] if gaps else None
-    )
-    weights_R: FloatArray = factor_R * importance_R * shaped_R
+    """Compute fp32 token weights from the student's log-probs. This is elementwise."""
+    importance_R, advantage_R = _importance_and_advantage(logprobs_R, known_RM, config)
+    weights_R: FloatArray = known_RM[:, 0] * importance_R * advantage_R
     return weights_R
 
 
+def loss_inputs(
+    logprobs_C: Tensor, known_CM: Tensor, config: DistillationConfig, *, precomputed: bool
+) -> LossInputs:
+    """Build the inputs of a custom loss from the columns of `known_before`.
+
+    With `precomputed`, two more columns hold the importance weights and advantages of the scoring
+    pass. Otherwise both are computed from `logprobs_C`.
+    """
+    if precomputed:
+        importance_C, advantage_C = known_CM[:, -2:].unbind(1)
+    else:
+        arrays = _importance_and_advantage(
+            logprobs_C.detach().cpu().numpy(), known_CM.cpu().numpy(), config
+        )
+        importance_C, advantage_C = (torch.from_numpy(array).to(known_CM) for array in arrays)
+    return LossInputs(
+        student_logprobs=logprobs_C,
+        sampler_logprobs=known_CM[:, 1],
+        teacher_logprobs=known_CM[:, 2],
+        reference_logprobs=None if config.advantage.reference is None else known_CM[:, 3],
+        advantages=advantage_C,
+        importance_weights=importance_C,
+    )
+
+
+def response_advantage(config: DistillationConfig, item: Scored) -> FloatArray:
+    """Compute the advantages of one response as configured in `algorithm.advantage`."""
+    reference_R = item.reference_logprobs_R
+    return advantage(
+        item.gap_R,
+        config.advantage,
+        reference_gap_R=None if reference_R is None else reference_R - item.student.logprobs_R,
+        expected_gap_R=item.expected_gap_R,
+    )
+
+
 def response_weights(
-    config: DistillationConfig, group: Sequence[Scored], *, explores: bool, seed: int
+    config: DistillationConfig,
+    group: Sequence[Scored],
+    *,
+    explores: bool,
+    seed: int,
+    advantages: Sequence[FloatArray] | None = None,
 ) -> list[ResponseWeights]:
-    """Those of every response of a branch; `explores` says that Relaxed OPD's phase I holds."""
+    """Compute the factors of every response of one branch.
+
+    `explores` is true during phase I of Relaxed OPD. `advantages` replaces the configured ones.
+    """
     rules = token_weights(
         config.tokens, group, explores=explores, floor=config.advantage.floor, seed=seed
     )
+    if advantages is None:
+        advantages = [response_advantage(config, item) for item in group]
     shortens = isinstance(config.tokens, EntropyTokens) and config.tokens.shorten
-    made = []
-    for item, rule_R in zip(group, rules, strict=True):
-        student_R, reference_R = item.student.logprobs_R, item.reference_logprobs_R
+    weights = []
+    for item, rule_R, advantage_R in zip(group, rules, advantages, strict=True):
         importance_R, counted_R = importance_weights(
-            student_R, item.rollout.logprobs_R, config.importance
+            item.student.logprobs_R, item.rollout.logprobs_R, config.importance
         )
-        shaped_R = advantage(
-            item.gap_R,
-            config.advantage,
-            reference_gap_R=None if reference_R is None else reference_R - student_R,
-            expected_gap_R=item.expected_gap_R,
-        )
-        length = float((counted_R * rule_R if shortens else counted_R).sum())
-        made.append(
+        weights.append(
             ResponseWeights(
-                importance_R=importance_R, rule_R=rule_R, advantage_R=shaped_R, length=length
+                importance_R=importance_R,
+                rule_R=rule_R,
+                # A custom algorithm may give one advantage for the whole response.
+                advantage_R=np.broadcast_to(np.asarray(advantage_R, np.float32), rule_R.shape),
+                length=float((counted_R * rule_R if shortens else counted_R).sum()),
             )
         )
-    return made
+    return weights
+
+
+def _importance_and_advantage(
+    logprobs_R: FloatArray, known_RM: FloatArray, config: DistillationConfig
+) -> tuple[FloatArray, FloatArray]:
+    _, rollout_R, teacher_R, *reference = known_RM.T
+    importance_R, _ = importance_weights(logprobs_R, rollout_R, config.importance)
+    reference_gap_R = reference[0] - logprobs_R if reference else None
+    gap_R = teacher_R - logprobs_R
+    return importance_R, advantage(gap_R, config.advantage, reference_gap_R=reference_gap_R)

@@ -3,8 +3,9 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Discriminator, Field, Tag, model_validator
 
+from megadistill.config.custom import CustomConfig
 from megadistill.config.distillation import (
     AdvantageConfig,
     AllTokens,
@@ -13,7 +14,7 @@ from megadistill.config.distillation import (
     EntropyTokens,
     GapSchedule,
     ImportanceConfig,
-    Loss,
+    LossConfig,
     MixedSchedule,
     SampledLoss,
     Schedule,
@@ -73,8 +74,8 @@ class BaseAlgorithmConfig(Config):
         """What steps of so many prompts, with so many responses each, have against the settings."""
         if responses > 1 and not self.needs_rollouts:
             yield (
-                f"batch.responses: found {responses}, expected 1: {self.decisions} trains on the "
-                "answers that come with the prompts"
+                f"batch.responses: found {responses}, expected 1: sft trains on the "
+                "reference answers and samples no responses"
             )
 
     @property
@@ -125,14 +126,14 @@ class SftConfig(BaseAlgorithmConfig):
         return self.max_tokens
 
 
-SAMPLED = ("sampled", "entropy_aware")
+SAMPLED = ("sampled", "entropy_aware", "custom")
 """Losses with a part on the sampled tokens, which has advantages and importance weights."""
 
 
 class DistillationConfig(BaseAlgorithmConfig):
     """What MOPD and CaMOPD decide beside branches and schedule."""
 
-    loss: Loss = Field(default_factory=SampledLoss)
+    loss: LossConfig = Field(default_factory=SampledLoss)
     tokens: Tokens = Field(default_factory=AllTokens)
     """Which tokens of a response count, and how much."""
     advantage: AdvantageConfig = Field(default_factory=AdvantageConfig)
@@ -162,14 +163,14 @@ class DistillationConfig(BaseAlgorithmConfig):
     @property
     def scores_student(self) -> bool:
         """Where samples are selected by it, or a weight needs more than the token's log-probability."""
-        return (self.selects and self.selection != "rollout") or self._looks_ahead
+        return (self.selects and self.selection != "rollout") or self._needs_student_scores
 
     @property
     def goes_by_steps(self) -> bool:
         return isinstance(self.tokens, EntropyTokens) and self.tokens.explore > 0
 
     @property
-    def _looks_ahead(self) -> bool:
+    def _needs_student_scores(self) -> bool:
         return (
             self.loss.kind not in SAMPLED
             or (isinstance(self.loss, DivergenceLoss) and self.loss.importance)
@@ -199,7 +200,7 @@ class DistillationConfig(BaseAlgorithmConfig):
             yield "normalise: found share where a step has one branch alone, expected token"
         if self.selection != "scored" and not self.selects:
             yield f"selection: found {self.selection}, expected scored: every sample is kept"
-        elif self.selection == "rollout" and self._looks_ahead:
+        elif self.selection == "rollout" and self._needs_student_scores:
             yield (
                 "selection: found rollout, expected another: loss, tokens, importance or advantage "
                 "needs more of the student than a token's log-probability"
@@ -385,6 +386,49 @@ class RaftConfig(BaseAlgorithmConfig):
             yield f"weight: found {self.weight} with balance ema, expected balance fixed"
 
 
+class CustomMopdConfig(CustomConfig, MopdConfig):  # type: ignore[misc]
+    """On-policy distillation with a custom algorithm.
+
+    `import_path` names a subclass of `megadistill.algorithms.Mopd`. The other keys are those of
+    `kind: mopd`.
+    """
+
+    checker = "megadistill.algorithms.custom:load_algorithm"
+    decisions = "custom"
+
+    @property
+    def selects(self) -> bool:
+        return True
+
+    @property
+    def _needs_student_scores(self) -> bool:
+        # The subclass may read the student's log-probs anywhere, so they must be the real ones.
+        return True
+
+
+class CustomSftConfig(CustomConfig, SftConfig):  # type: ignore[misc]
+    """Supervised fine-tuning with a custom algorithm.
+
+    `import_path` names a subclass of `megadistill.algorithms.Sft`. The other keys are those of
+    `kind: sft`.
+    """
+
+    checker = "megadistill.algorithms.custom:load_algorithm"
+    decisions = "custom"
+
+
+def _custom_base(value: object) -> str:
+    """Tell the two custom algorithms apart: only supervised fine-tuning has a `pool` key."""
+    has_pool = "pool" in value if isinstance(value, Mapping) else hasattr(value, "pool")
+    return "custom_sft" if has_pool else "custom_mopd"
+
+
+CustomAlgorithmConfig = Annotated[
+    Annotated[CustomMopdConfig, Tag("custom_mopd")] | Annotated[CustomSftConfig, Tag("custom_sft")],
+    Discriminator(_custom_base),
+]
+
 AlgorithmConfig = Annotated[
-    SftConfig | MopdConfig | CamopdConfig | RaftConfig, Field(discriminator="kind")
+    SftConfig | MopdConfig | CamopdConfig | RaftConfig | CustomAlgorithmConfig,
+    Field(discriminator="kind"),
 ]

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from megadistill.config.custom import CustomConfig
 from megadistill.config.fields import Config, NaturalInt, PositiveInt
 from megadistill.config.rows import Location, RowConfig
 
@@ -97,8 +98,15 @@ class DatasetSource(RowsSource):
             )
 
 
+class CustomSource(RowsSource, CustomConfig):
+    """Prompts from your own function, which yields one dict per row, the same ones on every call."""
+
+    checker = "megadistill.data.sources:load_source"
+
+
 Source = Annotated[
-    PackagedSource | ReasoningGymSource | FileSource | DatasetSource, Field(discriminator="kind")
+    PackagedSource | ReasoningGymSource | FileSource | DatasetSource | CustomSource,
+    Field(discriminator="kind"),
 ]
 
 

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
+from megadistill.config.custom import CustomConfig
 from megadistill.config.fields import Config, Fraction, PositiveFloat, PositiveInt
 
 Probability = Annotated[float, Field(gt=0, lt=1)]
@@ -212,8 +213,14 @@ class EntropyAwareLoss(DivergenceLoss):
     """Entropy of the teacher, in nats, from which it counts as unsure."""
 
 
-Loss = Annotated[
-    SampledLoss | FullVocabularyLoss | JsdLoss | TopKLoss | EntropyAwareLoss,
+class CustomLoss(CustomConfig):
+    """Your own per-token loss: a function from `LossInputs` to one value per sampled token."""
+
+    checker = "megadistill.losses.custom:check_loss"
+
+
+LossConfig = Annotated[
+    SampledLoss | FullVocabularyLoss | JsdLoss | TopKLoss | EntropyAwareLoss | CustomLoss,
     Field(discriminator="kind"),
 ]
 

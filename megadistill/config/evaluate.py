@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 
 from pydantic import BeforeValidator, Field
 
+from megadistill.config.custom import CustomConfig, ImportPath, Kwargs
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import Config, Fraction, Name, NaturalInt, PositiveInt, Temperature
 from megadistill.config.inference import ChatModelConfig, ServedConfig
@@ -17,6 +18,16 @@ Sandbox = Annotated[
 """`namespaces` is an older word for bubblewrap."""
 
 
+class CustomBenchmark(CustomConfig):
+    """Your own benchmark: a `Benchmark`, or a function that returns one."""
+
+    checker = "megadistill.evaluate.benchmarks.custom:load_benchmark"
+
+
+BenchmarkKind = str | CustomBenchmark
+"""A built-in benchmark's name, or a custom benchmark."""
+
+
 class BenchmarkConfig(Config):
     """One benchmark; what is absent is as its protocol says."""
 
@@ -25,6 +36,11 @@ class BenchmarkConfig(Config):
     published files at a pinned revision; `packaged` is the file in a Python package that has it."""
     kind: str | None = None
     """Its protocol's name; absent: the key in `benchmarks`."""
+    # These two keys are dumped only when set, so that the hashes of older configs do not change.
+    import_path: ImportPath | None = Field(default=None, exclude_if=lambda path: path is None)
+    """With `kind: custom`, a `Benchmark` or a function that returns one, as `package.module:name`."""
+    kwargs: Kwargs = Field(default_factory=dict, exclude_if=lambda kwargs: not kwargs)
+    """With `kind: custom`, keyword arguments for that function."""
     limit: PositiveInt | None = None
     """Use only the first items."""
     samples: PositiveInt | None = None
@@ -50,7 +66,24 @@ class BenchmarkConfig(Config):
             return []
         return [self.judge] if isinstance(self.judge, str) else self.judge
 
+    @property
+    def custom(self) -> CustomBenchmark | None:
+        """The custom benchmark, or None for a built-in one."""
+        if self.import_path is None:
+            return None
+        return CustomBenchmark(import_path=self.import_path, kwargs=self.kwargs)
+
+    def resolved_kind(self, name: str) -> BenchmarkKind:
+        """Return the argument for `get_benchmark`, given this entry's key in `benchmarks`."""
+        return self.custom or self.kind or name
+
     def contradictions(self) -> Iterator[str]:
+        if self.kind == "custom":
+            if self.import_path is None:
+                yield "import_path: missing; kind custom needs one, as package.module:name"
+        elif self.import_path is not None or self.kwargs:
+            key = "kwargs" if self.import_path is None else "import_path"
+            yield f"{key}: only a custom benchmark takes this key. Add `kind: custom`, or remove it."
         if isinstance(self.judge, list) and (
             len(self.judge) % 2 == 0 or len(set(self.judge)) < len(self.judge)
         ):

@@ -1,17 +1,21 @@
-"""Losses: short functions over the vocabulary head, each with its formula and its source.
+"""Loss functions, computed through the fused LM head.
 
-Every loss is `(head, hidden_WD, micro-batch) -> (sum over rows, named sums over rows)`; what else it
-takes, `functools.partial` fixes.
+Each one has the signature `Loss` once `functools.partial` has bound its options.
 """
 
+from megadistill.losses.custom import LossInputs, per_token
 from megadistill.losses.full_vocabulary import full_vocabulary
 from megadistill.losses.joined import answer_conditioned, policy_gradient_and
+from megadistill.losses.protocol import Loss
 from megadistill.losses.sampled import policy_gradient
 from megadistill.losses.top_k import top_k
 
 __all__ = [
+    "Loss",
+    "LossInputs",
     "answer_conditioned",
     "full_vocabulary",
+    "per_token",
     "policy_gradient",
     "policy_gradient_and",
     "top_k",

@@ -1,9 +1,12 @@
-"""The benchmarks by name, each in a module of its own that is imported when it is used."""
+"""The benchmark registry. A benchmark's module is imported when it is first used."""
 
 import importlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
+from megadistill.config.evaluate import BenchmarkKind
+from megadistill.evaluate.benchmarks import custom
 from megadistill.evaluate.protocol import Benchmark, Item, benchmark_paths, data_files, read_files
 
 BENCHMARKS = {
@@ -23,7 +26,7 @@ BENCHMARKS = {
     "livecodebench_v5": "livecodebench:V5",
     "livecodebench_v6": "livecodebench:V6",
 }
-"""Name -> `module:NAME` of this package."""
+"""Built-in benchmark name -> `module:NAME` within this package."""
 
 MEASURED = {
     "forward_kl": "heldout:FORWARD_KL",
@@ -31,31 +34,43 @@ MEASURED = {
     "nll": "heldout:NLL",
     "recorded": "recorded:RECORDED",
 }
-"""What `signals` measures and `recorded` reads; its numbers are compared as a benchmark's are."""
+"""Held-out metrics (`signals`) and imported results (`recorded`), which tables treat as benchmarks."""
 
 
-def get_benchmark(name: str) -> Benchmark:
-    """A benchmark or other measure. Raises `ValueError` for a name that is neither."""
+def get_benchmark(name: BenchmarkKind) -> Benchmark:
+    """Return a built-in benchmark or metric by name, or load a custom benchmark.
+
+    Raises `ValueError` for an unknown name, or a custom benchmark that cannot be loaded.
+    """
+    if not isinstance(name, str):
+        return custom.load_benchmark(name)
     known = BENCHMARKS | MEASURED
     if name not in known:
-        raise ValueError(f"found benchmark {name!r}, expected one of {', '.join(known)}")
+        raise ValueError(f"unknown benchmark {name!r}, expected one of {', '.join(known)}")
     module, _, constant = known[name].partition(":")
     benchmark: Benchmark = getattr(importlib.import_module(f"{__name__}.{module}"), constant)
     return benchmark
 
 
-def locate_files(name: str, path: str, *, download: bool = True) -> list[Path]:
+def benchmark_of_summary(summary: Mapping[str, Any]) -> Benchmark:
+    """Return the benchmark of an entry of `summary.json`, without importing any user code."""
+    if summary["benchmark"] == custom.CUSTOM:
+        return custom.from_summary(summary)
+    return get_benchmark(summary["benchmark"])
+
+
+def locate_files(name: BenchmarkKind, path: str, *, download: bool = True) -> list[Path]:
     """List a benchmark's data files. `path` is a file, a directory, `packaged` or `hub`."""
     benchmark = get_benchmark(name)
     paths = benchmark_paths(benchmark, path, download=download)
     return [file for one in paths for file in data_files(benchmark, one)]
 
 
-def read_items(name: str, path: str) -> Iterator[Item]:
+def read_items(name: BenchmarkKind, path: str) -> Iterator[Item]:
     """Read a benchmark's items with everything that scoring needs."""
     return read_files(get_benchmark(name), locate_files(name, path))
 
 
-def read_questions(name: str, path: str) -> Iterator[Item]:
-    """Read a benchmark's items without decoding hidden tests; they cannot be used for scoring."""
+def read_questions(name: BenchmarkKind, path: str) -> Iterator[Item]:
+    """Read a benchmark's items without decoding hidden tests. They cannot be used for scoring."""
     return read_files(get_benchmark(name), locate_files(name, path), questions_only=True)

@@ -1,0 +1,72 @@
+"""Algorithms from the user's own package (`algorithm.kind: custom`)."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from megadistill.algorithms.mopd import Mopd
+from megadistill.algorithms.sft import Sft
+from megadistill.config.algorithm import CustomMopdConfig, CustomSftConfig
+from megadistill.config.custom import CustomConfig
+from megadistill.config.schema import RunConfig
+from megadistill.support.extensions import (
+    ExtensionError,
+    check_arguments,
+    import_object,
+    under_key,
+    user_code,
+    wrong_object,
+)
+
+# The constructor arguments that `make` passes. A subclass must accept them all.
+_MOPD_ARGUMENTS = (
+    "config",
+    "schedule",
+    "seed",
+    "num_steps",
+    "steps_taken",
+    "scores_student",
+    "custom_state",
+    "tokenizer",
+)
+_SFT_ARGUMENTS = ("batch_size",)
+
+
+def load_algorithm(custom: CustomConfig) -> type[Mopd] | type[Sft]:
+    """Import a custom algorithm's class, and check that it accepts the `kwargs`."""
+    target = import_object(custom.import_path)
+    base: type[Mopd] | type[Sft]
+    arguments: tuple[str, ...]
+    if isinstance(custom, CustomSftConfig):
+        base, arguments, key = Sft, _SFT_ARGUMENTS, "pool"
+    else:
+        base, arguments, key = Mopd, _MOPD_ARGUMENTS, "branches"
+    if not (inspect.isclass(target) and issubclass(target, base)):
+        expected = f"a subclass of megadistill.algorithms.{base.__name__}, since `{key}` is set"
+        raise wrong_object(custom, target, expected)
+    if custom.kwargs and target.__init__ is base.__init__:
+        raise ExtensionError(
+            f"kwargs: {custom.import_path} has no constructor of its own to take "
+            f"{', '.join(custom.kwargs)}. Decorate the class with @dataclass(kw_only=True) and "
+            "declare them as fields."
+        )
+    check_arguments(custom, target, **dict.fromkeys(arguments))
+    algorithm: type[Mopd] | type[Sft] = target
+    return algorithm
+
+
+def make(
+    config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, Any]
+) -> Mopd | Sft:
+    """Construct a run's custom algorithm and restore its checkpointed `state`."""
+    custom = config.algorithm
+    assert isinstance(custom, CustomMopdConfig | CustomSftConfig)
+    kwargs: dict[str, Any] = custom.kwargs
+    with under_key("algorithm"):
+        algorithm = load_algorithm(custom)
+        with user_code(f"constructing {custom.import_path}"):
+            if issubclass(algorithm, Mopd):
+                return algorithm.of(config, state, tokenizer=tokenizer, **kwargs)
+            return algorithm(batch_size=config.batch.size, **kwargs)

@@ -1,0 +1,140 @@
+"""Benchmarks from the user's own package: loading them, and describing them in stored results."""
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from megadistill.config.evaluate import BenchmarkKind, CustomBenchmark
+from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score, no_item, read_benchmark
+from megadistill.support.extensions import (
+    ExtensionError,
+    check_arguments,
+    import_object,
+    user_code,
+    wrong_object,
+)
+from megadistill.support.hashing import content_hash, fingerprint
+
+CUSTOM = "custom"
+"""The `benchmark` value of a custom benchmark in `summary.json`, and the key of its settings."""
+_TABLE_FIELDS = ("block", "groups", "higher_is_better")
+
+
+def load_benchmark(custom: CustomBenchmark) -> Benchmark:
+    """Import a custom benchmark, and wrap its functions so that their results are validated."""
+    benchmark = _build(custom)
+    rows = partial(_checked_item, custom, benchmark.rows)
+    if benchmark.score is None:
+        return replace(benchmark, rows=rows)
+    return replace(benchmark, rows=rows, score=partial(_checked_score, custom, benchmark.score))
+
+
+def try_first_item(benchmark: Benchmark, path: Path) -> None:
+    """Read the first item and score an empty answer, to find mistakes before any generation.
+
+    Raises `ValueError` with a message that starts with a key of the benchmark's section.
+    """
+    try:
+        item = next(read_benchmark(benchmark, path))
+    except ValueError as error:
+        raise ValueError(f"path: {error}") from None
+    if benchmark.score is not None:
+        benchmark.score(item, "")
+
+
+def code_hash(custom: CustomBenchmark) -> str:
+    """Hash the files that define the benchmark, so that editing them invalidates stored scores."""
+    benchmark = _build(custom)
+    functions = [benchmark.rows, benchmark.score, benchmark.run, benchmark.multi_turn]
+    if (judged := benchmark.judged) is not None:
+        functions += [judged.requests, judged.parse, judged.score_replies]
+    modules = [sys.modules[custom.import_path.partition(":")[0]]]
+    for function in functions:
+        module = inspect.getmodule(function.func if isinstance(function, partial) else function)
+        # Upgrading megadistill must not invalidate scores, even if its functions are reused.
+        if module is not None and module.__name__.partition(".")[0] != "megadistill":
+            modules.append(module)
+    files = {Path(file) for module in modules if (file := getattr(module, "__file__", None))}
+    hashes = sorted(fingerprint(file) for file in files if file.is_file())
+    return content_hash([hashes, benchmark.run_version])
+
+
+def summary_fields(kind: BenchmarkKind, benchmark: Benchmark) -> dict[str, Any]:
+    """Return the entries of `summary.json` that identify a benchmark.
+
+    For a custom benchmark they include all that tables need, so that results can be compared
+    without the user's package.
+    """
+    if isinstance(kind, str):
+        return {"benchmark": kind}
+    return {
+        "benchmark": CUSTOM,
+        CUSTOM: {"import_path": kind.import_path, "kwargs": kind.kwargs, "code": code_hash(kind)},
+        **{name: getattr(benchmark, name) for name in _TABLE_FIELDS},
+    }
+
+
+def from_summary(summary: Mapping[str, Any]) -> Benchmark:
+    """Rebuild the part of a custom benchmark that tables need. No user code is imported."""
+    fields = {name: summary[name] for name in _TABLE_FIELDS if name in summary}
+    return Benchmark(title=summary["title"], **fields)
+
+
+def _build(custom: CustomBenchmark) -> Benchmark:
+    target = import_object(custom.import_path)
+    if isinstance(target, Benchmark):
+        if custom.kwargs:
+            raise ExtensionError(
+                f"kwargs: {custom.import_path} is a Benchmark, which takes no kwargs. Remove them, "
+                "or name a function that returns a Benchmark."
+            )
+        benchmark = target
+    elif callable(target):
+        check_arguments(custom, target)
+        with user_code(custom.import_path):
+            benchmark = target(**custom.kwargs)
+        if not isinstance(benchmark, Benchmark):
+            raise _wrong_result(custom.import_path, benchmark, "a Benchmark")
+    else:
+        raise wrong_object(custom, target, "a Benchmark or a function that returns one")
+    if benchmark.rows is no_item or not (benchmark.score or benchmark.run or benchmark.judged):
+        raise ExtensionError(
+            f"import_path: the Benchmark {custom.import_path} needs `rows` and one of `score`, "
+            "`run` and `judged`."
+        )
+    return benchmark
+
+
+def _checked_item(
+    custom: CustomBenchmark, to_item: Callable[[Fields], Item | None], row: Fields
+) -> Item | None:
+    name = f"`rows` of {custom.import_path}"
+    try:
+        item = to_item(row)
+    except (KeyError, ValueError):  # These mean a bad row, and the caller adds its position.
+        raise
+    except Exception:
+        with user_code(name):
+            raise
+    if item is not None and not (isinstance(item, Item) and isinstance(item.id, str)):
+        raise _wrong_result(name, item, "an Item whose id is a string, or None")
+    return item
+
+
+def _checked_score(
+    custom: CustomBenchmark, score: Callable[[Item, str], Score], item: Item, answer: str
+) -> Score:
+    name = f"`score` of {custom.import_path} (item {item.id!r}, answer {answer[:40]!r})"
+    with user_code(name):
+        result = score(item, answer)
+        if not isinstance(result, Score) or not 0 <= result.value <= 1:
+            raise _wrong_result(name, result, "a Score with a value from 0 to 1")
+    return replace(result, value=float(result.value))  # Parquet takes no bool in a float column.
+
+
+def _wrong_result(name: str, result: object, expected: str) -> ExtensionError:
+    return ExtensionError(f"import_path: {name} returned {result!r:.80}, expected {expected}.")
