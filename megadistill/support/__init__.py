@@ -1,1 +1,1 @@
-"""Small utilities that know nothing about training: files, locks, hashes, imports and sockets."""
+"""General utilities, independent of training: files, locks, hashes, imports and sockets."""

@@ -1,8 +1,8 @@
-"""Files and directories that are whole or absent: made under another name, then renamed.
+"""Atomic writes of files and directories: write under a temporary name, then rename.
 
-The other name is hidden and lies beside the final one, `.NAME.RANDOM.tmp`. After an error it is
-deleted; what a killed writer left, `remove_torn` deletes. `sync=False` does not wait for the disk,
-which takes a minute on a busy one: for what need not survive a crash of the machine.
+The temporary name is `.NAME.RANDOM.tmp`, in the target's directory. It is deleted after an error,
+and `remove_torn` deletes the ones that killed writers leave behind. `sync=False` skips the fsync,
+which can take a minute on a busy disk. Use it for data that need not survive a machine crash.
 """
 
 import os
@@ -15,117 +15,126 @@ from pathlib import Path
 from megadistill.support.locks import try_lock_directory
 
 RANDOM_BYTES = 4
-"""In the other name, as hexadecimal digits."""
+"""Length of the random part of a temporary name, which is written in hexadecimal."""
 
 
 def write_atomic(file: Path, text: str, *, sync: bool = True) -> None:
-    """Write so that a reader sees the old content or the new, never a part."""
-    with atomic_file(file, sync=sync) as made:
-        made.write_text(text, encoding="utf-8")
+    """Write `text` so that a reader sees either the old content or the complete new content."""
+    with atomic_file(file, sync=sync) as temporary:
+        temporary.write_text(text, encoding="utf-8")
 
 
 @contextmanager
 def atomic_file(target: Path, *, sync: bool = True) -> Iterator[Path]:
-    """Where to write what becomes the file `target`, replacing it, when the block ends well.
+    """Yield a temporary path that replaces the file `target` if the block succeeds.
 
-    That is a device itself, such as /dev/null: renamed over, it would be a file for everybody.
+    If `target` is a device or a pipe, such as /dev/null, yield it directly. Renaming over it would
+    turn it into a regular file for every user.
     """
     if target.parent == Path("/dev") or (target.exists() and not target.is_file()):
         yield target
         return
-    made = _beside(target)
+    temporary = _temporary_path(target)
     try:
-        with _named(made, target):
-            yield made
+        with _errors_name_target(temporary, target):
+            yield temporary
             if sync:
-                _sync_file(made)
-            made.replace(target)
+                _sync_file(temporary)
+            temporary.replace(target)
     except BaseException:
         with suppress(OSError):
-            made.unlink()
+            temporary.unlink()
         raise
 
 
 def link_or_copy(source: Path, target: Path) -> None:
-    """Make `target` the same file, or a copy of it where the file system has no hard links."""
+    """Hard-link `source` to `target`, or copy it if the file system cannot link it."""
     if target.exists() and target.samefile(source):
-        return  # renaming one link of a file to another does nothing, and would leave both
-    with atomic_file(target, sync=False) as made:
+        return  # Renaming one hard link over another does nothing and would leave both.
+    with atomic_file(target, sync=False) as temporary:
         try:
-            os.link(source, made)
+            os.link(source, temporary)
         except OSError:
-            shutil.copyfile(source, made)
+            shutil.copyfile(source, temporary)
 
 
 @contextmanager
 def atomic_files(folder: Path, name: str) -> Iterator[Path]:
-    """A directory whose files replace those of `folder` when the block ends well: all, or none.
+    """Yield a temporary directory whose files move into `folder` only if the block succeeds.
 
-    What a killed writer leaves is found by `name`.
+    They replace files of the same name. `name` is the name under which `remove_torn` finds the
+    leftovers of a killed writer.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    made = _beside(folder / name)
+    temporary = _temporary_path(folder / name)
     try:
-        with _new_directory(made, folder):
-            yield made
-            sync_tree(made)
-            for file in made.iterdir():
+        with _new_directory(temporary, folder):
+            yield temporary
+            sync_tree(temporary)
+            for file in temporary.iterdir():
                 file.replace(folder / file.name)
     finally:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 @contextmanager
 def atomic_directory(target: Path, *, replace: bool = False, sync: bool = True) -> Iterator[Path]:
-    """A new directory that becomes `target` when the block ends well, and is deleted otherwise.
+    """Yield a temporary directory that becomes `target` on success and is deleted on failure.
 
-    Its files are opened to those who may read the directory. Raises `ValueError` where `target` is
-    there, and not an empty directory, unless it may be replaced.
+    Its files are made readable to everyone who can read the directory. Raises `ValueError` if
+    `target` exists, unless it is an empty directory or `replace` is set.
     """
     if not replace and target.exists() and not (target.is_dir() and not any(target.iterdir())):
         raise ValueError(f"{target}: already exists; delete it or choose another directory")
     target.parent.mkdir(parents=True, exist_ok=True)
-    made, aside = _beside(target), _beside(target)
+    temporary = _temporary_path(target)
+    previous = _temporary_path(target)
     try:
-        with _new_directory(made, target):
-            yield made
-            _open_to_readers(made)
+        with _new_directory(temporary, target):
+            yield temporary
+            _grant_read_access(temporary)
             if sync:
-                sync_tree(made)
+                sync_tree(temporary)
             if replace and target.exists():
-                target.rename(aside)
-            made.rename(target)
-        shutil.rmtree(aside, ignore_errors=True)
+                target.rename(previous)
+            temporary.rename(target)
+        shutil.rmtree(previous, ignore_errors=True)
     finally:
-        shutil.rmtree(made, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
 
 
 def move_directory(source: Path, target: Path) -> None:
-    """Move it so that `target` is whole or absent, also to another disk; after a kill the same call goes on."""
+    """Move a directory so that `target` appears atomically, even across file systems.
+
+    If the move is interrupted, call this again to finish it.
+    """
     if not target.exists():
         try:
             source.rename(target)
         except OSError:
             remove_torn(target.parent, target.name)
-            with atomic_directory(target) as made:
-                shutil.copytree(source, made, dirs_exist_ok=True)
+            with atomic_directory(target) as temporary:
+                shutil.copytree(source, temporary, dirs_exist_ok=True)
     shutil.rmtree(source, ignore_errors=True)
 
 
 def remove_torn(directory: Path, name: str = "*") -> None:
-    """Delete what killed writers of `name` left in `directory`. Nobody may be writing a file of that name;
-    a directory that somebody writes stays."""
-    for left in directory.glob(f".{name}.{'[0-9a-f]' * 2 * RANDOM_BYTES}.tmp"):
-        if left.is_dir():
-            with try_lock_directory(left) as acquired:
+    """Delete the temporary files and directories of `name` that killed writers left behind.
+
+    A directory that is still being written is locked and therefore kept. Files have no such
+    protection, so the caller must ensure that no file of that name is being written.
+    """
+    for leftover in directory.glob(f".{name}.{'[0-9a-f]' * 2 * RANDOM_BYTES}.tmp"):
+        if leftover.is_dir():
+            with try_lock_directory(leftover) as acquired:
                 if acquired:
-                    shutil.rmtree(left)
+                    shutil.rmtree(leftover)
         else:
-            left.unlink()
+            leftover.unlink()
 
 
 def sync_tree(directory: Path) -> dict[str, int]:
-    """Flush every file below `directory` to disk; relative name -> size in bytes."""
+    """Flush every file under `directory` to disk and return their sizes by relative path."""
     sizes: dict[str, int] = {}
     for file in sorted(directory.rglob("*")):
         if file.is_file():
@@ -135,26 +144,26 @@ def sync_tree(directory: Path) -> dict[str, int]:
 
 
 @contextmanager
-def _new_directory(made: Path, target: Path) -> Iterator[None]:
-    """Inside it nobody else's `remove_torn` deletes what is made here of `target`."""
-    with _named(made, target):
-        made.mkdir()
-        with try_lock_directory(made):
+def _new_directory(temporary: Path, target: Path) -> Iterator[None]:
+    """Create the temporary directory and lock it, so that `remove_torn` leaves it alone."""
+    with _errors_name_target(temporary, target):
+        temporary.mkdir()
+        with try_lock_directory(temporary):
             yield
 
 
 @contextmanager
-def _named(made: Path, target: Path) -> Iterator[None]:
-    """Errors of the system inside it name the target, not what lies beside it for a while."""
+def _errors_name_target(temporary: Path, target: Path) -> Iterator[None]:
+    """Make an `OSError` raised in the block name the target instead of the temporary path."""
     try:
         yield
     except OSError as error:
-        if error.errno is not None:  # else it has words of its own
-            error.filename = str(error.filename or target).replace(str(made), str(target))
+        if error.errno is not None:  # Without an errno, the error has a custom message.
+            error.filename = str(error.filename or target).replace(str(temporary), str(target))
         raise
 
 
-def _beside(target: Path) -> Path:
+def _temporary_path(target: Path) -> Path:
     return target.with_name(f".{target.name}.{secrets.token_hex(RANDOM_BYTES)}.tmp")
 
 
@@ -163,8 +172,11 @@ def _sync_file(file: Path) -> None:
         os.fsync(stream.fileno())
 
 
-def _open_to_readers(directory: Path) -> None:
-    """Some libraries make files that only their owner may read, whatever the umask says."""
+def _grant_read_access(directory: Path) -> None:
+    """Give files the directory's read permissions.
+
+    Some libraries create files that only their owner can read, regardless of the umask.
+    """
     readers = directory.stat().st_mode & 0o444
     for file in directory.rglob("*"):
         if file.is_file() and not file.is_symlink():

@@ -1,7 +1,7 @@
-"""gloo as CPUs do best with it: one thread for all connections, and quicker collectives on large tensors.
+"""Faster Gloo collectives for CPU training, and one I/O thread for all process groups.
 
-Between two processes on one host, with the 134.5M numbers of SmolLM2-135M, gloo's own all-gather took 0.33 s (bf16)
-and its reduce-scatter 0.74 s (fp32); the functions here take 0.08 s and 0.21 s.
+Between two processes on one host, with the 134.5M parameters of SmolLM2-135M, Gloo's all-gather
+took 0.33 s (bf16) and its reduce-scatter 0.74 s (fp32). The functions here take 0.08 s and 0.21 s.
 """
 
 import functools
@@ -14,20 +14,22 @@ from torch import Tensor
 from torch.distributed import ProcessGroupGloo
 
 PIECE = 1 << 22
-"""Numbers that are exchanged at a time: few enough to be added while they are in the cache."""
+"""Elements exchanged at a time: few enough to be summed while they are still in the CPU cache."""
 
 
 class GlooOfOneDevice(ProcessGroupGloo):
-    """Takes the place of `torch.distributed.distributed_c10d.ProcessGroupGloo`, which makes every new group.
+    """A Gloo process group that shares one device, and so one I/O thread, with all the others.
 
-    Else each group has a thread of its own, which wakes up a hundred times a second. Megatron opens some
-    thirty groups, vLLM a dozen: a trainer that waits took 4 % of a core by that.
+    Assign it to `torch.distributed.distributed_c10d.ProcessGroupGloo`, which creates every new
+    group. By default each group has its own thread that wakes up 100 times per second. Megatron
+    opens about 30 groups and vLLM about 12, which made an idle trainer use 4% of a core.
     """
 
     def __init__(self, store: Any, rank: int, size: int, timeout: timedelta) -> None:
-        """As `ProcessGroupGloo`."""
+        """Create the group, with the same arguments as `ProcessGroupGloo`."""
         options = ProcessGroupGloo._Options()  # type: ignore[attr-defined]
-        options._devices, options._timeout = [_device()], timeout
+        options._devices = [_device()]
+        options._timeout = timeout
         super().__init__(store, rank, size, options)
 
 
@@ -37,9 +39,10 @@ def _device() -> Any:
 
 
 def open_device(host: str | None = None) -> Any:
-    """What gloo listens with: on the interface that GLOO_SOCKET_IFNAME names, else at `host`'s address.
+    """Create a Gloo device on the interface in GLOO_SOCKET_IFNAME, or else at `host`'s address.
 
-    To reach another host the loopback does not count, which trainers of one node keep to.
+    Single-node trainers set the variable to `lo`. That value is ignored when `host` is given,
+    because other hosts cannot reach the loopback interface.
     """
     interface = os.environ.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]
     if interface and (host is None or interface != "lo"):
@@ -51,10 +54,10 @@ def open_device(host: str | None = None) -> Any:
 
 def all_gather(
     whole: Tensor, own: Tensor, *, group: dist.ProcessGroup, async_op: bool
-) -> Any:  # `Work` or None, of which torch's functions say as much
-    """`torch.distributed.all_gather_into_tensor` where `own` is this rank's part of `whole` already.
+) -> Any:  # `Work` or None; torch's collectives are untyped too.
+    """All-gather in place: `own` must be a view of this rank's chunk of `whole`.
 
-    It is torch's where it shall go on meanwhile.
+    Equivalent to `torch.distributed.all_gather_into_tensor`, which is used if `async_op` is set.
     """
     if async_op:
         return dist.all_gather_into_tensor(whole, own, group=group, async_op=True)
@@ -68,10 +71,11 @@ def all_gather(
 def reduce_scatter(
     own: Tensor, whole: Tensor, *, op: Any, group: dist.ProcessGroup, async_op: bool
 ) -> Any:
-    """`torch.distributed.reduce_scatter_tensor` of sums where `own` is this rank's part of `whole`.
+    """Reduce-scatter a sum in place: `own` must be a view of this rank's chunk of `whole`.
 
-    The other parts stay as they are. What other ranks have is added from the one before this backwards.
-    It is torch's where it shall go on meanwhile.
+    The other chunks are not modified. Contributions are added in the order rank - 1, rank - 2, and
+    so on. Equivalent to `torch.distributed.reduce_scatter_tensor`, which is used if `async_op` is
+    set.
     """
     if async_op:
         return dist.reduce_scatter_tensor(own, whole, op, group, async_op=True)
@@ -81,12 +85,14 @@ def reduce_scatter(
     assert own.data_ptr() == parts[rank].data_ptr()
     received = own.new_empty(min(PIECE, len(own)))
     for start in range(0, len(own), PIECE):
-        sum_ = own[start : start + PIECE]
+        total = own[start : start + PIECE]
         for hop in range(1, size):
-            to, source = (rank + hop) % size, (rank - hop) % size
-            sent = dist.isend(parts[to][start : start + PIECE], group=group, group_dst=to)
-            assert sent is not None, "this rank is one of the group"
-            dist.recv(received[: len(sum_)], group=group, group_src=source)
-            sent.wait()
-            sum_ += received[: len(sum_)]
+            destination, source = (rank + hop) % size, (rank - hop) % size
+            send_request = dist.isend(
+                parts[destination][start : start + PIECE], group=group, group_dst=destination
+            )
+            assert send_request is not None, "this rank must belong to the group"
+            dist.recv(received[: len(total)], group=group, group_src=source)
+            send_request.wait()
+            total += received[: len(total)]
     return None

@@ -1,4 +1,4 @@
-"""Short marks of values and files: the beginning of SHA-256, in sixteen hexadecimal digits."""
+"""Short hashes of values and files: the first 16 hexadecimal digits of SHA-256."""
 
 import hashlib
 import json
@@ -6,14 +6,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-NUM_BLOCKS, BLOCK_BYTES = 64, 2**16
-"""Of a large file so many blocks are read for its mark, evenly spread."""
+NUM_BLOCKS = 64
+"""Number of evenly spaced blocks that are sampled to hash a large file."""
+BLOCK_BYTES = 2**16
 WHOLE_BYTES = 1 << 26
-"""Up to this size a file that a shard reads counts with every byte."""
+"""`fingerprint` hashes files up to this size in full, and samples larger ones."""
 
 
 def hash_of(parts: Iterable[bytes]) -> str:
-    """The mark of some bytes, one after another."""
+    """Hash the concatenation of `parts`."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(part)
@@ -21,38 +22,39 @@ def hash_of(parts: Iterable[bytes]) -> str:
 
 
 def content_hash(values: Any) -> str:
-    """The mark of what JSON (any value) says, independent of the keys' order."""
+    """Hash a JSON-serializable value, independently of the order of its keys."""
     return hash_of([json.dumps(values, sort_keys=True, separators=(",", ":")).encode()])
 
 
 def fingerprint(path: Path) -> str:
-    """Identifies the content of a file, or of a directory with the names in it, wherever it lies.
+    """Hash the content of a file, or the relative paths and contents of a directory's files.
 
-    Not what hidden directories keep of its own past: `.git`, the dates of a download.
+    The result does not depend on where `path` is. Hidden subdirectories are skipped because they
+    hold history, such as `.git` or download timestamps.
     """
     if path.is_dir():
         files = (file for file in path.rglob("*") if file.is_file())
-        names = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
-        return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in names])
+        visible = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
+        return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in visible])
     if (size := path.stat().st_size) > WHOLE_BYTES:
         return f"{size}-{hash_of(_blocks(path))}"
     return hash_of([path.read_bytes()])
 
 
-def _is_hidden(place: Path) -> bool:
-    return any(name.startswith(".") for name in place.parts)
+def _is_hidden(relative_path: Path) -> bool:
+    return any(name.startswith(".") for name in relative_path.parts)
 
 
 def file_bytes(file: Path) -> Iterator[bytes]:
-    """A file's name, its size and blocks spread over it: what the marks of a run are made of."""
+    """Yield a file's name, size and sampled blocks, from which a run's input hashes are built."""
     yield f"{file.name} {file.stat().st_size}".encode()
     yield from _blocks(file)
 
 
 def _blocks(file: Path) -> Iterator[bytes]:
     size = file.stat().st_size
-    spread = range(0, size, max(BLOCK_BYTES, size // NUM_BLOCKS))
+    offsets = range(0, size, max(BLOCK_BYTES, size // NUM_BLOCKS))
     with file.open("rb") as stream:
-        for place in (*spread, max(0, size - BLOCK_BYTES)):
-            stream.seek(place)
+        for offset in (*offsets, max(0, size - BLOCK_BYTES)):
+            stream.seek(offset)
             yield stream.read(BLOCK_BYTES)

@@ -18,11 +18,12 @@ class BrokenImportError(ImportError):
 
 @contextmanager
 def quick_imports(*unused: str) -> Iterator[None]:
-    """Import large packages in this block more than a third faster.
+    """Speed up imports of large packages in this block by more than a third.
 
-    `unused` names modules that those packages import if installed but work without. They appear to be
-    missing inside the block. Every change is undone when the block ends, even with an exception, and in
-    any process forked inside it, such as a vLLM worker. A failed import raises `BrokenImportError`.
+    `unused` names modules that those packages import if installed but work without. They appear to
+    be missing inside the block. Every change is undone when the block ends, even with an exception,
+    and in any process forked inside it, such as a vLLM worker. A failed import raises
+    `BrokenImportError`.
     """
     hidden = set(unused) - sys.modules.keys()
     packages_distributions = importlib.metadata.packages_distributions
@@ -36,11 +37,13 @@ def quick_imports(*unused: str) -> Iterator[None]:
             sys.modules.pop(name, None)
 
     _restorers.append(restore)
-    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]  # None makes an import fail
-    # transformers maps modules to distributions, which reads every installed package. It works without the map.
+    # A None entry makes the import fail.
+    sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]
+    # transformers maps modules to distributions, which reads every installed package. It works
+    # without the map.
     importlib.metadata.packages_distributions = dict
-    # Importing allocates millions of objects that live until exit. Collecting meanwhile, or scanning
-    # them later, costs seconds and frees nothing.
+    # Importing allocates millions of objects that live until exit. Collecting during the import, or
+    # scanning them later, costs seconds and frees nothing.
     gc.disable()
     try:
         with explained_imports():

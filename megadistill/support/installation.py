@@ -1,4 +1,4 @@
-"""Checks of the Python environment and the tools that a GPU node needs. Nothing here imports torch."""
+"""Checks of the Python environment and the tools that a GPU node needs, without torch."""
 
 import csv
 import os
@@ -20,7 +20,7 @@ COMPILER_ADVICE = (
 )
 DEFAULT_TOOLKIT = "/usr/local/cuda"
 STRAY_FILES = {"build_backend.py"}
-"""flashinfer-python and torch-c-dlpack-ext each ship their own build script, which nothing imports."""
+"""flashinfer-python and torch-c-dlpack-ext both ship this build script, which nothing imports."""
 
 
 def compiler_problem() -> str | None:
@@ -40,17 +40,18 @@ def compiler_problem() -> str | None:
 
 
 def file_conflicts(site_packages: Path | None = None) -> dict[tuple[str, ...], list[str]]:
-    """Return the files that several distributions installed with different content, by their owners.
+    """Return the files that several distributions installed with different content, by owner.
 
-    pip lets the last installation win and `pip check` does not notice. Identical copies are harmless:
-    transformer-engine and transformer-engine-cu13, for example, ship the same Python files.
+    pip lets the last installation win and `pip check` does not notice. Identical copies are
+    harmless: transformer-engine and transformer-engine-cu13, for example, ship the same Python
+    files.
     """
     folders = [site_packages] if site_packages else _site_packages()
     hashes: dict[str, dict[str, str]] = defaultdict(dict)
     for folder in folders:
         for distribution in metadata.distributions(path=[str(folder)]):
             name = distribution.name
-            # `distribution.files` would call stat on every file, which is slow on a shared file system.
+            # `distribution.files` would stat every file, which is slow on a shared file system.
             rows = csv.reader((distribution.read_text("RECORD") or "").splitlines())
             for file, digest, *_ in filter(None, rows):
                 if digest and file not in STRAY_FILES:

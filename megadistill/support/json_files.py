@@ -1,4 +1,4 @@
-"""JSON that processes leave in files for each other, and for later ones: read, or named as damaged."""
+"""Readers for the JSON files that processes share, with errors that name a corrupt file."""
 
 import errno
 import json
@@ -13,50 +13,57 @@ Kind = TypeVar("Kind")
 
 
 def read_json(file: Path) -> dict[str, Any] | None:
-    """The file's values (any: it is JSON), or None while it is not there.
+    """Read a JSON object, or return None if the file does not exist.
 
-    Raises `ValueError` naming the file when it holds no JSON object.
+    Raises `ValueError`, naming the file, if it holds anything else.
     """
     try:
         text = file.read_bytes()
     except FileNotFoundError:
         return None
     except OSError as error:
-        if error.errno != errno.ESTALE:  # replaced on another host while we opened it
+        if error.errno != errno.ESTALE:  # ESTALE: another host replaced the file during the read.
             raise
         return None
     try:
         values: Any = json.loads(text)
     except ValueError as error:
-        raise ValueError(f"{file}: damaged, found no JSON: {error}") from None
+        raise ValueError(f"{file}: damaged, not valid JSON: {error}") from None
     if not isinstance(values, dict):
         raise ValueError(f"{file}: damaged, found {str(values)[:40]!r}, expected a JSON object")
     return values
 
 
 def read_as(kind: type[Kind], file: Path) -> Kind | None:
-    """What the file holds, or None while it is not there; raises `ValueError` as `read_json` does."""
+    """Read a JSON file as a `kind`, or return None if the file does not exist.
+
+    Raises `ValueError`, naming the file, if its content is invalid.
+    """
     values = read_json(file)
     return None if values is None else as_kind(kind, values, file)
 
 
 def as_kind(kind: type[Kind], values: dict[str, Any], file: Path) -> Kind:
-    """A dataclass from JSON (any) of a file; what another version has written besides is left out."""
+    """Validate `values`, read from `file`, as the dataclass `kind`.
+
+    Unknown keys are ignored, because another version may have written them.
+    """
     try:
-        made: Kind = _adapter(kind).validate_python(values)
+        value: Kind = _adapter(kind).validate_python(values)
     except ValidationError as error:
         first = error.errors()[0]
-        key, found = ".".join(map(str, first["loc"])), str(first["input"])[:40]
+        key = ".".join(map(str, first["loc"]))
+        found = str(first["input"])[:40]
         raise ValueError(f"{file}: damaged, {key}: found {found!r}: {first['msg']}") from None
-    return made
+    return value
 
 
 def read_json_lines(file: Path) -> list[dict[str, Any]]:
-    """The objects of a file with one a line (any: JSON); lines that were cut are left out."""
+    """Read the objects of a JSON Lines file, skipping truncated lines; empty if it is missing."""
     if not file.exists():
         return []
     rows: list[dict[str, Any]] = []
-    # An editor may have put a mark before the first line, which would be missing then.
+    # An editor may have added a byte order mark, which would make the first line unparsable.
     for line in file.read_text(encoding="utf-8-sig", errors="replace").splitlines():
         try:
             row = json.loads(line)
@@ -68,4 +75,4 @@ def read_json_lines(file: Path) -> list[dict[str, Any]]:
 
 
 _adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
-"""Made once for a kind, which takes milliseconds."""
+"""Cached per type, because building an adapter takes milliseconds."""

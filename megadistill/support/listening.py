@@ -1,15 +1,16 @@
-"""The address that a server binds, given the host by which its clients know it."""
+"""Selection of the address that a server binds, given the host that its clients connect to."""
 
 import ipaddress
 import os
 
 
 def listen_address(host: str, *, spans_nodes: bool = False) -> str:
-    """Return the address to bind so that clients reach this process as `host`; "" means every address.
+    """Return the address to bind so that clients reach this process as `host`; "" means all.
 
-    megadistill's launcher passes IP addresses, which are bound as they are. Other launchers pass names, and on
-    another node a name may resolve to any address of this one. So if the job has several nodes, as Slurm or
-    `spans_nodes` says, a name needs every address.
+    megadistill's launcher passes IP addresses, which are bound as they are. Other launchers pass
+    host names, and on another node a name may resolve to any address of this one. A name therefore
+    requires binding all addresses if the job has several nodes, according to Slurm or
+    `spans_nodes`.
     """
     try:
         ipaddress.ip_address(host)

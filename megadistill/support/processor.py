@@ -1,19 +1,19 @@
-"""What this machine's processor does in hardware; needs no machine-learning library."""
+"""Detection of CPU features, without importing a machine learning library."""
 
 import functools
 from pathlib import Path
 
-_PRODUCTS = {"avx512_bf16", "amx_bf16", "bf16"}
-"""What `/proc/cpuinfo` calls them; the last is ARM's."""
+_BF16_FLAGS = {"avx512_bf16", "amx_bf16", "bf16"}
+"""Flags in `/proc/cpuinfo` for bf16 matmul instructions. The last one is ARM's."""
 
 
 @functools.cache
 def multiplies_bf16() -> bool:
-    """Whether this CPU has instructions that multiply bf16 numbers.
+    """Return whether this CPU has bf16 matmul instructions.
 
-    Where it has none, torch multiplies them more slowly than fp32 ones: at a twentieth to a third of the rate
-    with AVX-512, at a hundredth without. So it is on laptops, and on servers before Cooper Lake and Zen 4.
+    Without them, torch's bf16 matmuls are slower than fp32: 3 to 20 times with AVX-512, and 100
+    times without. This affects laptops, and servers older than Cooper Lake and Zen 4.
     """
     cpuinfo = Path("/proc/cpuinfo")
-    words = set(cpuinfo.read_text(encoding="utf-8").split()) if cpuinfo.is_file() else set()
-    return not words.isdisjoint(_PRODUCTS)
+    flags = set(cpuinfo.read_text(encoding="utf-8").split()) if cpuinfo.is_file() else set()
+    return not flags.isdisjoint(_BF16_FLAGS)

@@ -1,4 +1,4 @@
-"""The store through which processes find each other, in training and in `verify` and `doctor` alike."""
+"""The torch.distributed rendezvous store, used by training, `verify` and `doctor`."""
 
 import os
 import socket
@@ -9,18 +9,19 @@ import torch.distributed as dist
 from megadistill.support.listening import listen_address
 
 JOIN_TIMEOUT = timedelta(minutes=20)
-"""For all ranks to join. They start together, so only their imports can differ by minutes."""
+"""Time for all ranks to join. They start together, but their imports can differ by minutes."""
 
 
 def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # type: ignore[name-defined]
     """Open the store at MASTER_ADDR and MASTER_PORT; rank 0 hosts it.
 
-    The engines' workers connect to it later to receive weights (`publish.broadcast`). The store has no
-    authentication, so it binds only MASTER_ADDR where it can; torch's default is every address.
+    The engines' workers connect to it later for weight sync (`weight_sync.broadcast`). The store
+    has no authentication, so it binds only MASTER_ADDR if possible. By default torch binds all
+    addresses.
     """
     host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     local_size = os.environ.get("LOCAL_WORLD_SIZE")
-    if local_size == str(size):  # keeps gloo's own listeners off the network, too
+    if local_size == str(size):  # On a single node, keep Gloo's listeners off the network too.
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     listener = None
     spans_nodes = local_size not in (None, str(size))

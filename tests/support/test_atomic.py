@@ -107,7 +107,7 @@ def test_a_directory_is_replaced_only_where_that_is_asked_for(tmp_path: Path) ->
     target.mkdir()
     with atomic_directory(target) as made:  # an empty one may be filled
         (made / "old").touch()
-    with pytest.raises(ValueError, match="already exists; delete it or choose another"):
+    with pytest.raises(ValueError, match=r"model: .*exists"):
         atomic_directory(target).__enter__()
     with atomic_directory(target, replace=True) as made:
         (made / "new").touch()

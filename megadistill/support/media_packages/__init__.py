@@ -1,11 +1,13 @@
 """Keep a broken torchvision, torchaudio or torchcodec from breaking the libraries that we use.
 
-vLLM depends on all three, and pip often installs builds that do not match torch. megadistill handles
-only text, but transformers and vLLM import these packages whenever they are installed. So just before
-transformers is imported, we try each one and mark those that fail as not installed. A package that
-works is left alone, which keeps `import megadistill` harmless to a program that uses it.
+vLLM depends on all three, and pip often installs builds that do not match torch. megadistill
+handles only text, but transformers and vLLM import these packages whenever they are installed. So
+just before transformers is imported, we try each one and mark those that fail as not installed. A
+package that works is left alone, which keeps `import megadistill` harmless to a program that uses
+it.
 
-`sitecustomize.py` loads this file by its path in child processes, so it imports nothing from megadistill.
+`sitecustomize.py` loads this file by its path in child processes, so it imports nothing from
+megadistill.
 """
 
 import importlib
@@ -72,7 +74,7 @@ def _hide(package: str) -> None:
 
 
 def _guard_child_processes() -> None:
-    """Put this folder, and with it `sitecustomize.py`, first on the PYTHONPATH of child processes."""
+    """Prepend this folder, which has `sitecustomize.py`, to the PYTHONPATH of child processes."""
     folder = str(Path(__file__).parent)
     entries = os.environ["PYTHONPATH"].split(os.pathsep) if os.environ.get("PYTHONPATH") else []
     if folder not in entries:
@@ -80,7 +82,7 @@ def _guard_child_processes() -> None:
 
 
 class _BeforeImporters:
-    """A finder for `sys.meta_path` that hides broken packages when the first of `IMPORTERS` loads."""
+    """A `sys.meta_path` finder that hides broken packages when the first of `IMPORTERS` loads."""
 
     def __init__(self) -> None:
         self._done = False

@@ -1,8 +1,8 @@
 """Run at the start of every Python process whose parent found a broken media package.
 
 vLLM inspects models and runs its workers in processes that do not import megadistill first, so the
-parent puts this folder on PYTHONPATH. Any interpreter may inherit that variable, which is why this file
-does not import the megadistill package.
+parent puts this folder on PYTHONPATH. Any interpreter may inherit that variable, which is why this
+file does not import the megadistill package.
 """
 
 from __future__ import annotations
