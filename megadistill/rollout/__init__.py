@@ -1,1 +1,1 @@
-"""Rollouts: vLLM engines in processes of their own, and the client that samples through them."""
+"""Rollout generation: vLLM engines in separate processes, and the client that drives them."""

@@ -1,4 +1,4 @@
-"""The training loop's side of all engines: deal prompts, gather rollouts, publish weights."""
+"""The trainer's client for the rollout engines: dispatch, result gathering and weight sync."""
 
 import itertools
 import os
@@ -29,49 +29,51 @@ from megadistill.weight_sync.broadcast import Link, Sent, send
 
 Value = TypeVar("Value")
 Cancelled = Callable[[], bool]
-"""Whether the answer is not wanted any more."""
+"""Returns whether the caller no longer needs the response."""
 
 IDLE_TIMEOUT_S = 300.0
-"""Seconds without any sign of life after which a generating engine counts as hung."""
+"""Seconds without a heartbeat after which a generating engine counts as hung."""
 CONTROL_TIMEOUT_S = 900
-"""Of everything else that engines are asked to do, new weights included."""
+"""Timeout for all requests other than generation, including weight sync."""
 CULPRIT_S = 5.0
-"""How long to wait, once the group is broken, for word of who broke it."""
+"""How long to wait, after the process group breaks, for an engine to report the cause."""
 POLL_S = 0.2
 
 
 @dataclass(slots=True)
 class EnginePool:
-    """All engines of a run; `config.dealing` says which samples what."""
+    """All engines of a run. `rollout.dispatch` decides which engine samples which prompt."""
 
     engines: tuple[Connection, ...]
     config: RolloutConfig
     lengths: dict[str, int] = field(default_factory=dict)
-    """Prompt id -> tokens of its last response."""
+    """Length in tokens of each prompt's last response, by prompt ID."""
     _link: Link | None = None
-    """To the workers of all engines, since the first `stream`."""
+    """The weight sync group with the workers of all engines, created by the first `stream`."""
 
     @classmethod
     def connect(cls, run: RunDir, config: RolloutConfig) -> "EnginePool":
-        """Wait until every engine answers, at most `config.start_timeout_s` seconds.
+        """Wait until every engine responds, for at most `config.start_timeout_s` seconds.
 
-        Raises `EngineError` when an engine reports that it could not start, `EngineTimeoutError`
-        when one does not come up; both name the engine and its log.
+        Raises `EngineError` if an engine reports that it could not start, and `EngineTimeoutError`
+        if one does not come up. Both name the engine and its log.
         """
-        begun = time.monotonic()
-        found: dict[int, Connection] = {}
+        start = time.monotonic()
+        connections: dict[int, Connection] = {}
         while True:
-            missing = [index for index in range(config.engines) if index not in found]
+            missing = [index for index in range(config.engines) if index not in connections]
             for index in missing:
                 if (connection := _try_connect(run, index)) is not None:
-                    found[index] = connection
-            missing = [index for index in missing if index not in found]
+                    connections[index] = connection
+            missing = [index for index in missing if index not in connections]
             if not missing:
-                engines = tuple(found[index] for index in range(config.engines))
+                engines = tuple(connections[index] for index in range(config.engines))
                 files = run.rollout_files() if config.dealing == "queue" else []
                 return cls(engines, config, response_lengths(files))
-            if time.monotonic() - begun > config.start_timeout_s:
-                raise EngineTimeoutError(_not_up(run, missing, config.start_timeout_s))
+            if time.monotonic() - start > config.start_timeout_s:
+                raise EngineTimeoutError(
+                    _startup_timeout_message(run, missing, config.start_timeout_s)
+                )
             time.sleep(POLL_S)
 
     def generate(
@@ -84,56 +86,60 @@ class EnginePool:
         finished: Finished | None = None,
         step_size: int | None = None,
     ) -> list[Rollout]:
-        """One rollout for each prompt, in order; `max_tokens` defaults to the configured cap.
+        """Generate one rollout per prompt, in order. `max_tokens` defaults to the configured limit.
 
-        Raises `EngineError` when an engine fails, holds other weights than `expected_version`,
-        or leaves out or repeats a sequence; nothing is kept of a batch that failed.
+        Raises `EngineError` if an engine fails, has weights other than `expected_version`, or omits
+        or repeats a sequence. A failed batch is discarded entirely.
         """
         if len(seeds) != len(prompts):
-            raise ValueError(f"found {len(seeds)} seeds for {len(prompts)} prompts, expected equal")
+            raise ValueError(
+                f"expected one seed per prompt, found {len(seeds)} seeds for {len(prompts)} prompts"
+            )
         limit = self.config.max_tokens if max_tokens is None else max_tokens
-        begun = [one if isinstance(one, Rollout) else not_begun(one) for one in prompts]
+        prefixes = [item if isinstance(item, Rollout) else not_begun(item) for item in prompts]
         requests = [
             wire.Request(
                 id=index,
-                token_ids=[*one.prompt.token_ids, *one.response_ids_R.tolist()],
+                token_ids=[*item.prompt.token_ids, *item.response_ids_R.tolist()],
                 seed=seed,
-                max_tokens=limit - len(one.response_ids_R),
+                max_tokens=limit - len(item.response_ids_R),
             )
-            for index, (one, seed) in enumerate(zip(begun, seeds, strict=True))
+            for index, (item, seed) in enumerate(zip(prefixes, seeds, strict=True))
         ]
-        hands, rest = self._deal(prompts, requests, step_size or len(prompts))
+        assignments, backlog = self._dispatch(prompts, requests, step_size or len(prompts))
         gathered: dict[int, Rollout] = {}
 
         def gather(sequence: wire.Sequence) -> None:
-            rollout = gathered[sequence.id] = go_on(begun[sequence.id], sequence)
-            is_whole = rollout.finish_reason != "cut"
-            if is_whole and finished is not None and finished(sequence.id, rollout):
-                gathered.update((index, begun[index]) for index in rest.clear())
-                self._ask_all("/more", wire.More(cut=True)).wait()
+            rollout = gathered[sequence.id] = go_on(prefixes[sequence.id], sequence)
+            is_complete = rollout.finish_reason != "cut"
+            if is_complete and finished is not None and finished(sequence.id, rollout):
+                gathered.update((index, prefixes[index]) for index in backlog.clear())
+                self._post_to_all("/more", wire.More(cut=True)).wait()
 
         Calls(
             [
-                partial(self._sample, engine, hand, rest, expected_version, gather)
-                for engine, hand in zip(self.engines, hands, strict=True)
-                if hand
+                partial(self._sample, engine, assigned, backlog, expected_version, gather)
+                for engine, assigned in zip(self.engines, assignments, strict=True)
+                if assigned
             ]
         ).wait()
         rollouts = [gathered[index] for index in range(len(prompts))]
-        self.lengths |= {one.prompt.id: len(one.response_ids_R) for one in rollouts}
+        self.lengths |= {item.prompt.id: len(item.response_ids_R) for item in rollouts}
         return rollouts
 
-    def _deal(
+    def _dispatch(
         self, prompts: Sequence[Prompt | Rollout], requests: Sequence[wire.Request], step_size: int
     ) -> tuple[Hands, PromptQueue]:
-        """What each engine begins with, and what is left for whoever has room."""
+        """Return each engine's initial requests, and a queue of the rest for engines with room."""
         if self.config.dealing == "turns":
             return in_turns(requests, len(self.engines)), PromptQueue()
-        known = list(self.lengths.values()) or [1]
-        usual = sum(known) / len(known)
+        known_lengths = list(self.lengths.values()) or [1]
+        mean_length = sum(known_lengths) / len(known_lengths)
         lengths = [
-            self.lengths.get(one.id, usual) if isinstance(one, Prompt) else max(known)
-            for one in prompts
+            self.lengths.get(prompt.id, mean_length)
+            if isinstance(prompt, Prompt)
+            else max(known_lengths)
+            for prompt in prompts
         ]
         order = longest_first(lengths, step_size)
         return by_load(
@@ -144,61 +150,69 @@ class EnginePool:
         )
 
     def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
-        """Load `files` into every engine; raises `EngineError` unless each echoes the checksum."""
+        """Load `files` into every engine. Raises `EngineError` unless all confirm the checksum."""
         body = wire.Weights(version=version, files=[str(file) for file in files], checksum=checksum)
-        self._check_loaded(self._ask_all("/weights", body).wait(), version, checksum)
+        self._check_loaded(self._post_to_all("/weights", body).wait(), version, checksum)
 
     def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
-        """Send `tensors`, one by one, to every engine; each must echo version and checksum.
+        """Stream `tensors` to every engine, and check that all confirm the version and checksum.
 
-        Raises `EngineError`, which names the engine that failed, fell silent or has other weights.
+        Raises `EngineError`, naming the engine that failed, timed out or has different weights.
         """
-        rest = iter(tensors)
-        first = next(rest)
+        remaining = iter(tensors)
+        first = next(remaining)
         if self._link is None:
-            self._link = self._meet(first[1].device)
-        answers = self._ask_all("/stream", wire.Stream(version=version))
-        with self._naming_culprit(answers):
-            sent = send(self._link, itertools.chain([first], rest), answers.look)
-        self._check_loaded(answers.wait(), version, sent.checksum)
+            self._link = self._create_link(first[1].device)
+        calls = self._post_to_all("/stream", wire.Stream(version=version))
+        with self._attribute_errors(calls):
+            sent = send(self._link, itertools.chain([first], remaining), calls.look)
+        self._check_loaded(calls.wait(), version, sent.checksum)
         return sent
 
-    def _meet(self, device: torch.device) -> Link:
-        """Make a group of this process and all engines' workers, at the store of the trainers."""
+    def _create_link(self, device: torch.device) -> Link:
+        """Create a process group of this rank and all engine workers, via the trainers' store."""
         meeting = wire.Meeting(
             host=os.environ["MASTER_ADDR"],
             port=int(os.environ["MASTER_PORT"]),
             key=f"weights/{secrets.token_hex(8)}",
             num_workers=len(self.engines) * self.config.tp,
-            timeout_s=self._control_s,
+            timeout_s=self._control_timeout_s,
             mapped=self.config.publish == "ipc",
             own_host=os.environ.get("MEGADISTILL_HOST", "127.0.0.1"),
         )
         bodies = []
-        for number, engine in enumerate(self.engines):
-            own = {"own_host": engine.address.host, "first_worker": number * self.config.tp}
-            bodies.append(meeting.model_copy(update=own))
-        answers = self._ask_all("/meet", *bodies)
-        with self._naming_culprit(answers):
+        for index, engine in enumerate(self.engines):
+            engine_fields = {
+                "own_host": engine.address.host,
+                "first_worker": index * self.config.tp,
+            }
+            bodies.append(meeting.model_copy(update=engine_fields))
+        calls = self._post_to_all("/meet", *bodies)
+        with self._attribute_errors(calls):
             link = Link(meeting, 0, device)
-        answers.wait()
+        calls.wait()
         return link
 
     @contextmanager
-    def _naming_culprit(self, answers: "Calls[wire.Line | None]") -> Iterator[None]:
-        """An error of the group does not say who broke it; that engine's connection does."""
+    def _attribute_errors(self, calls: "Calls[wire.Line | None]") -> Iterator[None]:
+        """Replace a process group error with the error of the engine that caused it, if any.
+
+        Only the engine's HTTP connection shows which engine failed.
+        """
         try:
             yield
         except RuntimeError as error:
             if not isinstance(error, EngineError):
                 for _ in self.engines:
-                    answers.look(CULPRIT_S)
+                    calls.look(CULPRIT_S)
             raise
 
     def _check_loaded(self, lines: Sequence[wire.Line | None], version: int, checksum: str) -> None:
         for engine, line in zip(self.engines, lines, strict=True):
             if not isinstance(line, wire.Loaded):
-                raise EngineError(f"{engine.name}: found {line} for new weights, expected Loaded")
+                raise EngineError(
+                    f"{engine.name}: responded to a weight sync with {line}, expected Loaded"
+                )
             if (line.version, line.checksum) != (version, checksum):
                 raise EngineError(
                     f"{engine.name}: found weights version {line.version} with checksum "
@@ -206,21 +220,24 @@ class EnginePool:
                 )
 
     def sleep(self) -> None:
-        """Let every engine give its GPU memory to the trainer."""
-        self._ask_all("/sleep", wire.Empty()).wait()
+        """Make every engine release its GPU memory for the trainer."""
+        self._post_to_all("/sleep", wire.Empty()).wait()
 
     def wake(self) -> None:
-        """Let every engine take its GPU memory back."""
-        self._ask_all("/wake", wire.Empty()).wait()
+        """Make every engine reclaim its GPU memory."""
+        self._post_to_all("/wake", wire.Empty()).wait()
 
     @property
-    def _control_s(self) -> float:
-        """For everything but sampling: seconds as a rule, minutes for the largest models."""
+    def _control_timeout_s(self) -> float:
+        """Timeout of control requests, which take seconds, or minutes for the largest models."""
         return float(min(self.config.timeout_s, CONTROL_TIMEOUT_S))
 
-    def _ask_all(self, path: str, *bodies: wire.Body) -> "Calls[wire.Line | None]":
-        """The one line each engine answers, from all in parallel; one body, or one for each."""
-        timeout = self._control_s
+    def _post_to_all(self, path: str, *bodies: wire.Body) -> "Calls[wire.Line | None]":
+        """Send a request with a one-line response to all engines in parallel.
+
+        Pass one body for all engines, or one body per engine.
+        """
+        timeout = self._control_timeout_s
 
         def ask(engine: Connection, body: wire.Body, cancelled: Cancelled) -> wire.Line | None:
             answer = engine.ask(path, body, idle_s=timeout, total_s=timeout, cancelled=cancelled)
@@ -235,13 +252,15 @@ class EnginePool:
         self,
         engine: Connection,
         requests: list[wire.Request],
-        rest: PromptQueue,
+        backlog: PromptQueue,
         version: int,
         gather: Callable[[wire.Sequence], None],
         cancelled: Cancelled,
     ) -> None:
-        """Gather the sequences of one engine, each checked as it comes, which gets another request for
-        it while there is `rest`; raises `EngineError` unless it sends them all and says so."""
+        """Gather and validate one engine's sequences, refilling it from `backlog` as each ends.
+
+        Raises `EngineError` unless the engine returns every sequence and then a matching `End`.
+        """
         sampling = wire.Sampling(
             temperature=self.config.temperature, top_p=self.config.top_p, top_k=self.config.top_k
         )
@@ -249,39 +268,42 @@ class EnginePool:
             requests=requests,
             sampling=sampling,
             version=version,
-            last=rest.empty,
+            last=backlog.empty,
             cuttable=self.config.tail == "carry",
         )
         total_s = float(self.config.timeout_s)
         idle_s = min(IDLE_TIMEOUT_S, total_s)
-        expected, count, has_all = {request.id for request in requests}, len(requests), body.last
-        last: wire.Line | None = None
-        for last in engine.ask(
+        outstanding = {request.id for request in requests}
+        count = len(requests)
+        all_dispatched = body.last
+        line: wire.Line | None = None
+        for line in engine.ask(
             "/generate", body, idle_s=idle_s, total_s=total_s, cancelled=cancelled
         ):
-            if not isinstance(last, wire.Sequence):
+            if not isinstance(line, wire.Sequence):
                 break
-            _check(engine, last, expected, version)
-            expected.remove(last.id)
-            gather(last)
-            if not has_all:
-                more = rest.next()
+            _check_sequence(engine, line, outstanding, version)
+            outstanding.remove(line.id)
+            gather(line)
+            if not all_dispatched:
+                more = backlog.next()
                 list(engine.ask("/more", more, idle_s=idle_s, total_s=total_s))
-                expected |= {request.id for request in more.requests}
-                count, has_all = count + len(more.requests), more.last
-        if expected:
+                outstanding |= {request.id for request in more.requests}
+                count += len(more.requests)
+                all_dispatched = more.last
+        if outstanding:
             raise EngineError(
-                f"{engine.name}: the answer ended without {len(expected)} of {count} "
-                f"sequences, e.g. {sorted(expected)[:3]}"
+                f"{engine.name}: the response ended without {len(outstanding)} of {count} "
+                f"sequences, e.g. {sorted(outstanding)[:3]}"
             )
-        if not isinstance(last, wire.End) or last.count != count:
+        if not isinstance(line, wire.End) or line.count != count:
             raise EngineError(
-                f"{engine.name}: the answer ended with {last}, expected End(count={count})"
+                f"{engine.name}: the response ended with {line}, expected End(count={count})"
             )
 
 
 class Calls(Generic[Value]):
-    """Calls under way, each on a thread of its own; the first failure cancels the others."""
+    """Concurrent calls, each on its own thread. The first failure cancels the others."""
 
     def __init__(self, calls: Sequence[Callable[[Cancelled], Value]]) -> None:
         self._finished: queue.Queue[tuple[int, Value | Exception]] = queue.Queue()
@@ -289,11 +311,11 @@ class Calls(Generic[Value]):
         self._values: dict[int, Value] = {}
         self._count = len(calls)
         for index, call in enumerate(calls):
-            # No pool: a process would not end while one of its threads waits for an engine that hangs.
-            threading.Thread(target=self._make, args=(index, call), daemon=True).start()
+            # Not a thread pool: its threads would block exit while they wait for a hung engine.
+            threading.Thread(target=self._run_call, args=(index, call), daemon=True).start()
 
     def wait(self) -> list[Value]:
-        """What the calls return, in their order; raises the first failure."""
+        """Return the results in the order of the calls, or raise the first failure."""
         try:
             while len(self._values) < self._count:
                 self.look(None)
@@ -302,7 +324,10 @@ class Calls(Generic[Value]):
         return [self._values[index] for index in range(self._count)]
 
     def look(self, timeout_s: float | None = 0) -> None:
-        """Raise a failure that there is, or comes within the time (None: for ever)."""
+        """Collect one finished call, raising its error if it failed.
+
+        Waits up to `timeout_s` seconds, or indefinitely if that is None.
+        """
         try:
             index, value = self._finished.get(timeout_s != 0, timeout_s)
         except queue.Empty:
@@ -311,16 +336,18 @@ class Calls(Generic[Value]):
             raise value
         self._values[index] = value
 
-    def _make(self, index: int, call: Callable[[Cancelled], Value]) -> None:
+    def _run_call(self, index: int, call: Callable[[Cancelled], Value]) -> None:
         try:
             self._finished.put((index, call(self._cancelled.is_set)))
-        except Exception as error:  # noqa: BLE001 - raised again by the caller's thread
+        except Exception as error:  # noqa: BLE001 - re-raised in the caller's thread
             self._finished.put((index, error))
 
 
-def _check(engine: Connection, line: wire.Sequence, expected: set[int], version: int) -> None:
+def _check_sequence(
+    engine: Connection, line: wire.Sequence, expected: set[int], version: int
+) -> None:
     if line.id not in expected:
-        raise EngineError(f"{engine.name}: sequence {line.id} came twice or was never asked for")
+        raise EngineError(f"{engine.name}: sequence {line.id} is a duplicate or was not requested")
     if line.version != version:
         raise EngineError(
             f"{engine.name}: sequence {line.id}: found weights version {line.version}, "
@@ -330,12 +357,12 @@ def _check(engine: Connection, line: wire.Sequence, expected: set[int], version:
     if is_empty or len(line.token_ids) != len(line.logprobs):
         raise EngineError(
             f"{engine.name}: sequence {line.id}: found {len(line.token_ids)} tokens and "
-            f"{len(line.logprobs)} log-probabilities, expected equal and at least one"
+            f"{len(line.logprobs)} log-probabilities, expected the same nonzero number"
         )
 
 
 def _try_connect(run: RunDir, index: int) -> Connection | None:
-    """A connection to an engine that is up; None while it is not. Raises if it never will be."""
+    """Connect to an engine, or return None if it is not up yet. Raises if it failed to start."""
     file = run.engine_file(index)
     if not file.exists():
         return None
@@ -343,7 +370,9 @@ def _try_connect(run: RunDir, index: int) -> Connection | None:
     try:
         address = wire.EngineAddress.model_validate_json(file.read_bytes())
     except ValidationError as error:
-        raise EngineError(f"rollout engine {index}: {file} is not an address: {error}") from error
+        raise EngineError(
+            f"rollout engine {index}: {file} does not hold a valid address: {error}"
+        ) from error
     if address.error is not None:
         raise EngineError(
             f"rollout engine {index} on {address.node} could not start: {address.error}{hint}"
@@ -354,16 +383,16 @@ def _try_connect(run: RunDir, index: int) -> Connection | None:
 
 
 def _log_hint(run: RunDir, index: int) -> str:
-    """` (log: FILE)`, the newest log of that engine."""
+    """Return ` (log: FILE)` with the engine's newest log, for error messages."""
     directory = run.log_file("engine", 0).parent
     logs = sorted(directory.glob(f"engine-{index}.*.log"), key=lambda file: file.stat().st_mtime)
     return f" (log: {logs[-1]})" if logs else f" (no log engine-{index}.*.log in {directory})"
 
 
-def _not_up(run: RunDir, missing: Sequence[int], seconds: float) -> str:
+def _startup_timeout_message(run: RunDir, missing: Sequence[int], seconds: float) -> str:
     shown = itertools.islice(missing, 4)
     names = ", ".join(f"rollout engine {index}{_log_hint(run, index)}" for index in shown)
     return (
-        f"{len(missing)} engine(s) did not come up in {seconds:g} s: {names}; "
-        "see the log, or raise rollout.start_timeout_s"
+        f"{len(missing)} engine(s) did not start within {seconds:g} s: {names}. "
+        "Check the log, or increase rollout.start_timeout_s."
     )

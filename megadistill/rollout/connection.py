@@ -1,4 +1,4 @@
-"""The client's side of one engine: bounded waiting and retries, errors that name the engine."""
+"""An HTTP client for one engine, with timeouts, retries and errors that name the engine."""
 
 import ssl
 import time
@@ -12,28 +12,28 @@ from pydantic import ValidationError
 from megadistill.rollout import wire
 
 CONNECT_RETRIES = 2
-"""Where no connection was made: the engine then saw nothing of the request."""
+"""Only failed connections are retried, because the engine has then seen none of the request."""
 CONNECT_TIMEOUT_S = 5.0
-"""Of each try."""
+"""Timeout of each connection attempt."""
 
 
 class EngineError(RuntimeError):
-    """An engine failed, or answered what it should not; the message names it and its node."""
+    """An engine failed or sent an invalid response. The message names the engine and its node."""
 
 
 class EngineTimeoutError(EngineError):
-    """An engine did not answer in time."""
+    """An engine did not respond in time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """Sends requests to one engine, each over a connection of its own."""
+    """A client for one engine. Each request uses a new connection."""
 
     index: int
     address: wire.EngineAddress
     token: str
     log_hint: str = ""
-    """Where the engine's log lies, for error messages."""
+    """The location of the engine's log, for error messages."""
 
     @property
     def name(self) -> str:
@@ -41,11 +41,11 @@ class Connection:
         return f"rollout engine {self.index} on {where}{self.log_hint}"
 
     def health(self) -> wire.Health:
-        """What the engine says of itself."""
+        """Query the engine's state."""
         with self._request("GET", "/health", b"", 2 * CONNECT_TIMEOUT_S) as response:
             content = response.read()
             if response.status_code != 200:
-                raise EngineError(f"{self.name}: refused /health: {_message(content)}")
+                raise EngineError(f"{self.name}: /health failed: {_error_message(content)}")
             return wire.Health.model_validate_json(content)
 
     def ask(
@@ -57,13 +57,13 @@ class Connection:
         total_s: float,
         cancelled: Callable[[], bool] = lambda: False,
     ) -> Iterator[wire.Line]:
-        """POST `body` and yield the answer's lines, without signs of life.
+        """POST `body` and yield the lines of the response, except heartbeats.
 
-        Raises `EngineTimeoutError` after `idle_s` seconds without a line or `total_s` in all,
-        `EngineError` when the engine fails, breaks off or sends something else than lines.
-        Returns early once `cancelled()` is true; closing the connection stops the engine.
+        Raises `EngineTimeoutError` after `idle_s` seconds without a line or `total_s` in total, and
+        `EngineError` if the engine fails, disconnects or sends a malformed line. Returns early once
+        `cancelled()` is true, which closes the connection and so aborts the engine's job.
         """
-        begun = time.monotonic()
+        start = time.monotonic()
         content = body.model_dump_json().encode()
         with self._request("POST", path, content, min(idle_s, total_s)) as response:
             for text in response.iter_lines():
@@ -74,24 +74,24 @@ class Connection:
                     yield line
                 if cancelled():
                     return
-                if time.monotonic() - begun > total_s:
+                if time.monotonic() - start > total_s:
                     raise EngineTimeoutError(f"{self.name}: {path} took over {total_s:g} s")
 
     @contextmanager
     def _request(
         self, method: str, path: str, content: bytes, idle_s: float
     ) -> Iterator[httpx2.Response]:
-        """A response that is read in the block, whose end closes the connection."""
+        """Yield a streaming response, and close the connection when the block ends."""
         url = f"http://{self.address.host}:{self.address.port}{path}"
-        # The wire is plain HTTP: certificates, which take 30 ms to load, are for nothing.
+        # The protocol is plain HTTP, so skip loading CA certificates, which takes 30 ms.
         transport = httpx2.HTTPTransport(
             verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), retries=CONNECT_RETRIES
         )
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
-        begun = time.monotonic()
+        start = time.monotonic()
         try:
             with (
-                # Our own traffic never goes through a proxy, whatever the environment says.
+                # Traffic within the job must ignore any proxy that the environment configures.
                 httpx2.Client(
                     transport=transport,
                     timeout=httpx2.Timeout(idle_s, connect=CONNECT_TIMEOUT_S),
@@ -102,21 +102,21 @@ class Connection:
                 yield response
         except httpx2.ConnectTimeout as error:
             raise EngineTimeoutError(
-                f"{self.name}: no connection in {time.monotonic() - begun:.0f} s"
+                f"{self.name}: could not connect within {time.monotonic() - start:.0f} s"
             ) from error
         except httpx2.TimeoutException as error:
             raise EngineTimeoutError(
-                f"{self.name}: {path}: no answer for {idle_s:g} s "
-                f"({time.monotonic() - begun:.0f} s after the request)"
+                f"{self.name}: {path}: no response for {idle_s:g} s "
+                f"({time.monotonic() - start:.0f} s after the request)"
             ) from error
         except httpx2.TransportError as error:
             raise EngineError(f"{self.name}: {path}: connection lost: {error}") from error
         except ValidationError as error:
-            raise EngineError(f"{self.name}: {path}: garbage in the answer: {error}") from error
+            raise EngineError(f"{self.name}: {path}: malformed response: {error}") from error
 
 
-def _message(content: bytes) -> str:
-    """The failure inside an answer, or its beginning when it is something else."""
+def _error_message(content: bytes) -> str:
+    """Return the failure message in a response, or the start of any other content."""
     try:
         line = wire.LINE.validate_json(content)
     except ValidationError:

@@ -1,4 +1,4 @@
-"""Which engine samples which prompt: in turns, or from a queue that the engines share."""
+"""Dispatch of prompts to engines: round robin, or from a shared queue."""
 
 from collections import deque
 from collections.abc import Sequence
@@ -7,11 +7,11 @@ from contextlib import suppress
 from megadistill.rollout import wire
 
 Hands = list[list[wire.Request]]
-"""The requests with which each engine begins."""
+"""The initial requests of each engine."""
 
 
 class PromptQueue:
-    """Requests that no engine has yet; the threads that talk to the engines take from it."""
+    """Requests not yet sent to an engine. The engines' client threads share this queue."""
 
     def __init__(self, requests: Sequence[wire.Request] = ()) -> None:
         self._requests = deque(requests)
@@ -21,43 +21,45 @@ class PromptQueue:
         return not self._requests
 
     def clear(self) -> list[int]:
-        """Whom no engine will get: the ids of their requests."""
-        found = []
+        """Remove all remaining requests and return their IDs."""
+        request_ids = []
         while self._requests:
-            with suppress(IndexError):  # an engine was faster
-                found.append(self._requests.popleft().id)
-        return found
+            with suppress(IndexError):  # Another thread took the last request.
+                request_ids.append(self._requests.popleft().id)
+        return request_ids
 
     def next(self) -> wire.More:
-        """What an engine gets that has finished a sequence."""
+        """Return the next request, if any, for an engine that has finished a sequence."""
         try:
             taken = [self._requests.popleft()]
-        except IndexError:  # another engine had the last
+        except IndexError:  # Another thread took the last request.
             taken = []
         return wire.More(requests=taken, last=self.empty)
 
 
 def in_turns(requests: Sequence[wire.Request], num_engines: int) -> Hands:
-    """Request i to engine i mod n."""
+    """Assign requests round robin: request i goes to engine i mod `num_engines`."""
     return [list(requests[index::num_engines]) for index in range(num_engines)]
 
 
 def longest_first(lengths: Sequence[float], step_size: int) -> list[int]:
-    """Indices of the prompts by their expected numbers of tokens, within each step of `step_size`."""
+    """Order prompt indices by decreasing expected length within each step of `step_size`."""
     return sorted(range(len(lengths)), key=lambda index: (index // step_size, -lengths[index]))
 
 
 def by_load(
     requests: Sequence[wire.Request], lengths: Sequence[float], num_engines: int, room: int
 ) -> tuple[Hands, PromptQueue]:
-    """Each in its turn to the engine with the fewest expected tokens, of which none gets more than `room`
-    requests; the others wait in the queue."""
-    hands: Hands = [[] for _ in range(num_engines)]
+    """Assign each request, in order, to the engine with the fewest expected tokens.
+
+    No engine gets more than `room` requests. The rest are returned in a queue.
+    """
+    assignments: Hands = [[] for _ in range(num_engines)]
     loads = [0.0] * num_engines
-    num_dealt = min(len(requests), room * num_engines)
-    for request, length in zip(requests[:num_dealt], lengths, strict=False):
-        free = [engine for engine in range(num_engines) if len(hands[engine]) < room]
-        engine = min(free, key=lambda one: (loads[one], len(hands[one])))
-        hands[engine].append(request)
+    num_assigned = min(len(requests), room * num_engines)
+    for request, length in zip(requests[:num_assigned], lengths, strict=False):
+        free = [engine for engine in range(num_engines) if len(assignments[engine]) < room]
+        engine = min(free, key=lambda index: (loads[index], len(assignments[index])))
+        assignments[engine].append(request)
         loads[engine] += length
-    return hands, PromptQueue(requests[num_dealt:])
+    return assignments, PromptQueue(requests[num_assigned:])

@@ -1,4 +1,4 @@
-"""The rollout engines as the training loop uses them; `EnginePool` is the real one."""
+"""The interface between the training loop and the rollout engines, implemented by `EnginePool`."""
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
@@ -10,19 +10,21 @@ from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
 
 Finished = Callable[[int, Rollout], bool]
-"""Takes a prompt's index and the response to it; whether the others may be cut now."""
+"""A callback that takes a prompt's index and its rollout, and returns whether to interrupt the
+unfinished ones.
+"""
 
 FIRST_TEACHER_VERSION = 1_000_000
-"""Lies above every version of a student, which is the number of its steps."""
+"""Larger than any weights version of the student, which is its step count."""
 
 
 def teacher_version(index: int) -> int:
-    """Weights version under which a run's `index`-th teacher is published to sample held-out texts."""
+    """Return the weights version under which teacher `index` is synced to sample held-out text."""
     return FIRST_TEACHER_VERSION + index
 
 
 class RolloutEngine(Protocol):
-    """Samples responses with the student's published weights."""
+    """Samples responses with the most recently synced weights."""
 
     def generate(
         self,
@@ -34,20 +36,21 @@ class RolloutEngine(Protocol):
         finished: Finished | None = None,
         step_size: int | None = None,
     ) -> list[Rollout]:
-        """One response to each prompt, in the order of `prompts`, all of `expected_version`.
+        """Generate one response per prompt, in order, with the weights of `expected_version`.
 
-        A rollout among the prompts was cut, and goes on. `finished` is told at once of each that is
-        not, by any thread. Of prompts for several steps, `step_size` each, those of the first go first.
+        A `Rollout` among the prompts is a partial rollout to continue. `finished` is called, from
+        any thread, as soon as each response is complete. If the prompts cover several steps of
+        `step_size` prompts each, earlier steps are sampled first.
         """
 
     def publish(self, version: int, files: Sequence[Path], checksum: str) -> None:
-        """Load new weights, and return once every engine has confirmed their checksum."""
+        """Load new weights from files, and return once every engine has confirmed the checksum."""
 
     def stream(self, version: int, tensors: Iterable[tuple[str, torch.Tensor]]) -> Sent:
-        """The same with weights from this process's memory."""
+        """Load new weights from this process's memory, with the same confirmation."""
 
     def sleep(self) -> None:
-        """Give the GPUs' memory to the trainer (colocated placement); nothing on a CPU."""
+        """Release the GPU memory of colocated engines for the trainer. Does nothing on a CPU."""
 
     def wake(self) -> None:
-        """Take the GPUs' memory back."""
+        """Reclaim the GPU memory that `sleep` released."""

@@ -1,8 +1,8 @@
-"""The HTTP front of an engine process: checks who asks, queues what they ask, streams answers.
+"""The HTTP server of an engine process: it authenticates and queues requests and streams results.
 
-FastAPI, on a thread of its own, only queues jobs. The engine runs in one thread, `EngineServer.work`,
-because CUDA's current device and OpenMP's workers belong to a thread, and because jobs done one after
-the other cannot see the weights change in their middle.
+FastAPI runs on its own thread and only queues jobs. The engine runs on a single thread, in
+`EngineServer.work`, for two reasons: CUDA's current device and OpenMP's workers are per thread, and
+running jobs one at a time ensures that the weights never change during a job.
 """
 
 import asyncio
@@ -27,22 +27,22 @@ REQUEST_TIMEOUT_S = 60
 """Seconds a client may take to send the body of its request."""
 
 LAST_ANSWER_S = 10
-"""Seconds an engine that ends gives its clients to take their answers."""
+"""Seconds that clients get to read their responses when the engine shuts down."""
 
 WAKE_EVERY_S = 0.5
-"""Seconds that an idle engine sleeps at a time: a signal that another thread took does not wake it."""
+"""Polling interval of an idle engine, which a signal delivered to another thread does not wake."""
 
 
 More = queue.SimpleQueue[wire.More]
-"""What comes for a batch while it is in work."""
+"""A queue of additions to the running batch."""
 
 
 class RequestError(ValueError):
-    """The caller asked for something that this engine cannot do; the engine is unharmed."""
+    """The engine cannot serve this request, but it remains usable."""
 
 
 class HostedEngine(Protocol):
-    """What the front needs of the engine behind it."""
+    """The interface that the server needs from an engine."""
 
     version: int
     checksum: str | None
@@ -59,18 +59,18 @@ class HostedEngine(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One request on its way through the engine's thread."""
+    """One request that is queued for, or running on, the engine's thread."""
 
     path: str
     body: wire.Body
     loop: asyncio.AbstractEventLoop
     lines: asyncio.Queue[wire.Line | None] = field(default_factory=asyncio.Queue)
-    """Answers for the web server, which alone reads them; None ends them."""
+    """Response lines, read only by the web server's thread. None marks the end."""
     cancelled: threading.Event = field(default_factory=threading.Event)
     more: More = field(default_factory=queue.SimpleQueue)
 
     def answer(self, line: wire.Line | None) -> None:
-        """Send a line, from the engine's thread."""
+        """Send a response line from the engine's thread."""
         self.loop.call_soon_threadsafe(self.lines.put_nowait, line)
 
 
@@ -86,7 +86,7 @@ BODIES: dict[str, type[wire.Body]] = {
 
 
 class EngineServer:
-    """Listens from the moment it is made; `work` runs the engine until a signal ends the process."""
+    """An engine's server. It listens once created, and `work` runs jobs until the process ends."""
 
     def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
         self.engine = engine
@@ -103,30 +103,30 @@ class EngineServer:
                 ws="none",
                 lifespan="off",
                 log_config=None,
-                access_log=False,  # the engine logs what it did
+                access_log=False,  # The engine logs its own work.
                 server_header=False,
                 proxy_headers=False,
                 timeout_graceful_shutdown=LAST_ANSWER_S,
             )
         )
-        # Outside of the main thread uvicorn leaves the signals alone.
+        # Outside the main thread, uvicorn does not install signal handlers.
         self._thread = threading.Thread(target=self._web.run, args=([listener],), daemon=True)
         self._thread.start()
 
     def work(self) -> None:
-        """Do jobs in order, in the calling thread; an engine that fails ends the process."""
+        """Run jobs in order on the calling thread. An engine failure ends the process."""
         while True:
             try:
                 job = self._job = self._jobs.get(timeout=WAKE_EVERY_S)
             except queue.Empty:
                 continue
             try:
-                for line in self._answers(job):
+                for line in self._run_job(job):
                     job.answer(line)
             except RequestError as error:
                 job.answer(wire.Failure(message=str(error), status=400))
             except Exception as error:
-                # After a failure inside vLLM its state is unknown: report it, then let it crash.
+                # vLLM's state is unknown after a failure, so report the error and then crash.
                 job.answer(wire.Failure(message=f"{type(error).__name__}: {error}"))
                 job.answer(None)
                 self.close()
@@ -136,11 +136,11 @@ class EngineServer:
             job.answer(None)
 
     def close(self) -> None:
-        """Stop listening once the answers so far are sent."""
+        """Stop listening once the pending responses have been sent."""
         self._web.should_exit = True
         self._thread.join()
 
-    def _answers(self, job: Job) -> Iterator[wire.Line]:
+    def _run_job(self, job: Job) -> Iterator[wire.Line]:
         body = job.body
         if isinstance(body, wire.Generate):
             if body.version != self.engine.version:
@@ -163,21 +163,21 @@ class EngineServer:
         app = FastAPI(openapi_url=None, dependencies=[Depends(self._authorize)])
         app.add_api_route("/health", self._health)
         for path in BODIES:
-            app.add_api_route(path, self._ask, methods=["POST"])
+            app.add_api_route(path, self._handle_post, methods=["POST"])
 
         @app.exception_handler(AnyHTTPException)
-        async def refuse(_: Request, error: AnyHTTPException) -> Response:
+        async def handle_http_error(_: Request, error: AnyHTTPException) -> Response:
             return failure(error.detail, error.status_code)
 
         @app.exception_handler(ValidationError)
-        async def refuse_body(_: Request, error: ValidationError) -> Response:
+        async def handle_invalid_body(_: Request, error: ValidationError) -> Response:
             return failure(str(error), 400)
 
         return app
 
     async def _authorize(self, request: Request) -> None:
-        found = request.headers.get("Authorization", "").encode("latin-1")
-        if not hmac.compare_digest(found, f"Bearer {self._token}".encode()):
+        credentials = request.headers.get("Authorization", "").encode("latin-1")
+        if not hmac.compare_digest(credentials, f"Bearer {self._token}".encode()):
             raise HTTPException(401, "missing or wrong token")
 
     async def _health(self) -> wire.Health:
@@ -185,42 +185,42 @@ class EngineServer:
             version=self.engine.version, checksum=self.engine.checksum, busy=self._job is not None
         )
 
-    async def _ask(self, request: Request) -> Response:
-        """Queue a job and stream its answer, whose first line decides the status."""
+    async def _handle_post(self, request: Request) -> Response:
+        """Queue a job and stream its response. The first line determines the HTTP status."""
         length = request.headers.get("Content-Length", "")
         if not length.isdecimal():
             raise HTTPException(411, "Content-Length is missing")
         if int(length) > wire.MAX_BODY_BYTES:
             raise HTTPException(
-                413, f"found a body of {length} bytes, at most {wire.MAX_BODY_BYTES}"
+                413, f"the body has {length} bytes, but the limit is {wire.MAX_BODY_BYTES}"
             )
         path = request.url.path
         try:
             async with asyncio.timeout(REQUEST_TIMEOUT_S):
                 content = await request.body()
         except (TimeoutError, ClientDisconnect) as error:
-            raise HTTPException(408, "the body did not come") from error
+            raise HTTPException(408, "the request body was not received") from error
         body = BODIES[path].model_validate_json(content)
         if isinstance(body, wire.More):
-            return self._add(body)
+            return self._extend_batch(body)
         job = Job(path, body, asyncio.get_running_loop())
         self._jobs.put(job)
         first = await job.lines.get()
         status = first.status if isinstance(first, wire.Failure) else 200
         return StreamingResponse(stream(job, first), status, media_type="application/x-ndjson")
 
-    def _add(self, body: wire.More) -> Response:
-        """Hand over what belongs to the batch in work, which queued jobs would wait for."""
+    def _extend_batch(self, body: wire.More) -> Response:
+        """Pass `body` directly to the running batch. As a queued job, it would arrive too late."""
         job = self._job
         if job is not None and isinstance(job.body, wire.Generate):
             job.more.put(body)
         elif not body.cut:
-            raise HTTPException(409, "no batch is in work")
+            raise HTTPException(409, "no batch is running")
         return answer(wire.Done())
 
 
 async def stream(job: Job, line: wire.Line | None) -> AsyncIterator[bytes]:
-    """The lines of an answer from `line` on; a client that leaves stops its job."""
+    """Yield a job's response, starting with `line`. If the client disconnects, cancel the job."""
     try:
         while line is not None:
             yield in_ascii(line).encode() + b"\n"
@@ -230,15 +230,15 @@ async def stream(job: Job, line: wire.Line | None) -> AsyncIterator[bytes]:
 
 
 def failure(message: str, status: int) -> Response:
-    """The answer to a request that is no job."""
+    """Build the error response for a request that was not queued."""
     return answer(wire.Failure(message=message, status=status), status)
 
 
 def answer(line: wire.Line, status: int = 200) -> Response:
-    """One line, by the web server alone."""
+    """Build a one-line response that does not involve the engine's thread."""
     return Response(in_ascii(line), status, media_type="application/json")
 
 
 def in_ascii(line: wire.Line) -> str:
-    """JSON in which no text has what a reader may take for the end of a line."""
+    """Serialize a line as ASCII JSON, so that no Unicode character is read as a line break."""
     return line.model_dump_json(ensure_ascii=True)

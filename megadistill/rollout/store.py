@@ -1,4 +1,4 @@
-"""Rollouts as a Parquet file, to the last bit."""
+"""Lossless storage of rollouts in Parquet files."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -13,28 +13,28 @@ from megadistill.types import Prompt, Rollout
 
 
 def write_rollouts(file: Path, rollouts: Sequence[Rollout]) -> None:
-    """Write `rollouts` to `file`; their numbers come back as they were."""
-    rows = [columns(rollout) | _routing(rollout) for rollout in rollouts]
+    """Write `rollouts` to `file`. Their arrays are read back bitwise identical."""
+    rows = [columns(rollout) | _routing_columns(rollout) for rollout in rollouts]
     pq.write_table(pa.Table.from_pylist(rows), file, compression="zstd", use_dictionary=False)
 
 
 def read_rollouts(file: Path) -> list[Rollout]:
-    """The reverse of `write_rollouts`."""
-    return [_rollout(row) for row in pq.read_table(file).to_pylist()]
+    """Read the rollouts that `write_rollouts` wrote."""
+    return [_rollout_from_row(row) for row in pq.read_table(file).to_pylist()]
 
 
 def response_lengths(files: Iterable[Path]) -> dict[str, int]:
-    """Prompt id -> tokens of its last response in `files`, the oldest of which comes first."""
-    found: dict[str, int] = {}
+    """Return the length of each prompt's latest response in `files`, given oldest first."""
+    by_prompt: dict[str, int] = {}
     for file in files:
         table = pq.read_table(file, columns=["prompt_id", "response_ids"])
         lengths = pc.list_value_length(table["response_ids"])
-        found |= zip(table["prompt_id"].to_pylist(), lengths.to_pylist(), strict=True)
-    return found
+        by_prompt |= zip(table["prompt_id"].to_pylist(), lengths.to_pylist(), strict=True)
+    return by_prompt
 
 
 def columns(rollout: Rollout) -> dict[str, Any]:
-    """Column -> value of one rollout, in every file that holds rollouts."""
+    """Return a rollout's values for the columns that all rollout files share."""
     prompt = rollout.prompt
     return {
         "prompt_id": prompt.id,
@@ -50,17 +50,18 @@ def columns(rollout: Rollout) -> dict[str, Any]:
     }
 
 
-def _routing(rollout: Rollout) -> dict[str, Any]:
-    """The experts' numbers as they lie in memory: there are hundreds for each token."""
+def _routing_columns(rollout: Rollout) -> dict[str, Any]:
+    """Store MoE routing as raw bytes, because it has hundreds of expert indices per token."""
     routing = rollout.routing_NLE
     if routing is None:
         return {"routing": None, "routing_shape": None}
     return {"routing": routing.astype("<u2").tobytes(), "routing_shape": routing.shape}
 
 
-def _rollout(row: Mapping[str, Any]) -> Rollout:
-    """The reverse of `columns` and `_routing`."""
-    versions, routing = row.get("versions"), row.get("routing")
+def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
+    """Invert `columns` and `_routing_columns`."""
+    versions = row.get("versions")
+    routing = row.get("routing")
     prompt = Prompt(
         id=row["prompt_id"],
         pool=row["pool"],

@@ -1,4 +1,4 @@
-"""vLLM's synchronous engine, set up so that the same batch gives the same bits."""
+"""A wrapper of vLLM's synchronous engine, configured to be deterministic for a given batch."""
 
 import base64
 import logging
@@ -39,112 +39,120 @@ log = logging.getLogger(__name__)
 Reason = Literal["stop", "length", "cut"]
 
 NEVER = -100.0
-"""Added to a logit; vLLM allows no less."""
+"""The logit bias that bans a token; the lowest value that vLLM accepts."""
 POLL_S = 0.05
-"""How long an engine that has finished all it was given waits before it looks who left."""
+"""How long an engine waits for more requests before it checks whether the client disconnected."""
 
 
 class VllmEngine:
-    """One engine with the student's weights; every method belongs to one thread."""
+    """A vLLM engine with the student's weights. Call all methods from the same thread."""
 
     def __init__(self, config: RunConfig, *, gpu: bool) -> None:
         assert config.rollout is not None, "an engine needs config.rollout"
         self.version = 0
         self.checksum: str | None = None
         self._adapter: LoRARequest | None = None
-        self._open: dict[str, Begun] = {}
-        """Sequences in work, by vLLM's name for them."""
+        self._unfinished: dict[str, Begun] = {}
+        """Unfinished sequences, by vLLM request ID."""
         self._gpu = gpu
         self._colocated = config.rollout.placement == "colocated"
         settings = engine_settings(config, gpu=gpu)
         self._stop_ids = eos_token_ids(settings.model)
         arguments = engine_arguments(config, settings)
-        # For good: the process is the engine's.
+        # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
         self._engine = LLMEngine.from_engine_args(EngineArgs(**arguments))
-        # One of several workers that dies would else be missed when the next request comes.
+        # Otherwise the death of a worker would go unnoticed until the next request.
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))
         self._max_model_len: int = self._engine.model_config.max_model_len
-        self._vocabulary: int = self._engine.model_config.get_vocab_size()
-        unshared = range(num_shared_ids(config), self._vocabulary)
-        self._never: dict[int, float] | None = dict.fromkeys(unshared, NEVER) or None
-        """Ids that a teacher lacks, for which it has no probability to compare."""
+        self._vocab_size: int = self._engine.model_config.get_vocab_size()
+        unshared = range(num_shared_ids(config), self._vocab_size)
+        self._logit_bias: dict[int, float] | None = dict.fromkeys(unshared, NEVER) or None
+        """A logit bias that bans token IDs missing from a teacher, which could not score them."""
 
     def generate(
         self, body: wire.Generate, cancelled: Callable[[], bool], more: More
     ) -> Iterator[wire.Sequence | wire.Alive | wire.End]:
-        """Sample all requests together, with those that come as `more`.
+        """Sample the requests as one batch, together with any that arrive through `more`.
 
-        Raises `RequestError` for one that cannot be, which drops the batch; for one of the first before
-        any work is begun.
+        Raises `RequestError` for an invalid request, which drops the whole batch. The initial
+        requests are validated before any work starts.
         """
-        begun = beat = time.monotonic()
-        # Everything is queued before the first step: an engine that started on the first
-        # arrivals would batch differently each time, and bf16 sums depend on the batch.
-        self._add(body.requests, body)
-        last, cut, count, num_tokens = body.last, False, len(body.requests), 0
+        start = last_heartbeat = time.monotonic()
+        # Queue everything before the first step. Starting on the first arrivals would batch
+        # differently each time, and bf16 results depend on the batch.
+        self._add_requests(body.requests, body)
+        last = body.last
+        cut = False
+        count = len(body.requests)
+        num_tokens = 0
         try:
-            while self._open or not last:
+            while self._unfinished or not last:
                 if cancelled():
-                    log.warning("the client left: batch of %d dropped", count)
+                    log.warning("the client disconnected; dropping a batch of %d requests", count)
                     return
-                for further in _arrived(more, wait=not self._open):
-                    self._add(further.requests, body)
-                    count += len(further.requests)
-                    last, cut = last or further.last, cut or further.cut
-                for sequence in self._cut() if cut else self._step():
+                for addition in _drain(more, wait=not self._unfinished):
+                    self._add_requests(addition.requests, body)
+                    count += len(addition.requests)
+                    last = last or addition.last
+                    cut = cut or addition.cut
+                for sequence in self._abort_all() if cut else self._step():
                     num_tokens += len(sequence.token_ids)
                     yield sequence
-                if time.monotonic() - beat > wire.HEARTBEAT_S:
-                    beat = time.monotonic()
+                if time.monotonic() - last_heartbeat > wire.HEARTBEAT_S:
+                    last_heartbeat = time.monotonic()
                     yield wire.Alive()
         finally:
-            list(self._cut())
-        seconds = time.monotonic() - begun
+            list(self._abort_all())
+        seconds = time.monotonic() - start
         log.info(
             "version %d: %d sequences, %d tokens in %.2f s (%.0f tokens/s)",
-            *(self.version, count, num_tokens, seconds, num_tokens / seconds),
+            self.version,
+            count,
+            num_tokens,
+            seconds,
+            num_tokens / seconds,
         )
         yield wire.End(count=count)
 
     def _step(self) -> Iterator[wire.Sequence]:
-        """Let vLLM make tokens; what is finished by them."""
+        """Run one vLLM step and yield the sequences that it finishes."""
         for output in self._engine.step():
             assert isinstance(output, RequestOutput)
             completion = output.outputs[0]
             assert completion.logprobs is not None
-            begun = self._open[output.request_id]
+            partial = self._unfinished[output.request_id]
             for token, entries in zip(completion.token_ids, completion.logprobs, strict=True):
-                begun.token_ids.append(token)
-                begun.logprobs.append(entries[token].logprob)
+                partial.token_ids.append(token)
+                partial.logprobs.append(entries[token].logprob)
             if output.finished:
-                del self._open[output.request_id]
+                del self._unfinished[output.request_id]
                 reason = completion.finish_reason
                 assert reason in ("stop", "length"), f"vLLM finished a sequence with {reason!r}"
                 routing = routing_of(completion.routed_experts)
-                yield self._sequence(output.request_id, begun, reason, routing)
+                yield self._sequence(output.request_id, partial, reason, routing)
 
-    def _cut(self) -> Iterator[wire.Sequence]:
-        """End all that is in work; each as far as it has come."""
-        if self._open:
-            self._engine.abort_request(list(self._open))
-        while self._open:
-            yield self._sequence(*self._open.popitem(), "cut")
+    def _abort_all(self) -> Iterator[wire.Sequence]:
+        """Abort all unfinished sequences and yield them with the tokens that they have so far."""
+        if self._unfinished:
+            self._engine.abort_request(list(self._unfinished))
+        while self._unfinished:
+            yield self._sequence(*self._unfinished.popitem(), "cut")
 
     def meet(self, body: wire.Meeting) -> None:
-        """Have the workers join the trainer's group, by which it streams weights."""
+        """Make the workers join the group through which the trainer streams weights."""
         info = {"meeting": body.model_dump()}
         self._engine.collective_rpc("init_weight_transfer_engine", kwargs={"init_info": info})
 
     def load_weights(self, body: wire.Weights | wire.Stream) -> wire.Loaded:
-        """Replace the running model's weights, or its adapter, if that is what the file holds.
+        """Replace the running model's weights, or its LoRA adapter if the file holds one.
 
         Raises `RequestError` if a file is missing.
         """
-        begun = time.monotonic()
+        start = time.monotonic()
         files = body.files if isinstance(body, wire.Weights) else []
-        if absent := [file for file in files if not Path(file).is_file()]:
-            raise RequestError(f"version {body.version}: no such file: {', '.join(absent)}")
+        if missing := [file for file in files if not Path(file).is_file()]:
+            raise RequestError(f"version {body.version}: no such file: {', '.join(missing)}")
         self._drop_adapter()
         if files and Path(files[0]).name == ADAPTER_WEIGHTS:
             received = {self._load_adapter(body.version, Path(files[0]))}
@@ -159,12 +167,13 @@ class VllmEngine:
         self._engine.set_weight_version(str(body.version))
         self._engine.reset_prefix_cache()
         (checksum,) = received
-        self.version, self.checksum = body.version, checksum
-        log.info("version %d: weights loaded in %.2f s", body.version, time.monotonic() - begun)
+        self.version = body.version
+        self.checksum = checksum
+        log.info("version %d: weights loaded in %.2f s", body.version, time.monotonic() - start)
         return wire.Loaded(version=self.version, checksum=checksum)
 
     def _load_model(self, files: list[str]) -> set[str]:
-        """Checksums of what the workers received, from the trainer where there are no files."""
+        """Load weights from `files`, or else from the trainer; return the workers' checksums."""
         call = self._engine.collective_rpc
         call("start_weight_update")
         call("update_weights", kwargs={"update_info": {"files": files}})
@@ -172,7 +181,7 @@ class VllmEngine:
         return set(call("received_checksum"))
 
     def _load_adapter(self, version: int, file: Path) -> str:
-        """Sample with the adapter beside the weights that are there; its checksum."""
+        """Apply a LoRA adapter on top of the current weights and return its checksum."""
         self._adapter = LoRARequest(f"version {version}", version + 1, str(file.parent))
         self._engine.add_lora(self._adapter)
         return file_checksum([file])
@@ -183,7 +192,7 @@ class VllmEngine:
             self._adapter = None
 
     def sleep(self) -> None:
-        """Move the weights to host memory and drop the cache; a CPU has nothing to free."""
+        """Offload a colocated engine's weights and free its KV cache. Does nothing on a CPU."""
         if self._gpu and self._colocated:
             self._engine.sleep(level=1)
 
@@ -195,32 +204,33 @@ class VllmEngine:
         """Stop vLLM's workers."""
         self._engine.engine_core.shutdown()
 
-    def _add(self, requests: Sequence[wire.Request], body: wire.Generate) -> None:
-        """Queue requests in vLLM, all or none."""
+    def _add_requests(self, requests: Sequence[wire.Request], body: wire.Generate) -> None:
+        """Queue requests in vLLM, but only if all of them are valid."""
         for request in requests:
-            self._check(request)
+            self._check_request(request)
         for request in requests:
             prompt = {"type": "token", "prompt_token_ids": request.token_ids}
-            name, params = str(request.id), self._params(request, body)
+            name = str(request.id)
+            params = self._sampling_params(request, body)
             self._engine.add_request(name, prompt, params, lora_request=self._adapter)
-            self._open[name] = Begun()
+            self._unfinished[name] = Begun()
 
-    def _check(self, request: wire.Request) -> None:
+    def _check_request(self, request: wire.Request) -> None:
         length = len(request.token_ids)
         if length >= self._max_model_len:
             raise RequestError(
-                f"request {request.id}: found a prompt of {length} tokens, expected fewer than "
-                f"the context of {self._max_model_len}; change rollout.max_model_len"
+                f"request {request.id}: a prompt of {length} tokens leaves no room in the context "
+                f"of {self._max_model_len} tokens. Increase rollout.max_model_len."
             )
         worst = max(request.token_ids, key=lambda token: (token < 0, token))
-        if not 0 <= worst < self._vocabulary:
+        if not 0 <= worst < self._vocab_size:
             raise RequestError(
                 f"request {request.id}: found token id {worst}, "
-                f"expected 0 to {self._vocabulary - 1}"
+                f"expected 0 to {self._vocab_size - 1}"
             )
 
-    def _params(self, request: wire.Request, body: wire.Generate) -> SamplingParams:
-        sampling, kinds = body.sampling, RequestOutputKind
+    def _sampling_params(self, request: wire.Request, body: wire.Generate) -> SamplingParams:
+        sampling = body.sampling
         return SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
@@ -228,19 +238,19 @@ class VllmEngine:
             seed=request.seed,
             max_tokens=min(request.max_tokens, self._max_model_len - len(request.token_ids)),
             stop_token_ids=self._stop_ids,
-            logit_bias=self._never,
+            logit_bias=self._logit_bias,
             logprobs=0,
             detokenize=False,
-            output_kind=kinds.DELTA if body.cuttable else kinds.FINAL_ONLY,
+            output_kind=RequestOutputKind.DELTA if body.cuttable else RequestOutputKind.FINAL_ONLY,
         )
 
     def _sequence(
-        self, name: str, begun: "Begun", reason: Reason, routing: wire.Routing | None = None
+        self, name: str, partial: "Begun", reason: Reason, routing: wire.Routing | None = None
     ) -> wire.Sequence:
         return wire.Sequence(
             id=int(name),
-            token_ids=begun.token_ids,
-            logprobs=begun.logprobs,
+            token_ids=partial.token_ids,
+            logprobs=partial.logprobs,
             finish_reason=reason,
             version=int(self.version),
             routing=routing,
@@ -249,14 +259,14 @@ class VllmEngine:
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """What vLLM has given out of a sequence."""
+    """The tokens and log-probabilities that vLLM has produced so far for one sequence."""
 
     token_ids: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
 
 
-def _arrived(more: More, *, wait: bool) -> Iterator[wire.More]:
-    """What has come since the last engine step; with `wait` there is nothing else to do for a moment."""
+def _drain(more: More, *, wait: bool) -> Iterator[wire.More]:
+    """Yield the queued additions. With `wait`, block up to `POLL_S` for the first one."""
     with suppress(queue.Empty):
         while True:
             yield more.get(timeout=POLL_S) if wait else more.get_nowait()
@@ -264,7 +274,7 @@ def _arrived(more: More, *, wait: bool) -> Iterator[wire.More]:
 
 
 def routing_of(experts_NLE: npt.NDArray[np.integer] | None) -> wire.Routing | None:
-    """What vLLM says of a sequence's experts, where it was asked to."""
+    """Encode the MoE routing that vLLM returned for a sequence, if it was requested."""
     if experts_NLE is None:
         return None
     numbers = experts_NLE.astype("<u2").tobytes()
@@ -272,7 +282,7 @@ def routing_of(experts_NLE: npt.NDArray[np.integer] | None) -> wire.Routing | No
 
 
 def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
-    """The student's engine as a run configures it."""
+    """Build the settings of the student's engine from a run's config."""
     rollout = config.rollout
     assert rollout is not None, "an engine needs config.rollout"
     precision = config.student.precision or config.precision
@@ -286,17 +296,18 @@ def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:
 
 
 def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, Any]:
-    """vLLM's arguments for rollouts (a dict because that is what `EngineArgs` takes)."""
+    """Build the keyword arguments for vLLM's `EngineArgs` for a rollout engine."""
     assert config.rollout is not None
     sleeps = settings.gpu and config.rollout.placement == "colocated"
     lora = config.student.lora
     adapters: dict[str, Any] = {}
     if lora is not None and lora.publish == "adapter":
-        most = next((rank for rank in get_args(MaxLoRARanks) if rank >= lora.rank), lora.rank)
-        adapters = {"enable_lora": True, "max_lora_rank": most, "max_loras": 1}
+        max_rank = next((rank for rank in get_args(MaxLoRARanks) if rank >= lora.rank), lora.rank)
+        adapters = {"enable_lora": True, "max_lora_rank": max_rank, "max_loras": 1}
     replay: dict[str, Any] = {}
     if config.rollout.replay_routing:
-        # vLLM keeps what it tells of experts with the prefixes, and loses it where a step is scheduled ahead.
+        # vLLM stores the routed experts with the prefix cache, and loses them under asynchronous
+        # scheduling.
         replay = {
             "enable_return_routed_experts": True,
             "enable_prefix_caching": True,
@@ -308,9 +319,9 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         **IN_PROCESS,
         "model": str(settings.model),
         "seed": config.seed,
-        # Log-probabilities of the distribution that was really sampled from.
+        # Return the log-probabilities of the distribution that was actually sampled from.
         "logprobs_mode": "processed_logprobs",
-        # A cached prefix changes how a prompt is cut into batches, and so its bits.
+        # A cached prefix changes how a prompt is batched, which breaks bitwise determinism.
         "enable_prefix_caching": False,
         "enable_sleep_mode": sleeps,
         "weight_transfer_config": WeightTransferConfig(backend=BACKEND),

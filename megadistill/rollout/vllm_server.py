@@ -1,7 +1,7 @@
-"""One rollout engine as a process: `python -m megadistill.rollout.vllm_server RUN_DIR --index I`.
+"""Run one rollout engine: `python -m megadistill.rollout.vllm_server RUN_DIR --index I`.
 
-It loads the student, listens on the job's own interface, writes its address into the run
-directory, and works until it gets SIGINT or SIGTERM, or loses its parent.
+The process loads the student, listens on the job's network interface, and writes its address to the
+run directory. It runs until it receives SIGINT or SIGTERM, or its parent dies.
 """
 
 import argparse
@@ -35,10 +35,10 @@ PARENT_POLL_S = 1.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one engine to its end; returns the exit status."""
+    """Run one engine until it is stopped, and return the exit status."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("run_dir", help="directory of a run, with its config.yaml")
-    parser.add_argument("--index", type=int, default=0, help="number of this engine, from 0")
+    parser.add_argument("run_dir", help="Run directory that contains config.yaml.")
+    parser.add_argument("--index", type=int, default=0, help="Index of this engine, from 0.")
     options = parser.parse_args(arguments)
     logging.basicConfig(format=f"%(asctime)s engine {options.index}: %(message)s")
     logging.getLogger("megadistill").setLevel(logging.INFO)
@@ -50,18 +50,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def serve(run: RunDir, index: int) -> None:
-    """Start the engine, announce it, and work until the end; a failed start is announced too."""
-    begun = time.time()
+    """Start the engine, announce its address or its startup error, and serve requests."""
+    start = time.time()
     host = os.environ.get("MEGADISTILL_HOST", LOCALHOST)
     try:
         engine = start_engine(run.load_config())
         server = EngineServer(engine, run.token(), listen_address(host))
     except Exception as error:
-        # The trainer waits for this file: an error in it spares it the whole start timeout.
+        # The trainer waits for this file, so report the error there instead of letting it time out.
         announce(run, index, host, 0, error=f"{type(error).__name__}: {error}")
         raise
     announce(run, index, host, server.server_port)
-    log.info("listening on %s:%d after %.1f s", host, server.server_port, time.time() - begun)
+    log.info("listening on %s:%d after %.1f s", host, server.server_port, time.time() - start)
     try:
         server.work()
     finally:
@@ -70,15 +70,19 @@ def serve(run: RunDir, index: int) -> None:
 
 
 def start_engine(config: RunConfig) -> HostedEngine:
-    """Set the process up for vLLM, then import and start it."""
+    """Prepare this process's environment for vLLM, then import it and start the engine."""
     rollout = config.rollout
     if rollout is None:
-        raise ValueError(f"rollout: missing, kind {config.algorithm.kind} needs no engine")
+        raise ValueError(
+            f"rollout: missing from the config. Algorithm kind {config.algorithm.kind} needs no "
+            "engine."
+        )
     threads = rollout.threads or int(os.environ.get("OMP_NUM_THREADS", "1"))
     os.environ.update(vllm_environment(threads, gpu=config.on_gpu))
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=config.on_gpu)):
-        from megadistill.rollout.vllm_engine import VllmEngine  # noqa: PLC0415 - reads the environment
+        # vLLM reads the environment on import.
+        from megadistill.rollout.vllm_engine import VllmEngine  # noqa: PLC0415
 
         gc.freeze()
         return VllmEngine(config, gpu=config.on_gpu)
@@ -91,7 +95,7 @@ def announce(run: RunDir, index: int, host: str, port: int, error: str | None = 
 
 
 def follow_parent(other: int | None = None) -> None:
-    """End this process when its parent dies, or `other`, so that no engine is left holding a GPU."""
+    """Exit when the parent process or the process `other` dies, so that no orphan holds a GPU."""
     # PR_SET_PDEATHSIG would fire when the parent's *thread* ends, and launchers use threads.
     parent = os.getppid()
     watched = psutil.Process(parent if other is None else other)
@@ -99,7 +103,7 @@ def follow_parent(other: int | None = None) -> None:
     def poll() -> None:
         while os.getppid() == parent and watched.is_running():
             time.sleep(PARENT_POLL_S)
-        log.error("the process %d is gone: exiting", watched.pid)
+        log.error("process %d is gone; exiting", watched.pid)
         os._exit(1)
 
     threading.Thread(target=poll, name="follow-parent", daemon=True).start()
@@ -107,6 +111,6 @@ def follow_parent(other: int | None = None) -> None:
 
 if __name__ == "__main__":
     status = main()
-    # Taking vLLM and torch apart module by module costs five seconds and frees nothing.
+    # Skip interpreter shutdown: tearing down vLLM and torch takes five seconds and gains nothing.
     logging.shutdown()
     os._exit(status)

@@ -1,7 +1,7 @@
-"""Runs inside each vLLM worker: receives published weights through vLLM's own control plane.
+"""The receiving side of weight sync, which runs in each vLLM worker on vLLM's transfer API.
 
 vLLM imports this module in every worker because `WorkerExtension` is the engine's
-`worker_extension_cls`; that registers the transfer backend.
+`worker_extension_cls`. The import registers the transfer backend.
 """
 
 from collections.abc import Iterator
@@ -30,7 +30,7 @@ BACKEND = "megadistill"
 # vLLM is not type-checked, so its classes have type Any: hence the ignores below.
 @dataclass
 class PublishedInit(WeightTransferInitInfo):  # type: ignore[misc]
-    """Only weights that come from the trainer's memory need it."""
+    """The rendezvous information, needed only for weights streamed from the trainer's memory."""
 
     meeting: dict[str, Any] = field(default_factory=dict)
     """Fields of a `Meeting`."""
@@ -38,40 +38,43 @@ class PublishedInit(WeightTransferInitInfo):  # type: ignore[misc]
 
 @dataclass
 class PublishedUpdate(WeightTransferUpdateInfo):  # type: ignore[misc]
-    """What one update loads."""
+    """The source of one weight update."""
 
     files: list[str] = field(default_factory=list)
-    """Safetensors files in Hugging Face's names, together the whole model; none where the trainer
-    sends its tensors."""
+    """Safetensors files that hold the whole model under Hugging Face names.
+
+    Empty if the trainer streams its tensors.
+    """
 
 
 class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  # type: ignore[misc]
-    """Streams tensors into the running model, layer by layer, and sums what came."""
+    """A transfer backend that loads tensors into the running model and checksums them."""
 
     init_info_cls = PublishedInit
     update_info_cls = PublishedUpdate
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:  # vLLM's arguments, passed through
         super().__init__(*args, **kwargs)
-        self._sum = Checksum()
+        self._checksum = Checksum()
         self._expected: set[str] = set()
         self._loaded: set[str] = set()
         self._link: Link | None = None
 
     @property
     def checksum(self) -> str:
-        return self._sum.hexdigest()
+        return self._checksum.hexdigest()
 
     def init_transfer_engine(self, init_info: PublishedInit) -> None:
-        """Join the trainer and the other engines' workers; returns when all are there."""
+        """Join the weight sync group, blocking until the trainer and all workers have joined."""
         meeting = Meeting(**init_info.meeting)
-        own = meeting.first_worker + self.parallel_config.rank
-        self._link = Link(meeting, own + 1, torch.device(self.device))
+        worker_index = meeting.first_worker + self.parallel_config.rank
+        self._link = Link(meeting, worker_index + 1, torch.device(self.device))
 
     def start_weight_update(self) -> None:
-        self._sum, self._loaded = Checksum(), set()
-        # Now, since a tied head is listed once only while it shares its embedding's tensor.
-        # Layers that may have adapters hold theirs in a layer of their own.
+        self._checksum = Checksum()
+        self._loaded = set()
+        # List the parameters now, because a tied LM head is deduplicated only while it shares the
+        # embedding's tensor. Layers that support LoRA keep their weights in `base_layer`.
         names = (name for name, _ in self.model.named_parameters())
         self._expected = {name.replace(".base_layer.", ".") for name in names}
         initialize_layerwise_reload(self.model)
@@ -82,12 +85,12 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
     def finish_weight_update(self) -> None:
         if missing := self._expected - self._loaded:
             raise ValueError(
-                f"published weights lack {len(missing)} parameters, e.g. {sorted(missing)[:3]}"
+                f"the synced weights lack {len(missing)} parameters, e.g. {sorted(missing)[:3]}"
             )
         finalize_layerwise_reload(self.model, self.model_config)
         if self.model_config.hf_text_config.tie_word_embeddings:
-            # vLLM reprocesses only layers that received tensors. A tied head receives none, and
-            # on a CPU it would go on multiplying with a packed copy of the old embedding.
+            # vLLM reprocesses only layers that received tensors. A tied LM head receives none, so
+            # on a CPU it would keep using a packed copy of the old embedding.
             head = self.model.get_submodule("lm_head")
             head.quant_method.process_weights_after_loading(head)
 
@@ -96,12 +99,12 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
 
     def _tensors(self, update: PublishedUpdate) -> Iterator[tuple[str, torch.Tensor]]:
         if update.files:
-            found = read_tensors(update.files)
+            tensors = read_tensors(update.files)
         else:
-            assert self._link is not None, "the trainer sends weights before it has met anybody"
-            found = receive(self._link)
-        for name, tensor in found:
-            self._sum.add(name, tensor)
+            assert self._link is not None, "weights were streamed before the group was created"
+            tensors = receive(self._link)
+        for name, tensor in tensors:
+            self._checksum.add(name, tensor)
             yield name, tensor
 
 
@@ -114,5 +117,5 @@ class WorkerExtension:
     weight_transfer_engine: PublishedTransfer
 
     def received_checksum(self) -> str:
-        """Checksum of the last published weights, over the tensors this worker read."""
+        """Return the checksum of the tensors that this worker read in the last weight sync."""
         return self.weight_transfer_engine.checksum

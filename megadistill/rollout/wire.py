@@ -1,14 +1,15 @@
-"""The messages between `EnginePool` and an engine process, validated on both sides.
+"""The HTTP protocol between `EnginePool` and an engine process. Both sides validate messages.
 
     GET  /health            -> Health
-    POST /generate Generate -> NDJSON of Line: Sequences as they finish, Alive between, then End
-    POST /more     More     -> NDJSON of Line: Done; into the batch under way
-    POST /meet     Meeting  -> NDJSON of Line: Done, once all have met
-    POST /stream   Stream   -> NDJSON of Line: Loaded
-    POST /weights  Weights  -> NDJSON of Line: Loaded
-    POST /sleep  /wake      -> NDJSON of Line: Done
+    POST /generate Generate -> Sequences as they finish, with Alive in between, then End
+    POST /more     More     -> Done; adds to or interrupts the running batch
+    POST /meet     Meeting  -> Done, once all ranks have joined the weight sync group
+    POST /stream   Stream   -> Loaded
+    POST /weights  Weights  -> Loaded
+    POST /sleep  /wake      -> Done
 
-A Failure may take the place of any line and is then the last one.
+Every POST returns newline-delimited JSON, one `Line` per line. A `Failure` may replace any line and
+ends the response.
 """
 
 from typing import Annotated, Literal
@@ -16,14 +17,14 @@ from typing import Annotated, Literal
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, TypeAdapter
 
 MAX_BODY_BYTES = 256 << 20
-"""Largest request an engine reads: 512 prompts of 64k tokens fit."""
+"""The largest request that an engine accepts; enough for 512 prompts of 64k tokens."""
 
 HEARTBEAT_S = 1.0
-"""Seconds between signs of life while an engine generates."""
+"""Seconds between heartbeats while an engine generates."""
 
 
 class Message(BaseModel):
-    """Immutable, without unknown fields."""
+    """Base class of all messages: immutable, and rejects unknown fields."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -39,40 +40,42 @@ class Request(Message):
 
 
 class Sampling(Message):
-    """How tokens are drawn; the same for a whole batch."""
+    """Sampling parameters, shared by a whole batch."""
 
     temperature: Annotated[float, Field(gt=0)]
     top_p: Annotated[float, Field(gt=0, le=1)]
     top_k: Annotated[int, Field(ge=0)]
-    """0 switches top-k sampling off."""
+    """0 disables top-k sampling."""
 
 
 class Generate(Message):
-    """A batch; all of it is queued before the engine's first step."""
+    """A batch of requests, all of which are queued before the engine's first step."""
 
     requests: Annotated[list[Request], Field(min_length=1)]
     sampling: Sampling
     version: int
-    """The weights version the caller expects; an engine with another one refuses."""
+    """The weights version that the caller expects. An engine with another one rejects the batch."""
     last: bool = True
-    """Whether these are all; else more follow, and the engine waits for them."""
+    """Whether the batch is complete. If not, the engine waits for `More`."""
     cuttable: bool = False
-    """Whether `More.cut` may come."""
+    """Whether the batch may be interrupted with `More.cut`."""
 
 
 class More(Message):
-    """Further requests of the batch that an engine has in work; their `Sequence`s come with the others."""
+    """Additional requests for the running batch, whose response carries their `Sequence`s."""
 
     requests: list[Request] = []
     last: bool = False
-    """As in `Generate`."""
+    """Whether these are the last requests of the batch."""
     cut: bool = False
-    """Send every sequence as far as it has come."""
+    """Whether to interrupt the batch and return every unfinished sequence as it is."""
 
 
 class Weights(Message):
-    """Safetensors files, readable by the engine, that hold every tensor of the model; or the one file of an
-    adapter to the weights that the engine has."""
+    """A weight sync from safetensors files that the engine can read.
+
+    The files hold either the whole model or one LoRA adapter for the engine's current weights.
+    """
 
     version: int
     files: Annotated[list[str], Field(min_length=1)]
@@ -81,46 +84,46 @@ class Weights(Message):
 
 
 class Meeting(Message):
-    """Where the trainer and the workers of all engines make a group of their own."""
+    """The rendezvous of the weight sync group, which joins the trainer and all engine workers."""
 
     host: str
     port: int
-    """Of the store at which the trainers have met."""
+    """Port of the trainers' rendezvous store on `host`."""
     key: str
-    """Precedes all that the group puts there."""
+    """Prefix of the group's keys in the store."""
     num_workers: int
-    """Of all engines together."""
+    """Total number of workers across all engines."""
     timeout_s: float
-    """The longest silence of any of them."""
+    """How long to wait for any member of the group."""
     mapped: bool = False
-    """Whether the workers map the trainer's memory, all on one machine, instead of being sent it."""
+    """Whether workers map the trainer's memory (IPC, single node) instead of receiving a copy."""
     own_host: str
-    """Address of the receiver of this message, on the job's network."""
+    """The address of this message's recipient on the job's network."""
     first_worker: int = 0
-    """Number of its first worker."""
+    """Index of the recipient's first worker among all workers."""
 
 
 class Stream(Message):
-    """Weights that the trainer sends through the group from now on."""
+    """An announcement that the trainer is about to send weights through the weight sync group."""
 
     version: int
 
 
 class Empty(Message):
-    """The body of a request that needs none."""
+    """The body of a request without parameters."""
 
 
 class Routing(Message):
-    """The experts to which an engine sent the tokens that it read."""
+    """The MoE experts to which an engine routed each token that it processed."""
 
     shape: tuple[int, int, int]
-    """Tokens, layers, experts of a token."""
+    """(tokens, layers, experts per token)."""
     experts: Base64Bytes
-    """Their numbers, in two bytes each, the lower first."""
+    """Expert indices as little-endian uint16."""
 
 
 class Sequence(Message):
-    """A finished response, or one that was cut."""
+    """A finished or interrupted response."""
 
     kind: Literal["sequence"] = "sequence"
     id: int
@@ -133,7 +136,7 @@ class Sequence(Message):
 
 
 class Alive(Message):
-    """The engine is at work."""
+    """A heartbeat during generation."""
 
     kind: Literal["alive"] = "alive"
 
@@ -146,7 +149,7 @@ class End(Message):
 
 
 class Loaded(Message):
-    """The engine now samples with this version."""
+    """Confirmation that the engine now samples with this weights version."""
 
     kind: Literal["loaded"] = "loaded"
     version: int
@@ -155,18 +158,18 @@ class Loaded(Message):
 
 
 class Done(Message):
-    """What was asked is done."""
+    """Confirmation that the request succeeded."""
 
     kind: Literal["done"] = "done"
 
 
 class Failure(Message):
-    """Why the engine could not do what was asked."""
+    """The reason why a request failed."""
 
     kind: Literal["failure"] = "failure"
     message: str
     status: int = 500
-    """HTTP status, where nothing was sent yet."""
+    """The HTTP status, used if this is the first line of the response."""
 
 
 Line = Annotated[Sequence | Alive | End | Loaded | Done | Failure, Field(discriminator="kind")]
@@ -177,20 +180,20 @@ class Health(Message):
 
     version: int
     checksum: str | None
-    """Absent until weights were published into this engine."""
+    """None until the first weight sync to this engine."""
     busy: bool
 
 
 class EngineAddress(Message):
-    """What an engine writes into the run directory once it listens, or when it cannot start."""
+    """The record that an engine writes to the run directory once it listens or fails to start."""
 
     host: str
-    """Where others reach it."""
+    """The address at which clients reach it."""
     port: int
     node: str
-    """Name of its machine, for people."""
+    """Its host name, for messages."""
     error: str | None = None
-    """Why it could not start; `port` is 0 then."""
+    """The reason why it could not start. In that case `port` is 0."""
 
 
 Body = Generate | More | Weights | Meeting | Stream | Empty

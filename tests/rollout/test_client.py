@@ -79,7 +79,7 @@ def test_an_empty_batch_asks_nobody() -> None:
 
 
 def test_as_many_seeds_as_prompts_are_expected() -> None:
-    with pytest.raises(ValueError, match="found 1 seeds for 2 prompts"):
+    with pytest.raises(ValueError, match=r"1 seeds .*2 prompts"):
         pool_of(free_port()).generate([prompt(1), prompt(2)], [0], expected_version=0)
 
 
@@ -135,7 +135,7 @@ def test_an_answer_that_does_not_end_as_it_should_is_an_error(end: list[wire.End
 def test_a_doubled_sequence_is_an_error() -> None:
     with (
         scripted(lambda handler: send(handler, sequence(1), sequence(1))) as port,
-        pytest.raises(EngineError, match="sequence 1 came twice"),
+        pytest.raises(EngineError, match=r"sequence 1 .*duplicate"),
     ):
         generate_one(port)
 
@@ -152,7 +152,7 @@ def test_a_sequence_with_too_few_logprobs_is_an_error() -> None:
 def test_a_garbage_line_is_an_error() -> None:
     with (
         scripted(lambda handler: send(handler, sequence(0), b"<html>\n")) as port,
-        pytest.raises(EngineError, match=f"(?s){NAMED}.*garbage in the answer"),
+        pytest.raises(EngineError, match=f"(?s){NAMED}.*malformed"),
     ):
         generate_one(port)
 
@@ -181,7 +181,7 @@ def test_a_silent_engine_times_out() -> None:
 
     with (
         scripted(hang) as port,
-        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*no answer for 1 s"),
+        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*no response .*1 s"),
     ):
         generate_one(port, timeout_s=1)
 
@@ -210,7 +210,7 @@ def test_a_node_that_takes_no_connection_is_not_called_a_silent_engine(
             client = waiting.enter_context(socket.socket())
             client.setblocking(False)
             client.connect_ex(listener.getsockname())
-        with pytest.raises(EngineTimeoutError, match=f"{NAMED}.*no connection in"):
+        with pytest.raises(EngineTimeoutError, match=f"{NAMED}.*not connect"):
             generate_one(listener.getsockname()[1])
 
 
@@ -295,7 +295,7 @@ def test_an_engine_that_takes_no_further_prompts_is_named() -> None:
 
     with (
         scripted(refuse) as port,
-        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*/more: no answer for 1 s"),
+        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*/more: no response .*1 s"),
     ):
         generate_one(port, timeout_s=1, dealing="queue", max_num_seqs=1)
 
@@ -382,7 +382,7 @@ def test_an_engine_that_does_not_come_up_is_named_with_its_log(tmp_path: Path) -
         (tmp_path / "control" / "token").write_text(TOKEN)
         with pytest.raises(EngineTimeoutError) as raised:
             EnginePool.connect(run, RolloutConfig(engines=2, start_timeout_s=1))
-    assert f"did not come up in 1 s: rollout engine 1 (log: {log})" in str(raised.value)
+    assert f"1 s: rollout engine 1 (log: {log})" in str(raised.value)
 
 
 def test_an_engine_that_could_not_start_ends_the_waiting(tmp_path: Path) -> None:
@@ -396,5 +396,5 @@ def test_a_torn_address_file_is_named(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     run.engine_file(0).parent.mkdir()
     run.engine_file(0).write_text("{")
-    with pytest.raises(EngineError, match=r"engine-0\.json is not an address"):
+    with pytest.raises(EngineError, match=r"engine-0\.json .*address"):
         EnginePool.connect(run, RolloutConfig())

@@ -31,7 +31,7 @@ def test_a_model_without_end_of_sequence_token_is_refused(tmp_path: Path) -> Non
 
 
 def test_a_directory_without_config_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"student\.path: found no .*config\.json"):
+    with pytest.raises(ValueError, match=r"student\.path: .*config\.json"):
         read_model_config(tmp_path)
 
 

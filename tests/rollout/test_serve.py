@@ -196,7 +196,7 @@ def test_an_engine_listens_on_its_address_only() -> None:
 def test_more_requests_without_a_batch_are_refused() -> None:
     with serving(EchoEngine()) as port:
         status, content = ask(port, "POST", "/more", b'{"requests": [], "last": true}')
-        assert (status, b"no batch is in work" in content) == (409, True)
+        assert (status, b"no batch" in content) == (409, True)
 
 
 def test_an_idle_engine_heeds_a_signal_that_another_thread_took() -> None:

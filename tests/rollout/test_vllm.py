@@ -226,8 +226,8 @@ def test_a_long_prompt_gets_what_is_left_of_the_context(engines: Running) -> Non
 @pytest.mark.parametrize(
     ("bad", "message"),
     [
-        (prompt(*[7] * CONTEXT), "found a prompt of 96 tokens, expected fewer than"),
-        (prompt(5, 512), "found token id 512, expected 0 to 511"),
+        (prompt(*[7] * CONTEXT), r"96 tokens.*rollout\.max_model_len"),
+        (prompt(5, 512), "token id 512.* 511"),
         (prompt(5, -1), "found token id -1"),
     ],
 )

@@ -1,6 +1,7 @@
 """The engine's process, as far as it goes without vLLM."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -28,9 +29,9 @@ def test_a_failed_start_is_announced_and_ends_the_process(tmp_path: Path) -> Non
     command = [sys.executable, "-m", "megadistill.rollout.vllm_server", str(run.path)]
     ended = subprocess.run([*command, "--index", "3"], capture_output=True, text=True, check=False)
     assert ended.returncode == 1
-    assert "rollout: missing, kind sft needs no engine" in ended.stderr
+    assert re.search("rollout: missing.*sft", ended.stderr)
     announced = wire.EngineAddress.model_validate_json(run.engine_file(3).read_bytes())
-    assert announced.error == "ValueError: rollout: missing, kind sft needs no engine"
+    assert re.match("ValueError: rollout: missing.*sft", announced.error)
     assert announced.port == 0
 
 
