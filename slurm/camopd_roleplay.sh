@@ -1,12 +1,13 @@
 #!/bin/bash
-# CaMOPD, the paper's role-play run: a role-play model recovers its general ability, 4 nodes x 8 GPUs.
+# The CaMOPD paper's role-play run on 4 nodes x 8 GPUs: a role-play model recovers its general
+# ability.
 #
 #   sbatch slurm/camopd_roleplay.sh [CONFIG] [key=value ...]
 #
-# Without CONFIG it is configs/camopd/roleplay.yaml. Slurm's options below fit that
-# run and can be given to sbatch, too, where they win: sbatch --nodes=8 --partition=hopper slurm/...
-# A quarter of an hour before the time limit, or when it is preempted, the run saves and requeues itself;
-# it goes on where it was until it is done. See slurm/env.sh for what a site can set.
+# CONFIG defaults to configs/camopd/roleplay.yaml, which the #SBATCH options below are sized for.
+# Override them on the command line, e.g. sbatch --nodes=8 --partition=hopper slurm/...
+# 15 minutes before the time limit, or on preemption, the run checkpoints and requeues itself. It
+# resumes automatically until it is done. See slurm/env.sh for site settings.
 #SBATCH --job-name=camopd-roleplay
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1
@@ -19,14 +20,15 @@
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.log
 set -euo pipefail
-: "${SLURM_JOB_ID:?is not set; this is a job script: sbatch slurm/camopd_roleplay.sh [CONFIG] [key=value ...]}"
+: "${SLURM_JOB_ID:?is not set. Submit this script with: sbatch slurm/camopd_roleplay.sh [CONFIG] [key=value ...]}"
 
-# Slurm runs a copy of this script from its spool directory; the checkout it came from is
-# MEGADISTILL_PROJECT, or where the submitted file lies, or the directory of submission.
-found=$(scontrol show job "$SLURM_JOB_ID" | sed -n 's|^ *Command=\(.*\)/slurm/camopd_roleplay.sh.*|\1|p') || true # the controller may be away
+# Slurm runs a copy of this script from its spool directory. Look for the checkout in
+# MEGADISTILL_PROJECT, then next to the submitted file (scontrol may fail if the controller is
+# down), then in the submission directory.
+found=$(scontrol show job "$SLURM_JOB_ID" | sed -n 's|^ *Command=\(.*\)/slurm/camopd_roleplay.sh.*|\1|p') || true
 project=${MEGADISTILL_PROJECT:-${found%%$'\n'*}}
 [[ -f $project/slurm/env.sh ]] || project=$SLURM_SUBMIT_DIR
-[[ -f $project/slurm/env.sh ]] || echo "set MEGADISTILL_PROJECT to the checkout of megadistill" >&2
+[[ -f $project/slurm/env.sh ]] || echo "Set MEGADISTILL_PROJECT to your megadistill checkout." >&2
 # shellcheck source=slurm/env.sh
 source "$project/slurm/env.sh"
 run_nodes configs/camopd/roleplay.yaml "$@"

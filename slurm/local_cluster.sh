@@ -1,20 +1,23 @@
 #!/bin/bash
-# A real Slurm on this host: munge, slurmctld and several slurmd, each slurmd in its own UTS, mount
-# and PID namespace, everything on 127.0.0.1. For trying and testing; needs no system service.
+# Run a real Slurm cluster on this host, for experiments and tests. It consists of munge, slurmctld
+# and several slurmd on 127.0.0.1, each slurmd in its own UTS, mount and PID namespace. No system
+# service is needed.
 #
-#   slurm/local_cluster.sh install    install the packages, when root
-#   slurm/local_cluster.sh start      start what is not running, after `install`
-#   eval "$(slurm/local_cluster.sh env)"    point sbatch, squeue, ... of this shell at it
-#   slurm/local_cluster.sh status     daemons, nodes and jobs; exit code 3 when it is not running
-#   slurm/local_cluster.sh kill N     power failure of node N: slurmd and all its jobs die at once
-#   slurm/local_cluster.sh node N     boot node N again
-#   slurm/local_cluster.sh stop       cancel its jobs and end what this script started
+#   slurm/local_cluster.sh install    Install the packages (requires root).
+#   slurm/local_cluster.sh start      Start the daemons that are not running.
+#   eval "$(slurm/local_cluster.sh env)"    Point this shell's sbatch, squeue, ... at the cluster.
+#   slurm/local_cluster.sh status     Show daemons, nodes and jobs; exit with 3 if not running.
+#   slurm/local_cluster.sh kill N     Simulate a power failure: kill node N's slurmd and jobs.
+#   slurm/local_cluster.sh node N     Boot node N again.
+#   slurm/local_cluster.sh stop       Cancel all jobs and stop the daemons.
 #
-# Root, or a plain user where user namespaces are allowed. Settings, from the environment:
-#   MEGADISTILL_SLURM        state directory   (${TMPDIR:-/tmp}/megadistill-slurm-$UID)
-#   MEGADISTILL_SLURM_PORT   first of 400 ports (17817)
-#   MEGADISTILL_SLURM_NODES  nodes (4)      MEGADISTILL_SLURM_CPUS, _GPUS  on each node (8, 8 fake)
-#   MEGADISTILL_SLURM_SETTINGS  lines to append to slurm.conf, to imitate a site
+# Run it as root, or as any user if user namespaces are allowed. Environment variables:
+#   MEGADISTILL_SLURM           State directory (default: ${TMPDIR:-/tmp}/megadistill-slurm-$UID).
+#   MEGADISTILL_SLURM_PORT      First of 400 ports (default: 17817).
+#   MEGADISTILL_SLURM_NODES     Number of nodes (default: 4).
+#   MEGADISTILL_SLURM_CPUS      CPUs per node (default: 8).
+#   MEGADISTILL_SLURM_GPUS      Fake GPUs per node (default: 8).
+#   MEGADISTILL_SLURM_SETTINGS  Lines to append to slurm.conf, to imitate a site.
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -35,9 +38,9 @@ fail() {
   exit 1
 }
 
-# --- processes: known by pid and start time, so that a reused pid is never taken for ours ---------
+# --- Processes, identified by pid and start time so that a reused pid is never signaled ----------
 
-start_time() { # of process $1, empty when it is gone or only waits to be reaped
+start_time() { # PID: print its start time, or nothing if it is gone or a zombie.
   local stat
   read -r stat 2>/dev/null <"/proc/$1/stat" || return 0
   local fields
@@ -45,24 +48,24 @@ start_time() { # of process $1, empty when it is gone or only waits to be reaped
   [[ ${fields[0]} == Z ]] || echo "${fields[19]}"
 }
 
-remember() { # name pid
+remember() { # NAME PID
   echo "$2 $(start_time "$2")" >"$state/run/$1"
 }
 
-pid_of() { # prints the pid of process `name` if it runs
+pid_of() { # NAME: print the pid if the process is running.
   local pid started
   read -r pid started 2>/dev/null <"$state/run/$1" || return 0
   if [[ -n $started && $(start_time "$pid") == "$started" ]]; then echo "$pid"; fi
 }
 
-spawn() { # name command...: in the background, in a session of its own
+spawn() { # NAME COMMAND...: run it in the background, in its own session.
   local name=$1
   shift
   setsid "$@" >"$state/log/$name.out" 2>&1 </dev/null 9>&- &
   remember "$name" $!
 }
 
-until_true() { # seconds command...: 1 when it has not become true in time
+until_true() { # SECONDS COMMAND...: retry until it succeeds; return 1 on timeout.
   local deadline=$((SECONDS + $1))
   shift
   until "$@"; do
@@ -73,7 +76,7 @@ until_true() { # seconds command...: 1 when it has not become true in time
 
 gone() { [[ -z $(pid_of "$1") ]]; }
 
-finish() { # name signal seconds: ask, wait, then SIGKILL
+finish() { # NAME SIGNAL SECONDS: send the signal, wait, then send SIGKILL.
   local pid
   pid=$(pid_of "$1")
   if [[ -n $pid ]]; then
@@ -83,9 +86,9 @@ finish() { # name signal seconds: ask, wait, then SIGKILL
   rm -f "$state/run/$1"
 }
 
-# --- preparation ---------------------------------------------------------------------------------
+# --- Preparation ---------------------------------------------------------------------------------
 
-need_packages() { # further commands that must be there
+need_packages() { # [COMMAND...]: install the packages if Slurm or one of these is missing.
   local missing=() command
   for command in slurmctld slurmd sbatch srun munged "$@"; do
     command -v "$command" >/dev/null || missing+=("$command")
@@ -93,8 +96,8 @@ need_packages() { # further commands that must be there
   ((${#missing[@]})) || return 0
   local wanted="apt-get install -y --no-install-recommends ${packages[*]}"
   command -v apt-get >/dev/null ||
-    fail "found no ${missing[*]}; expected Slurm and munge (Debian: ${packages[*]})"
-  ((UID == 0)) || fail "found no ${missing[*]}; as root run: apt-get update && $wanted"
+    fail "${missing[*]} not found; install Slurm and munge (on Debian: ${packages[*]})"
+  ((UID == 0)) || fail "${missing[*]} not found; as root, run: apt-get update && $wanted"
   say "installing ${packages[*]}"
   export DEBIAN_FRONTEND=noninteractive
   if ! { apt-get update -qq && $wanted -qq; } >&2; then fail "could not install: $wanted"; fi
@@ -103,13 +106,13 @@ need_packages() { # further commands that must be there
 need_namespaces() {
   local problem
   problem=$(unshare "${namespaces[@]}" true 2>&1) && return 0
-  say "this host does not permit the namespaces a node needs: $problem"
+  say "this host does not permit the namespaces that a node needs: $problem"
   if ((UID != 0)); then
-    say "either run as root, or let root allow them, whichever of these exists here:"
+    say "run as root, or have root allow them with whichever of these settings exists:"
     say "  sysctl -w user.max_user_namespaces=15000 kernel.unprivileged_userns_clone=1"
     say "  sysctl -w kernel.apparmor_restrict_unprivileged_userns=0"
   else
-    say "in a container: run it with --privileged (or --cap-add SYS_ADMIN and an open seccomp)"
+    say "start the container with --privileged (or --cap-add SYS_ADMIN and seccomp unconfined)"
   fi
   exit 1
 }
@@ -117,12 +120,12 @@ need_namespaces() {
 write_files() {
   local number name
   for ((number = 0; number < gpus; number++)); do
-    ln -sfn /dev/null "$state/dev/gpu$number" # Slurm counts devices, these stand for GPUs
+    ln -sfn /dev/null "$state/dev/gpu$number" # Slurm only counts device files.
   done
   : >"$state/gres.conf"
   ((gpus == 0)) || echo "Name=gpu File=$state/dev/gpu[0-$((gpus - 1))]" >"$state/gres.conf"
   for ((number = 1; number <= nodes; number++)); do
-    { # the node's own name first: it is what 127.0.0.1 is called there
+    { # The node's own name comes first, so that 127.0.0.1 resolves to it on that node.
       echo "127.0.0.1 node$number localhost"
       for ((name = 1; name <= nodes; name++)); do echo "127.0.0.1 node$name"; done
       echo "127.0.0.1 $(hostname)"
@@ -200,13 +203,13 @@ ${MEGADISTILL_SLURM_SETTINGS:-}
 CONF
 }
 
-# --- commands ------------------------------------------------------------------------------------
+# --- Commands ------------------------------------------------------------------------------------
 
-boot() { # node number
+boot() { # NODE_NUMBER
   gone "node$1" || return 0
-  finish "unshare$1" KILL 5 # left by a start that was interrupted here
+  finish "unshare$1" KILL 5 # An interrupted start may have left it behind.
   mkdir -p "$state/spool/node$1"
-  # bash is the namespace's init: it reaps, and when it dies the kernel kills all of the node.
+  # bash is the namespace's init: it reaps zombies, and its death kills every process of the node.
   # shellcheck disable=SC2016
   spawn "unshare$1" unshare "${namespaces[@]}" bash -c '
     hostname "$1" && mount --bind "$2" /etc/hosts || exit 1
@@ -215,7 +218,7 @@ boot() { # node number
   local parent children=
   parent=$!
   until_true 5 has_children "$parent" || fail "node$1 did not start: $(cat "$state/log/unshare$1.out")"
-  read -r children <"/proc/$parent/task/$parent/children" || true # it ends without a newline
+  read -r children <"/proc/$parent/task/$parent/children" || true # There is no final newline.
   remember "node$1" "${children%% *}"
 }
 
@@ -232,40 +235,42 @@ munge_up() { munge --socket="$state/munge.socket" --no-input >/dev/null 2>&1; }
 start() {
   need_packages
   need_namespaces
-  ((${#state} <= 80)) || fail "MEGADISTILL_SLURM: found ${#state} characters, at most 80 fit a socket"
-  id -un >/dev/null 2>&1 || fail "found no name for user $UID, Slurm needs one"
+  ((${#state} <= 80)) ||
+    fail "MEGADISTILL_SLURM: the path has ${#state} characters; at most 80 fit in a socket path"
+  id -un >/dev/null 2>&1 || fail "user $UID has no name, but Slurm requires one"
   mkdir -p "$state"/{state,spool,dev,run,log,munge}
-  [[ -O $state ]] || fail "MEGADISTILL_SLURM: $state belongs to somebody else, expected your own"
+  [[ -O $state ]] || fail "MEGADISTILL_SLURM: $state belongs to another user; choose your own"
   chmod 755 "$state"
   chmod 700 "$state"/{state,munge}
   exec 9>"$state/lock"
-  flock -w 60 9 || fail "another start or stop has been at work in $state for a minute"
+  flock -w 60 9 || fail "timed out after 60 s waiting for another start or stop in $state"
   if gone slurmctld; then
     write_files
   elif ! write_slurm_conf | cmp -s - "$SLURM_CONF"; then
-    fail "it runs with other settings (see $SLURM_CONF); stop it first"
+    fail "the cluster is running with other settings (see $SLURM_CONF); stop it first"
   fi
   if gone munged; then
-    # --force: the state directory may lie below one that only this user may enter
+    # --force, because the state directory may be inside one that only this user can enter.
     spawn munged munged --foreground --force --key-file="$state/munge/key" --socket="$state/munge.socket" \
       --pid-file="$state/munge/pid" --log-file="$state/munge/log" --seed-file="$state/munge/seed"
-    until_true 10 munge_up || fail "munged does not answer: $(tail -n 5 "$state/log/munged.out")"
+    until_true 10 munge_up || fail "munged is not responding: $(tail -n 5 "$state/log/munged.out")"
   fi
   if gone slurmctld; then
     spawn slurmctld slurmctld -D -i
-    until_true 15 controller_up || fail "slurmctld does not answer: $(tail -n 5 "$state/log/slurmctld.log")"
+    until_true 15 controller_up ||
+      fail "slurmctld is not responding: $(tail -n 5 "$state/log/slurmctld.log")"
   fi
   local number
   for ((number = 1; number <= nodes; number++)); do boot "$number"; done
   if ! until_true 30 all_up; then
     sinfo >&2
-    fail "not all of $nodes nodes came up within 30 s; see $state/log"
+    fail "not all $nodes nodes came up within 30 s; see $state/log"
   fi
-  say "$nodes nodes are up; for sbatch, squeue, ... in this shell: eval \"\$($here/local_cluster.sh env)\""
+  say "$nodes nodes are up. To use them in this shell, run: eval \"\$($here/local_cluster.sh env)\""
 }
 
 environment() {
-  [[ -f $SLURM_CONF ]] || fail "found no cluster in $state; run: $here/local_cluster.sh start"
+  [[ -f $SLURM_CONF ]] || fail "there is no cluster in $state; run: $here/local_cluster.sh start"
   # shellcheck disable=SC2016
   printf 'export SLURM_CONF=%q\nexport PATH=%q:"$PATH"\n' "$SLURM_CONF" "$here/no_accounting"
 }
@@ -273,10 +278,10 @@ environment() {
 stop() {
   [[ -d $state/run ]] || return 0
   exec 9>"$state/lock"
-  flock -w 60 9 || fail "another start or stop has been at work in $state for a minute"
+  flock -w 60 9 || fail "timed out after 60 s waiting for another start or stop in $state"
   if ! gone slurmctld; then
     scancel --quiet --user="$(id -un)" || true
-    until_true 2 no_jobs || true # the nodes' end below takes what is left
+    until_true 2 no_jobs || true # Killing the nodes below ends any remaining jobs.
   fi
   local file
   for file in "$state"/run/node*; do
@@ -285,7 +290,7 @@ stop() {
   for file in "$state"/run/unshare*; do
     [[ ! -e $file ]] || finish "${file##*/}" TERM 5
   done
-  finish slurmctld TERM 10 # writes its state, so that job numbers go on
+  finish slurmctld TERM 10 # It saves its state, so that job IDs continue after a restart.
   finish munged TERM 5
   say "stopped"
 }
@@ -305,7 +310,7 @@ status() {
     fi
   done
   if ((running == 0)); then
-    echo "no cluster runs in $state"
+    echo "no cluster is running in $state"
     exit 3
   fi
   sinfo --Node --long
@@ -314,12 +319,12 @@ status() {
 
 check_node() {
   if ! [[ ${1:-} =~ ^[1-9][0-9]?$ && $1 -le $nodes ]]; then
-    fail "found node '${1:-}', expected a number from 1 to $nodes"
+    fail "invalid node '${1:-}'; expected a number from 1 to $nodes"
   fi
 }
 
 case ${1:-} in
-  install) need_packages ip ;; # tests of multi-homed nodes build their networks with it
+  install) need_packages ip ;; # Tests of multi-homed nodes need `ip` to build their networks.
   start) start ;;
   stop) stop ;;
   status) status ;;

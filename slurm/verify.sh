@@ -1,11 +1,11 @@
 #!/bin/bash
-# The first job on a cluster: shows on a GPU node that runs will work. The log ends with a table.
+# Check that training works on a GPU node. Make this your first job on a new cluster.
 #
 #   sbatch slurm/verify.sh [--quick] [--only STAGE,...]
-#   sbatch --nodes=2 slurm/verify.sh     NCCL between nodes, too
+#   sbatch --nodes=2 slurm/verify.sh     Also test NCCL between nodes.
 #
-# It needs no model and no network, and writes ./verify/verify.md and verify.json. See slurm/env.sh for what
-# a site can set.
+# It needs no model and no internet access. It prints a table of results at the end of its log and
+# writes ./verify/verify.md and verify.json. See slurm/env.sh for site settings.
 #SBATCH --job-name=verify
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1
@@ -15,14 +15,15 @@
 #SBATCH --time=02:00:00
 #SBATCH --output=%x-%j.log
 set -euo pipefail
-: "${SLURM_JOB_ID:?is not set; this is a job script: sbatch slurm/verify.sh [--quick] [--only STAGE,...]}"
+: "${SLURM_JOB_ID:?is not set. Submit this script with: sbatch slurm/verify.sh [--quick] [--only STAGE,...]}"
 
-# Slurm runs a copy of this script from its spool directory; the checkout it came from is
-# MEGADISTILL_PROJECT, or where the submitted file lies, or the directory of submission.
-found=$(scontrol show job "$SLURM_JOB_ID" | sed -n 's|^ *Command=\(.*\)/slurm/verify.sh.*|\1|p') || true # the controller may be away
+# Slurm runs a copy of this script from its spool directory. Look for the checkout in
+# MEGADISTILL_PROJECT, then next to the submitted file (scontrol may fail if the controller is
+# down), then in the submission directory.
+found=$(scontrol show job "$SLURM_JOB_ID" | sed -n 's|^ *Command=\(.*\)/slurm/verify.sh.*|\1|p') || true
 project=${MEGADISTILL_PROJECT:-${found%%$'\n'*}}
 [[ -f $project/slurm/env.sh ]] || project=$SLURM_SUBMIT_DIR
-[[ -f $project/slurm/env.sh ]] || echo "set MEGADISTILL_PROJECT to the checkout of megadistill" >&2
+[[ -f $project/slurm/env.sh ]] || echo "Set MEGADISTILL_PROJECT to your megadistill checkout." >&2
 # shellcheck source=slurm/env.sh
 source "$project/slurm/env.sh"
 run_verify "$@"

@@ -1,7 +1,8 @@
-"""Restricts where a configuration may have files written, on sites that want it.
+"""An optional site restriction on the directories that a config may write to.
 
-`MEGADISTILL_ROOTS=/home/me:/scratch/me` in the environment (a site's, not the configuration's) refuses
-run directories and exports elsewhere; unset, the file system's permissions alone decide.
+With `MEGADISTILL_ROOTS=/home/me:/scratch/me` in the environment, run directories and exports
+outside those roots are rejected. It is a variable so that the site sets it, not the config. If it
+is unset, only file system permissions apply.
 """
 
 import os
@@ -13,15 +14,15 @@ ROOTS = "MEGADISTILL_ROOTS"
 
 
 def check_run_roots(config: RunConfig, run_dir: Path) -> None:
-    """Raise `ValueError` when the run in this directory would write outside the allowed roots."""
+    """Raise `ValueError` if the run would write outside the allowed roots."""
     check_root("runs_dir", run_dir)
     if config.checkpoint.export_dir is not None:
         check_root("checkpoint.export_dir", Path(resolve_path(config.checkpoint.export_dir)))
 
 
 def check_root(key: str, path: Path) -> None:
-    """Raise `ValueError` unless `path`, links followed, lies below an allowed root."""
+    """Raise `ValueError` unless `path`, with symlinks resolved, is under an allowed root."""
     roots = [Path(root).resolve() for root in os.environ.get(ROOTS, "").split(os.pathsep) if root]
     if roots and not any(path.resolve().is_relative_to(root) for root in roots):
         allowed = ", ".join(str(root) for root in roots)
-        raise ValueError(f"{key}: found {path}, expected a path below {allowed} ({ROOTS})")
+        raise ValueError(f"{key}: found {path}, expected a path under {allowed} (set by {ROOTS})")

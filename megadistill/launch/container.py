@@ -1,4 +1,4 @@
-"""Running a job's processes in a container: the runtime's arguments, caches, and the job script's part."""
+"""Container support for jobs: the runtime's arguments, cache mounts and job script lines."""
 
 import logging
 import os
@@ -19,19 +19,20 @@ COMPILER_CACHES = {
     "FLASHINFER_WORKSPACE_BASE": "flashinfer",
     "CUDA_CACHE_PATH": "cuda",
 }
-"""Variable -> its directory below MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""
+"""Each variable's directory under MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""
 
-# The image has no Slurm client, so the job script does outside the container what needs one.
+# The image has no Slurm client, so the job script runs Slurm's commands outside the container.
 CONTAINER_SETUP = (
     'MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"',
     'MEGADISTILL_REQUEUE="{folder}/requeue-$SLURM_JOB_ID"',
     "export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE",
     "requeue_if_asked() {",
     '  [[ -e $MEGADISTILL_REQUEUE ]] && rm "$MEGADISTILL_REQUEUE" || return 0',
-    '  local job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"',
+    '  local job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}'
+    '${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"',
     '  case "$(squeue --noheader --states=all --jobs="$job" --format="%T %L")" in',
     '    "COMPLETING 0:"* | "COMPLETING INVALID"*) ;;  # at its time limit',
-    "    CANCELLED* | COMPLETING*) return 0 ;;  # a requeue would bring it back to life",
+    "    CANCELLED* | COMPLETING*) return 0 ;;  # a requeue would revive a cancelled job",
     "  esac",
     '  scontrol requeue "$job"',
     "}",
@@ -41,14 +42,14 @@ CONTAINER_SETUP = (
 
 def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
     """Build the job script's lines for a container; `folder` holds the job's files."""
-    # The folder ends up inside double quotes, so refuse what the shell would interpret there.
+    # The folder ends up inside double quotes, so reject what the shell would interpret there.
     if set(str(folder)) & set('"$`\\\n'):
         raise ValueError(f"runs_dir: found {folder}, expected no quotes, $ or backslashes")
     _warn_unless_mounted(cluster, Path.cwd())
     lines = [line.replace("{folder}", str(folder)) for line in CONTAINER_SETUP]
     if shared := shared_caches(cluster):
         compiled = Path(shared["MEGADISTILL_CACHE"], "container")
-        # Always set: the submitting shell's values usually point to directories that are not mounted.
+        # Always set these: the submitting shell's values usually point to unmounted directories.
         caches = shared | {
             name: str(compiled / directory)
             for name, directory in COMPILER_CACHES.items()
@@ -60,7 +61,7 @@ def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
 
 
 def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
-    """Only warn, because the site's own configuration of the runtime may mount it."""
+    """Warn if `directory` is not mounted. It is not an error, since the site may mount it."""
     mounts = cluster.container.mounts if cluster.container else []
     targets = [mount.split(":")[1] if ":" in mount else mount for mount in mounts]
     if not any(directory.is_relative_to(target) for target in targets):
@@ -72,7 +73,7 @@ def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
 
 
 def shared_caches(cluster: ClusterConfig) -> dict[str, str]:
-    """Return variable -> directory of the caches to mount, as the submitting user has them."""
+    """Return the submitting user's cache directories to mount, by environment variable."""
     if cluster.container is None or not cluster.container.share_caches:
         return {}
     home_cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
@@ -80,7 +81,7 @@ def shared_caches(cluster: ClusterConfig) -> dict[str, str]:
         "HF_HOME": os.environ.get("HF_HOME") or f"{home_cache}/huggingface",
         "MEGADISTILL_CACHE": str(cache_dir()),
     }
-    for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE"):  # these move parts of HF_HOME elsewhere
+    for name in ("HF_HUB_CACHE", "HF_DATASETS_CACHE"):  # These relocate parts of HF_HOME.
         if path := cluster.environment.get(name) or os.environ.get(name):
             defaults[name] = path
     return {
@@ -99,15 +100,15 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
 
 def pyxis_words(container: ContainerConfig) -> list[str]:
     """Build the options with which srun starts the container."""
-    words = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
+    arguments = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
     if container.mounts:
         mounts = [mount if ":" in mount else f"{mount}:{mount}" for mount in container.mounts]
-        words.append(f"--container-mounts={','.join(mounts)}")
-    return [*words, *container.options]
+        arguments.append(f"--container-mounts={','.join(mounts)}")
+    return [*arguments, *container.options]
 
 
 def apptainer_words(container: ContainerConfig, with_gpus: bool) -> list[str]:
     """Build `apptainer exec` up to and including Python."""
-    words = ["apptainer", "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
-    words += [f"--bind={mount}" for mount in container.mounts]
-    return [*words, *container.options, container.image, container.python]
+    arguments = ["apptainer", "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
+    arguments += [f"--bind={mount}" for mount in container.mounts]
+    return [*arguments, *container.options, container.image, container.python]

@@ -1,4 +1,4 @@
-"""A finding: one line of the table that `megadistill doctor` and `megadistill verify` print."""
+"""The result of a check: one row in the tables of `megadistill doctor` and `verify`."""
 
 from dataclasses import dataclass
 from typing import Literal

@@ -1,8 +1,8 @@
-"""The layout of a job: a pure function from configuration, nodes and GPUs to roles.
+"""Process placement: a pure function from the config, nodes and GPUs to each node's roles.
 
-A GPU run has one trainer rank per trainer GPU, in the order of nodes and GPUs; a CPU run has
-tp x pp x cp x dp ranks dealt over the nodes in contiguous blocks. Engines follow
-`rollout.placement`. The same call on every node gives the same layout, so nothing is negotiated.
+A GPU run has one trainer rank per trainer GPU, ordered by node and GPU. A CPU run has tp x pp x cp
+x dp ranks, assigned to the nodes in contiguous blocks. Engines follow `rollout.placement`. Every
+node computes the same layout, so no communication is needed.
 """
 
 from collections.abc import Sequence
@@ -18,27 +18,27 @@ from megadistill.convert.mixtures import check_ep
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Role:
-    """One process: a trainer rank, or an engine."""
+    """One process of a run: a trainer rank or a rollout engine."""
 
     kind: Literal["trainer", "engine"]
     index: int
-    """Global rank of a trainer, index of an engine."""
+    """The global rank of a trainer, or the index of an engine."""
     gpus: tuple[int, ...] = ()
-    """Numbers of its GPUs on its node; empty on a CPU."""
+    """Node-local indices of its GPUs; empty in a CPU run."""
     threads: int = 1
-    """On a CPU; 0: as many as it will have cores."""
+    """Number of threads in a CPU run; 0 means one per assigned core."""
     cores: tuple[int, ...] = ()
-    """Numbers of the cores to which it keeps; empty: it goes where there is room."""
+    """The cores to which it is pinned; empty if it is not pinned."""
 
     @property
     def name(self) -> str:
-        """Names its log file, e.g. `trainer-3`."""
+        """The name used for its log file, such as `trainer-3`."""
         return f"{self.kind}-{self.index}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodePlan:
-    """The roles of one node; none where there are more nodes than needed."""
+    """The roles of one node; empty if the job has more nodes than it needs."""
 
     node: int
     roles: tuple[Role, ...] = ()
@@ -52,11 +52,13 @@ class NodePlan:
         return tuple(role for role in self.roles if role.kind == "engine")
 
     def describe(self) -> str:
-        """Its roles in one line."""
-        parts = [f"engine {role.index} on {_place(role.gpus, role)}" for role in self.engines]
+        """Describe the node's roles in one line."""
+        parts = [
+            f"engine {role.index} on {_describe_devices(role.gpus, role)}" for role in self.engines
+        ]
         if ranks := [role.index for role in self.trainers]:
             gpus = [gpu for role in self.trainers for gpu in role.gpus]
-            parts.insert(0, f"trainer {span(ranks)} on {_place(gpus, *self.trainers)}")
+            parts.insert(0, f"trainer {span(ranks)} on {_describe_devices(gpus, *self.trainers)}")
         return ", ".join(parts) or "idle"
 
 
@@ -65,7 +67,7 @@ class Layout:
     """The roles of a run, node by node."""
 
     trainer_world: int
-    """Number of trainer ranks of all nodes."""
+    """Total number of trainer ranks."""
     nodes: tuple[NodePlan, ...]
 
 
@@ -77,27 +79,34 @@ def layout(
     second_component: int = 0,
     cores: Sequence[int] = (),
 ) -> Layout:
-    """Deal the roles of a run to `nodes` nodes with `gpus_per_node` GPUs each (0: a CPU run).
+    """Assign the roles of a run to nodes.
 
-    `cores` are those of a node, where they are known; a CPU run's roles may share them out.
+    Args:
+        config: The run's config.
+        nodes: Number of nodes in the job.
+        gpus_per_node: Number of GPUs on each node, or 0 for a CPU run.
+        second_component: Number of trailing nodes in a heterogeneous job's second component.
+            They host the engines and have `cluster.rollout_gpus_per_node` GPUs each. The first
+            component hosts the trainers.
+        cores: The cores of a node, if known. A CPU run may divide them among its roles.
 
-    Of a heterogeneous job the last `second_component` nodes are the second component's: engines
-    live there, trainers on the first's; its nodes have `cluster.rollout_gpus_per_node` GPUs.
-    Raises `ValueError`, naming the key, what was found and what was expected.
+    Raises:
+        ValueError: The run does not fit. The message names the config key.
     """
     if second_component:
         _check_second_component(config, second_component)
     if nodes > 1 and config.rollout and config.rollout.publish == "ipc":
         raise ValueError(
-            f"rollout.publish: found ipc on {nodes} nodes, expected broadcast or files: engines can "
-            "read a trainer's memory on its own node alone"
+            f"rollout.weight_sync: found ipc on {nodes} nodes, expected broadcast or files, "
+            "because engines can map a trainer's memory only on the same node"
         )
     if gpus_per_node == 0:
         return _cpu_layout(config, nodes, second_component, cores)
     trainer_gpus, engines = _gpu_split(config, nodes, gpus_per_node, second_component)
     world = sum(len(gpus) for gpus in trainer_gpus)
     _check_world(config.parallel, world, trainer_gpus)
-    plans, rank = [], 0
+    plans = []
+    rank = 0
     for node, gpus in enumerate(trainer_gpus):
         trainers = [
             Role(kind="trainer", index=rank + local, gpus=(gpu,)) for local, gpu in enumerate(gpus)
@@ -109,20 +118,20 @@ def layout(
 
 def _check_second_component(config: RunConfig, nodes: int) -> None:
     if config.rollout is None or config.rollout.placement != "dedicated":
-        found = "none" if config.rollout is None else config.rollout.placement
+        placement = "none" if config.rollout is None else config.rollout.placement
         raise ValueError(
-            f"rollout.placement: found {found}, expected dedicated in a heterogeneous job, whose "
-            "second component is for engines"
+            f"rollout.placement: found {placement}, expected dedicated, because the second "
+            "component of a heterogeneous job hosts the engines"
         )
     if config.cluster.rollout_nodes not in (0, nodes):
         raise ValueError(
-            f"cluster.rollout_nodes: found {config.cluster.rollout_nodes}, expected {nodes} as in "
-            "the job's second component, or 0"
+            f"cluster.rollout_nodes: found {config.cluster.rollout_nodes}, expected {nodes} (the "
+            "size of the job's second component) or 0"
         )
 
 
 def describe(plan: Layout) -> str:
-    """The layout, a line a node, for the job's log and for dry runs."""
+    """Describe the layout with one line per node, for the job's log and for dry runs."""
     lines = [f"node {node.node}: {node.describe()}" for node in plan.nodes]
     engines = sum(len(node.engines) for node in plan.nodes)
     total = f"{plan.trainer_world} trainer rank(s), {engines} engine(s), {len(plan.nodes)} node(s)"
@@ -138,54 +147,56 @@ Engines = list[tuple[Role, ...]]
 def _gpu_split(
     config: RunConfig, nodes: int, gpus_per_node: int, second_component: int
 ) -> tuple[list[Sequence[int]], Engines]:
-    """The GPUs of each node's trainers, and each node's engines."""
-    every_gpu: list[Sequence[int]] = [range(gpus_per_node) for _ in range(nodes)]
+    """Return each node's trainer GPUs and each node's engines."""
+    all_gpus: list[Sequence[int]] = [range(gpus_per_node) for _ in range(nodes)]
     rollout = config.rollout
     if rollout is None:
-        return every_gpu, [() for _ in range(nodes)]
+        return all_gpus, [() for _ in range(nodes)]
     engine_gpus = gpus_per_node
     if second_component:
         engine_gpus = config.cluster.rollout_gpus_per_node or gpus_per_node
     if rollout.tp > engine_gpus:
         raise ValueError(
-            f"rollout.tp: found {rollout.tp}, expected at most {engine_gpus}: "
-            "an engine lives on one node"
+            f"rollout.tp: found {rollout.tp}, expected at most {engine_gpus}, "
+            "because an engine must fit on one node"
         )
     if rollout.placement == "colocated":
-        return every_gpu, _deal_engines(rollout, range(nodes), nodes, range(gpus_per_node))
-    apart = second_component or config.cluster.rollout_nodes
-    if rollout.placement == "split" or (nodes == 1 and apart == 0):
+        return all_gpus, _assign_engines(rollout, range(nodes), nodes, range(gpus_per_node))
+    engine_nodes = second_component or config.cluster.rollout_nodes
+    if rollout.placement == "split" or (nodes == 1 and engine_nodes == 0):
         first = _first_engine_gpu(rollout, gpus_per_node)
-        own = range(first, gpus_per_node)
-        engines = _deal_engines(rollout, [nodes - 1], nodes, own)
-        return [*every_gpu[:-1], range(first)], engines
+        engine_range = range(first, gpus_per_node)
+        engines = _assign_engines(rollout, [nodes - 1], nodes, engine_range)
+        return [*all_gpus[:-1], range(first)], engines
     if nodes == 1:
         raise ValueError(
-            f"cluster.rollout_nodes: found {apart}, expected 0 on a single node, where the engines "
-            "get some of its GPUs"
+            f"cluster.rollout_nodes: found {engine_nodes}, expected 0 in a single-node job, where "
+            "the engines use some of the node's GPUs"
         )
-    if not 1 <= apart < nodes:
+    if not 1 <= engine_nodes < nodes:
         raise ValueError(
-            f"cluster.rollout_nodes: found {apart}, expected 1 to {nodes - 1} of {nodes} node(s) "
-            "for rollout.placement dedicated"
+            f"cluster.rollout_nodes: found {engine_nodes}, expected 1 to {nodes - 1} of {nodes} "
+            "node(s) with rollout.placement=dedicated"
         )
-    engines = _deal_engines(rollout, range(nodes - apart, nodes), nodes, range(engine_gpus))
-    return [*every_gpu[:-apart], *([()] * apart)], engines
+    engines = _assign_engines(
+        rollout, range(nodes - engine_nodes, nodes), nodes, range(engine_gpus)
+    )
+    return [*all_gpus[:-engine_nodes], *([()] * engine_nodes)], engines
 
 
-def _deal_engines(
+def _assign_engines(
     rollout: RolloutConfig, hosts: Sequence[int], nodes: int, gpus: Sequence[int]
 ) -> Engines:
-    """Engines in contiguous blocks over the nodes `hosts`, each on some of these GPUs there."""
-    room = len(hosts) * (len(gpus) // rollout.tp)
-    if rollout.engines > room:
+    """Assign engines to the nodes `hosts` in contiguous blocks, using `gpus` on each."""
+    capacity = len(hosts) * (len(gpus) // rollout.tp)
+    if rollout.engines > capacity:
         raise ValueError(
             f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, expected at "
-            f"most {room} on {len(hosts)} node(s) of {len(gpus)} GPUs"
+            f"most {capacity} on {len(hosts)} node(s) with {len(gpus)} GPUs each"
         )
     engines: Engines = [() for _ in range(nodes)]
     for host, block in zip(hosts, _blocks(rollout.engines, len(hosts)), strict=True):
-        shares = [tuple(gpus[at * rollout.tp :][: rollout.tp]) for at in range(len(block))]
+        shares = [tuple(gpus[slot * rollout.tp :][: rollout.tp]) for slot in range(len(block))]
         engines[host] = tuple(
             Role(kind="engine", index=index, gpus=share)
             for index, share in zip(block, shares, strict=True)
@@ -194,15 +205,15 @@ def _deal_engines(
 
 
 def _first_engine_gpu(rollout: RolloutConfig, gpus_per_node: int) -> int:
-    """Of a node whose last GPUs are the engines', the others the trainers'."""
-    taken = rollout.engines * rollout.tp
-    if taken >= gpus_per_node:
+    """Return the first engine GPU of a shared node. The trainers use the GPUs before it."""
+    engine_gpus = rollout.engines * rollout.tp
+    if engine_gpus >= gpus_per_node:
         raise ValueError(
-            f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, expected less "
-            f"than {gpus_per_node} GPUs in all, so that trainers share the node; "
-            "rollout.placement dedicated with cluster.rollout_nodes takes whole nodes"
+            f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, which leaves "
+            f"none of the node's {gpus_per_node} GPUs for the trainers. To give engines whole "
+            "nodes, set rollout.placement=dedicated and cluster.rollout_nodes."
         )
-    return gpus_per_node - taken
+    return gpus_per_node - engine_gpus
 
 
 def _check_world(
@@ -217,13 +228,13 @@ def _check_world(
     if parallel.dp not in (None, world // model_size):
         raise ValueError(
             f"parallel.dp: found {parallel.dp}, expected {world // model_size} "
-            f"({world} trainer GPUs / {model_size}), or none to have it computed"
+            f"({world} trainer GPUs / {model_size}). Leave it unset to have it computed."
         )
     uneven = [len(gpus) for gpus in trainer_gpus if len(gpus) % parallel.tp]
     if uneven:
         raise ValueError(
             f"parallel.tp: found {parallel.tp}, expected a divisor of the {uneven[0]} trainer GPUs "
-            "of a node: a tensor-parallel group stays on one node"
+            "on a node, because a tensor-parallel group must fit on one node"
         )
     check_ep(parallel, world)
 
@@ -234,32 +245,33 @@ def _check_world(
 def _cpu_layout(
     config: RunConfig, nodes: int, second_component: int, cores: Sequence[int]
 ) -> Layout:
-    """Engines on the last nodes, apart from the trainers when there are nodes to spare."""
+    """Lay out a CPU run, with engines on the last nodes and apart from trainers if possible."""
     parallel = config.parallel
     world = parallel.tp * parallel.pp * parallel.cp * (parallel.dp or 1)
     check_ep(parallel, world)
-    apart = second_component or (config.cluster.rollout_nodes if nodes > 1 else 0)
-    if apart >= nodes:
+    engine_nodes = second_component or (config.cluster.rollout_nodes if nodes > 1 else 0)
+    if engine_nodes >= nodes:
         raise ValueError(
-            f"cluster.rollout_nodes: found {apart}, expected less than the {nodes} node(s)"
+            f"cluster.rollout_nodes: found {engine_nodes}, expected fewer than the job's {nodes} "
+            "node(s)"
         )
-    trainer_nodes = min(world, nodes - apart)
+    trainer_nodes = min(world, nodes - engine_nodes)
     roles: list[list[Role]] = [[] for _ in range(nodes)]
     for node, block in enumerate(_blocks(world, trainer_nodes)):
         roles[node] += [
             Role(kind="trainer", index=rank, threads=parallel.threads) for rank in block
         ]
     num_engines = config.rollout.engines if config.rollout else 0
-    hosts = min(num_engines, second_component or nodes - trainer_nodes or nodes)
-    for context, block in enumerate(_blocks(num_engines, hosts)):
+    num_hosts = min(num_engines, second_component or nodes - trainer_nodes or nodes)
+    for offset, block in enumerate(_blocks(num_engines, num_hosts)):
         assert config.rollout is not None
-        roles[nodes - hosts + context] += [
+        roles[nodes - num_hosts + offset] += [
             Role(kind="engine", index=index, threads=config.rollout.threads) for index in block
         ]
-    ahead = config.rollout is not None and config.rollout.max_staleness > 0
+    asynchronous = config.rollout is not None and config.rollout.max_staleness > 0
     plans = tuple(
-        NodePlan(node=node, roles=_share_cores(own, cores, together=ahead))
-        for node, own in enumerate(roles)
+        NodePlan(node=node, roles=_share_cores(node_roles, cores, together=asynchronous))
+        for node, node_roles in enumerate(roles)
     )
     return Layout(trainer_world=world, nodes=plans)
 
@@ -267,28 +279,29 @@ def _cpu_layout(
 def _share_cores(
     roles: Sequence[Role], cores: Sequence[int], *, together: bool
 ) -> tuple[Role, ...]:
-    """With a node's cores for the roles that name no number of threads.
+    """Divide a node's cores among the roles that have no explicit thread count.
 
-    Trainers and engines take turns, so that all cores go to each kind, unless they work `together`.
+    Trainers and engines normally alternate, so each kind gets all the cores. If they run
+    concurrently (`together`), the cores are divided among both kinds.
     """
-    asking = [role for role in roles if not role.threads and cores]
-    kinds = [[role for role in asking if role.kind == kind] for kind in ("trainer", "engine")]
-    given = {}
-    for group in [asking] if together else kinds:
+    auto_roles = [role for role in roles if not role.threads and cores]
+    kinds = [[role for role in auto_roles if role.kind == kind] for kind in ("trainer", "engine")]
+    pinned = {}
+    for group in [auto_roles] if together else kinds:
         for role, block in zip(group, _blocks(len(cores), len(group)), strict=True):
-            own = tuple(cores[at] for at in block)
-            given[role.name] = replace(role, threads=max(1, len(own)), cores=own)
-    return tuple(given.get(role.name, role) for role in roles)
+            role_cores = tuple(cores[index] for index in block)
+            pinned[role.name] = replace(role, threads=max(1, len(role_cores)), cores=role_cores)
+    return tuple(pinned.get(role.name, role) for role in roles)
 
 
 def _blocks(count: int, parts: int) -> list[range]:
-    """0 ... count-1 in `parts` contiguous blocks whose sizes differ by one at most."""
+    """Split `range(count)` into `parts` contiguous blocks whose sizes differ by at most one."""
     edges = [part * count // parts for part in range(parts + 1)] if parts else [0]
     return [range(low, high) for low, high in pairwise(edges)]
 
 
-def _place(gpus: Sequence[int], *roles: Role) -> str:
-    """Where roles of one kind are."""
+def _describe_devices(gpus: Sequence[int], *roles: Role) -> str:
+    """Describe the GPUs or cores used by roles of one kind."""
     first = roles[0]
     if gpus:
         return f"GPU {span(gpus)}"
@@ -300,5 +313,5 @@ def _place(gpus: Sequence[int], *roles: Role) -> str:
 
 
 def span(numbers: Sequence[int]) -> str:
-    """`0-7` for a run of numbers, which all of ours are."""
+    """Format consecutive numbers as a range, such as `0-7`."""
     return str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]}-{numbers[-1]}"

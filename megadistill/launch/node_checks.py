@@ -1,6 +1,7 @@
-"""Checks of one node in a tiny job for `megadistill doctor`; writes one JSON file a node.
+"""The per-node checks of `megadistill doctor`, which run in a small job.
 
-Nodes meet only through the shared directory, as a run's do.
+Each node writes its results to a JSON file. As in a run, the nodes coordinate only through the
+shared directory.
 """
 
 import json
@@ -38,7 +39,8 @@ from megadistill.support.locks import is_locked, try_lock
 PATIENCE_S = 120.0
 """NFS may take 60 s to show another node's new file."""
 ALL_REDUCE_S = 180.0
-OWN_GROUPS, CGROUPS = Path("/proc/self/cgroup"), Path("/sys/fs/cgroup")
+OWN_GROUPS = Path("/proc/self/cgroup")
+CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY = re.compile(r"^oom_kill [1-9]", re.MULTILINE)
 DEFAULT_CACHES = {
     "HF_HOME": "{cache}/huggingface",
@@ -51,17 +53,17 @@ DEFAULT_CACHES = {
 
 @dataclass(slots=True, kw_only=True)
 class Probe:
-    """One node's findings; None where it could not find out."""
+    """The results of one node's checks; None if a value could not be measured."""
 
     host: str
     canary_s: float | None = None
-    """Until a file of every other node was visible here."""
+    """Seconds until a file from every other node was visible here."""
     skew_s: float | None = None
-    """Our clock minus that of the file system's server."""
+    """This node's clock minus the file server's clock, in seconds."""
     locks: bool = False
-    """Whether a lock that a process here or on another node holds is seen here."""
+    """Whether file locks held on this and the other nodes are enforced here."""
     signal_s: float | None = None
-    """From asking Slurm for SIGUSR1 to its arrival; but on node 0 from being ready for it."""
+    """Seconds until SIGUSR1 arrived: since the request on node 0, since being ready elsewhere."""
     can_signal: bool = True
     """False without scancel, as in a container."""
     address: str = ""
@@ -72,35 +74,35 @@ class Probe:
     """Why Triton could not compile here."""
     unwritable_caches: list[str] = field(default_factory=list)
     gpus: list[str] | None = None
-    """Lines of nvidia-smi: name, memory, uncorrected errors."""
+    """One nvidia-smi line per GPU: name, memory and uncorrected ECC errors."""
     all_reduce: str = ""
-    """What the bandwidth test printed, on node 0, or its last words."""
+    """The last line of the bandwidth test: its result on node 0, or its error."""
 
 
 def probe_task(folder: Path) -> int:
-    """Every task of the tiny job."""
+    """Run the checks in one task of the job. submitit calls this on every node."""
     probe_node(folder, slurm_context())
     return 0
 
 
 def probe_node(folder: Path, context: NodeContext) -> None:
-    """All checks of one node, in the same order on each."""
+    """Run all checks on this node. Every node must run them in the same order."""
     arrived: list[float] = []
 
-    def note(_number: int, _frame: FrameType | None) -> None:
+    def handle_signal(_number: int, _frame: FrameType | None) -> None:
         arrived.append(time.monotonic())
 
-    signal.signal(signal.SIGUSR1, note)
+    signal.signal(signal.SIGUSR1, handle_signal)
     probe = Probe(host=context.host)
-    begun = time.monotonic()
-    with (folder / f"lock-{context.node}").open("w") as held:
-        try_lock(held.fileno())
-        own = folder / f"canary-{context.node}"
-        own.touch()
-        probe.skew_s = time.time() - own.stat().st_mtime
+    start = time.monotonic()
+    with (folder / f"lock-{context.node}").open("w") as lock_file:
+        try_lock(lock_file.fileno())
+        canary = folder / f"canary-{context.node}"
+        canary.touch()
+        probe.skew_s = time.time() - canary.stat().st_mtime
         nodes = range(context.num_nodes)
         if await_all([folder / f"canary-{node}" for node in nodes]):
-            probe.canary_s = time.monotonic() - begun
+            probe.canary_s = time.monotonic() - start
             probe.locks = all(is_locked(folder / f"lock-{node}") for node in nodes)
         probe.gpus = gpu_lines()
         probe.compiler_problem = compiler_problem()
@@ -115,12 +117,12 @@ def probe_node(folder: Path, context: NodeContext) -> None:
 
 
 def await_all(files: list[Path]) -> bool:
-    """Whether all files came to be, within the patience."""
+    """Wait for all files to exist; return False after `PATIENCE_S`."""
     return await_true(lambda: all(file.exists() for file in files))
 
 
 def await_true(happened: Callable[[], bool]) -> bool:
-    """Whether it happened within the patience."""
+    """Wait until `happened()` is true; return False after `PATIENCE_S`."""
     deadline = time.monotonic() + PATIENCE_S
     while not happened():
         if time.monotonic() > deadline:
@@ -130,67 +132,68 @@ def await_true(happened: Callable[[], bool]) -> bool:
 
 
 def probe_signal(folder: Path, context: NodeContext, arrived: list[float]) -> float | None:
-    """Node 0 asks Slurm for the signal that it sends before a time limit; each node times it."""
+    """Time the delivery of SIGUSR1, Slurm's time limit warning, which node 0 requests."""
     (folder / f"ready-{context.node}").touch()
-    begun = time.monotonic()
+    start = time.monotonic()
     ready = [folder / f"ready-{node}" for node in range(context.num_nodes)]
     if context.node == 0 and await_all(ready):
-        begun = time.monotonic()
+        start = time.monotonic()
         command = ["scancel", "--signal=USR1", own_job(os.environ)]
         subprocess.run(command, check=False, timeout=PATIENCE_S)
-    return arrived[0] - begun if await_true(lambda: bool(arrived)) else None
+    return arrived[0] - start if await_true(lambda: bool(arrived)) else None
 
 
 def unwritable_caches() -> list[str]:
-    """List the cache directories that this process can neither write nor create, as VARIABLE=path."""
+    """List the cache directories that this process cannot write or create, as VARIABLE=path."""
     cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
     unwritable = []
     for name, default in DEFAULT_CACHES.items():
         path = Path(os.environ.get(name) or default.format(cache=cache)).expanduser().absolute()
-        existing = next(one for one in (path, *path.parents) if os.path.exists(one))  # noqa: PTH110 - never raises
+        # Unlike Path.exists, os.path.exists never raises PermissionError.
+        existing = next(filter(os.path.exists, (path, *path.parents)))
         if not (existing.is_dir() and os.access(existing, os.W_OK)):
             unwritable.append(f"{name}={path}")
     return unwritable
 
 
 def gpu_lines() -> list[str] | None:
-    """One line a GPU, or None where there is no nvidia-smi that answers."""
+    """Return one nvidia-smi line per GPU, or None if nvidia-smi is missing or fails."""
     fields = "name,memory.total,ecc.errors.uncorrected.volatile.total"
     command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
     try:
-        found = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+        result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     except (FileNotFoundError, subprocess.SubprocessError):
         return None
-    return found.stdout.splitlines()
+    return result.stdout.splitlines()
 
 
 def count_gpus() -> int:
-    """Those that this process may use."""
-    offered = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if offered is None:
+    """Count the GPUs that this process may use."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is None:
         return len(gpu_lines() or [])
-    return len([name for name in offered.split(",") if name])
+    return len([name for name in visible.split(",") if name])
 
 
 def ran_out_of_memory() -> bool:
-    """Whether the kernel has killed a process of this job on this node for want of memory.
+    """Return whether the OOM killer has killed a process of this job on this node.
 
-    Only Slurm's control group for the job can tell (task/cgroup); without one it is False.
+    This needs the job's cgroup (Slurm's task/cgroup plugin). Without one, the result is False.
     """
     # Since Slurm 26.05, the job's directory in cgroup v2 is named after its SLUID by default.
     names = {f"job_{os.environ.get('SLURM_JOB_ID')}", os.environ.get("SLURM_JOB_SLUID")}
     for line in OWN_GROUPS.read_text().splitlines():
         _, kind, group = line.split(":", 2)
-        file = "memory.oom_control" if kind else "memory.events"  # of version 1, and 2
+        file = "memory.oom_control" if kind else "memory.events"  # cgroup v1 or v2
         events = CGROUPS / kind / group.lstrip("/") / file
-        is_own = not names.isdisjoint(group.split("/"))
-        if is_own and events.exists() and OUT_OF_MEMORY.search(events.read_text()):
+        belongs_to_job = not names.isdisjoint(group.split("/"))
+        if belongs_to_job and events.exists() and OUT_OF_MEMORY.search(events.read_text()):
             return True
     return False
 
 
 def probe_network(folder: Path, context: NodeContext, probe: Probe) -> bool:
-    """Listen on the address that a run would use, and connect to the other nodes'; return whether all could.
+    """Test connections between the addresses that a run would use; return whether all worked.
 
     Runs connect in both directions: ranks to the store on node 0, and rank 0 to the engines.
     """
@@ -229,20 +232,20 @@ def own_address(folder: Path, context: NodeContext) -> NodeAddress:
 
 
 def probe_all_reduce(folder: Path, context: NodeContext, probe: Probe) -> None:
-    """Sum a tensor over one process per node, through the same store and addresses as in training."""
-    meeting = folder / "meeting.json"
+    """All-reduce a tensor over one process per node, with the store and addresses of training."""
+    rendezvous_file = folder / "meeting.json"
     address = own_address(folder, context)
     if context.node == 0:
         master = {
             "MASTER_ADDR": address.ip,
             "MASTER_PORT": str(rendezvous_port(context, attempt=0)),
         }
-        write_atomic(meeting, json.dumps(master), sync=False)
-    elif not await_all([meeting]):
+        write_atomic(rendezvous_file, json.dumps(master), sync=False)
+    elif not await_all([rendezvous_file]):
         return
     environment = {
         **os.environ,
-        **json.loads(meeting.read_text()),
+        **json.loads(rendezvous_file.read_text()),
         "RANK": str(context.node),
         "LOCAL_RANK": "0",
         "WORLD_SIZE": str(context.num_nodes),
@@ -252,7 +255,7 @@ def probe_all_reduce(folder: Path, context: NodeContext, probe: Probe) -> None:
     }
     command = [sys.executable, "-m", "megadistill.verify.all_reduce"]
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             env=environment,
             capture_output=True,
@@ -261,9 +264,9 @@ def probe_all_reduce(folder: Path, context: NodeContext, probe: Probe) -> None:
             timeout=ALL_REDUCE_S,
         )
     except subprocess.TimeoutExpired:
-        probe.all_reduce = f"no answer within {ALL_REDUCE_S:.0f} s"
+        probe.all_reduce = f"timed out after {ALL_REDUCE_S:.0f} s"
         return
-    lines = (done.stdout if done.returncode == 0 else done.stderr).strip().splitlines()
+    lines = (result.stdout if result.returncode == 0 else result.stderr).strip().splitlines()
     probe.all_reduce = lines[-1] if lines else ""
 
 

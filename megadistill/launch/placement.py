@@ -1,4 +1,4 @@
-"""Resolves a job's partition, account and QOS from the `cluster` section and the environment."""
+"""Selection of a job's partition, account and QOS from `cluster` and the environment."""
 
 import os
 from dataclasses import dataclass
@@ -13,13 +13,16 @@ SBATCH_CHOICES = (
     "SBATCH_CONSTRAINT",
     "SBATCH_GRES",
 )
-"""Variables that override `cluster`. sbatch would apply them to jobs with and without GPUs alike, so we write
-what applies into each job script and hide them from sbatch."""
+"""Variables that override `cluster`.
+
+sbatch would apply them to GPU and CPU jobs alike, so we write the applicable values into each job
+script and hide the variables from sbatch.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """The sbatch options that select a job's nodes and account; None leaves the choice to Slurm."""
+    """The sbatch options that select a job's nodes and account; None uses Slurm's default."""
 
     partition: str | None = None
     account: str | None = None
@@ -34,8 +37,9 @@ class Placement:
 def placement_of(cluster: ClusterConfig) -> Placement:
     """Resolve the placement of a job that requests `cluster.gpus_per_node` GPUs.
 
-    SBATCH_* variables override `cluster`. For a job without GPUs, `cluster.cpu_jobs` overrides both, and
-    MEGADISTILL_CPU_PARTITION, MEGADISTILL_CPU_ACCOUNT and MEGADISTILL_CPU_QOS override that.
+    SBATCH_* variables override `cluster`. For a job without GPUs, `cluster.cpu_jobs` overrides
+    both, and MEGADISTILL_CPU_PARTITION, MEGADISTILL_CPU_ACCOUNT and MEGADISTILL_CPU_QOS override
+    that.
     """
     partition = os.environ.get("SBATCH_PARTITION") or cluster.partition
     account = os.environ.get("SBATCH_ACCOUNT") or cluster.account

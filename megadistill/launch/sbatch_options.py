@@ -1,7 +1,7 @@
-"""A site profile (the `cluster` section) as options, environment and container of a job.
+"""Translation of a site profile (the `cluster` section) into a job's options and environment.
 
-Values never become shell text unquoted: each is one quoted word of an option, an export, or a
-command. Only `cluster.setup` holds shell lines, which the user writes as such.
+Config values are always quoted as a single word of an option, an export or a command. Only
+`cluster.setup` is inserted as shell code.
 """
 
 import os
@@ -22,11 +22,11 @@ from megadistill.launch.container import (
 )
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 
-# When one node process is lost, the others have the job requeued, for which Slurm must let them live.
+# If one node process dies, Slurm must keep the others alive so that they can requeue the job.
 # An --export among the sbatch options must not hide the job script's variables from the tasks.
 SRUN_ARGS = ("--kill-on-bad-exit=0", "--wait=0", "--cpu-bind=none", "--export=ALL")
 
-# A warning that comes while Python still loads must not kill it: USR1 starts out ignored.
+# Start with USR1 ignored, so that a warning that arrives during Python's startup does not kill it.
 START = (
     "bash",
     "-c",
@@ -35,18 +35,18 @@ START = (
 )
 
 SCRATCH = "megadistill-"
-"""Before the job's number, the name of its own directory in `cluster.scratch`."""
+"""Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
 
 JOB_SETUP = (
-    'export MEGADISTILL_LAUNCH="$(date +%s%N)"',  # tells this start of the job from others
-    "export SUBMITIT_PREEMPT_SIGNAL=USR1",  # until the node process takes the signals over
+    'export MEGADISTILL_LAUNCH="$(date +%s%N)"',  # Unique for each start of the job.
+    "export SUBMITIT_PREEMPT_SIGNAL=USR1",  # Applies until the node process installs its handlers.
 )
 
 
 def sbatch_parameters(
     name: str, cluster: ClusterConfig, folder: Path, dependency: str = ""
 ) -> dict[str, Any]:
-    """Build submitit's parameters (Any: they are its keyword arguments) for one task per node.
+    """Build submitit's keyword arguments for a job with one task per node.
 
     `folder` holds the job's files, and `dependency` is the value of sbatch's --dependency.
     """
@@ -61,19 +61,19 @@ def sbatch_parameters(
     for key, text in {**texts, "gpu_type": cluster.gpu_type}.items():
         if text is not None and not text.isprintable():
             raise ValueError(f"cluster.{key}: found {text!r}, expected one line of printable text")
-    more: dict[str, Any] = {"requeue": True, "signal": f"USR1@{cluster.warning_s}"}
+    additional: dict[str, Any] = {"requeue": True, "signal": f"USR1@{cluster.warning_s}"}
     if dependency:
-        more["kill-on-invalid-dep"] = "yes"
+        additional["kill-on-invalid-dep"] = "yes"
     other_gres = []
     for option in placement.sbatch_options:
         key, _, value = option.removeprefix("--").partition("=")
         if key == "gres":
             other_gres += value.split(",")
-        else:  # spelled like submitit's keywords, so that it replaces ours of the same name
-            more[key.replace("-", "_")] = value or True
+        else:  # Use submitit's spelling, so that the option overrides ours of the same name.
+            additional[key.replace("-", "_")] = value or True
     if placement.reservation:
-        more["reservation"] = placement.reservation
-    has_memory_option = not more.keys().isdisjoint(("mem", "mem_per_cpu", "mem_per_gpu"))
+        additional["reservation"] = placement.reservation
+    has_memory_option = not additional.keys().isdisjoint(("mem", "mem_per_cpu", "mem_per_gpu"))
     return {
         **texts,
         **gres_parameters(cluster, placement.gres, other_gres),
@@ -86,7 +86,7 @@ def sbatch_parameters(
         "dependency": dependency or None,
         "wckey": None,
         "stderr_to_stdout": True,
-        "additional_parameters": more,
+        "additional_parameters": additional,
         "setup": setup_lines(cluster, folder),
         "srun_args": srun_words(cluster),
     }
@@ -97,8 +97,8 @@ def gres_parameters(
 ) -> dict[str, str | int | None]:
     """Request the job's GPUs and other generic resources.
 
-    A GPU entry in SBATCH_GRES selects the --gres form and may name the type. Its count is ignored, because
-    the jobs of one command need different numbers of GPUs.
+    A GPU entry in SBATCH_GRES selects the --gres form and may name the type. Its count is ignored,
+    because the jobs of one command need different numbers of GPUs.
     """
     use_gres = cluster.gpu_option == "gres"
     gpu_type = cluster.gpu_type
@@ -125,7 +125,7 @@ def memory_parameters(cluster: ClusterConfig) -> dict[str, str | None]:
     if cluster.memory_gib is not None:
         return {"mem": f"{cluster.memory_gib}G"}
     if cluster.exclusive:
-        return {"mem": "0"}  # all of the node's
+        return {"mem": "0"}  # All of the node's memory.
     if cluster.gpus_per_node and cluster.memory_per_gpu_gib:
         # Not --mem-per-gpu, which Slurm accepts only with select/cons_tres.
         return {"mem": f"{cluster.gpus_per_node * cluster.memory_per_gpu_gib}G"}
@@ -140,7 +140,7 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
         lines.append(shlex.join(["module", "load", *cluster.modules]))
-    # sbatch does not see the user's choices, but the jobs that this job submits must follow them.
+    # These variables are hidden from sbatch, but jobs that this job submits must still follow them.
     choices = {name: os.environ[name] for name in SBATCH_CHOICES if name in os.environ}
     variables = choices | cluster.environment
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
@@ -153,7 +153,7 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
 
 
 def clear_scratch() -> None:
-    """Delete what this job has left on this node in its directory of `cluster.scratch`, if it has one."""
+    """Delete this job's directory in `cluster.scratch` on this node, if it has one."""
     scratch = Path(os.environ.get("TMPDIR", ""))
     if scratch.name == f"{SCRATCH}{os.environ.get('SLURM_JOB_ID')}":
         shutil.rmtree(scratch, ignore_errors=True)

@@ -23,10 +23,11 @@ def check_controller(settings: Mapping[str, str]) -> Finding:
 
 
 def check_preemption(settings: Mapping[str, str], policy: Policy) -> Finding:
-    """Report whether a preempted run has time to save, and whether it is requeued.
+    """Report whether a preempted run has time to checkpoint, and whether it is requeued.
 
-    Slurm signals the job, waits for GraceTime, sends SIGTERM, and kills the job KillWait later. A run saves
-    on SIGUSR1 and SIGTERM alike, so `send_user_signal` only decides which one it sees first.
+    Slurm signals the job, waits for GraceTime, sends SIGTERM, and kills the job KillWait later. A
+    run saves on both SIGUSR1 and SIGTERM, so `send_user_signal` only decides which one it sees
+    first.
     """
     kind = settings.get("PreemptType", "")
     mode = settings.get("PreemptMode", "OFF")
@@ -39,7 +40,7 @@ def check_preemption(settings: Mapping[str, str], policy: Policy) -> Finding:
             mode = policy.job_qos.preempt_mode.upper()
     else:
         return Finding(check="preemption", verdict="pass", found="off")
-    if "REQUEUE" not in mode and "CANCEL" not in mode:  # a suspended job loses nothing
+    if "REQUEUE" not in mode and "CANCEL" not in mode:  # A suspended job loses nothing.
         return Finding(check="preemption", verdict="pass", found=f"PreemptMode={mode}")
     parameters = settings.get("PreemptParameters", "") + settings.get("SlurmctldParameters", "")
     signal = "SIGUSR1" if "send_user_signal" in parameters else "SIGTERM"
@@ -56,7 +57,7 @@ def check_preemption(settings: Mapping[str, str], policy: Policy) -> Finding:
 
 
 def check_memory(cluster: ClusterConfig, settings: Mapping[str, str], policy: Policy) -> Finding:
-    """Report the memory that a job gets by default, and warn if jobs on shared nodes would rely on a poor one."""
+    """Report a job's default memory, and warn if jobs on shared nodes would get too little."""
     if "MEMORY" not in settings.get("SelectTypeParameters", "MEMORY").upper():
         return Finding(check="memory", verdict="pass", found="not scheduled by Slurm")
     defaults = [
@@ -73,7 +74,7 @@ def check_memory(cluster: ClusterConfig, settings: Mapping[str, str], policy: Po
 
 
 def check_cpu_jobs(policy: Policy, refusal: str | None) -> Finding:
-    """Report whether a job without GPUs would run; `refusal` is what `sbatch --test-only` said against it."""
+    """Report whether a job without GPUs would run. `refusal` is `sbatch --test-only`'s error."""
     advice = (
         "scoring and result jobs need no GPU: set cluster.cpu_jobs (partition, account, qos), or "
         "MEGADISTILL_CPU_PARTITION"

@@ -1,4 +1,4 @@
-"""Reads a Slurm site's policy: its settings, partitions, QOS and submit limits."""
+"""Queries of a Slurm site's policy: its settings, partitions, QOS and submit limits."""
 
 import getpass
 import os
@@ -10,7 +10,7 @@ from megadistill.launch.placement import Placement
 from megadistill.launch.runtime.node_context import answer_of
 
 USUAL_QOS = "normal"
-"""The QOS of a job if neither it nor its association names one."""
+"""The QOS of a job if neither the job nor its association names one."""
 QOS_FIELDS = "Name,MaxSubmitPU,MaxSubmitPA,GrpSubmit,Flags,GraceTime,PreemptMode,MinTRES"
 
 Record = Mapping[str, str]
@@ -54,10 +54,10 @@ class Policy:
 
 def slurm_settings() -> dict[str, str]:
     """Read Slurm's configuration; empty if the controller does not answer."""
-    found = re.findall(
+    pairs = re.findall(
         r"^(\w+)\s*= (.*?)\s*$", answer_of(["scontrol", "show", "config"]), re.MULTILINE
     )
-    return dict(found)
+    return dict(pairs)
 
 
 def read_policy(placement: Placement, settings: Mapping[str, str]) -> Policy:
@@ -75,12 +75,12 @@ def read_policy(placement: Placement, settings: Mapping[str, str]) -> Policy:
     )
     account = (placement.account or default_account or "").lower()
     chain = _association_chain(associations, user, account, partition.get("PartitionName", ""))
-    every_qos = _read_qos()
+    qos_by_name = _read_qos()
     job_qos = None
-    if every_qos:
+    if qos_by_name:
         name = placement.qos or _default_qos(user, chain[0] if chain else {})
-        job_qos = every_qos.get(name.lower())
-    partition_qos = every_qos.get(partition.get("QoS", ""))
+        job_qos = qos_by_name.get(name.lower())
+    partition_qos = qos_by_name.get(partition.get("QoS", ""))
     ranked = [partition_qos, job_qos]
     if job_qos is not None and job_qos.overrides_partition:
         ranked.reverse()
@@ -95,7 +95,7 @@ def _record(line: str) -> dict[str, str]:
 
 
 def _sacctmgr(*query: str, fields: str) -> list[list[str]]:
-    """Return the rows of a query, without any notice that a site's wrapper prints; none without accounting."""
+    """Return the rows of a query, without notices from site wrappers; empty without accounting."""
     command = ["sacctmgr", "--noheader", "--parsable2", "show", *query, f"format={fields}"]
     rows = [line.split("|") for line in answer_of(command).splitlines()]
     return [row for row in rows if len(row) == len(fields.split(","))]
@@ -110,15 +110,15 @@ def _read_partition(names: str | None) -> Record:
 def _association_chain(
     associations: Sequence[Record], user: str, account: str, partition: str
 ) -> list[Record]:
-    """Return the association that the job is charged to, followed by its account and that account's parents."""
+    """Return the job's association, followed by its account and that account's parents."""
     by_owner = {
         (record["Account"], record["UserName"].partition("(")[0], record["Partition"]): record
         for record in associations
     }
-    own = by_owner.get((account, user, partition)) or by_owner.get((account, user, ""))
-    if own is None:
+    user_association = by_owner.get((account, user, partition)) or by_owner.get((account, user, ""))
+    if user_association is None:
         return []
-    chain = [own]
+    chain = [user_association]
     while parent := by_owner.pop((account, "", ""), None):
         chain.append(parent)
         account = parent.get("ParentAccount", "").partition("(")[0]
@@ -136,10 +136,10 @@ def _default_qos(user: str, association: Record) -> str:
 
 
 def _read_qos() -> dict[str, Qos]:
-    every = {}
+    qos_by_name = {}
     for name, *limits, flags, grace, mode, minimum in _sacctmgr("qos", fields=QOS_FIELDS):
         per_user, per_account, total = (int(limit) if limit else None for limit in limits)
-        every[name] = Qos(
+        qos_by_name[name] = Qos(
             name=name,
             overrides_partition="OverPartQOS" in flags,
             grace_s=_seconds(grace),
@@ -149,11 +149,11 @@ def _read_qos() -> dict[str, Qos]:
             submit_per_account=per_account,
             submit_total=total,
         )
-    return every
+    return qos_by_name
 
 
 def _seconds(duration: str) -> int:
-    """Convert `[days-]hours:minutes:seconds`."""
+    """Convert `[days-]hours:minutes:seconds` to seconds."""
     parts = reversed(re.findall(r"\d+", duration))
     return sum(int(part) * unit for part, unit in zip(parts, (1, 60, 3600, 86400), strict=False))
 
@@ -163,8 +163,9 @@ def _submit_limits(
 ) -> Iterator[SubmitLimit]:
     """Yield the limits that Slurm enforces (src/slurmctld/acct_policy.c).
 
-    Of each kind, only the first QOS that sets it counts, and it replaces the associations' limit.
-    `lines` are those of `scontrol show assoc_mgr`, which has the current usage.
+    For each kind of limit, only the first QOS that sets it counts, and it replaces the
+    associations' limit. `lines` is the output of `scontrol show assoc_mgr`, which includes the
+    current usage.
     """
 
     def first(label: str, field: str, owner: str = "") -> SubmitLimit | None:
@@ -184,9 +185,13 @@ def _submit_limits(
     per_account = first("MaxSubmitJobsPA", "submit_per_account", rf" {re.escape(account)}=\{{.*?")
     total = first("GrpSubmitJobs", "submit_total")
     yield from (limit for limit in (per_user, per_account, total) if limit)
-    applicable = [] if per_user or per_account else [("MaxSubmitJobs", own) for own in chain[:1]]
+    applicable = (
+        []
+        if per_user or per_account
+        else [("MaxSubmitJobs", association) for association in chain[:1]]
+    )
     applicable += [] if total else [("GrpSubmitJobs", association) for association in chain]
     for label, association in applicable:
-        if found := re.fullmatch(r"(\d+)\((\d+)\)", association.get(label, "")):
+        if match := re.fullmatch(r"(\d+)\((\d+)\)", association.get(label, "")):
             name = f"{label} of account {association['Account']}"
-            yield SubmitLimit(name=name, maximum=int(found[1]), used=int(found[2]))
+            yield SubmitLimit(name=name, maximum=int(match[1]), used=int(match[2]))

@@ -1,4 +1,4 @@
-"""Jobs of Slurm through submitit, and what its queue says of them."""
+"""Job submission through submitit, and queries of the Slurm queue."""
 
 import getpass
 import io
@@ -29,7 +29,7 @@ from megadistill.launch.site_policy import slurm_settings as slurm_settings
 log = logging.getLogger(__name__)
 
 NO_ACCOUNTING = recipes.FOLDER / "slurm" / "no_accounting"
-"""Holds the stand-in for sacct."""
+"""The folder with the sacct replacement for clusters without accounting."""
 NOT_A_JOBS = (
     "SLURM_",
     "SLURMD_",
@@ -41,43 +41,55 @@ NOT_A_JOBS = (
     "MEGADISTILL_REQUEUE",
     "CUDA_VISIBLE",
 )
-"""Beginnings of variables that a job must not inherit from where it is submitted."""
+"""Prefixes of the variables that a job must not inherit from the submitting process."""
 SITE_VARIABLES = (
     # How a client finds its controller and authenticates:
-    *("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS", "SBATCH_CLUSTERS", "SLURM_JWT"),
-    *("SLURM_SACK_SOCKET", "SLURM_SACK_KEY", "SLURM_SACK_JWKS"),
+    "SLURM_CONF",
+    "SLURM_CONF_SERVER",
+    "SLURM_CLUSTERS",
+    "SBATCH_CLUSTERS",
+    "SLURM_JWT",
+    "SLURM_SACK_SOCKET",
+    "SLURM_SACK_KEY",
+    "SLURM_SACK_JWKS",
     # Accounting and topology, which suit jobs of any size:
-    *("SBATCH_WCKEY", "SBATCH_ACCTG_FREQ", "SBATCH_PROFILE", "SBATCH_CLUSTER_CONSTRAINT"),
-    *("SBATCH_NETWORK", "SBATCH_REQ_SWITCH", "SBATCH_DELAY_BOOT", "SBATCH_WAIT_ALL_NODES"),
+    "SBATCH_WCKEY",
+    "SBATCH_ACCTG_FREQ",
+    "SBATCH_PROFILE",
+    "SBATCH_CLUSTER_CONSTRAINT",
+    "SBATCH_NETWORK",
+    "SBATCH_REQ_SWITCH",
+    "SBATCH_DELAY_BOOT",
+    "SBATCH_WAIT_ALL_NODES",
 )
 """Slurm variables that every job keeps."""
 JOBS = "jobs.json"
-"""Notes in a stage's directory which jobs were submitted for it."""
+"""The file in a stage's directory that records the jobs submitted for it."""
 USUAL_ARRAY_SIZE = 1001
-"""MaxArraySize, unless a site changed it."""
+"""Slurm's default MaxArraySize."""
 WAIT_POLL_S = 5.0
 SQUEUE_PATIENCE_S = 600.0
-"""A controller may be restarting; after that long without an answer it is an error."""
+"""How long to retry squeue before giving up, since the controller may be restarting."""
 PERSON_PATIENCE_S = 20.0
-"""The same where a person waits for the answer."""
+"""The shorter retry limit for interactive commands."""
 SETTLING_S = 60.0
-"""So long jobs that are just ending are waited for; some never do."""
+"""How long to wait for jobs to leave the COMPLETING state. Some never do."""
 
 
 class SubmissionError(ValueError):
-    """Slurm has not taken a job."""
+    """Slurm did not accept a job."""
 
 
 class SlurmSilentError(SubmissionError):
-    """Slurm's queue does not answer."""
+    """The Slurm queue could not be queried."""
 
 
-class GangExecutor(submitit.SlurmExecutor):  # type: ignore[misc]  # submitit is not checked here
-    """submitit's executor, which also shows its job script, where there is no Slurm, too."""
+class GangExecutor(submitit.SlurmExecutor):  # type: ignore[misc]  # submitit is not type-checked
+    """A submitit executor that can also render its job script on a machine without Slurm."""
 
     @classmethod
     def affinity(cls) -> int:
-        return 1  # it refuses to be made where there is no srun
+        return 1  # The base class cannot be constructed without srun.
 
     def script(self) -> str:
         text: str = self._make_submission_file_text(self._submitit_command_str, uid="script")
@@ -87,14 +99,15 @@ class GangExecutor(submitit.SlurmExecutor):  # type: ignore[misc]  # submitit is
 def batch_executor(
     name: str, cluster: ClusterConfig, root: Path, dependency: str = ""
 ) -> GangExecutor:
-    """An executor set up as the configuration asks; its files are in a fresh folder of `root`.
+    """Create an executor for the `cluster` settings, with its files in a new folder in `root`.
 
-    `dependency` says in Slurm's words after which jobs it starts; where that cannot be any more, it
-    is cancelled.
+    `dependency` is the value of sbatch's --dependency. The job is cancelled if the dependency can
+    no longer be satisfied.
     """
     if not str(root).isprintable() or "%" in str(root):
         raise ValueError(
-            f"runs_dir: found {str(root)!r}, expected printable text without %, which Slurm fills in"
+            f"runs_dir: found {str(root)!r}, expected printable text without %, which Slurm "
+            "expands in file names"
         )
     folder = root / "jobs" / f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
     python = shlex.join(python_words(cluster))
@@ -106,16 +119,19 @@ def batch_executor(
 def submit_task(
     executor: GangExecutor, function: Callable[..., int], *arguments: Any
 ) -> "submitit.Job[int]":
-    """Submit a call (any: it is pickled) to be made once on every node."""
+    """Submit a job that calls `function` once on every node. The arguments are pickled."""
     with submission():
         return executor.submit(function, *arguments)
 
 
 @contextmanager
 def submission() -> Iterator[None]:
-    """Inside it submitit submits; `SubmissionError`, with Slurm's own words, when it does not take a job."""
+    """Prepare the environment for submitit, and turn a rejection into a `SubmissionError`.
+
+    The error carries Slurm's own message.
+    """
     make_sacct_usable()
-    # submitit prints to stderr what it raises anyway.
+    # submitit also prints the errors that it raises, so discard its stderr.
     with job_environment(SBATCH_CHOICES), redirect_stderr(io.StringIO()):
         try:
             yield
@@ -125,13 +141,13 @@ def submission() -> Iterator[None]:
             if error.filename != "sbatch":
                 raise
             raise SubmissionError(
-                "sbatch: no such program, expected a machine of the cluster"
+                "sbatch: command not found. Run this on a machine of the Slurm cluster."
             ) from None
 
 
 @contextmanager
 def gone_if_refused(root: Path, *, is_new: bool) -> Iterator[None]:
-    """Where Slurm takes no job of what is submitted inside, a new directory is deleted again."""
+    """Delete a newly created `root` if Slurm accepts none of the jobs submitted in the block."""
     try:
         yield
     except SubmissionError:
@@ -144,10 +160,10 @@ def gone_if_refused(root: Path, *, is_new: bool) -> Iterator[None]:
 def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
     """Reduce this process's environment to what sbatch, and so a new job, should see.
 
-    sbatch passes on the whole environment, so a variable of the enclosing job, such as SLURM_CPUS_PER_TASK,
-    would apply to the new one. Variables that would override the job script (SBATCH_TIMELIMIT,
-    SBATCH_ARRAY_INX, SBATCH_EXPORT=NONE, ...) are removed too. `SITE_VARIABLES` stay, and so do
-    `SBATCH_CHOICES` unless they are `hidden`.
+    sbatch passes on the whole environment, so a variable of the enclosing job, such as
+    SLURM_CPUS_PER_TASK, would apply to the new one. Variables that would override the job script
+    (SBATCH_TIMELIMIT, SBATCH_ARRAY_INX, SBATCH_EXPORT=NONE, ...) are removed too. `SITE_VARIABLES`
+    stay, and so do `SBATCH_CHOICES` unless they are `hidden`.
     """
     clusters = os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS") or ""
     if "," in clusters or clusters.lower() == "all":
@@ -155,11 +171,11 @@ def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
             f"SLURM_CLUSTERS or SBATCH_CLUSTERS: found {clusters}, expected one cluster, because "
             "megadistill tracks its jobs by their IDs"
         )
-    kept = {*SITE_VARIABLES, *SBATCH_CHOICES}.difference(hidden)
+    preserved = {*SITE_VARIABLES, *SBATCH_CHOICES}.difference(hidden)
     removed = {
         name: os.environ.pop(name)
         for name in list(os.environ)
-        if name.startswith((*NOT_A_JOBS, *OUTPUT_SETTINGS)) and name not in kept
+        if name.startswith((*NOT_A_JOBS, *OUTPUT_SETTINGS)) and name not in preserved
     }
     try:
         yield
@@ -168,10 +184,10 @@ def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
 
 
 def wait_for(job: "submitit.Job[int]") -> None:
-    """Until the job has left the queue for good; `RuntimeError` unless it completed."""
+    """Wait until the job has left the queue. Raises `RuntimeError` unless it completed."""
     while job.job_id in live_jobs():
         time.sleep(WAIT_POLL_S)
-    # The controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
+    # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
     state = answer_of(command).partition("\n")[0].strip()
     if not state:
@@ -180,48 +196,53 @@ def wait_for(job: "submitit.Job[int]") -> None:
         state = job.watcher.get_state(job.job_id, mode="force")
     if state != "COMPLETED":
         raise RuntimeError(
-            f"job {job.job_id}: found state {state}, expected COMPLETED; "
-            f"see {job.task(0).paths.stdout}"
+            f"job {job.job_id} ended in state {state} instead of COMPLETED. "
+            f"See {job.task(0).paths.stdout}"
         )
 
 
 def live_jobs(patience_s: float = SQUEUE_PATIENCE_S) -> dict[str, str]:
-    """Job number -> state of our jobs in the queue; an array has its number once, whatever is left.
+    """Return the states of this user's queued and running jobs, by job ID.
 
-    Patient with a controller that does not answer. Raises `SlurmSilentError` in the end.
+    An array appears under its own ID as long as any of its tasks remains. If the controller does
+    not respond, retries for `patience_s` seconds and then raises `SlurmSilentError`.
     """
     # Without --all, jobs in hidden partitions would look finished.
     command = ["squeue", "--noheader", "--all", f"--user={getpass.getuser()}", "--format=%A %F %T"]
-    deadline, waited = time.monotonic() + patience_s, False
+    deadline = time.monotonic() + patience_s
+    warned = False
     while True:
         try:
-            answer = ask_slurm(command, timeout_s=min(60.0, max(patience_s, 1.0)))
+            result = ask_slurm(command, timeout_s=min(60.0, max(patience_s, 1.0)))
             break
         except FileNotFoundError:
             raise SlurmSilentError(
-                "squeue: no such program, expected a machine of the cluster"
+                "squeue: command not found. Run this on a machine of the Slurm cluster."
             ) from None
         except subprocess.SubprocessError as error:
             if time.monotonic() > deadline:
-                said = str(getattr(error, "stderr", None) or error).strip()
+                detail = " ".join(str(getattr(error, "stderr", None) or error).split())
                 raise SlurmSilentError(
-                    f"squeue has failed for {patience_s:.0f} s ({' '.join(said.split())}), expected a "
-                    "machine of the cluster, or SLURM_CONF to name its file"
+                    f"squeue has failed for {patience_s:.0f} s ({detail}). Run this on a machine "
+                    "of the Slurm cluster, or set SLURM_CONF to the cluster's slurm.conf."
                 ) from error
-            if not waited:
-                log.warning("squeue does not answer, it is asked for %.0f s more", patience_s)
-            waited = True
+            if not warned:
+                log.warning("squeue is not responding; retrying for up to %.0f s", patience_s)
+            warned = True
             time.sleep(min(WAIT_POLL_S, 1.0))
-    found: dict[str, str] = {}
-    for line in answer.stdout.splitlines():
+    states: dict[str, str] = {}
+    for line in result.stdout.splitlines():
         job, array, state = line.split()
-        running = state == "RUNNING" or found.get(array) == "RUNNING"
-        found |= {job: state, array: "RUNNING" if running else state}
-    return found
+        running = state == "RUNNING" or states.get(array) == "RUNNING"
+        states |= {job: state, array: "RUNNING" if running else state}
+    return states
 
 
 def settled_jobs(own: Set[str], patience_s: float) -> dict[str, str]:
-    """As `live_jobs`, once none of `own` is just ending: of such a job nobody knows whether it comes back."""
+    """Return `live_jobs` once none of the jobs in `own` is COMPLETING, or after `SETTLING_S`.
+
+    While a job is in that state, it is unknown whether it will be requeued.
+    """
     deadline = time.monotonic() + SETTLING_S
     while True:
         live = live_jobs(patience_s)
@@ -236,16 +257,16 @@ def array_room(qos: str | None, partition: str | None = None, account: str | Non
     That is MaxArraySize, or half of what the submit limits leave, because other stages follow.
     """
     size = int(slurm_settings().get("MaxArraySize", USUAL_ARRAY_SIZE)) - 1
-    left = [(maximum - used) // 2 for maximum, used in submit_limits(qos, partition, account)]
-    return max(1, min([size, *left]))
+    available = [(maximum - used) // 2 for maximum, used in submit_limits(qos, partition, account)]
+    return max(1, min([size, *available]))
 
 
 def submit_limits(
     qos: str | None, partition: str | None = None, account: str | None = None
 ) -> list[tuple[int, int]]:
-    """Return each submit limit that applies to such a job, with the number of jobs that count toward it.
+    """Return each submit limit for such a job, with the number of jobs that count toward it.
 
-    None stands for Slurm's default.
+    An argument of None stands for Slurm's default.
     """
     placement = Placement(partition=partition, account=account, qos=qos)
     return [
@@ -254,7 +275,7 @@ def submit_limits(
 
 
 def make_sacct_usable() -> None:
-    """Where accounting is off, put our stand-in for sacct first on PATH; submitit calls it."""
+    """Put our sacct replacement first on PATH if accounting is off, because submitit needs it."""
     command = ["sacct", "--noheader", "--parsable2", "--format=JobID", "--jobs=1"]
     try:
         ask_slurm(command)

@@ -1,3 +1,4 @@
+import re
 from pathlib import Path
 
 import pytest
@@ -17,13 +18,13 @@ def test_runs_and_exports_stay_below_the_allowed_roots(
     monkeypatch.setenv("MEGADISTILL_ROOTS", f"/nowhere:{tmp_path}")
     open_run(config, ())
     with pytest.raises(
-        ValueError, match=r"checkpoint\.export_dir: found /etc/model, expected a path"
+        ValueError, match=r"checkpoint\.export_dir: .*/etc/model.*MEGADISTILL_ROOTS"
     ):
         open_run(config, ["checkpoint.export_dir=/etc/model"])
-    with pytest.raises(ValueError, match=r"runs_dir: found .*expected a path below /nowhere"):
+    with pytest.raises(ValueError, match=r"runs_dir: .*/nowhere.*MEGADISTILL_ROOTS"):
         open_run(config, [f"runs_dir={tmp_path}/../elsewhere"])
     (tmp_path / "link").symlink_to("/etc")
-    with pytest.raises(ValueError, match="runs_dir: found"):
+    with pytest.raises(ValueError, match=r"runs_dir: .*MEGADISTILL_ROOTS"):
         open_run(config, [f"runs_dir={tmp_path}/link"])
     monkeypatch.delenv("MEGADISTILL_ROOTS")
     open_run(config, ["runs_dir=/anywhere"])
@@ -36,7 +37,7 @@ def test_the_directory_of_a_run_counts_not_where_its_configuration_would_have_it
         RunDir(tmp_path / name).create(make_config(runs_dir=str(tmp_path / "allowed")))
     monkeypatch.setenv("MEGADISTILL_ROOTS", str(tmp_path / "allowed"))
     open_run(tmp_path / "allowed", ())
-    with pytest.raises(ValueError, match=r"runs_dir: found .*/elsewhere, expected a path below"):
+    with pytest.raises(ValueError, match=r"runs_dir: .*/elsewhere.*MEGADISTILL_ROOTS"):
         open_run(tmp_path / "elsewhere", ())
 
 
@@ -44,9 +45,11 @@ def test_preparations_and_refinements_stay_there_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("MEGADISTILL_ROOTS", "/nowhere")
-    with pytest.raises(ValueError, match=r"runs_dir: found .*expected a path below /nowhere"):
+    with pytest.raises(ValueError, match=r"runs_dir: .*/nowhere.*MEGADISTILL_ROOTS"):
         begin(StagedConfig(name="staged", runs_dir=str(tmp_path)), "refine")
     recipe = "configs/prepare/nemotron_10k.yaml"
     assert run_cli("prepare", recipe, f"output_dir={tmp_path}") == 2
-    assert f"output_dir: found {tmp_path}, expected a path below" in capsys.readouterr().err
+    assert re.search(
+        rf"output_dir: .*{re.escape(str(tmp_path))}.*MEGADISTILL_ROOTS", capsys.readouterr().err
+    )
     assert list(tmp_path.iterdir()) == []

@@ -123,7 +123,7 @@ def test_a_heterogeneous_jobs_nodes_come_in_the_order_of_its_components(
     assert (found.host, found.second_component) == ("a1", 1)
     with pytest.raises(ValueError, match=r"srun --het-group=0,1"):
         slurm_context({**HETEROGENEOUS, "SLURM_NNODES": "2"})
-    with pytest.raises(ValueError, match="SLURM_HET_SIZE: found 3 components, expected 2"):
+    with pytest.raises(ValueError, match=r"SLURM_HET_SIZE: \D*3"):
         slurm_context({**HETEROGENEOUS, "SLURM_HET_SIZE": "3"})
 
 
@@ -134,7 +134,7 @@ def test_in_a_container_the_job_script_stands_in_for_scontrol(
     monkeypatch.setenv("SLURM_JOB_NODELIST", SLURM["SLURM_JOB_NODELIST"])
     monkeypatch.setenv("MEGADISTILL_HOSTS", "n1,n2")
     assert slurm_context(SLURM).hosts == ("n1", "n2")
-    assert requeue("41") == "found no scontrol here and no MEGADISTILL_REQUEUE from the job script"
+    assert re.search("scontrol.*MEGADISTILL_REQUEUE", requeue("41"))
     monkeypatch.setenv("MEGADISTILL_REQUEUE", str(tmp_path / "wanted"))
     assert requeue("41") is None
     assert (tmp_path / "wanted").exists()
@@ -147,9 +147,9 @@ def test_a_task_of_an_array_is_requeued_alone() -> None:
 
 
 def test_a_place_outside_srun_or_beside_another_task_is_refused() -> None:
-    with pytest.raises(ValueError, match="SLURM_STEP_ID: not set"):
+    with pytest.raises(ValueError, match=r"SLURM_STEP_ID: .*srun"):
         slurm_context({"SLURM_JOB_ID": "41"})
-    with pytest.raises(ValueError, match="SLURM_LOCALID: found 1, expected one task a node"):
+    with pytest.raises(ValueError, match=r"SLURM_LOCALID: \D*1.*--ntasks-per-node=1"):
         slurm_context({**SLURM, "SLURM_LOCALID": "1"})
 
 
@@ -166,7 +166,7 @@ PLAN = layout(make_config(parallel={"dp": 2}), 2, 0)
 
 def test_the_other_nodes_find_the_launch_of_node_0_and_no_older_one(run: RunDir) -> None:
     old = begin_launch(run, context(0, "before"), PLAN)
-    with pytest.raises(RuntimeError, match=r"node 1 \(beta\): waited 0 s for node 0 \(alph"):
+    with pytest.raises(RuntimeError, match=r"node 1 \(beta\): .*0 s .*node 0 \(alph"):
         await_launch(run, context(1), timeout_s=0.2)
     launch = begin_launch(run, context(0), PLAN)
     assert await_launch(run, context(1), timeout_s=0.2) == launch
@@ -195,7 +195,7 @@ def test_a_run_has_one_owner_at_a_time(run: RunDir) -> None:
     begin_launch(run, context(0), PLAN)
     with (
         sole_owner(run, wait_s=0),
-        pytest.raises(ValueError, match="found launch now at work on this run, expected none"),
+        pytest.raises(ValueError, match=r"in use .*launch now"),
         sole_owner(run, wait_s=0.1),
     ):
         pass
@@ -204,14 +204,14 @@ def test_a_run_has_one_owner_at_a_time(run: RunDir) -> None:
 
 
 def test_a_run_at_work_cannot_be_submitted_by_its_directory_either(run: RunDir) -> None:
-    with sole_owner(run, wait_s=0), pytest.raises(ValueError, match="at work on this run"):
+    with sole_owner(run, wait_s=0), pytest.raises(ValueError, match="in use"):
         create_run(run, run.load_config())
 
 
 def test_a_restart_beyond_max_attempts_is_refused() -> None:
     config = make_config(cluster={"max_attempts": 2})
     check_restarts(config, replace(context(0), restarts=2))
-    with pytest.raises(ValueError, match=r"cluster\.max_attempts: found restart 3 of job None"):
+    with pytest.raises(ValueError, match=r"cluster\.max_attempts: .*restart 3"):
         check_restarts(config, replace(context(0), restarts=3))
 
 
@@ -243,7 +243,7 @@ def test_a_pause_of_all_nodes_is_nobodys_silence(
     leading.post(Heartbeat(), every_s=0)
     while (end := follower.outcome(following.heartbeat)) is None:
         now += 1.0
-    assert end.message == "node 0 (alpha) has shown no sign of life for 121 s"
+    assert re.match(r"node 0 \(alpha\) .*heartbeat.* 121 s", end.message)
 
 
 def test_the_earliest_failure_of_all_nodes_is_the_cause(attempt: Attempt) -> None:
@@ -256,12 +256,12 @@ def test_the_earliest_failure_of_all_nodes_is_the_cause(attempt: Attempt) -> Non
 
 def test_a_node_that_never_appears_is_given_up(attempt: Attempt) -> None:
     said = attempt.until(Heartbeat()).message
-    assert re.fullmatch(r"node 1 \(beta\) has not appeared within \d+ s", said)
+    assert re.fullmatch(r"node 1 \(beta\) .*start.* \d+ s", said)
 
 
 def test_a_node_that_stops_changing_its_notice_is_given_up(attempt: Attempt) -> None:
     attempt.theirs.post(Heartbeat(), every_s=0)
-    assert "node 1 (beta) has shown no sign of life" in attempt.until(Heartbeat()).message
+    assert re.match(r"node 1 \(beta\) .*heartbeat", attempt.until(Heartbeat()).message)
 
 
 def test_trainers_that_do_not_end_with_the_others_are_a_failure(
@@ -270,14 +270,14 @@ def test_trainers_that_do_not_end_with_the_others_are_a_failure(
     attempt.referee.timeouts = replace(QUICK, silence_s=60)
     attempt.theirs.post(Heartbeat(), every_s=0)
     end = attempt.until(Heartbeat(state="done"))
-    assert end.message.startswith("node 1 (beta) has trainers that do not end")
+    assert re.match(r"node 1 \(beta\) .*trainers.*other nodes", end.message)
 
 
 def test_trainers_that_ignore_a_stop_request_are_a_failure(run: RunDir, attempt: Attempt) -> None:
     attempt.referee.timeouts = replace(QUICK, silence_s=60)
     attempt.theirs.post(Heartbeat(stop="SIGUSR1"), every_s=0)
     end = attempt.until(Heartbeat())
-    assert end.message.startswith("node 0 (alpha) has trainers that have not ended 0 s after")
+    assert re.match(r"node 0 \(alpha\) .*trainers.* 0 s .*stop", end.message)
     assert run.stop_file.read_text() == "SIGUSR1"
 
 
@@ -304,4 +304,4 @@ def test_a_member_gives_up_without_node_0(tmp_path: Path) -> None:
     time.sleep(QUICK.silence_s + 0.1)
     end = member.outcome(Heartbeat())
     assert end is not None
-    assert end.message.startswith("node 0 (alpha) has shown no sign of life")
+    assert re.match(r"node 0 \(alpha\) .*heartbeat", end.message)

@@ -127,7 +127,7 @@ def test_a_trainer_that_hangs_is_seen_though_its_node_lives(
         os.utime(file, (time.time() - quiet_s,) * 2)
     found, why = run_state(run)
     assert found == state
-    assert ("its trainers wrote nothing for" in why) == (state == "silent")
+    assert ("trainers" in why) == (state == "silent")
 
 
 def test_what_earlier_attempts_ended_by_is_kept_when_the_next_begins(run: RunDir) -> None:

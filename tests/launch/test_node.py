@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -213,7 +214,7 @@ def test_too_few_gpus_on_offer_are_refused_by_key(job: Job) -> None:
     job.start(CUDA_VISIBLE_DEVICES="3,4")
     code, output = job.finish()
     assert code == 1
-    assert "cluster.gpus_per_node: found a role on GPU 3, but this node offers the job 2" in output
+    assert re.search(r"cluster\.gpus_per_node: .*GPU 3\D*2", output)
 
 
 def test_a_crash_names_the_culprit_and_ends_the_others(job: Job) -> None:
@@ -254,7 +255,7 @@ def test_trainers_that_leave_before_the_end_are_a_failure(job: Job) -> None:
     job.start()
     code, output = job.finish()
     assert code == 1
-    assert "ended with exit code 0 at step 0 of ?, expected the run to be done" in output
+    assert "exit code 0 at step 0 of ?" in output
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
@@ -352,7 +353,7 @@ def test_a_node_that_falls_silent_is_given_up(job: Job, silent: int) -> None:
     job.nodes[silent].send_signal(signal.SIGSTOP)
     code, output = job.finish(1 - silent)
     assert code == 1
-    assert f"node {silent} (127.0.0.1) has shown no sign of life for" in output
+    assert re.search(rf"node {silent} \(127\.0\.0\.1\) .*no heartbeat", output)
     job.nodes[silent].send_signal(signal.SIGCONT)
     assert job.finish(silent)[0] == 1
     assert not any(is_alive(pid) for pid in pids)
@@ -366,7 +367,7 @@ def test_two_jobs_cannot_work_on_one_run(job: Job) -> None:
     job.start()
     code, output = job.finish(1)
     assert code == 1
-    assert "at work on this run, expected none" in output
+    assert "run is in use" in output
     assert job.nodes[0].poll() is None
 
 
@@ -380,8 +381,8 @@ def test_a_start_that_is_refused_leaves_the_run_as_it_is(job: Job) -> None:
     job.start()
     code, output = job.finish(1)
     assert code == 1
-    assert "at work on this run, expected none" in output
-    with pytest.raises(ValueError, match="at work on this run, expected none"):
+    assert "run is in use" in output
+    with pytest.raises(ValueError, match="run is in use"):
         create_run(job.run, load(RunConfig, job.config))
     assert job.run.config_file.read_text() == before
 
@@ -412,7 +413,7 @@ def test_a_run_that_is_deleted_while_at_work_ends_with_one_line(job: Job) -> Non
     job.run.path.rename(job.directory / "gone")
     code, output = job.finish()
     assert code == 1
-    assert output.endswith(f"ValueError: {job.run.path}: deleted while the run was at work\n")
+    assert re.search(rf"ValueError: {re.escape(str(job.run.path))}: .*deleted.*\n\Z", output)
     assert not any(is_alive(pid) for pid in pids)
 
 

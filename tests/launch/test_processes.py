@@ -1,4 +1,5 @@
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -111,7 +112,7 @@ def test_a_process_that_outlives_sigkill_is_given_up(
         patch.setattr(processes, "kill_group", lambda *_: None)
         patch.setattr(processes, "UNKILLABLE_S", 0.1)
         running.end(grace_s=0.1)
-    assert "engine-0: still alive 0 s after SIGKILL, given up" in capsys.readouterr().out
+    assert re.search("engine-0: .* 0 s .*SIGKILL", capsys.readouterr().out)
     process.kill()
     assert running.next_exit(10) is None
     process.wait()

@@ -11,5 +11,5 @@ from megadistill.rundir import RunDir
 
 def test_a_run_that_ends_too_soon_is_an_error_that_the_command_line_shows(tmp_path: Path) -> None:
     begun = Trial(run=RunDir(tmp_path), process=subprocess.Popen(["false"]))
-    with pytest.raises(ValueError, match="ended with exit code 1, sooner than expected"):
+    with pytest.raises(ValueError, match=r"exit code 1\b"):
         begun.until(lambda: False)

@@ -1,1 +1,1 @@
-"""The code that runs on each node of a job: it starts, watches and stops the processes."""
+"""The code that runs on each node of a job: it starts, monitors and stops the processes."""

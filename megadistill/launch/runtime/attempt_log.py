@@ -1,7 +1,7 @@
-"""How the attempts of a run ended: a line for each in state/attempts.jsonl.
+"""The log of how each attempt of a run ended, in state/attempts.jsonl.
 
-A failed attempt has its line when it ends: the same error at the same step is not worth another. The
-others have theirs when the next begins.
+A failed attempt is recorded as soon as it ends, so that a repeat of the same error at the same step
+is not retried. Other attempts are recorded when the next one starts.
 """
 
 import json
@@ -17,7 +17,7 @@ from megadistill.support.json_files import as_kind, read_json_lines
 
 LOST = "it was requeued, or its job was lost"
 KEPT_S = 3600.0
-"""For so long the files by which the nodes of an attempt met are kept: one may still read them."""
+"""How long an old attempt's heartbeat files are kept, since a node may still be reading them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,20 +26,20 @@ class Attempt:
 
     attempt: int
     status: str
-    """`done`, `stopped`, `failed`, `under way`, or `interrupted`: it left no outcome."""
+    """`done`, `stopped`, `failed`, `under way`, or `interrupted` if it recorded no outcome."""
     message: str
     step: int | None = None
-    """Steps the run had taken when it ended."""
+    """Number of steps that the run had completed when the attempt ended."""
     error: str = ""
-    """Of a failed one the culprit and its last line, without what differs each time."""
+    """Signature of the failure, from `error_text`; empty unless the attempt failed."""
     detail: str = ""
-    """The culprit's last lines."""
+    """The last log lines of the process that failed."""
 
 
 def note_failure(run: RunDir, attempt: int, failure: Failure) -> Attempt | None:
-    """Keep a failed attempt; the one before it when that was the same error at the same step."""
-    past = [one for one in read_ended(run).values() if one.error]
-    now = Attempt(
+    """Record a failed attempt; return the previous failure if it had the same error and step."""
+    failures = [entry for entry in read_ended(run).values() if entry.error]
+    current = Attempt(
         attempt=attempt,
         status="failed",
         message=failure.what,
@@ -48,56 +48,61 @@ def note_failure(run: RunDir, attempt: int, failure: Failure) -> Attempt | None:
         detail=failure.detail,
     )
     try:
-        _append(run, now)
+        _append(run, current)
     except OSError as error:
-        if error.errno not in NO_SPACE:  # then only cluster.max_attempts bounds the attempts
+        # On a full disk, only cluster.max_attempts limits the number of attempts.
+        if error.errno not in NO_SPACE:
             raise
-    if past and (past[-1].step, past[-1].error) == (now.step, now.error):
-        return past[-1]
+    if failures and (failures[-1].step, failures[-1].error) == (current.step, current.error):
+        return failures[-1]
     return None
 
 
 def close_attempts(run: RunDir, attempt: int) -> None:
-    """Note how the attempts before this one ended, and delete the files of old ones."""
+    """Record how the attempts before `attempt` ended, and delete old heartbeat files."""
     ended = read_ended(run)
     for number in attempt_numbers(run):
         directory = attempt_directory(run, number)
         if number not in ended:
             _append(run, left_by(run, number))
-        # A node of a lost job may still write: its temporary files come and go.
+        # A node of a lost job may still be writing, so skip its short-lived temporary files.
         newest = max(file.stat().st_mtime for file in [directory, *directory.glob("*.json")])
         if number < attempt - 1 and time.time() - newest > KEPT_S:
             shutil.rmtree(directory)
 
 
 def read_ended(run: RunDir) -> dict[int, Attempt]:
-    """Attempt -> how it ended, of those that are noted."""
+    """Return the recorded attempts by number."""
     rows = read_json_lines(_file(run))
     return {row["attempt"]: as_kind(Attempt, row, _file(run)) for row in rows}
 
 
 def attempt_numbers(run: RunDir) -> list[int]:
-    """Of those whose nodes' files are there still."""
-    found = (run.path / "control").glob("attempt-*")
-    return sorted(int(directory.name.removeprefix("attempt-")) for directory in found)
+    """Return the numbers of the attempts whose heartbeat directories still exist."""
+    directories = (run.path / "control").glob("attempt-*")
+    return sorted(int(directory.name.removeprefix("attempt-")) for directory in directories)
 
 
 def error_text(failure: Failure) -> str:
-    """What two failures of one kind have in common: no numbers, and no place but a lost node's name."""
-    what = re.sub(r" on node \d+ \([^)]*\)", "", failure.what)
-    lost = re.match(r"node \d+ \([^)]*\)", what)
-    last = [line for line in failure.detail.splitlines() if line.strip()][-1:]
-    text = re.sub(r"0x[0-9a-f]+|\d+", "#", " | ".join([what, *last]))
-    return f"{lost[0]}: {text}" if lost else text
+    """Build a signature that is equal for repeats of one failure.
+
+    It consists of the summary and the last log line, without numbers or the node on which a role
+    ran. A lost node's name is kept, because losing another node is a different failure.
+    """
+    summary = re.sub(r" on node \d+ \([^)]*\)", "", failure.what)
+    lost_node = re.match(r"node \d+ \([^)]*\)", summary)
+    last_line = [line for line in failure.detail.splitlines() if line.strip()][-1:]
+    text = re.sub(r"0x[0-9a-f]+|\d+", "#", " | ".join([summary, *last_line]))
+    return f"{lost_node[0]}: {text}" if lost_node else text
 
 
 def left_by(run: RunDir, attempt: int) -> Attempt:
-    """How an attempt ended: by node 0's outcome, or as one that left none."""
+    """Reconstruct how an attempt ended from node 0's outcome, or else from the last heartbeats."""
     heartbeats = Heartbeats(directory=attempt_directory(run, attempt), node=0)
     end = heartbeats.read_outcome()
     files = sorted(heartbeats.directory.glob("node-*.json"))
-    last = [heartbeats.read(int(file.stem.removeprefix("node-"))) for file in files]
-    reasons = [beat.stop for beat in last if beat and beat.stop]
+    last_beats = [heartbeats.read(int(file.stem.removeprefix("node-"))) for file in files]
+    reasons = [beat.stop for beat in last_beats if beat and beat.stop]
     return Attempt(
         attempt=attempt,
         status=end.status if end else "interrupted",

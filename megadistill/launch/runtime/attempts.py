@@ -1,6 +1,7 @@
-"""The attempts of a run, why each ended, and whether its nodes are alive now.
+"""The status of a run: its attempts, why each one ended, and whether its nodes are alive.
 
-Everything is read from the run directory; a file that is not there yet says nothing.
+Apart from the state of a queued job, everything is read from the run directory. Files that do not
+exist yet are not an error.
 """
 
 import re
@@ -24,9 +25,11 @@ from megadistill.rundir import RunDir
 from megadistill.support.json_files import read_as, read_json
 
 SILENT_S = 120.0
-"""Without a sign of life for as long, a node is shown as silent."""
-STEP_PATIENCE_S, START_PATIENCE_S = 600.0, 1800.0
-"""Without a word of its trainers for as long, a run is shown as silent, though its nodes live."""
+"""A node is shown as silent after this long without a heartbeat."""
+STEP_PATIENCE_S = 600.0
+"""Minimum time without trainer output after which a run with live nodes is shown as silent."""
+START_PATIENCE_S = 1800.0
+"""The same limit before the attempt has completed a step."""
 LAST_STEPS = 5
 SQUEUE_TIMEOUT_S = 5
 QUEUE_EVERY_S = 10.0
@@ -46,19 +49,20 @@ State = Literal[
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSign:
-    """A node of the latest attempt: what it runs and when it was last heard of."""
+    """The status of one node of the latest attempt: its roles and its last heartbeat."""
 
     node: int
     host: str
     roles: str
     state: str
     age_s: float | None
-    """Since its last sign of life; None before the first."""
+    """Seconds since its last heartbeat; None before the first."""
 
 
 def read_attempts(run: RunDir) -> list[Attempt]:
-    """Every attempt, oldest first."""
-    ended, latest = read_ended(run), _latest_attempt(run)
+    """Return every attempt, oldest first."""
+    ended = read_ended(run)
+    latest = _latest_attempt(run)
     known = {*range(run.num_attempts), *ended, *last_writes(run), *attempt_numbers(run)}
     under_way = {latest} if latest is not None and _outcome(run, latest) is None else set()
     return [
@@ -70,13 +74,15 @@ def read_attempts(run: RunDir) -> list[Attempt]:
 
 
 def run_state(run: RunDir) -> tuple[State, str]:
-    """Where the run stands, and a word on why."""
+    """Return the state of the run and a short explanation."""
     if run.read_progress().done:
         return "done", ""
     attempt = _latest_attempt(run)
     if attempt is None:
-        found = queue_state(run)
-        return ("queued" if found and "RUNNING" not in found else "not started"), found
+        queue_status = queue_state(run)
+        return (
+            "queued" if queue_status and "RUNNING" not in queue_status else "not started"
+        ), queue_status
     end = _outcome(run, attempt)
     if end:
         state: State = "failed" if end.status == "failed" else "stopped"
@@ -84,39 +90,43 @@ def run_state(run: RunDir) -> tuple[State, str]:
     ages = [node.age_s for node in read_nodes(run) if node.age_s is not None]
     if ages and min(ages) > SILENT_S:
         queued = queue_state(run)
-        silent = f"no sign of life for {min(ages):.0f} s"
+        silent = f"no heartbeat for {min(ages):.0f} s"
         return ("queued", f"{silent}; {queued}") if queued else ("silent", silent)
     if run.stop_file.exists():
         return "stopping", run.stop_file.read_text()
     began = _modified(launch_file(run)) or 0.0
     has_begun = run.read_progress().updated >= began
     quiet = time.time() - max(last_sign(run), began)
-    if quiet > _patience_s(run, has_begun):
+    if quiet > _silence_limit_s(run, has_begun):
         return "silent", f"its nodes are alive, but its trainers wrote nothing for {quiet:.0f} s"
     return ("running" if has_begun else "starting"), f"attempt {attempt}"
 
 
 def last_sign(run: RunDir) -> float:
-    """When a trainer last wrote, to its log, the metrics or the progress; 0 before that."""
+    """Return when a trainer last wrote to its log, the metrics or the progress; 0 if never."""
     logs = (run.path / "logs").glob("trainer-*.log")
     files = [run.progress_file, run.metrics_file, *logs]
     return max(_modified(file) or 0.0 for file in files)
 
 
-def _patience_s(run: RunDir, has_begun: bool) -> float:
-    """So long may trainers write nothing: some steps, of which none is short."""
-    last = read_metrics(run.metrics_file)[-LAST_STEPS:] if has_begun else []
-    times = [row["time/step"] + row.get("time/evaluate", 0.0) for row in last if "time/step" in row]
+def _silence_limit_s(run: RunDir, has_begun: bool) -> float:
+    """Return how long trainers may write nothing: several times the slowest recent step."""
+    recent_rows = read_metrics(run.metrics_file)[-LAST_STEPS:] if has_begun else []
+    times = [
+        row["time/step"] + row.get("time/evaluate", 0.0)
+        for row in recent_rows
+        if "time/step" in row
+    ]
     return max(STEP_PATIENCE_S, LAST_STEPS * max(times)) if times else START_PATIENCE_S
 
 
 def read_nodes(run: RunDir) -> list[NodeSign]:
-    """The nodes of the latest attempt; none before the first."""
+    """Return the nodes of the latest attempt; empty before the first attempt."""
     launch = read_as(Launch, launch_file(run))
     if launch is None:
         return []
     heartbeats = Heartbeats(directory=attempt_directory(run, launch.attempt), node=0)
-    signs = []
+    nodes = []
     for node, (host, roles) in enumerate(zip(launch.hosts, launch.roles, strict=True)):
         heartbeat = heartbeats.read(node)
         written = _modified(heartbeats.heartbeat_file(node))
@@ -124,48 +134,50 @@ def read_nodes(run: RunDir) -> list[NodeSign]:
         state: str = heartbeat.state if heartbeat else "not there yet"
         if state == "running" and age is not None and age > SILENT_S:
             state = "silent"
-        signs.append(NodeSign(node=node, host=host, roles=roles, state=state, age_s=age))
-    return signs
+        nodes.append(NodeSign(node=node, host=host, roles=roles, state=state, age_s=age))
+    return nodes
 
 
 def last_error(run: RunDir) -> str | None:
-    """The reason of the newest failed attempt, with what is known of it."""
+    """Describe the most recent failed attempt in one line, or return None if none has failed."""
     failed = [attempt for attempt in read_attempts(run) if attempt.status == "failed"]
     if not failed:
         return None
     newest = failed[-1]
-    at = "" if newest.step is None else f" at step {newest.step}"
-    last = [line for line in newest.detail.splitlines() if line.strip()][-1:]
-    return ": ".join([f"attempt {newest.attempt}{at}", newest.message, *last])
+    at_step = "" if newest.step is None else f" at step {newest.step}"
+    last_line = [line for line in newest.detail.splitlines() if line.strip()][-1:]
+    return ": ".join([f"attempt {newest.attempt}{at_step}", newest.message, *last_line])
 
 
 def queue_state(run: RunDir) -> str:
-    """What Slurm's queue says of the run's newest job until that has begun an attempt."""
+    """Describe the Slurm state of the run's newest job; empty unless it has yet to start."""
     job, has_begun = _newest_job(run)
     if job == 0:
         return ""
-    found = _ask_queue(job, int(time.monotonic() / QUEUE_EVERY_S))
-    waits = ("PENDING", "CONFIGURING", "REQUEUE", *(() if has_begun else ("RUNNING",)))
-    return f"job {job} is {found}" if found.startswith(waits) else ""
+    state = _ask_queue(job, int(time.monotonic() / QUEUE_EVERY_S))
+    waiting_states = ["PENDING", "CONFIGURING", "REQUEUE"]
+    if not has_begun:
+        waiting_states.append("RUNNING")
+    return f"job {job} is {state}" if state.startswith(tuple(waiting_states)) else ""
 
 
 @lru_cache(maxsize=1)
-def _ask_queue(job: int, moment: int) -> str:
-    """What Slurm says of a job; `moment` is another when it is time to ask again."""
+def _ask_queue(job: int, time_bucket: int) -> str:
+    """Return a job's state and reason from squeue. A new `time_bucket` invalidates the cache."""
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%T (%r)"]
     return answer_of(command, SQUEUE_TIMEOUT_S).partition("\n")[0].strip()
 
 
 def _newest_job(run: RunDir) -> tuple[int, bool]:
-    """Slurm's number of the newest job known to the run, 0 without one; whether it was seen at work."""
+    """Return the ID of the run's newest job (0 if none) and whether it has started an attempt."""
     submitted = (run.path / "jobs").glob("*/*_submitted.pkl")
-    # By the files' own times: folders are named by the clocks of those who submitted.
-    last = max(submitted, key=lambda file: file.stat().st_mtime, default=None)
-    waiting = int(last.name.split("_")[0]) if last else 0
+    # Order by modification time, because folder names come from the clocks of the submitting hosts.
+    newest = max(submitted, key=lambda file: file.stat().st_mtime, default=None)
+    submitted_job = int(newest.name.split("_")[0]) if newest else 0
     launch = read_json(launch_file(run)) or {}
     launched = re.match(r"(\d+)-", str(launch.get("launch_id")))
-    working = int(launched[1]) if launched else 0
-    return max(waiting, working), working >= waiting
+    launched_job = int(launched[1]) if launched else 0
+    return max(submitted_job, launched_job), launched_job >= submitted_job
 
 
 def _latest_attempt(run: RunDir) -> int | None:
@@ -177,7 +189,7 @@ def _outcome(run: RunDir, attempt: int) -> AttemptOutcome | None:
 
 
 def last_writes(run: RunDir) -> dict[int, float]:
-    """Attempt -> when the last of its logs was written to."""
+    """Return, for each attempt, when any of its logs was last written."""
     times: dict[int, float] = {}
     for file in (run.path / "logs").glob("*.log"):
         number = file.suffixes[-2].removeprefix(".") if len(file.suffixes) > 1 else ""

@@ -1,11 +1,12 @@
-"""Heartbeats: small files in the run directory by which the nodes of an attempt know of each other.
+"""Heartbeats: small files in the run directory through which the nodes of an attempt coordinate.
 
-    control/lock                 held by node 0 as long as it works on the run
-    control/launch.json          what node 0 decided; the others wait for the one of their launch
-    control/attempt-2/node-1.json  rewritten by node 1 every few seconds: a sign of life and its state
-    control/attempt-2/ended.json   node 0's outcome, after which every node ends
+    control/lock                   held by node 0 while it works on the run
+    control/launch.json            node 0's launch parameters, which the other nodes wait for
+    control/attempt-2/node-1.json  node 1's heartbeat and state, rewritten every few seconds
+    control/attempt-2/ended.json   the outcome that node 0 declares, after which every node exits
 
-Each file has one writer. Nothing compares clocks: a node is silent when its file stops changing.
+Each file has one writer. Clocks are never compared between nodes: a node counts as silent when its
+file stops changing.
 """
 
 import errno
@@ -26,64 +27,68 @@ from megadistill.support.json_files import Kind, read_as, read_json
 from megadistill.support.locks import held_lock
 
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
-"""The run directory is full. What a node says of itself must not fail by it: the roles' own errors
-name the cause, and node 0 still has to requeue the job."""
+"""Errors of a full disk. They must not crash the node process: the roles' own errors report the
+cause, and node 0 still has to requeue the job.
+"""
 
 LONGEST_LOOK_S = 5.0
-"""Of the time between two looks at another node this much may count as its silence: when the file system
-hangs, or the job is suspended, every node stands still, and the first to go on must not blame the others."""
+"""The most that one polling interval adds to another node's silence.
+
+When the file system hangs or the job is suspended, all nodes pause together, and the first to
+resume must not blame the others.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
-    """Why an attempt cannot go on."""
+    """The reason why an attempt cannot continue."""
 
     node: int
-    """Where it was noticed."""
+    """The node on which the failure was detected."""
     what: str
-    """One line that names the culprit."""
+    """A one-line summary that names the process or node that failed."""
     when: float = field(default_factory=time.time)
-    """Seconds since the epoch; the earliest failure of all nodes is taken for the cause."""
+    """Seconds since the epoch. The earliest failure on any node is treated as the root cause."""
     detail: str = ""
-    """The last lines of the culprit's log."""
+    """The last log lines of the process that failed."""
 
     def outcome(self) -> "AttemptOutcome":
-        """Of an attempt that fails by it."""
+        """Return the outcome of an attempt that ends with this failure."""
         return AttemptOutcome(status="failed", message=self.what, failure=self)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat:
-    """What a node says of itself."""
+    """The state that a node reports about itself."""
 
     beat: int = 0
-    """Grows with every write."""
+    """A counter that increases with every write."""
     state: Literal["running", "done", "failed"] = "running"
-    """`done`: all trainers of this node ended well."""
+    """`done` means that all trainers on this node exited successfully."""
     stop: str | None = None
-    """Why this node was asked to have the run saved and ended."""
+    """The reason, if this node was asked to checkpoint and stop the run."""
     failure: Failure | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AttemptOutcome:
-    """What node 0 declares of the attempt."""
+    """The result of an attempt, as declared by node 0."""
 
     status: Literal["done", "stopped", "failed"]
     message: str
     failure: Failure | None = None
-    """The culprit of a failed attempt."""
+    """The root cause, if the attempt failed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seen:
-    """What this node last saw of another's heartbeat."""
+    """This node's last observation of another node's heartbeat."""
 
     beat: int
     silent_s: float
-    """For how long it has been that beat."""
+    """Seconds for which `beat` has not changed."""
     looked: float
-    """When, by our monotonic clock."""
+    """Time of the observation, on this node's monotonic clock."""
 
 
 @dataclass(slots=True)
@@ -97,19 +102,20 @@ class Heartbeats:
     _seen: dict[int, Seen] = field(default_factory=dict)
 
     def post(self, heartbeat: Heartbeat, every_s: float) -> None:
-        """Write our heartbeat when it says something new, or when the last is `every_s` old."""
+        """Write this node's heartbeat if it has changed or the last write is `every_s` old."""
         if heartbeat == self.heartbeat and time.monotonic() - self._written < every_s:
             return
         self.heartbeat = replace(heartbeat, beat=self.heartbeat.beat + 1)
         written = self._replace(self.heartbeat_file(self.node), asdict(self.heartbeat))
-        self._written = time.monotonic() if written else 0.0  # tried again at the next look
+        self._written = time.monotonic() if written else 0.0  # 0 retries at the next poll.
 
     def read(self, node: int) -> Heartbeat | None:
-        """Another node's latest heartbeat; None before its first."""
+        """Return a node's latest heartbeat, or None before its first."""
         heartbeat = self._read(Heartbeat, self.heartbeat_file(node))
         if heartbeat is None:
             return None
-        now, last = time.monotonic(), self._seen.get(node)
+        now = time.monotonic()
+        last = self._seen.get(node)
         silent_s = 0.0
         if last is not None and last.beat == heartbeat.beat:
             silent_s = last.silent_s + min(now - last.looked, LONGEST_LOOK_S)
@@ -117,7 +123,7 @@ class Heartbeats:
         return heartbeat
 
     def silent_s(self, node: int) -> float | None:
-        """For how long `read` has found the node's heartbeat unchanged; None when it has never been there."""
+        """Return how long `read` has seen the node's heartbeat unchanged; None if it saw none."""
         return self._seen[node].silent_s if node in self._seen else None
 
     def declare_outcome(self, end: AttemptOutcome) -> None:
@@ -127,16 +133,17 @@ class Heartbeats:
         return self._read(AttemptOutcome, self.outcome_file)
 
     def _read(self, kind: type[Kind], file: Path) -> Kind | None:
-        """None, too, for what a machine took along when it went down, since nothing here is flushed."""
+        """Read a file, treating a corrupt one as missing: a crash can truncate unsynced files."""
         try:
             return read_as(kind, file)
         except ValueError:
             return None
 
     def _replace(self, file: Path, values: dict[str, Any]) -> bool:
-        """False when the disk is full: the node then falls silent, and the others end without it.
+        """Replace a file atomically; return False if the disk is full.
 
-        Not flushed to the disk: it need not survive a crash, and a busy disk takes a minute.
+        The node then appears silent, and the others end the attempt without it. There is no fsync,
+        because the file need not survive a crash and a busy disk can take a minute.
         """
         try:
             write_atomic(file, json.dumps(values), sync=False)
@@ -155,18 +162,18 @@ class Heartbeats:
 
 
 def attempt_directory(run: RunDir, attempt: int) -> Path:
-    """Where the nodes of an attempt meet."""
+    """Return the directory that holds an attempt's heartbeats and outcome."""
     return run.path / "control" / f"attempt-{attempt}"
 
 
 def own_launch(run: RunDir, context: NodeContext) -> Launch | None:
-    """Return the launch that node 0 of this job has begun, or None if it has not."""
+    """Return the launch that node 0 of this job has started, or None if it has not."""
     launch = read_as(Launch, launch_file(run))
     return launch if launch is not None and launch.launch_id == context.launch_id else None
 
 
 def await_launch(run: RunDir, context: NodeContext, timeout_s: float) -> Launch:
-    """Wait until node 0 of this job begins its launch."""
+    """Wait until node 0 of this job starts its launch."""
     launch = join_launch(run, context, timeout_s, lambda: False)
     assert launch is not None
     return launch
@@ -175,10 +182,10 @@ def await_launch(run: RunDir, context: NodeContext, timeout_s: float) -> Launch:
 def join_launch(
     run: RunDir, context: NodeContext, timeout_s: float, is_done: Callable[[], bool]
 ) -> Launch | None:
-    """Wait until node 0 of this job begins its launch; None if the run is done and it will not."""
+    """Wait until node 0 of this job starts its launch; return None if the run is already done."""
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
-        # In this order: a launch that has finished the run was written before, so it cannot be missed.
+        # The order matters. A launch is written before it finishes the run, so it cannot be missed.
         done = is_done()
         launch = own_launch(run, context)
         if launch is not None or done:
@@ -186,35 +193,36 @@ def join_launch(
         time.sleep(0.1)
     raise RuntimeError(
         f"node {context.node} ({context.host}): waited {timeout_s:.0f} s for node 0 "
-        f"({context.hosts[0]}) to begin launch {context.launch_id} in {launch_file(run)}; "
-        "is the run directory on a file system that all nodes share?"
+        f"({context.hosts[0]}) to write launch {context.launch_id} to {launch_file(run)}. "
+        "Check that the run directory is on a file system that all nodes share."
     )
 
 
 def launch_file(run: RunDir) -> Path:
-    """Where node 0 writes its `Launch`."""
+    """Return the file to which node 0 writes its `Launch`."""
     return run.path / "control" / "launch.json"
 
 
 def create_run(run: RunDir, config: RunConfig) -> None:
-    """Create a run that is submitted, or change its settings, unless somebody is at work on it."""
+    """Create a run for submission, or update its config. Raises `ValueError` if it is running."""
     with sole_owner(run, wait_s=0.0):
         run.create(config)
 
 
 @contextmanager
 def sole_owner(run: RunDir, wait_s: float) -> Iterator[None]:
-    """Node 0: hold the run's lock, so that two jobs cannot work on one run directory.
+    """Hold the run's lock on node 0, so that two jobs cannot use the same run directory.
 
-    A predecessor that is just dying is waited for.
+    Waits up to `wait_s` seconds for a previous owner that is still shutting down.
     """
     run.make_directories()
 
     def busy() -> str:
         values = read_json(launch_file(run)) or {}
+        owner = f"launch {values['launch_id']}" if "launch_id" in values else "another process"
         return (
-            f"{run.path}: found launch {values.get('launch_id', 'of another process')} at "
-            "work on this run, expected none; wait for it, cancel it, or change `name`"
+            f"{run.path}: this run is in use by {owner}. "
+            "Wait for it to finish, cancel it, or change `name`."
         )
 
     with held_lock(run.path / "control" / "lock", wait_s, busy):

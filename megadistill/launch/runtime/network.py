@@ -1,8 +1,9 @@
-"""The address at which the other nodes of a job reach this one.
+"""Selection of the address at which the other nodes of a job reach this one.
 
-A node's own name is a poor guide: on a multi-homed node it may resolve to a management network, and many
-distributions map it to a loopback address. So each node uses the source address of its route to another node of
-the job, and publishes that address instead of its name. GLOO_SOCKET_IFNAME overrides the choice.
+A node's own name is a poor guide: on a multi-homed node it may resolve to a management network, and
+many distributions map it to a loopback address. So each node uses the source address of its route
+to another node of the job, and advertises that address instead of its name. GLOO_SOCKET_IFNAME
+overrides the choice.
 """
 
 import os
@@ -34,37 +35,38 @@ LOOPBACK = NodeAddress(ip=LOCALHOST, interface="lo")
 
 
 def node_address(context: NodeContext, master_address: str = "") -> NodeAddress:
-    """Choose the address that this node listens on; loopback in a job of one node.
+    """Choose the address that this node listens on; loopback in a single-node job.
 
-    The other nodes pass the address that node 0 has published, so that all end up on one network.
+    The other nodes pass the address that node 0 has advertised, so that all use the same network.
     Raises `ValueError` if no interface leads to the other nodes.
     """
     if context.num_nodes == 1:
         return LOOPBACK
     if configured := configured_address():
         return configured
-    # The last node: in a heterogeneous job, its network is the one that both components share.
+    # Node 0 routes to the last node, to find the network that a heterogeneous job's components
+    # share.
     peer = master_address or context.hosts[-1 if context.node == 0 else 0]
     ip = _source_address(peer) or _source_address(_slurm_address(peer))
     if ip is None:
-        raise ValueError(f"{context.host}: found no route to {peer}; {ADVICE}")
-    interface = next((one.interface for one in _local_addresses() if one.ip == ip), "lo")
+        raise ValueError(f"{context.host}: no route to {peer}; {ADVICE}")
+    interface = next((local.interface for local in _local_addresses() if local.ip == ip), "lo")
     return NodeAddress(ip=ip, interface=interface)
 
 
 def configured_address() -> NodeAddress | None:
-    """Return the address of the first interface in GLOO_SOCKET_IFNAME that this node has; None if it is unset."""
-    wanted = os.environ.get(INTERFACE_VARIABLE)
-    if not wanted or wanted == "lo":  # loopback is meant for single nodes and leads to no other
+    """Return the address of the first local interface in GLOO_SOCKET_IFNAME; None if unset."""
+    requested = os.environ.get(INTERFACE_VARIABLE)
+    if not requested or requested == "lo":  # Loopback is for single nodes and reaches no other.
         return None
     addresses = _local_addresses()
-    for name in wanted.split(","):
+    for name in requested.split(","):
         for address in addresses:
             if address.interface == name:
                 return address
     available = ", ".join(sorted({address.interface for address in addresses}))
     raise ValueError(
-        f"{INTERFACE_VARIABLE}: found {wanted}, expected an interface of {socket.gethostname()} "
+        f"{INTERFACE_VARIABLE}: found {requested}, expected an interface of {socket.gethostname()} "
         f"that has an address: {available}"
     )
 
@@ -72,7 +74,8 @@ def configured_address() -> NodeAddress | None:
 def connection_problem(ip: str, port: int, *, must_listen: bool = False) -> str | None:
     """Return why `ip` cannot be reached on `port`, or None.
 
-    A refused connection shows that the host is reachable, which is enough unless it `must_listen` already.
+    A refused connection shows that the host is reachable, which is enough unless `must_listen` is
+    set.
     """
     problem = None
     for attempt in range(CONNECT_TRIES):
@@ -89,7 +92,7 @@ def connection_problem(ip: str, port: int, *, must_listen: bool = False) -> str 
 
 
 def _source_address(host: str) -> str | None:
-    """Return the local address from which the kernel would send to `host`, or None without a route."""
+    """Return the local address from which the kernel would send to `host`; None without a route."""
     try:
         candidates = socket.getaddrinfo(host, DISCARD_PORT, type=socket.SOCK_DGRAM)
     except socket.gaierror:
@@ -98,20 +101,20 @@ def _source_address(host: str) -> str | None:
     for family, kind, _, _, target in candidates:
         try:
             with socket.socket(family, kind) as probe:
-                probe.connect(target)  # only selects a route; no packet is sent
+                probe.connect(target)  # This only selects a route. No packet is sent.
                 source: str = probe.getsockname()[0]
         except OSError:
             continue
-        # An address that this node has too, such as a container bridge's, does not lead to the peer.
-        # Engines listen on IPv4 only.
+        # An address that this node also has, such as a container bridge's, does not lead to the
+        # peer. Prefer IPv4, because engines listen on nothing else.
         routes.append(((source == target[0], family != socket.AF_INET), source))
     return min(routes, key=lambda route: route[0])[1] if routes else None
 
 
 def _slurm_address(node: str) -> str:
     """Return the node's NodeAddr, for sites where Slurm's node names are not host names."""
-    found = re.search(r"\bNodeAddr=(\S+)", answer_of(["scontrol", "--all", "show", "node", node]))
-    return found[1] if found else node
+    match = re.search(r"\bNodeAddr=(\S+)", answer_of(["scontrol", "--all", "show", "node", node]))
+    return match[1] if match else node
 
 
 def _local_addresses() -> list[NodeAddress]:

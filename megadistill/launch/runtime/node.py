@@ -1,8 +1,9 @@
-"""The process of a node: starts the node's roles, watches them, and ends together with the others.
+"""The node process: it starts the node's trainers and engines (its roles) and supervises them.
 
-Node 0 begins the attempt, collects what the other nodes say, and alone decides the outcome: done,
-stopped (asked to save and end; under Slurm it requeues the job), or failed with a culprit. The
-others take it. Whoever falls silent is given up after a bounded time, so nothing hangs.
+Node 0 starts the attempt, collects the other nodes' heartbeats, and decides the outcome: done,
+stopped (after a request to checkpoint and exit; under Slurm it requeues the job), or failed. The
+other nodes follow that decision. Every wait has a timeout, so an unresponsive node cannot hang the
+job.
 """
 
 import errno
@@ -51,7 +52,7 @@ from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 
 EXPORTS_WAIT_S = 60.0
-"""For the evaluation of the last exports to be submitted, not for itself."""
+"""Time to wait for the evaluation of the last exports to be submitted (not to finish)."""
 
 
 def run_node(
@@ -62,19 +63,21 @@ def run_node(
     command: RoleCommand = role_command,
     timeouts: Timeouts | None = None,
 ) -> int:
-    """Run this node's part of a training run to its end.
+    """Run this node's part of a training run until it ends.
 
-    `source` is a configuration file or a run directory, `command` builds the roles' command
-    lines. Returns 0 when the run is done, 75 when it was stopped and can be resumed (under Slurm it has
-    then been requeued), 1 when a role failed. Raises `ValueError` for a configuration that cannot
-    run here. Only from the main thread, since it handles signals.
+    `source` is a config file or a run directory, and `command` builds each role's command line.
+    Call this from the main thread only, because it installs signal handlers.
+
+    Returns 0 if the run is done, 75 if it was stopped and can be resumed (under Slurm it has then
+    been requeued), or 1 if a role failed. Raises `ValueError` if the config cannot run here.
     """
     timeouts = timeouts or Timeouts()
     config, run = open_run(source, overrides)
-    # Another node may start so late that this very launch has finished, and node 0 waits to hear from it.
+    # A node may start so late that this launch has already finished the run. It must still join,
+    # because node 0 is waiting for its heartbeat.
     if is_done(run, config) and (context.node == 0 or own_launch(run, context) is None):
         return answer_done(run, context)
-    if context.job_id is not None:  # Slurm requeues no job that it has ended for its time limit
+    if context.job_id is not None:  # Slurm does not requeue a job that it kills at the time limit.
         timeouts = replace(timeouts, stop_s=min(timeouts.stop_s, config.cluster.saving_s))
     plan = layout(
         config,
@@ -88,13 +91,13 @@ def run_node(
         if context.node == 0:
             check_restarts(config, context)
             stack.enter_context(sole_owner(run, timeouts.lock_s))
-            if run.has_done(config):  # the previous owner finished it while we waited for the lock
+            if run.has_done(config):  # The previous owner finished while we waited for the lock.
                 return answer_done(run, context)
             address = node_address(context)
             run.create(config)
             launch = begin_launch(run, context, plan, address.ip)
         else:
-            configured_address()  # fail now if node 0 does, too, instead of waiting for it
+            configured_address()  # If this fails on node 0 too, fail now instead of waiting for it.
             joined = join_launch(run, context, timeouts.start_s, lambda: is_done(run, config))
             if joined is None:
                 return DONE
@@ -114,8 +117,8 @@ def run_node(
 def is_done(run: RunDir, config: RunConfig) -> bool:
     """Check whether the run is done, while node 0 may be extending it to more steps.
 
-    Node 0 resets the progress and then writes the configuration. Reading the progress again rules out
-    having seen the old progress with the new configuration.
+    Node 0 resets the progress and then writes the config. Reading the progress again rules out
+    having seen the old progress with the new config.
     """
     return run.has_done(config) and run.read_progress().done
 
@@ -123,7 +126,7 @@ def is_done(run: RunDir, config: RunConfig) -> bool:
 def begin_launch(
     run: RunDir, context: NodeContext, plan: Layout, master_address: str = ""
 ) -> Launch:
-    """Node 0: begin an attempt and tell the other nodes."""
+    """Start an attempt on node 0 and write the launch file for the other nodes."""
     attempt = run.begin_attempt()
     close_attempts(run, attempt)
     attempt_directory(run, attempt).mkdir(mode=0o700)
@@ -140,7 +143,7 @@ def begin_launch(
 
 
 def answer_done(run: RunDir, context: NodeContext) -> int:
-    """Say that the run is done; see that the work on its exports is submitted."""
+    """Report that the run is already done, and submit any pending evaluation of its exports."""
     if context.node == 0:
         export_watch(run).finish(EXPORTS_WAIT_S)
         progress = run.read_progress()
@@ -149,17 +152,17 @@ def answer_done(run: RunDir, context: NodeContext) -> int:
 
 
 def run_here(source: str | Path, overrides: Sequence[str] = ()) -> int:
-    """`megadistill train`: every role on this machine, without Slurm."""
+    """Run every role on this machine, without Slurm, as `megadistill train` does."""
     return run_node(source, overrides, context=local_context())
 
 
 def run_under_slurm(source: str | Path, overrides: Sequence[str] = ()) -> int:
-    """`megadistill node`: this node's part, its place taken from the variables of `srun`."""
+    """Run this node's part of a job started by `srun`, as `megadistill node` does."""
     return run_node(source, overrides, context=slurm_context())
 
 
 def open_run(source: str | Path, overrides: Sequence[str]) -> tuple[RunConfig, RunDir]:
-    """The configuration and the run directory named by a YAML file or by that directory."""
+    """Return the config and the run directory for a YAML file or an existing run directory."""
     path = Path(source)
     if path.is_dir():
         run = RunDir(path.absolute())
@@ -172,16 +175,16 @@ def open_run(source: str | Path, overrides: Sequence[str]) -> tuple[RunConfig, R
 
 
 def gpus_per_node(config: RunConfig) -> int:
-    """GPUs the layout may use on a node: those of the configuration, none on a CPU run."""
+    """Return the number of GPUs per node that the layout may use, which is 0 in a CPU run."""
     return 0 if config.device == "cpu" else config.cluster.gpus_per_node
 
 
 def check_restarts(config: RunConfig, context: NodeContext) -> None:
-    """Slurm requeues a job by itself when a node fails; that too has a bound."""
+    """Enforce `cluster.max_attempts` on the requeues that Slurm makes itself when a node fails."""
     if context.restarts > config.cluster.max_attempts:
         raise ValueError(
-            f"cluster.max_attempts: found restart {context.restarts} of job {context.job_id}, expected "
-            f"at most {config.cluster.max_attempts}; submit the run again to go on"
+            f"cluster.max_attempts: job {context.job_id} is on restart {context.restarts}, but the "
+            f"limit is {config.cluster.max_attempts}. Submit the run again to resume it."
         )
 
 
@@ -201,7 +204,7 @@ class Node:
     follower: LogFollower | None = None
     """Copies rank 0's log to the job's output."""
     exports: ExportWatch | None = None
-    """On node 0: starts the evaluation of what the run exports."""
+    """Starts the evaluation of the run's exports. Only node 0 has one."""
 
     def __post_init__(self) -> None:
         directory = attempt_directory(self.run, self.launch.attempt)
@@ -212,14 +215,19 @@ class Node:
         return self.plan.nodes[self.context.node]
 
     def work(self, command: RoleCommand) -> int:
-        """Start the roles, stay until the attempt has ended, and leave no process behind."""
+        """Start the roles, supervise them until the attempt ends, and return the exit code.
+
+        No child process is left running, even after an exception.
+        """
         try:
             self.heartbeats.post(self.heartbeats.heartbeat, every_s=0)
             self.start_roles(command)
             end = self.watch(self.supervisor())
         except BaseException as error:
             if isinstance(error, OSError) and not self.run.config_file.exists():
-                raise ValueError(f"{self.run.path}: deleted while the run was at work") from error
+                raise ValueError(
+                    f"{self.run.path}: the run directory was deleted during the run"
+                ) from error
             self.give_up(error)
             raise
         finally:
@@ -244,7 +252,7 @@ class Node:
                 self.follower = LogFollower(log)
 
     def find_address(self) -> NodeAddress:
-        """Choose this node's address. Raises `ValueError` if its roles would wait in vain for node 0."""
+        """Choose this node's address. Raises `ValueError` if its roles cannot reach node 0."""
         if self.context.node == 0:
             return node_address(self.context)
         address = node_address(self.context, self.launch.master_address)
@@ -269,19 +277,19 @@ class Node:
         )
 
     def watch(self, supervisor: Supervisor) -> AttemptOutcome:
-        """Note what happens here, give a sign of life, and go on until the outcome."""
-        working = {role.name for role in self.own.trainers}
+        """Monitor the local roles and send heartbeats until the supervisor has an outcome."""
+        active_trainers = {role.name for role in self.own.trainers}
         while True:
             exited = self.processes.next_exit(self.timeouts.poll_s)
             self.follow()
             if self.exports is not None:
                 self.exports.look()
             heartbeat = replace(self.heartbeats.heartbeat, stop=self.stop.reason)
-            if exited and exited.code == 0 and exited.name in working:
-                working.remove(exited.name)
+            if exited and exited.code == 0 and exited.name in active_trainers:
+                active_trainers.remove(exited.name)
             elif exited:
                 heartbeat = replace(heartbeat, state="failed", failure=self.failure(exited))
-            if not working and self.own.trainers and heartbeat.state == "running":
+            if not active_trainers and self.own.trainers and heartbeat.state == "running":
                 heartbeat = replace(heartbeat, state="done")
             self.heartbeats.post(heartbeat, self.timeouts.heartbeat_s)
             if exited and heartbeat.state == "failed":
@@ -291,20 +299,20 @@ class Node:
                 return end
 
     def failure(self, exited: Exit) -> Failure:
-        what = f"{exited.describe()} on node {self.context.node} ({self.context.host})"
-        if mistake := exited.mistake():
-            what = f"{what}: {mistake}"
-            return Failure(node=self.context.node, what=what)
-        if not os.statvfs(self.run.path).f_bavail:  # the role could not even log it
-            what += f"; {self.run.path}: {os.strerror(errno.ENOSPC)}"
-        failure = Failure(node=self.context.node, what=what, detail=exited.tail())
-        self.say(f"{what}; the last lines of {exited.log}:\n{failure.detail}")
+        summary = f"{exited.describe()} on node {self.context.node} ({self.context.host})"
+        if user_error := exited.mistake():
+            summary = f"{summary}: {user_error}"
+            return Failure(node=self.context.node, what=summary)
+        if not os.statvfs(self.run.path).f_bavail:  # The role could not even log a full disk.
+            summary += f"; {self.run.path}: {os.strerror(errno.ENOSPC)}"
+        failure = Failure(node=self.context.node, what=summary, detail=exited.tail())
+        self.say(f"{summary}; the last lines of {exited.log}:\n{failure.detail}")
         return failure
 
     def give_up(self, error: BaseException) -> None:
-        """Tell the other nodes that this one ends because of an error of its own."""
-        what = f"node {self.context.node} ({self.context.host}): {type(error).__name__}: {error}"
-        failure = Failure(node=self.context.node, what=what)
+        """Tell the other nodes that the node process itself has failed."""
+        summary = f"node {self.context.node} ({self.context.host}): {type(error).__name__}: {error}"
+        failure = Failure(node=self.context.node, what=summary)
         if self.context.node == 0:
             self.heartbeats.declare_outcome(failure.outcome())
         else:
@@ -313,7 +321,10 @@ class Node:
             )
 
     def conclude(self, end: AttemptOutcome) -> int:
-        """Node 0 makes the outcome known, after the requeue that ends all nodes; then leave."""
+        """Log the outcome and return the exit code.
+
+        Node 0 requests any requeue before it declares the outcome, because all nodes then exit.
+        """
         if self.exports is not None and end.status == "done":
             self.exports.finish(EXPORTS_WAIT_S)
         if self.context.node == 0:
@@ -325,21 +336,21 @@ class Node:
                 self.say(f"attempt {self.launch.attempt}: {end.message}")
             self.heartbeats.declare_outcome(end)
         elif end.status == "failed":
-            self.say(f"ends: {end.message}")
+            self.say(f"exiting: {end.message}")
             if self.context.node == 1 and self.heartbeats.read_outcome() is None:
-                self.say(self.resume())  # node 0 is gone, whose task that is
+                self.say(self.resume())  # Node 0 normally does this, but it is gone.
         return {"done": DONE, "stopped": STOPPED, "failed": FAILED}[end.status]
 
     def conclude_failure(self, end: AttemptOutcome, failure: Failure) -> AttemptOutcome:
-        """Say what happened, and have the job try again unless that has been of no use before."""
+        """Log the failure and requeue the job, unless the previous failure was the same."""
         self.say(f"attempt {self.launch.attempt}: {end.message}")
         if failure.node and failure.detail:
-            self.say(f"its last lines:\n{failure.detail}")
-        before = note_failure(self.run, self.launch.attempt, failure)
-        if before is not None:
-            what = f"the same error at step {before.step} as in attempt {before.attempt}"
-            self.say(f"{what}; the run stops here: {before.error}")
-            return replace(end, message=f"{end.message} ({what})")
+            self.say(f"last lines of its log:\n{failure.detail}")
+        previous = note_failure(self.run, self.launch.attempt, failure)
+        if previous is not None:
+            reason = f"the same error at step {previous.step} as in attempt {previous.attempt}"
+            self.say(f"{reason}; not retrying: {previous.error}")
+            return replace(end, message=f"{end.message} ({reason})")
         if self.context.job_id is None:
             return end
         problem = self.ask_for_requeue()
@@ -347,20 +358,20 @@ class Node:
         return end if problem else replace(end, status="stopped")
 
     def resume(self) -> str:
-        """Have Slurm start the job again, or say how a person does."""
+        """Requeue the job and return a message, which says how to resume if that was impossible."""
         problem = self.ask_for_requeue()
         if problem is None:
             return f"job {self.context.job_id} is requeued"
-        by_hand = f"to go on: submit it again, or `megadistill train {self.run.path}`"
-        return f"{problem}; {by_hand}" if problem else by_hand
+        hint = f"to resume, submit it again or run `megadistill train {self.run.path}`"
+        return f"{problem}; {hint}" if problem else hint
 
     def ask_for_requeue(self) -> str | None:
-        """None when Slurm starts the job again, otherwise why it does not (empty: no Slurm)."""
+        """Requeue the job; return None on success, or else the reason (empty without Slurm)."""
         if self.context.job_id is None:
             return ""
         limit = self.config.cluster.max_attempts
         if self.context.restarts >= limit:
-            return f"not requeued, cluster.max_attempts {limit} is reached"
+            return f"not requeued because cluster.max_attempts ({limit}) was reached"
         if problem := requeue(self.context.job_id):
             return f"Slurm did not requeue job {self.context.job_id} ({problem})"
         return None

@@ -1,4 +1,4 @@
-"""The position of this process in its job: its node, the other nodes, and the port where they meet."""
+"""This process's position in its job, and helpers to query Slurm and requeue the job."""
 
 import os
 import re
@@ -22,32 +22,35 @@ OUTPUT_SETTINGS = (
     "SCONTROL_",
     "SLURM_TIME_FORMAT",
 )
-"""Beginnings of variables by which a user sets what Slurm's commands print by default: SQUEUE_FORMAT
-or SQUEUE_STATES would hide jobs from us."""
+"""Prefixes of the variables that change the default output of Slurm's commands. For example,
+SQUEUE_FORMAT or SQUEUE_STATES could hide jobs from us.
+"""
 AWAY = re.compile(r"contact|timed out|Unexpected message|[Cc]onnect|Communication|Zero Bytes")
-"""In what Slurm's commands say while its controller does not answer."""
-REQUEUE_PATIENCE_S, REQUEUE_EVERY_S = 120.0, 2.0
-FIRST_PORT, NUM_PORTS = 20000, 10000
-"""Rendezvous ports are taken from this range, below the kernel's ephemeral ones."""
+"""Matches the errors that Slurm's commands print while the controller is unreachable."""
+REQUEUE_PATIENCE_S = 120.0
+REQUEUE_EVERY_S = 2.0
+FIRST_PORT = 20000
+"""Start of the range of rendezvous ports, which is below the kernel's ephemeral ports."""
+NUM_PORTS = 10000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeContext:
-    """One node's place in a launch; equal on all nodes but for `node`."""
+    """One node's position in a launch. All fields except `node` are the same on every node."""
 
     node: int
-    """Number of this node, from 0."""
+    """Index of this node, from 0."""
     num_nodes: int
     hosts: tuple[str, ...]
     """Host names of all nodes, in order."""
     launch_id: str
-    """Differs between two starts, also between two starts of a requeued job."""
+    """Unique for each start of a job, including each restart after a requeue."""
     job_id: str | None = None
-    """By which scontrol knows Slurm's job; absent without Slurm."""
+    """The Slurm job ID in the form that scontrol accepts; None without Slurm."""
     restarts: int = 0
-    """How often Slurm has requeued the job."""
+    """Number of times that Slurm has requeued the job."""
     second_component: int = 0
-    """How many of the nodes, the last, are a heterogeneous job's second component."""
+    """Number of trailing nodes that form the second component of a heterogeneous job."""
 
     @property
     def host(self) -> str:
@@ -55,29 +58,30 @@ class NodeContext:
 
 
 def local_context() -> NodeContext:
-    """This machine alone, without Slurm."""
+    """Return the context of a run on this machine alone, without Slurm."""
     return NodeContext(
         node=0, num_nodes=1, hosts=(LOCALHOST,), launch_id=f"local-{secrets.token_hex(8)}"
     )
 
 
 def slurm_context(environment: Mapping[str, str] = os.environ) -> NodeContext:
-    """This task's place, from the variables `srun` sets.
+    """Build this task's context from the variables that `srun` sets.
 
-    `MEGADISTILL_LAUNCH`, when the job script sets it, tells apart two jobs with the same number
-    (a cluster whose state was wiped counts from 1 again).
+    `MEGADISTILL_LAUNCH`, if the job script sets it, distinguishes two jobs with the same ID. IDs
+    start from 1 again when a cluster's state is wiped.
     """
     if "SLURM_STEP_ID" not in environment:
         raise ValueError(
-            "SLURM_STEP_ID: not set, expected a task started by srun; "
-            "without Slurm use `megadistill train`"
+            "SLURM_STEP_ID: not set. Start this command with srun, or use `megadistill train` to "
+            "run without Slurm."
         )
     if environment.get("SLURM_LOCALID", "0") != "0":
         raise ValueError(
-            f"SLURM_LOCALID: found {environment['SLURM_LOCALID']}, expected one task a node "
-            "(--ntasks-per-node=1): it starts the node's processes itself"
+            f"SLURM_LOCALID: found {environment['SLURM_LOCALID']}, expected one task per node. "
+            "Use --ntasks-per-node=1, because each task starts its node's processes itself."
         )
-    job, restarts = environment["SLURM_JOB_ID"], environment.get("SLURM_RESTART_COUNT", "0")
+    job = environment["SLURM_JOB_ID"]
+    restarts = environment.get("SLURM_RESTART_COUNT", "0")
     nonce = environment.get("MEGADISTILL_LAUNCH", "")
     hosts, second = component_hosts(environment)
     return NodeContext(
@@ -94,10 +98,10 @@ def slurm_context(environment: Mapping[str, str] = os.environ) -> NodeContext:
 
 
 def component_hosts(environment: Mapping[str, str]) -> tuple[tuple[str, ...], int]:
-    """The job's nodes in the order of SLURM_NODEID, and how many are of a second component.
+    """Return the job's hosts in SLURM_NODEID order, and the size of its second component.
 
-    Of a heterogeneous job (`sbatch ... : ...`) the first component's come first; Slurm's list of all
-    nodes is sorted by name instead.
+    In a heterogeneous job (`sbatch ... : ...`), node IDs count the first component first, whereas
+    Slurm's combined node list is sorted by name.
     """
     components = environment.get("SLURM_HET_SIZE", "1")
     if components == "1":
@@ -121,19 +125,22 @@ def component_hosts(environment: Mapping[str, str]) -> tuple[tuple[str, ...], in
 
 
 def _listed_hosts(environment: Mapping[str, str], name: str) -> tuple[str, ...]:
-    """Read the host names that the job script has expanded for a container, which has no scontrol."""
+    """Read the host names that the job script expanded for a container, which has no scontrol."""
     return tuple(host for host in environment.get(name, "").split(",") if host)
 
 
 def expand_hosts(node_list: str) -> tuple[str, ...]:
-    """Expand `node[1-3]` to host names. Raises `ValueError` in a container that the job script did not prepare."""
+    """Expand a node list such as `node[1-3]` to host names.
+
+    Raises `ValueError` in a container that the job script did not prepare.
+    """
     if shutil.which("scontrol") is not None:
         return tuple(ask_slurm(["scontrol", "show", "hostnames", node_list]).stdout.split())
     listed = _listed_hosts(os.environ, "MEGADISTILL_HOSTS")
     if listed and node_list == os.environ.get("SLURM_JOB_NODELIST"):
         return listed
     raise ValueError(
-        f"cannot expand the node list {node_list}: found neither scontrol nor MEGADISTILL_HOSTS. To run in "
+        f"Cannot expand the node list {node_list} without scontrol or MEGADISTILL_HOSTS. To run in "
         "a container, set cluster.container, or MEGADISTILL_SRUN_OPTIONS for the job scripts."
     )
 
@@ -141,13 +148,13 @@ def expand_hosts(node_list: str) -> tuple[str, ...]:
 def ask_slurm(
     command: Sequence[str], *, check: bool = True, timeout_s: float = 60.0, text: str = ""
 ) -> subprocess.CompletedProcess[str]:
-    """Run one of Slurm's commands, which reads `text`, and keep what it says, whatever a user has it print by
-    default.
+    """Run a Slurm command with `text` as its input and capture its output.
 
-    Raises `FileNotFoundError` or a `subprocess.SubprocessError`.
+    The user's `OUTPUT_SETTINGS` are ignored. Raises `FileNotFoundError` or
+    `subprocess.SubprocessError`.
     """
     environment = {k: v for k, v in os.environ.items() if not k.startswith(OUTPUT_SETTINGS)}
-    if cluster := environment.get("SBATCH_CLUSTERS"):  # only sbatch reads this one
+    if cluster := environment.get("SBATCH_CLUSTERS"):  # Only sbatch reads this variable.
         environment.setdefault("SLURM_CLUSTERS", cluster)
     return subprocess.run(
         command,
@@ -161,7 +168,7 @@ def ask_slurm(
 
 
 def answer_of(command: Sequence[str], timeout_s: float = 60.0) -> str:
-    """What one of Slurm's commands says; nothing when it fails, or there is none."""
+    """Return the output of a Slurm command, or "" if it fails or is not installed."""
     try:
         return ask_slurm(command, timeout_s=timeout_s).stdout
     except (FileNotFoundError, subprocess.SubprocessError):
@@ -169,7 +176,7 @@ def answer_of(command: Sequence[str], timeout_s: float = 60.0) -> str:
 
 
 def complaint_of(*command: str, text: str = "") -> str | None:
-    """What one of Slurm's commands complains of, None when it does what it is told."""
+    """Run a Slurm command and return its error message, or None if it succeeds."""
     try:
         answer = ask_slurm(command, check=False, text=text)
     except subprocess.TimeoutExpired as error:
@@ -178,9 +185,9 @@ def complaint_of(*command: str, text: str = "") -> str | None:
 
 
 def own_job(environment: Mapping[str, str]) -> str:
-    """The number by which scontrol knows this job, and no other task of its array.
+    """Return the ID that identifies this job to scontrol, and no other task of its array.
 
-    The last task of an array has the array's own SLURM_JOB_ID.
+    SLURM_JOB_ID is not enough: for the last task of an array, it is the ID of the whole array.
     """
     if "SLURM_ARRAY_JOB_ID" in environment:
         return f"{environment['SLURM_ARRAY_JOB_ID']}_{environment['SLURM_ARRAY_TASK_ID']}"
@@ -188,41 +195,44 @@ def own_job(environment: Mapping[str, str]) -> str:
 
 
 def requeue(job_id: str, behind: Sequence[str] = ()) -> str | None:
-    """Have Slurm start the job again; the reason when it does not, None when it will.
+    """Requeue a job; return None on success, or else the reason for the failure.
 
-    `behind` are jobs that must have ended before, however; until then this one holds no node. A
-    cancelled job is left alone: scontrol would bring it back to life.
+    `behind` lists jobs that must end first, in any state. The job holds no nodes until then. A
+    cancelled job is not requeued, because scontrol would revive it.
     """
     if shutil.which("scontrol") is None:
         return ask_job_script()
     if is_cancelled(job_id):
         return "it was cancelled"
     if not behind:
-        return _patiently("requeue", job_id)
-    with shielded():  # the first of these ends this process and its children, the others included
-        problem = _patiently("requeuehold", job_id)
+        return _scontrol_with_retries("requeue", job_id)
+    # requeuehold makes Slurm signal this process and its children, including the later commands.
+    with shielded():
+        problem = _scontrol_with_retries("requeuehold", job_id)
         if problem is None:
-            # Only a job that waits can be told for what; where Slurm has forgotten them, for nothing.
+            # Only a pending job accepts a dependency. If Slurm has already forgotten those jobs,
+            # the update fails and there is nothing to wait for.
             after = f"Dependency=afterany:{':'.join(behind)}"
-            _patiently("update", f"JobId={job_id}", after)
-            problem = _patiently("release", job_id)  # else it is held until a person does
+            _scontrol_with_retries("update", f"JobId={job_id}", after)
+            # If this fails, the job stays held until someone releases it.
+            problem = _scontrol_with_retries("release", job_id)
     return problem
 
 
-def _patiently(*words: str) -> str | None:
-    """What scontrol complains of, once its controller answers."""
+def _scontrol_with_retries(*arguments: str) -> str | None:
+    """Run scontrol, retrying while the controller is unreachable; return its error or None."""
     deadline = time.monotonic() + REQUEUE_PATIENCE_S
     while True:
-        problem = complaint_of("scontrol", *words)
+        problem = complaint_of("scontrol", *arguments)
         if not problem or not AWAY.search(problem) or time.monotonic() > deadline:
             return problem
         time.sleep(REQUEUE_EVERY_S)
 
 
 def is_cancelled(job_id: str) -> bool:
-    """Whether Slurm is ending the job, other than for its time limit.
+    """Return whether Slurm is terminating the job for a reason other than its time limit.
 
-    While it does, the state reads COMPLETING, whatever the reason.
+    During termination the state is COMPLETING, whatever the reason.
     """
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job_id}", "--format=%T %L"]
     state, _, time_left = answer_of(command).strip().partition(" ")
@@ -231,19 +241,22 @@ def is_cancelled(job_id: str) -> bool:
 
 
 def ask_job_script() -> str | None:
-    """In a container without scontrol: the job script requeues when it finds this file."""
-    wanted = os.environ.get("MEGADISTILL_REQUEUE")
-    if wanted is None:
-        return "found no scontrol here and no MEGADISTILL_REQUEUE from the job script"
-    Path(wanted).touch(mode=0o600)
+    """Ask the job script to requeue the job, from a container without scontrol.
+
+    The script checks for the file that MEGADISTILL_REQUEUE names. Returns an error message or None.
+    """
+    request_file = os.environ.get("MEGADISTILL_REQUEUE")
+    if request_file is None:
+        return "scontrol is not available and the job script did not set MEGADISTILL_REQUEUE"
+    Path(request_file).touch(mode=0o600)
     return None
 
 
 def rendezvous_port(context: NodeContext, attempt: int) -> int:
-    """A port for torch.distributed that is free on this node, which hosts rank 0.
+    """Choose a free port for torch.distributed on this node, which hosts rank 0.
 
-    Jobs may share a node, and begin at the same time: under Slurm it is derived from the launch, and a taken one
-    gives way to the next.
+    Under Slurm, jobs may share a node and start at the same time, so the search starts at a port
+    derived from the launch.
     """
     if context.job_id is None:
         return free_port()
@@ -253,12 +266,12 @@ def rendezvous_port(context: NodeContext, attempt: int) -> int:
         if is_free(port):
             return port
     raise RuntimeError(
-        f"{context.host}: found 100 ports taken from {FIRST_PORT + start % NUM_PORTS}"
+        f"{context.host}: no free port among the 100 starting at {FIRST_PORT + start % NUM_PORTS}"
     )
 
 
 def free_port() -> int:
-    """A port of this machine that nobody listens on."""
+    """Return an unused port on this machine."""
     with socket.socket() as probe:
         probe.bind((LOCALHOST, 0))
         port: int = probe.getsockname()[1]
@@ -266,7 +279,7 @@ def free_port() -> int:
 
 
 def is_free(port: int) -> bool:
-    """Whether one can listen on `port` of any interface."""
+    """Return whether `port` can be bound on all interfaces."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -1,8 +1,8 @@
-"""Kills a node's processes when the node process itself is killed.
+"""A helper process that kills a node's roles when the node process itself is killed.
 
-Run by path as a process of its own. Reads `add PID` and `drop PID` lines from the node process;
-at the end of that input, which a SIGKILL of the node process brings as well, every process group
-still on the list gets SIGKILL. Parent-death signals would miss the children of an engine.
+It is run by file path and reads `add PID` and `drop PID` lines from the node process. At end of
+input, which also follows a SIGKILL of the node process, it sends SIGKILL to every process group
+that it still tracks. Parent-death signals would miss an engine's children.
 """
 
 import os
@@ -11,13 +11,13 @@ import sys
 
 
 def main() -> None:
-    """Follow standard input to its end, then kill what is left."""
+    """Read stdin until it closes, then kill the remaining process groups."""
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     groups: set[int] = set()
     for line in sys.stdin:
-        verb, _, group = line.partition(" ")
-        if verb == "add":
+        action, _, group = line.partition(" ")
+        if action == "add":
             groups.add(int(group))
         else:
             groups.discard(int(group))

@@ -1,8 +1,8 @@
-"""The processes of one node: started apart from Slurm's signals, watched, and ended by pid.
+"""Child processes of a node: starting them shielded from Slurm's signals, and stopping them.
 
 Slurm signals every process of a job step, so a warning meant for the node process would kill the
-roles. They start with SIGUSR1 and SIGTERM blocked; the node process decides, and ends them with
-SIGINT, then SIGKILL. Each role leads a session of its own, so its children end with it.
+roles. They therefore start with SIGUSR1 and SIGTERM blocked, and the node process stops them with
+SIGINT, then SIGKILL. Each role leads its own session, so that its children are terminated with it.
 """
 
 import errno
@@ -22,23 +22,23 @@ from pathlib import Path
 from megadistill.launch.runtime import orphan_killer
 
 STACKS = signal.SIGQUIT
-"""Has a trainer write down the stacks of its threads."""
+"""The signal that makes a trainer dump the stacks of its threads."""
 SHIELDED = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGHUP, STACKS)
 TAIL_LINES = 20
 TAIL_BYTES = 32768
 UNKILLABLE_S = 60.0
 MISTAKE = 2
-"""Exit code of a role that a mistake of the user's has ended; what it says of it comes last."""
+"""Exit code of a role that stopped on a user error. Its log ends with `SAYS` and the message."""
 SAYS = "megadistill: "
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exit:
-    """A role that has ended."""
+    """The exit status of a role."""
 
     name: str
     code: int
-    """Exit code; minus the signal's number when a signal killed it."""
+    """The exit code, or the negated signal number if a signal killed the role."""
     log: Path
 
     def describe(self) -> str:
@@ -47,16 +47,16 @@ class Exit:
         return f"{self.name} ended with exit code {self.code}"
 
     def mistake(self) -> str:
-        """What the user can mend, in the role's own words; empty where it ended otherwise."""
+        """Return the role's error message if it stopped on a user error, or else ""."""
         return self.tail().rpartition(SAYS)[2] if self.code == MISTAKE else ""
 
     def tail(self) -> str:
-        """The last lines of its log."""
+        """Return the last lines of the role's log."""
         return "\n".join(last_lines(self.log))
 
 
 def last_lines(log: Path) -> list[str]:
-    """The end of a log, however large that is."""
+    """Return the last lines of a log without reading the whole file."""
     with log.open("rb") as stream:
         stream.seek(max(0, log.stat().st_size - TAIL_BYTES))
         return stream.read().decode(errors="replace").splitlines()[-TAIL_LINES:]
@@ -64,7 +64,7 @@ def last_lines(log: Path) -> list[str]:
 
 @dataclass(slots=True)
 class Processes:
-    """Starts roles and reports their ends in the order in which they happened."""
+    """A set of running roles, whose exits are reported in the order in which they happened."""
 
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     # Not a SimpleQueue: its timed get() never returns when a signal interrupts it late.
@@ -79,7 +79,10 @@ class Processes:
         log: Path,
         cores: Sequence[int] = (),
     ) -> None:
-        """Start a role with both its outputs in `log`, on all cores or on these. Only from the main thread."""
+        """Start a role with stdout and stderr in `log`, pinned to `cores` if any are given.
+
+        Call this from the main thread only.
+        """
         with shielded(), log.open("wb") as stream:
             self._guard = self._guard or start_guard()
             with _pinned(cores):
@@ -97,9 +100,9 @@ class Processes:
         waiter.start()
 
     def next_exit(self, timeout_s: float) -> Exit | None:
-        """The next role to have ended, or None after `timeout_s`; its children end with it.
+        """Return the next role to exit and kill its children, or return None after `timeout_s`.
 
-        None, too, for one that `end` had given up.
+        Also returns None for a role that `end` has abandoned.
         """
         try:
             ended = self._exits.get(timeout=timeout_s)
@@ -108,61 +111,64 @@ class Processes:
         process = self.running.pop(ended.name, None)
         if process is None:
             return None
-        kill_group(process.pid, signal.SIGKILL)  # not reaped yet, so the number is still its own
+        kill_group(process.pid, signal.SIGKILL)  # Not reaped yet, so the pid cannot be reused.
         process.wait()
         self._tell_guard("drop", process.pid)
         return ended
 
     def end(self, grace_s: float, *, ask_stacks: bool = False) -> None:
-        """End all that run: SIGINT, `grace_s` to comply, SIGKILL.
+        """Terminate all running roles: send SIGINT, wait `grace_s` seconds, then send SIGKILL.
 
-        `ask_stacks` has trainers write down first where they stand, e.g. in which wait. One that is stuck
-        in a driver outlives even SIGKILL: it is named and given up, for the job has to go on elsewhere.
+        With `ask_stacks`, trainers first dump their stacks, which shows where they were waiting. A
+        process that is stuck in a driver can survive SIGKILL. It is reported and abandoned, so that
+        the job can resume elsewhere.
         """
         for process in self.running.values():
             if ask_stacks:
                 with suppress(ProcessLookupError):
-                    os.kill(process.pid, STACKS)  # not its children, which it would kill
+                    os.kill(process.pid, STACKS)  # Not the group: it would kill the children.
             kill_group(process.pid, signal.SIGINT)
         self._drain(grace_s)
         for process in self.running.values():
             kill_group(process.pid, signal.SIGKILL)
         self._drain(UNKILLABLE_S)
         if self.running:
-            say(
-                f"{', '.join(self.running)}: still alive {UNKILLABLE_S:.0f} s after SIGKILL, given up"
-            )
+            names = ", ".join(self.running)
+            say(f"{names}: still alive {UNKILLABLE_S:.0f} s after SIGKILL; giving up")
             self.running.clear()
 
     def close(self) -> None:
-        """End the guard; what it still has on its list dies."""
+        """Stop the orphan killer, which kills any process group that it still tracks."""
         if self._guard is not None:
             self._guard.communicate(timeout=UNKILLABLE_S)
             self._guard = None
 
     def _drain(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
-        while self.running and (left := deadline - time.monotonic()) > 0:
-            self.next_exit(left)
+        while self.running and (remaining_s := deadline - time.monotonic()) > 0:
+            self.next_exit(remaining_s)
 
     def _wait_for(self, name: str, pid: int, log: Path) -> None:
-        """In a thread of its own: see the end without reaping, so that the order is kept."""
+        """Wait for an exit in a background thread, without reaping, and queue it in order."""
         result = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         assert result is not None
         exited = result.si_code == os.CLD_EXITED
         code = result.si_status if exited else -result.si_status
         self._exits.put(Exit(name=name, code=code, log=log))
 
-    def _tell_guard(self, verb: str, pid: int) -> None:
+    def _tell_guard(self, action: str, pid: int) -> None:
         assert self._guard is not None
         assert self._guard.stdin is not None
-        self._guard.stdin.write(f"{verb} {pid}\n")
+        self._guard.stdin.write(f"{action} {pid}\n")
         self._guard.stdin.flush()
 
 
 @contextmanager
 def shielded() -> Iterator[None]:
-    """What is started inside has Slurm's signals blocked; here they wait until the end."""
+    """Block Slurm's signals, so that processes started in the block inherit the mask.
+
+    This thread receives any pending signals when the block ends.
+    """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHIELDED)
     try:
         yield
@@ -172,29 +178,35 @@ def shielded() -> Iterator[None]:
 
 @contextmanager
 def _pinned(cores: Sequence[int]) -> Iterator[None]:
-    """What is started inside inherits these cores: given later, they would miss its first threads."""
-    own = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cores or own)
+    """Pin this thread to `cores`, so that processes started in the block inherit the affinity.
+
+    Pinning a child after it has started would miss its first threads.
+    """
+    original = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cores or original)
     try:
         yield
     finally:
-        os.sched_setaffinity(0, own)
+        os.sched_setaffinity(0, original)
 
 
 def answer_with_stacks(file: Path) -> None:
-    """In a role: write the stacks of all threads to `file` when asked; others do not see the signal."""
+    """Make this role dump the stacks of all threads to `file` when it receives `STACKS`.
+
+    In roles that do not call this, the signal stays blocked.
+    """
     faulthandler.register(STACKS, file.open("w"), all_threads=True)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [STACKS])
 
 
 def start_guard() -> "subprocess.Popen[str]":
-    """The process that outlives this one just long enough to kill what it started."""
+    """Start the orphan killer, which kills this process's roles if this process dies."""
     command = [sys.executable, "-I", "-S", orphan_killer.__file__]
     return subprocess.Popen(command, stdin=subprocess.PIPE, text=True, start_new_session=True)
 
 
 def kill_group(pid: int, number: signal.Signals) -> None:
-    """Signal a role and its children; a role that has ended in the meantime is no error."""
+    """Signal a role and its children, ignoring a role that has already exited."""
     try:
         os.killpg(pid, number)
     except ProcessLookupError:
@@ -202,7 +214,7 @@ def kill_group(pid: int, number: signal.Signals) -> None:
 
 
 def show(text: str) -> None:
-    """Write to this process's output, which may be a terminal that is gone."""
+    """Write to stdout, ignoring a closed terminal or pipe."""
     try:
         sys.stdout.write(text)
         sys.stdout.flush()
@@ -212,23 +224,23 @@ def show(text: str) -> None:
 
 
 def say(text: str) -> None:
-    """A line in this process's output."""
+    """Write one line to stdout."""
     show(f"{text}\n")
 
 
 @dataclass(slots=True)
 class LogFollower:
-    """Copies what is added to a log file to this process's own output."""
+    """A follower that copies new content of a log file to stdout, like `tail -f`."""
 
     log: Path
     _position: int = 0
 
     def copy(self) -> None:
-        if not self.log.exists():  # with all of the run
+        if not self.log.exists():  # The run directory was deleted.
             return
         with self.log.open("rb") as stream:
             stream.seek(self._position)
-            fresh = stream.read()
-        if fresh:
-            self._position += len(fresh)
-            show(fresh.decode(errors="replace"))
+            new_bytes = stream.read()
+        if new_bytes:
+            self._position += len(new_bytes)
+            show(new_bytes.decode(errors="replace"))

@@ -1,4 +1,4 @@
-"""The trainer ranks of a run on this machine, for work beside the run itself."""
+"""Running a command on all trainer ranks on this machine, for work outside the training run."""
 
 import os
 from collections.abc import Sequence
@@ -17,19 +17,19 @@ GRACE_S = 10.0
 
 
 def num_ranks(config: RunConfig) -> int:
-    """Processes of its layout, with one replica unless `parallel.dp` says how many."""
+    """Return the number of trainer ranks, with one replica unless `parallel.dp` is set."""
     parallel = config.parallel
     return parallel.tp * parallel.pp * parallel.cp * (parallel.dp or 1)
 
 
 def run_ranks(config: RunConfig, command: Sequence[str], logs: Path) -> None:
-    """Run `command` as every trainer rank, until all have ended; `logs` gets a file of each.
+    """Run `command` on every trainer rank and wait, writing one log per rank to `logs`.
 
-    Raises `RuntimeError` with the last lines of the first that fails, and ends the others.
+    If a rank fails, terminates the others and raises `RuntimeError` with the end of its log.
     """
     gpus = num_ranks(config) if gpus_per_node(config) else 0
-    alone = config.model_copy(update={"rollout": None})
-    plan = layout(alone, 1, gpus, cores=sorted(os.sched_getaffinity(0)))
+    without_rollout = config.model_copy(update={"rollout": None})
+    plan = layout(without_rollout, 1, gpus, cores=sorted(os.sched_getaffinity(0)))
     (node,) = plan.nodes
     launch = Launch(launch_id="", attempt=0, master_port=free_port(), hosts=(LOCALHOST,))
     processes = Processes()
@@ -43,7 +43,7 @@ def run_ranks(config: RunConfig, command: Sequence[str], logs: Path) -> None:
         while processes.running:
             exited = processes.next_exit(POLL_S)
             if exited is not None and exited.code:
-                raise RuntimeError(f"{exited.describe()}; its last lines:\n{exited.tail()}")
+                raise RuntimeError(f"{exited.describe()}; last lines of its log:\n{exited.tail()}")
     finally:
         processes.end(GRACE_S)
         processes.close()

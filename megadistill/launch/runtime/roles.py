@@ -15,7 +15,7 @@ RoleCommand = Callable[[RunDir, Role], list[str]]
 
 
 def role_command(run: RunDir, role: Role) -> list[str]:
-    """The real roles; tests pass another function."""
+    """Build the command line of a trainer or an engine. Tests substitute another function."""
     if role.kind == "trainer":
         return [sys.executable, "-m", "megadistill.trainer", str(run.path)]
     module = "megadistill.rollout.vllm_server"
@@ -24,24 +24,26 @@ def role_command(run: RunDir, role: Role) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Launch:
-    """What node 0 decided for one attempt and tells the others."""
+    """The parameters of one attempt, which node 0 chooses and shares with the other nodes."""
 
     launch_id: str
     attempt: int
     master_port: int
     hosts: tuple[str, ...] = ()
-    """Names of the nodes, in order; on the first the trainers meet."""
+    """Host names of the nodes, in order. The first one hosts the trainers' rendezvous."""
     roles: tuple[str, ...] = ()
-    """What each of them runs, for people."""
+    """A human-readable description of each node's roles."""
     master_address: str = ""
-    """The IP address at which the other nodes reach the first; empty: its name is used."""
+    """The IP address at which the other nodes reach node 0. If empty, its host name is used."""
 
 
 HUGE_PAGES = "glibc.malloc.hugetlb=1"
-"""For large tensors, which a CPU run allocates anew all the time: a fifth faster."""
+"""Use huge pages for the large tensors that a CPU run keeps reallocating; about 20% faster."""
 KEPT_HEAP = "glibc.malloc.mmap_threshold=4294967296:glibc.malloc.trim_threshold=17179869184"
-"""Up to 16 GiB that are freed stay with the process, so that a step's tensors find their pages there: a
-tenth faster, for 0.7 GiB more a trainer of SmolLM2-135M."""
+"""Keep up to 16 GiB of freed memory in the process, so that each step reuses mapped pages.
+
+With SmolLM2-135M this is about 10% faster and costs 0.7 GiB per trainer.
+"""
 
 RENDEZVOUS = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 
@@ -55,30 +57,30 @@ def role_environment(
     launch: Launch,
     address: NodeAddress | None = None,
 ) -> dict[str, str]:
-    """The variables a role sees: the node's own, the rendezvous, its GPUs or its CPU threads.
+    """Build a role's environment: the node's variables, the rendezvous, and GPUs or CPU threads.
 
-    Trainers of a node see all trainer GPUs of the node, each takes number LOCAL_RANK of them, as
-    under torchrun; an engine sees its own GPUs only. On a CPU run no GPU is visible, whatever
-    Slurm offers. `address` is where the role listens; absent: at the node's name.
+    As under torchrun, each trainer sees all trainer GPUs of its node and uses the one at index
+    LOCAL_RANK. An engine sees only its own GPUs. A CPU run sees no GPU, even if Slurm allocated
+    some. The role listens at `address`, or at the node's host name if that is None.
     """
-    result = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
-    result["MEGADISTILL_HOST"] = launch.hosts[node.node]
+    environment = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
+    environment["MEGADISTILL_HOST"] = launch.hosts[node.node]
     if address is not None:
-        result["MEGADISTILL_HOST"] = address.ip
-        # Left alone, gloo listens at whatever the node's name resolves to. An engine's own groups, and
-        # trainers that share one node, need no network; the weight broadcast binds MEGADISTILL_HOST.
+        environment["MEGADISTILL_HOST"] = address.ip
+        # By default, Gloo listens on whatever the node's name resolves to. An engine's internal
+        # groups and single-node trainers need no network. Weight sync binds MEGADISTILL_HOST.
         spans_nodes = role.kind == "trainer" and len(node.trainers) < plan.trainer_world
-        result[INTERFACE_VARIABLE] = (address if spans_nodes else LOOPBACK).interface
-    result["MEGADISTILL_ATTEMPT"] = str(launch.attempt)
-    result["PYTHONUNBUFFERED"] = "1"
-    # What the run reads was in the cache when it was checked; no process asks the hub for something newer.
-    result["HF_HUB_OFFLINE"] = "1"
-    # Megatron and torch warn dozens of times at import of what no user of this project can change.
-    result.setdefault("PYTHONWARNINGS", "ignore::UserWarning,ignore::FutureWarning")
+        environment[INTERFACE_VARIABLE] = (address if spans_nodes else LOOPBACK).interface
+    environment["MEGADISTILL_ATTEMPT"] = str(launch.attempt)
+    environment["PYTHONUNBUFFERED"] = "1"
+    # The preflight checks cached every input, so no process should ask the Hub for a newer one.
+    environment["HF_HUB_OFFLINE"] = "1"
+    # Megatron and torch emit dozens of warnings on import that users cannot act on.
+    environment.setdefault("PYTHONWARNINGS", "ignore::UserWarning,ignore::FutureWarning")
     gpus = role.gpus
     if role.kind == "trainer":
         gpus = tuple(gpu for trainer in node.trainers for gpu in trainer.gpus)
-        result |= {
+        environment |= {
             "RANK": str(role.index),
             "WORLD_SIZE": str(plan.trainer_world),
             "LOCAL_RANK": str(node.trainers.index(role)),
@@ -87,22 +89,24 @@ def role_environment(
             "MASTER_PORT": str(launch.master_port),
         }
         if gpus:
-            # Megatron-LM insists on it for tensor and context parallelism on Hopper: else a product may start
-            # before the transfer that it shall hide.
-            result.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")
+            # Megatron-LM requires this for tensor and context parallelism on Hopper. Otherwise a
+            # matmul may start before the communication that it should overlap.
+            environment.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")
     elif config.rollout and config.rollout.publish == "ipc" and gpus:
-        # An engine reads the first trainer's memory; its own GPUs come first.
+        # The engine maps the first trainer's memory, so it must see that GPU after its own.
         gpus = tuple(dict.fromkeys((*gpus, *node.trainers[0].gpus)))
-    result["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)
+    environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)
     if gpus:
-        # One process runs per GPU, and each would otherwise start a thread for every core of the node.
+        # One process runs per GPU, and each would otherwise start a thread for every core.
         num_gpus = len({gpu for other in node.roles for gpu in other.gpus})
-        result.setdefault("OMP_NUM_THREADS", str(threads_per_process(num_gpus)))
+        environment.setdefault("OMP_NUM_THREADS", str(threads_per_process(num_gpus)))
     else:
-        result["OMP_NUM_THREADS"] = str(role.threads)
-        keeps = role.kind == "trainer" and config.parallel.keep_heap
-        result.setdefault("GLIBC_TUNABLES", f"{HUGE_PAGES}:{KEPT_HEAP}" if keeps else HUGE_PAGES)
-    return result
+        environment["OMP_NUM_THREADS"] = str(role.threads)
+        keep_heap = role.kind == "trainer" and config.parallel.keep_heap
+        environment.setdefault(
+            "GLIBC_TUNABLES", f"{HUGE_PAGES}:{KEPT_HEAP}" if keep_heap else HUGE_PAGES
+        )
+    return environment
 
 
 def threads_per_process(num_processes: int) -> int:
@@ -114,14 +118,17 @@ def threads_per_process(num_processes: int) -> int:
 
 
 def visible_gpus(gpus: tuple[int, ...]) -> str:
-    """CUDA_VISIBLE_DEVICES for a node's GPUs by their numbers, where the job may use only some of a node."""
-    offered = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if offered is None or not gpus:
+    """Translate node-local GPU indices into a value for CUDA_VISIBLE_DEVICES.
+
+    The indices are relative to the GPUs allocated to the job, which may be only part of the node.
+    """
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is None or not gpus:
         return ",".join(map(str, gpus))
-    names = [name for name in offered.split(",") if name]
-    if len(names) <= max(gpus):
+    devices = [name for name in visible.split(",") if name]
+    if len(devices) <= max(gpus):
         raise ValueError(
-            f"cluster.gpus_per_node: found a role on GPU {max(gpus)}, but this node offers the job "
-            f"{len(names)} (CUDA_VISIBLE_DEVICES={offered})"
+            f"cluster.gpus_per_node: the layout needs GPU {max(gpus)}, but the job has only "
+            f"{len(devices)} GPU(s) on this node (CUDA_VISIBLE_DEVICES={visible})"
         )
-    return ",".join(names[gpu] for gpu in gpus)
+    return ",".join(devices[gpu] for gpu in gpus)

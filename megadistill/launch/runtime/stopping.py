@@ -1,4 +1,4 @@
-"""Stop requests to a process of a job, and the exit codes by which it reports how it ended."""
+"""Stop requests to a job's processes, and the exit codes that report how they ended."""
 
 import signal
 from collections.abc import Iterator
@@ -6,13 +6,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
 
-DONE, FAILED, STOPPED = 0, 1, 75
-"""Exit codes; 75 (EX_TEMPFAIL) says that the run can be resumed."""
+DONE = 0
+FAILED = 1
+STOPPED = 75
+"""EX_TEMPFAIL: the run stopped cleanly and can be resumed."""
 
 STOP_SIGNALS = {
-    signal.SIGUSR1: "SIGUSR1, Slurm's warning of the time limit or of preemption",
+    signal.SIGUSR1: "SIGUSR1, Slurm's time limit or preemption warning",
     signal.SIGTERM: "SIGTERM",
-    signal.SIGHUP: "SIGHUP, the terminal is gone",
+    signal.SIGHUP: "SIGHUP, the terminal was closed",
     signal.SIGINT: "Ctrl-C",
 }
 
@@ -22,24 +24,24 @@ class StopRequest:
     """Whether this process was asked to stop."""
 
     reason: str | None = None
-    """Why this process was first asked to stop."""
+    """The reason for the first stop request, if there was one."""
 
 
 @contextmanager
 def stop_requests() -> Iterator[StopRequest]:
-    """Note the signals that ask the run to stop; a second Ctrl-C interrupts at once."""
+    """Record stop signals instead of exiting on them. A second Ctrl-C interrupts immediately."""
     request = StopRequest()
 
-    def note(number: int, _frame: FrameType | None) -> None:
+    def handle_signal(number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGINT and request.reason is not None:
             raise KeyboardInterrupt
         request.reason = request.reason or STOP_SIGNALS[signal.Signals(number)]
 
-    # Under nohup SIGHUP is ignored, and stays so.
+    # nohup ignores SIGHUP, and it must stay ignored.
     handled = [
         n for n in STOP_SIGNALS if n != signal.SIGHUP or signal.getsignal(n) != signal.SIG_IGN
     ]
-    previous = {number: signal.signal(number, note) for number in handled}
+    previous = {number: signal.signal(number, handle_signal) for number in handled}
     try:
         yield request
     finally:

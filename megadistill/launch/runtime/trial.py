@@ -1,4 +1,4 @@
-"""A run on trial: begun in a directory of its own, watched, and given up when enough has been seen."""
+"""Trial runs: start a run in a separate directory, observe it, and kill it early."""
 
 import os
 import shutil
@@ -20,20 +20,23 @@ POLL_S = 0.02
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trial:
-    """A run at work, all roles on this machine."""
+    """A running trial, with all roles on this machine."""
 
     run: RunDir
     process: "subprocess.Popen[bytes]"
     begun: float = field(default_factory=time.time)
-    """Seconds since the epoch."""
+    """Start time, in seconds since the epoch."""
 
     def until(self, happened: Callable[[], bool]) -> float:
-        """Wait for it; the seconds since the start. Raises `ValueError` if the run ends before."""
+        """Wait until `happened()` is true and return the seconds since the trial started.
+
+        Raises `ValueError` if the run exits first.
+        """
         while not happened():
             if self.process.poll() is not None and not happened():
                 raise ValueError(
-                    f"the run ended with exit code {self.process.returncode}, sooner than expected; "
-                    "the lines above name the cause"
+                    f"The run ended early with exit code {self.process.returncode}. "
+                    "See the output above for the cause."
                 )
             time.sleep(POLL_S)
         return time.time() - self.begun
@@ -41,41 +44,41 @@ class Trial:
 
 @contextmanager
 def trial(source: str | Path, overrides: Sequence[str], runs_dir: Path) -> Iterator[Trial]:
-    """Begin a run, or go on with it, below `runs_dir`; at the end of the block all of it is killed."""
-    words = [str(source), *overrides, f"runs_dir={runs_dir}", "log.wandb=off"]
-    run = RunDir.of(load(RunConfig, source, words[1:]))
-    command = [sys.executable, "-m", "megadistill", "train", *words]
+    """Start or resume a run under `runs_dir`, and kill all its processes when the block ends."""
+    arguments = [str(source), *overrides, f"runs_dir={runs_dir}", "log.wandb=off"]
+    run = RunDir.of(load(RunConfig, source, arguments[1:]))
+    command = [sys.executable, "-m", "megadistill", "train", *arguments]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
     try:
         yield Trial(run=run, process=process)
     finally:
         if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)  # what guards the roles ends them, too
+            os.killpg(process.pid, signal.SIGKILL)  # The orphan killer then kills the roles.
             process.wait()
 
 
 def record_steps(source: str | Path, overrides: Sequence[str], count: int) -> Path:
-    """Profile `count` steps of a run after its first; the summary, in `RUN.profile`.
+    """Profile `count` steps after one warm-up step; return the summary file in `RUN.profile`.
 
-    Raises `ValueError` for a run that has not so many.
+    Raises `ValueError` if the run has too few steps.
     """
     path = Path(source)
     file = RunDir(path).config_file if path.is_dir() else path
     config = load(RunConfig, file, overrides)
     if config.steps <= count:
         raise ValueError(
-            f"--steps: found {count}, expected less than the run's {config.steps}, for the first "
-            "one warms up"
+            f"--steps: found {count}, expected fewer than the run's {config.steps} steps, because "
+            "the first step is a warm-up"
         )
-    own = RunDir.of(config).path
-    own.parent.mkdir(parents=True, exist_ok=True)
-    kept = own.with_name(f"{own.name}.profile")
+    run_path = RunDir.of(config).path
+    run_path.parent.mkdir(parents=True, exist_ok=True)
+    profile_dir = run_path.with_name(f"{run_path.name}.profile")
     with tempfile.TemporaryDirectory(
-        dir=own.parent, prefix=f".{own.name}.", ignore_cleanup_errors=True
+        dir=run_path.parent, prefix=f".{run_path.name}.", ignore_cleanup_errors=True
     ) as folder:
         settings = [*overrides, f"log.profile={count}", "evaluate.every=0"]
-        with trial(file, settings, Path(folder)) as begun:
-            begun.until(begun.run.profile.exists)
-        shutil.rmtree(kept, ignore_errors=True)
-        begun.run.profile.parent.rename(kept)
-    return kept / begun.run.profile.name
+        with trial(file, settings, Path(folder)) as running:
+            running.until(running.run.profile.exists)
+        shutil.rmtree(profile_dir, ignore_errors=True)
+        running.run.profile.parent.rename(profile_dir)
+    return profile_dir / running.run.profile.name
