@@ -1,18 +1,18 @@
 # yaml-language-server: $schema=../schemas/run.json
-# What CaMOPD's two runs share. Steps, batch, learning rate, the caps on prompts and responses and the four nodes
-# are the paper's (arXiv:2605.27115, appendix A.7), the other values this project's.
+# Settings that CaMOPD's two runs share. The steps, batch size, learning rate, length limits and number of nodes
+# are from the paper (arXiv:2605.27115, Appendix A.7). The other values are this project's choices.
 steps: 120
 precision: bf16
 batch: {size: 512, micro_batch_tokens: 36864}
 optimizer: {lr: 2.0e-6, beta1: 0.9, beta2: 0.999, eps: 1.0e-8, weight_decay: 0.0, clip_grad: 1.0}
 data: {max_prompt_tokens: 4096, heldout_fraction: 0.02}
 rollout:
-  # 4 engines of four GPUs each on two of the four nodes; the trainer has the other two. The longest response is
-  # decoded alone in the end, which takes four GPUs a quarter of the time.
+  # Two nodes run four engines of four GPUs each, and the other two train. A step ends with its longest response
+  # decoding alone, which is modeled to be four times as fast on four GPUs as on one.
   engines: 4
   tp: 4
   placement: dedicated
-  dealing: queue
+  dispatch: queue
   max_tokens: 32768
   temperature: 1.0
   top_p: 1.0
@@ -20,8 +20,8 @@ rollout:
   timeout_s: 5400
 parallel: {tp: 4, sequence_parallel: true, recompute: full}
 checks:
-  # bf16 on both sides: vLLM and Megatron-Core round differently, which comes to a mean |log pi -
-  # log mu| of 0.03 on SmolLM2-135M. Wrong weights or a wrong tokenizer give 1 and more.
+  # vLLM and Megatron-Core round differently in bf16. On SmolLM2-135M their log-probs differ by 0.03 nats on
+  # average, while wrong weights or a wrong tokenizer give 1 or more.
   max_mean_log_ratio: 0.08
   max_masked_fraction: 0.02
 evaluate: {every: 20}

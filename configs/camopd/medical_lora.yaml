@@ -1,18 +1,18 @@
 # yaml-language-server: $schema=../schemas/run.json
-# CaMOPD of an 8B student on one GPU of 141 GB (H200), by adapters. By calculation until a GPU has run it:
+# CaMOPD with LoRA for an 8B student on a single 141 GB GPU (H200). The memory use is modeled, not measured:
 #
-#   student, frozen, which is the domain teacher, too                 16 GB
-#   the general teacher, while it scores; else it waits on the host   16 GB
-#   adapters of rank 32 with gradients and optimizer state             2 GB
-#   activations of 16384 tokens, recomputed, and the head's chunks   ~ 12 GB
-#   vLLM's weights and cache, 0.55 of the GPU, asleep in a step       78 GB
+#   the frozen student, which is also the domain teacher              16 GB
+#   the general teacher while it scores (offloaded otherwise)         16 GB
+#   rank-32 adapters with gradients and optimizer state                2 GB
+#   checkpointed activations of 16,384 tokens, and LM head chunks   ~ 12 GB
+#   vLLM's weights and KV cache (0.55 of the GPU), freed in a step    78 GB
 #
-# A GPU of 80 GB holds it with rollout.memory_fraction: 0.45 and micro_batch_tokens: 8192.
+# For an 80 GB GPU, set rollout.memory_fraction: 0.45 and batch.micro_batch_tokens: 8192.
 include: medical.yaml
 name: camopd_medical_lora
 student:
   lora: {rank: 32, alpha: 64}
-# Ten times full fine-tuning's, as is usual for adapters.
+# Ten times the learning rate of full fine-tuning, as is usual for LoRA.
 optimizer: {lr: 2.0e-5}
 batch: {size: 64, micro_batch_tokens: 16384}
 parallel: {tp: 1, sequence_parallel: false, recompute: full}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# CaMOPD's ablation "without selection", with r_g = 2: the paper does not say which r_g it means.
+# CaMOPD's "without selection" ablation with r_g = 2. The paper does not say which r_g it used.
 include: medical.yaml
 name: no_selection_scale_2_medical
 algorithm:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The paper's role-play run: an SFT of Qwen3-4B-Instruct-2507 on CoSER recovers general ability.
-# The domain teacher comes from configs/sft/roleplay.yaml, its prompts from `megadistill prepare`:
+# The paper's role-play run: Qwen3-4B-Instruct-2507, fine-tuned on CoSER, recovers its general ability.
+# Train the domain teacher with configs/sft/roleplay.yaml. Create the prompts with `megadistill prepare`, from
 # configs/prepare/nemotron_10k.yaml and coser.yaml.
 include: _paper.yaml
 name: camopd_roleplay

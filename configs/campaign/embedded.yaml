@@ -1,25 +1,25 @@
 # yaml-language-server: $schema=../schemas/campaign.json
-# The embedded run as a campaign, on a machine without a GPU:
+# The quickstart's CPU run as a campaign:
 #
-#   megadistill campaign configs/campaign/embedded.yaml --local
+#   megadistill campaign submit configs/campaign/embedded.yaml --local
 #
-# or on the Slurm of slurm/local_cluster.sh, without --local.
+# Omit --local to use the Slurm cluster that slurm/local_cluster.sh starts.
 include: ../clusters/_local.yaml
 name: embedded_campaign
 stages:
   model:
-    verb: prepare-model
+    command: prepare-model
     resources: {exclusive: false, memory_gib: 6}
   specialist:
-    verb: train
+    command: train
     config: configs/embedded/sft_medical.yaml
     needs: [model]
   recover:
-    verb: train
+    command: train
     config: configs/embedded/camopd_medical.yaml
     needs: [specialist]
   report:
-    verb: report
+    command: report
     args: [runs/camopd_medical_embedded]
     needs: [recover]
     resources: {exclusive: false, memory_gib: 6}

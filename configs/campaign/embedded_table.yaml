@@ -1,37 +1,37 @@
 # yaml-language-server: $schema=../schemas/campaign.json
-# The table of the small model, from nothing: SmolLM2-135M-Instruct, its medical SFT, the mean of the two's
-# weights, vanilla MOPD and CaMOPD from the SFT, all on benchmarks and on what they never trained on.
+# Trains and compares five models on CPUs: SmolLM2-135M-Instruct, its medical specialist, the average of their
+# weights, and the specialist after vanilla MOPD and after CaMOPD.
 #
-#   megadistill campaign configs/campaign/embedded_table.yaml
-#   megadistill campaign status runs/embedded_table
+#   megadistill campaign submit configs/campaign/embedded_table.yaml
+#   megadistill status runs/embedded_table
 #
-# The table is runs/eval_embedded/report/table.md. It needs a Slurm, e.g. slurm/local_cluster.sh; the
-# evaluation's answers and scores are Slurm arrays. One training at a time: each takes 20 GB.
+# It needs Slurm, for example from slurm/local_cluster.sh, and writes runs/eval_embedded/report/table.md.
+# The training runs are sequential because each needs 20 GB of memory.
 include: ../clusters/_local.yaml
 name: embedded_table
 stages:
   model:
-    verb: prepare-model
+    command: prepare-model
     resources: {exclusive: false, memory_gib: 6}
   specialist:
-    verb: train
+    command: train
     config: configs/embedded/sft_medical.yaml
     needs: [model]
   recover:
-    verb: train
+    command: train
     config: configs/embedded/camopd_medical.yaml
     needs: [specialist]
   vanilla:
-    verb: train
+    command: train
     config: configs/embedded/mopd_medical.yaml
     needs: [recover]
   merged:
-    verb: convert
+    command: convert
     args: [merge, HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac, "cache:smollm2-135m-medical", ./runs/merged_embedded]
     needs: [specialist]
     resources: {exclusive: false, cpus_per_node: 1, memory_gib: 6}
   table:
-    verb: eval
+    command: eval
     config: configs/eval/embedded.yaml
     needs: [recover, vanilla, merged]
     resources: {exclusive: false, cpus_per_node: 1, memory_gib: 6}

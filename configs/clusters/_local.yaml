@@ -1,3 +1,3 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The Slurm that slurm/local_cluster.sh starts on this host: two of its nodes, no GPU.
+# Two CPU nodes of the Slurm cluster that slurm/local_cluster.sh starts on this machine.
 cluster: {nodes: 2, partition: main, time_minutes: 60, signal_seconds: 60}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The embedded runs' prompts, and which of them nobody trains on; evaluations measure on those.
+# The prompts of the CPU examples and their held-out split, which evaluations use too.
 data:
   max_prompt_tokens: 224
   heldout_fraction: 0.12

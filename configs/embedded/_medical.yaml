@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The medical run on a CPU, whatever its method: models, data and sizes. Merged over a run of the paper's
-# size it makes that run's method a small one:
+# Models, data and sizes of the medical run on CPUs. Merge it over a full-size configuration to try that
+# configuration's method at a small scale:
 #
 #   megadistill train configs/mopd/relaxed_opd.yaml configs/embedded/_medical.yaml name=relaxed_embedded
 include: _models.yaml
@@ -16,8 +16,8 @@ parallel: {tp: 1, dp: 2, sequence_parallel: false, recompute: none}
 rollout:
   max_tokens: 48
   max_num_seqs: 16
-  dealing: turns  # repeats to the bit
-  # Two engines of one thread each keep two cores busy without waiting for one another.
+  dispatch: round_robin  # deterministic
+  # Two single-threaded engines keep two cores busy without waiting for each other.
   engines: 2
   tp: 1
   threads: 1
@@ -29,7 +29,7 @@ evaluate:
     domain: {pool: medical, teacher: domain, prompts: 12, max_tokens: 40}
 checkpoint: {every: 5, keep: 2}
 checks:
-  # bf16 on both sides: rollout engine and trainer round differently, by about 0.03 on this model.
+  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
   max_mean_log_ratio: 0.08
   max_masked_fraction: 0.02
 cluster: {nodes: 1, gpus_per_node: 0, rollout_nodes: 0, time_minutes: 720}

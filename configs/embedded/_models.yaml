@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# What the embedded runs share. Everything runs on a CPU.
+# Settings that all CPU examples share.
 include: _data.yaml
 precision: bf16
 device: cpu

@@ -1,7 +1,10 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Merge it over raft_refined.yaml or raft_refined_sft.yaml: what SmolLM2-1.7B-Instruct made of the authored health answers,
-# in place of one's own refinement. docs/measurements/refine.md has the command that wrote them. They
-# lie in the project's repository, not in its wheel.
+# The packaged health answers (model-written and unreviewed), as refined by SmolLM2-1.7B-Instruct. Merge this over
+# raft_refined.yaml or raft_refined_sft.yaml to skip the refinement. docs/benchmarks.md#raft has the command that
+# wrote them. They are in the repository, but not in the wheel.
+#
+# docs/studies is a link to results/studies. Keep this spelling, because the path is part of a run's identity and
+# existing runs and stored results depend on it.
 data:
   pools:
     refined:
@@ -10,7 +13,7 @@ data:
     original:
       sources:
         - {kind: file, path: docs/studies/miniature_raft/refined.jsonl, prompt: question, answer: original}
-    # Measured whatever the run learns from.
+    # Used for evaluation, whichever answers the run trains on.
     filtered:
       sources:
         - {kind: file, path: docs/studies/miniature_raft/refined.jsonl, prompt: question, answer: filtered}

@@ -1,7 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The answers that raft_refine.yaml has refined, the same records with their answers as they were, and
-# the general prompts on which forgetting is measured. Refined is what the filter let pass, before
-# fusion: so small a model fuses two answers into none.
+# The answers that raft_refine.yaml refined, the same records with their original answers, and the general prompts
+# that measure forgetting. The refined answers are the filtered rewrites, because this model is too small for fusion.
 data:
   max_prompt_tokens: 224
   heldout_fraction: 0.25

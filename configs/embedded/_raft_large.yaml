@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# What raft_large.yaml changes in the runs of raft.yaml.
+# The overrides that raft_large.yaml applies to the runs of raft.yaml.
 steps: 60
 data:
   pools:

@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Published prompts for the medical run on a CPU, for merging over it: MedMCQA and MedQA, and for general ability
-# GSM8K beside the project's own. They are read from
+# Merge this over the medical CPU run to use published prompts: MedMCQA and MedQA for the domain, and GSM8K with the
+# packaged prompts for general ability. Fetch them first:
 #
-#   megadistill prepare configs/prepare/medical_small.yaml      ./data/medical_small.jsonl, from the hub
+#   megadistill prepare configs/prepare/medical_small.yaml
 #   curl -L -o data/gsm8k_train.jsonl https://raw.githubusercontent.com/openai/grade-school-math/master/grade_school_math/data/train.jsonl
-# Long questions are left out, and what a rank has of a batch goes through the model at once.
+# Long questions are skipped, so that a rank's share of the batch fits into one micro-batch.
 batch: {micro_batch_tokens: 2048}
 data:
   max_prompt_tokens: 168

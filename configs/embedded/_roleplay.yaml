@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# As _medical.yaml with role-play as the domain, on published prompts; for merging over a run of the paper's size
-# whose domain branch draws from the pool `roleplay`.
+# Like _medical.yaml, but for role-play on published prompts. Merge it over a full-size configuration whose domain
+# branch uses the pool `roleplay`.
 include: [_medical.yaml, _real_prompts.yaml, _roleplay_prompts.yaml]
 student: {path: "cache:smollm2-135m-roleplay"}
 teachers:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# GPTeacher's role-play instructions and their answers (1,923, MIT licence), read from
+# GPTeacher's 1,923 role-play instructions with answers (MIT license). Download them first:
 #
 #   curl -L -o data/gpteacher_roleplay.json https://raw.githubusercontent.com/teknium1/GPTeacher/main/Roleplay/roleplay-simple-deduped-roleplay-instruct.json
 data:

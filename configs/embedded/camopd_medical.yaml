@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# CaMOPD on a CPU, for real: the medical student recovers its general ability.
+# CaMOPD on CPUs: the small medical specialist recovers its general ability.
 include: _medical.yaml
 name: camopd_medical_embedded
 algorithm:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The embedded run on more data. The medical prompts are those of configs/prepare/medical_small.yaml, which says
-# how to get them; GSM8K is read from the Hugging Face cache (5 MB), all else is in packages:
+# camopd_medical.yaml with more data. Prepare the medical prompts with configs/prepare/medical_small.yaml, and
+# download GSM8K (5 MB) into the Hugging Face cache:
 #
 #   hf download --repo-type dataset openai/gsm8k --revision cc7b047b6e5bb11b4f1af84efc572db110a51b3c
 include: camopd_medical.yaml

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Vanilla MOPD with the embedded run's models and data.
+# Vanilla MOPD on CPUs, with the models and data of camopd_medical.yaml.
 include: _medical.yaml
 name: mopd_medical_embedded
 algorithm:

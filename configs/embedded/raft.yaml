@@ -1,24 +1,24 @@
 # yaml-language-server: $schema=../schemas/campaign.json
-# RAFT against SFT on a CPU, for real, from one command:
+# Compares RAFT with SFT on CPUs:
 #
-#   megadistill campaign configs/embedded/raft.yaml --local
+#   megadistill campaign submit configs/embedded/raft.yaml --local
 #
-# or on the Slurm of slurm/local_cluster.sh, without --local. The small instruct model refines the
-# authored answers; SFT and RAFT learn them from the same start, three seeds each. The page compares
-# likelihood of held-out answers with what was forgotten, with intervals over the seeds. 40 minutes.
+# Omit --local to use the Slurm cluster of slurm/local_cluster.sh. The small instruct model refines the packaged
+# answers, which are model-written and unreviewed. SFT and RAFT then train on them with three seeds each, and the
+# report compares what they learn with what they forget. Allow about 40 minutes on two cores.
 include: ../clusters/_local.yaml
 name: raft_embedded
 stages:
-  model: {verb: prepare-model, resources: {exclusive: false, memory_gib: 6}}
-  refine: {verb: refine, config: configs/embedded/raft_refine.yaml, needs: [model]}
-  # One training at a time: each takes 15 GB while it saves.
+  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  refine: {command: refine, config: configs/embedded/raft_refine.yaml, needs: [model]}
+  # The runs are sequential because each needs 15 GB of memory while it saves.
   sft_0: &sft
-    verb: train
+    command: train
     config: configs/embedded/raft_refined_sft.yaml
     args: [name=raft_embedded_sft_0, seed=0]
     needs: [refine]
   raft_0: &raft
-    verb: train
+    command: train
     config: configs/embedded/raft_refined.yaml
     args: [name=raft_embedded_raft_0, seed=0]
     needs: [sft_0]
@@ -27,7 +27,7 @@ stages:
   sft_2: {<<: *sft, args: [name=raft_embedded_sft_2, seed=2], needs: [raft_1]}
   raft_2: {<<: *raft, args: [name=raft_embedded_raft_2, seed=2], needs: [sft_2]}
   compare:
-    verb: report
+    command: report
     args:
       - runs/raft_embedded_sft_0
       - runs/raft_embedded_sft_1
@@ -40,11 +40,11 @@ stages:
     needs: [raft_2]
     resources: {exclusive: false, memory_gib: 6}
   evaluate:
-    verb: eval
+    command: eval
     config: configs/embedded/raft_eval.yaml
     needs: [raft_2]
   table:
-    verb: eval
+    command: eval
     args:
       - compare
       - base=runs/raft_eval_embedded/results/base

@@ -1,7 +1,6 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# The students of raft.yaml and the model they start from: likelihood of held-out answers, KL to that
-# model on held-out general prompts, and IF-Eval, of which a few items with short answers are enough to
-# see a collapse, not to rank them.
+# Evaluates the students of raft.yaml and the original model: NLL of held-out answers, KL to the original model on
+# held-out general prompts, and a short IF-Eval that can reveal a collapse but is too small to rank them.
 include: _raft_data.yaml
 name: raft_eval_embedded
 device: cpu
@@ -19,7 +18,7 @@ systems:
   raft_2: {<<: *small, path: ./runs/raft_embedded_raft_2/export}
 benchmarks:
   ifeval: {limit: 48, max_tokens: 128}
-signals:
+heldout_metrics:
   kl_general: {kind: forward_kl, pool: general, teacher: base, prompts: 32, max_tokens: 48}
   nll_refined: {kind: nll, pool: refined}
   nll_original: {kind: nll, pool: original}

@@ -1,16 +1,16 @@
 # yaml-language-server: $schema=../schemas/campaign.json
-# raft.yaml on 400 questions and answers of MedQuAD: hours on two cores. Its first stage reads them from the
-# hub's files; once, where there is network:
+# raft.yaml on 400 question-answer pairs from MedQuAD, which takes hours on two cores. Download them first, on a
+# machine with network access:
 #
 #   megadistill prepare configs/prepare/raft_qa.yaml --download-only
 include: ../clusters/_local.yaml
 name: raft_large
 cluster: {time_minutes: 600}
 stages:
-  model: {verb: prepare-model, resources: {exclusive: false, memory_gib: 6}}
-  questions: {verb: prepare, config: configs/prepare/raft_qa.yaml, resources: {exclusive: false, memory_gib: 6}}
+  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  questions: {command: prepare, config: configs/prepare/raft_qa.yaml, resources: {exclusive: false, memory_gib: 6}}
   refine:
-    verb: refine
+    command: refine
     config: configs/embedded/raft_refine.yaml
     args:
       - name=raft_refine_large
@@ -19,14 +19,14 @@ stages:
       - rewrite.max_prompt_tokens=1024
       - diagnose.sample=200
     needs: [model, questions]
-  # One training at a time, as in raft.yaml.
+  # The runs are sequential, as in raft.yaml.
   sft_0: &sft
-    verb: train
+    command: train
     config: configs/embedded/raft_refined_sft.yaml
     args: [configs/embedded/_raft_large.yaml, name=raft_large_sft_0, seed=0]
     needs: [refine]
   raft_0: &raft
-    verb: train
+    command: train
     config: configs/embedded/raft_refined.yaml
     args: [configs/embedded/_raft_large.yaml, name=raft_large_raft_0, seed=0]
     needs: [sft_0]
@@ -47,7 +47,7 @@ stages:
     args: [configs/embedded/_raft_large.yaml, name=raft_large_raft_2, seed=2]
     needs: [sft_2]
   compare:
-    verb: report
+    command: report
     args:
       - runs/raft_large_sft_0
       - runs/raft_large_sft_1

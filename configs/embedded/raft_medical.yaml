@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# RAFT's second stage on a CPU, for real: the small instruct model learns the medical answers, and to
-# answer without them as it does with them.
+# RAFT's second stage on CPUs: the small instruct model trains on the medical answers, and is distilled from a
+# frozen copy of itself that sees the answer.
 include: _models.yaml
 name: raft_medical_embedded
 steps: 12
@@ -18,5 +18,5 @@ evaluate:
     general: {pool: general, teacher: original, prompts: 20, max_tokens: 40}
 checkpoint: {every: 6, keep: 2}
 checks:
-  # bf16 on both sides: rollout engine and trainer round differently, by about 0.03 on this model.
+  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
   max_mean_log_ratio: 0.08

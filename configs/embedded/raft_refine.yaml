@@ -1,9 +1,8 @@
 # yaml-language-server: $schema=../schemas/refine.json
-# RAFT's stage 1 on a CPU, for real: authored questions, a small instruct model, the MiniLM encoder.
-# The model that fuses and judges here is that same small model, because it runs anywhere. It stands
-# in for strong ones: its scores show that the machinery works, not which answer is better. Left alone
-# it writes no score at all, so that the judge's server lets it write nothing else. docs/measurements/refine.md
-# has a command with a larger rewriter, which does better.
+# RAFT's first stage on CPUs, with the packaged questions (model-written and unreviewed), a small instruct model and
+# the MiniLM encoder. The same small model fuses and judges, so its scores show only that the pipeline works. It
+# would not write a score unaided, so the judge's output is constrained to one. docs/benchmarks.md#raft has a
+# command with a larger rewriting model, which gives better answers.
 name: raft_refine_embedded
 device: cpu
 input: {path: "packaged:health_answers"}

@@ -1,7 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# RAFT's second stage on the answers that raft_refine.yaml has refined, with what raft.yaml compares:
-# likelihood of held-out answers (refined, and as they were), KL to the original model on held-out
-# general prompts.
+# RAFT's second stage on the answers that raft_refine.yaml refined. It measures the NLL of held-out answers, both
+# refined and original, and the KL to the original model on held-out general prompts.
 include: [_models.yaml, _raft_data.yaml]
 name: raft_refined_embedded
 steps: 18
@@ -11,7 +10,7 @@ teachers:
 algorithm: {kind: raft, pool: refined, teacher: original}
 data:
   pools:
-    # Measured whatever the run learns from.
+    # Used for evaluation, whichever answers the run trains on.
     filtered:
       sources:
         - {kind: file, path: ./runs/raft_refine_embedded/refined.jsonl, prompt: question, answer: filtered}
@@ -28,6 +27,6 @@ evaluate:
     original: {pool: original, prompts: 17}
 checkpoint: {every: 9, keep: 1}
 checks:
-  # bf16 on both sides: rollout engine and trainer round differently, by about 0.03 on this model.
+  # In bf16, the engine's and the trainer's log-probs differ by about 0.03 nats on this model.
   max_mean_log_ratio: 0.08
 log: {wandb: "off"}

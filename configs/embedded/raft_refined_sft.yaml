@@ -3,4 +3,4 @@
 include: raft_refined.yaml
 name: raft_refined_sft_embedded
 algorithm: {kind: sft, pool: refined}
-rollout: {engines: 1}  # samples the texts on which the KL is measured, nothing else
+rollout: {engines: 1}  # only samples the texts on which the KL is measured

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The embedded domain teacher: SmolLM2-135M-Instruct after a short SFT on the medical questions,
-# which costs it general ability. CaMOPD starts from its export.
+# Trains the domain teacher of the CPU examples: a short SFT of SmolLM2-135M-Instruct on the medical questions,
+# which costs it some general ability. CaMOPD starts from the exported model.
 include: _models.yaml
 name: sft_medical_embedded
 steps: 18

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# A second domain teacher for small studies: SmolLM2-135M-Instruct after a short SFT on role-play. What it reads is
-# told in _roleplay_prompts.yaml.
+# Trains a second domain teacher for the small studies: a short SFT of SmolLM2-135M-Instruct on role-play.
+# _roleplay_prompts.yaml says how to get the data.
 include: [sft_medical.yaml, _roleplay_prompts.yaml]
 name: sft_roleplay_embedded
 algorithm: {kind: sft, pool: roleplay}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# CaMOPD's branches in blocks whose length follows how much their gradients counteract.
+# CaMOPD with an adaptive schedule: the more the branches' gradients conflict, the more general steps per block.
 include: medical.yaml
 name: counteraction_medical
 algorithm:

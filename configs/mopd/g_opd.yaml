@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# G-OPD (arXiv:2602.12125): extrapolates beyond the teachers from where the student started.
+# G-OPD (arXiv:2602.12125): extrapolates from the initial student beyond the teachers.
 include: medical.yaml
 name: g_opd_medical
 algorithm:

@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../schemas/run.json
-# GKD on the student's own responses (arXiv:2306.13649): the generalised Jensen-Shannon divergence over every
-# id. Its mixture with given answers (lambda below 1) is not here.
+# On-policy GKD (arXiv:2306.13649): the generalized Jensen-Shannon divergence over the full vocabulary.
+# Mixing in reference answers (lambda < 1) is not implemented.
 include: medical.yaml
 name: gkd_medical
 algorithm:
   loss: {kind: jsd, beta: 0.5}
-rollout: {max_tokens: 1024}  # the teacher's hidden states of the whole batch wait on each host
+rollout: {max_tokens: 1024}  # each host stores the teacher's hidden states for the whole batch

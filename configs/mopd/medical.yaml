@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Vanilla MOPD with the medical run's models and data: both branches in every step, no selection.
-# CaMOPD, equations 2 and 3. The other files here change one decision of it.
+# Vanilla MOPD (CaMOPD, Eqs. 2 and 3) with the medical run's models and data: both branches in every step, and no
+# selection. The other files in this directory are variations of it.
 include: ../camopd/medical.yaml
 name: mopd_medical
 algorithm:

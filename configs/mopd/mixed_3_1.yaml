@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# CaMOPD's ablation "without decoupling (3:1)": mixed steps, three general prompts for one of the domain.
+# CaMOPD's "without decoupling (3:1)" ablation: every step mixes general and domain prompts in a 3:1 ratio.
 include: medical.yaml
 name: mixed_3_1_medical
 algorithm:

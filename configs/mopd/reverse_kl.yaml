@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/run.json
-# KL(student || teacher) over every id: the exact value that vanilla MOPD samples.
+# Reverse KL, KL(student || teacher), over the full vocabulary. Vanilla MOPD estimates this by sampling.
 include: medical.yaml
 name: reverse_kl_medical
 algorithm:
   loss: {kind: reverse_kl}
-rollout: {max_tokens: 1024}  # the teacher's hidden states of the whole batch wait on each host
+rollout: {max_tokens: 1024}  # each host stores the teacher's hidden states for the whole batch

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# SelecTKD (arXiv:2510.24021): full weight where the student's first choice is among the teacher's five, else
-# 0.01.
+# SelecTKD (arXiv:2510.24021): a token has weight 1 if the student's top choice is in the teacher's top 5, and 0.01
+# otherwise.
 include: medical.yaml
 name: selectkd_medical
 algorithm:

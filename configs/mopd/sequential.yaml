@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# One branch a step in turn, nothing selected. So arXiv:2603.25562 trains several tasks.
+# The branches take turns, one per step, without selection. This is the multi-task setup of arXiv:2603.25562.
 include: medical.yaml
 name: sequential_medical
 algorithm:

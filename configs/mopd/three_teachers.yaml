@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# A general model and two specialists: every fourth step keeps one of the two domains. The role-play
-# teacher is camopd/roleplay.yaml's, a 4B model.
+# A general teacher and two specialists. Every fourth step trains on one of the two domains. The role-play teacher
+# is the 4B model of camopd/roleplay.yaml.
 include: ../camopd/medical.yaml
 name: mopd_three_teachers
 teachers:

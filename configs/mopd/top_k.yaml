@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# KL(student || teacher) on the student's 32 most probable ids and one event for all others. arXiv:2603.25562
-# takes the teacher's and renormalises: algorithm.loss.side=teacher algorithm.loss.tail=false.
+# Reverse KL over the student's top 32 tokens plus one bucket for the rest. arXiv:2603.25562 uses the teacher's top
+# tokens and renormalizes instead: algorithm.loss.side=teacher algorithm.loss.tail=false.
 include: medical.yaml
 name: top_k_medical
 algorithm:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# vOPD (arXiv:2605.07865): the expected gap of each token as a baseline.
+# vOPD (arXiv:2605.07865): subtracts the expected gap at each position as a baseline.
 include: medical.yaml
 name: vopd_medical
 algorithm:

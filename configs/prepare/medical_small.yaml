@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../schemas/prepare.json
-# A smaller medical mixture for configs/embedded/camopd_medical_large.yaml, from two data sets of the hub (100 MB):
+# A smaller medical mixture for configs/embedded/camopd_medical_large.yaml, from two Hub datasets (100 MB):
 #
-#   megadistill prepare configs/prepare/medical_small.yaml --download-only    once, where there is network
-#   megadistill prepare configs/prepare/medical_small.yaml                    ./data/medical_small.jsonl
+#   megadistill prepare configs/prepare/medical_small.yaml --download-only    # needs network access
+#   megadistill prepare configs/prepare/medical_small.yaml                    # writes ./data/medical_small.jsonl
 name: medical_small
 recipe:
   kind: mixture

@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=../schemas/prepare.json
-# RAFT's questions and answers, which `megadistill refine` reads: MedQuAD's 16,407 pairs from the hub (16 MB):
+# The input of `megadistill refine` for RAFT: MedQuAD's 16,407 question-answer pairs, from the Hub (16 MB).
 #
-#   megadistill prepare configs/prepare/raft_qa.yaml --download-only    once, where there is network
-#   megadistill prepare configs/prepare/raft_qa.yaml                    ./data/raft_qa.jsonl
+#   megadistill prepare configs/prepare/raft_qa.yaml --download-only    # needs network access
+#   megadistill prepare configs/prepare/raft_qa.yaml                    # writes ./data/raft_qa.jsonl
 #
-# For your own, replace `source`: files: [./mine.jsonl] (JSONL, Parquet or CSV). Pairs here; see RowConfig for
-# chat messages and for instruction, input and output.
+# To use your own data (JSONL, Parquet or CSV), replace `source` with files: [./mine.jsonl]. Set `row.format` if it
+# has chat messages or instructions instead of pairs (docs/data.md).
 name: raft_qa
 recipe:
   kind: mixture
@@ -18,4 +18,4 @@ recipe:
         files: [medDataset_processed.csv]
         licence: CC BY 4.0 (MedQuAD)
       row: {format: pairs, question: Question, answer: Answer}
-unusable: 100 # rows with an empty cell are counted, not used
+unusable: 100 # rows with an empty cell are skipped and counted

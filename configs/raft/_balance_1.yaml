@@ -1,3 +1,3 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Lambda is 1 instead of the ratio of the losses.
+# A fixed lambda of 1 instead of the ratio of the two losses.
 algorithm: {balance: fixed, weight: 1.0}

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Trains on the rewrites that the filter let pass. Merge it over a run of RAFT's second stage.
+# Trains on the rewrites that passed the filter. Merge it over a run of RAFT's second stage.
 data:
   pools:
     refined:

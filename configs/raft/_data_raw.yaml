@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Trains on the answers as they were. Merge it over a run of RAFT's second stage.
+# Trains on the original answers. Merge it over a run of RAFT's second stage.
 data:
   pools:
     refined:

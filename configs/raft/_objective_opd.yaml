@@ -1,3 +1,3 @@
 # yaml-language-server: $schema=../schemas/run.json
-# SFT and unconditioned distillation: the teacher reads the question only.
+# SFT and unconditioned distillation: the teacher sees only the question.
 algorithm: {context: none}

@@ -1,4 +1,4 @@
 # yaml-language-server: $schema=../schemas/run.json
-# SFT alone; one engine samples the texts on which forgetting is measured.
+# SFT only. One engine samples the texts on which forgetting is measured.
 algorithm: {kind: sft, pool: refined}
 rollout: {engines: 1}

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# RAFT's second stage on Llama-3.2-3B-Instruct (arXiv:2606.00147): 3 epochs
-# over about 2,000 refined answers, batch 16. Values the paper does not give are the defaults.
+# RAFT's second stage on Llama-3.2-3B-Instruct (arXiv:2606.00147): 3 epochs over about 2,000 refined answers with a
+# batch size of 16. Settings that the paper does not give use the defaults.
 name: raft_llama32_3b
 steps: 375
 precision: bf16
@@ -16,14 +16,14 @@ data:
       sources: [{kind: file, path: ./runs/raft_medical_refine/refined.jsonl, prompt: question, answer: answer}]
     original:
       sources: [{kind: file, path: ./runs/raft_medical_refine/refined.jsonl, prompt: question, answer: original}]
-    # Measured whatever the run learns from.
+    # Used for evaluation, whichever answers the run trains on.
     fused:
       sources: [{kind: file, path: ./runs/raft_medical_refine/refined.jsonl, prompt: question, answer: answer}]
     general:
       sources: [{kind: packaged, name: general}]
 batch: {size: 16, micro_batch_tokens: 16384}
 optimizer: {lr: 5.0e-6, weight_decay: 0.01}
-rollout: {engines: 4, placement: split, dealing: queue, max_tokens: 1024, temperature: 1.0, top_p: 1.0}
+rollout: {engines: 4, placement: split, dispatch: queue, max_tokens: 1024, temperature: 1.0, top_p: 1.0}
 parallel: {recompute: selective}
 evaluate:
   every: 25

@@ -1,4 +1,4 @@
 # yaml-language-server: $schema=../schemas/run.json
-# Baseline on-policy: RAFT's loss, but the teacher does not see the answer.
+# On-policy baseline: RAFT's loss, but the teacher does not see the answer.
 include: [llama32_3b.yaml, _objective_opd.yaml]
 name: raft_on_policy_llama32_3b

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# RAFT's second stage on SmolLM3-3B, without its thoughts. Its answers come from
+# RAFT's second stage on SmolLM3-3B with thinking disabled. Its answers come from
 #   megadistill refine configs/refine/raft_medical.yaml name=raft_smollm3_refine rewrite.model=HuggingFaceTB/SmolLM3-3B rewrite.enable_thinking=false
 include: llama32_3b.yaml
 name: raft_smollm3_3b

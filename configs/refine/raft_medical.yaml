@@ -1,8 +1,8 @@
 # yaml-language-server: $schema=../schemas/refine.json
-# RAFT's stage 1 at scale: Llama-3.2-3B refines medical questions and answers, one GPU a shard; a strong
-# model fuses and three judge, each behind an OpenAI-compatible endpoint (change the addresses).
+# RAFT's first stage at scale: Llama-3.2-3B rewrites medical answers, with one GPU per shard. A strong model fuses
+# and three models judge, each behind an OpenAI-compatible endpoint. Replace the example URLs.
 name: raft_medical_refine
-input: {path: ./data/raft_qa.jsonl} # by megadistill prepare configs/prepare/raft_qa.yaml
+input: {path: ./data/raft_qa.jsonl} # written by megadistill prepare configs/prepare/raft_qa.yaml
 shards: {count: 8, fusion: 1, concurrency: 8, block: 256}
 rewrite: {model: meta-llama/Llama-3.2-3B-Instruct}
 filter: {tau: 0.8}

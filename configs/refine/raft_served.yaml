@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/refine.json
-# As raft_medical.yaml, but without any endpoint: one job on a node of eight GPUs serves the model that
-# fuses (four GPUs) and a second judge (two) with vLLM, and ends them when the answers are there.
+# Like raft_medical.yaml, but without external endpoints. One job on an 8-GPU node serves the fusion model (four
+# GPUs) and a second judge (two GPUs) with vLLM, and shuts them down when it is done.
 include: raft_medical.yaml
 name: raft_served_refine
 models:

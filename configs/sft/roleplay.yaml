@@ -1,7 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The role-play domain teacher: SFT of Qwen3-4B-Instruct-2507 on 300K CoSER conversations, which
-# `megadistill prepare configs/prepare/coser.yaml` makes.
-# The paper does not give these hyper-parameters; they are the project's choice.
+# Trains the role-play domain teacher: SFT of Qwen3-4B-Instruct-2507 on 300K CoSER conversations, which
+# `megadistill prepare configs/prepare/coser.yaml` writes. The paper does not give these hyperparameters.
 name: sft_roleplay
 steps: 4688  # 2 epochs of 300K at batch 128
 student: {path: Qwen/Qwen3-4B-Instruct-2507}
