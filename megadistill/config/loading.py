@@ -12,6 +12,7 @@ from typing import Any, Literal, Self, TypeVar
 import yaml
 from pydantic import ValidationError
 
+from megadistill.compat.formats import check_stored_config
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.fields import Config
@@ -90,6 +91,7 @@ def json_schema(kind: type[Config]) -> dict[str, Any]:
 
 def read_tree(path: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     """Read a configuration file with its includes and overrides, without validating it."""
+    check_stored_config(Path(path))
     return apply_overrides(_read_tree(Path(path), parents=()), overrides)
 
 

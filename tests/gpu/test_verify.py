@@ -21,9 +21,9 @@ pytestmark = [
 
 NEED_AN_H100 = {
     ("environment", "vllm"),  # the CPU build has another name
-    ("environment", "bf16 product"),
-    ("environment", "fp8 product"),
-    ("head", "0K tokens: time over bare products"),
+    ("environment", "bf16 matmul"),
+    ("environment", "fp8 matmul"),
+    ("head", "0K tokens: time relative to bare matmuls"),
 }
 
 
@@ -56,7 +56,7 @@ def test_everything_passes_but_speed_and_the_cuda_build_of_vllm(findings):
         ("head", "Triton against torch, bfloat16 jsd"),
         ("fp8", "fp8_current: cosine of gradients"),
         ("fp8", "fp8_blockwise: cosine of gradients"),
-        ("engines", "colocated: log-probs after new weights by files"),
+        ("engines", "colocated: log-probs after weight sync via files"),
         ("engines", "colocated: memory freed by sleep"),
         ("engines", "colocated: log-probs after waking"),
         ("loop", "colocated: resumed"),

@@ -32,4 +32,4 @@ def test_every_stage_passes_or_says_what_it_needs(tmp_path: Path) -> None:
         if finding["found"] == "needs a GPU"
     }
     assert for_gpus >= {"environment", "layers", "head", "fp8", "engines", "loop"}
-    assert "| not shown here | needs a GPU |" in (tmp_path / "verify.md").read_text()
+    assert "| skipped | needs a GPU |" in (tmp_path / "verify.md").read_text()
