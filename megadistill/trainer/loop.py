@@ -219,7 +219,7 @@ def log_step(
     }
     if parts.utilisation is not None:
         samples = trainable_samples(batch.selection.samples)
-        values["train/mfu"] = parts.utilisation.of(samples, extra["time/train"])
+        values |= parts.utilisation.metrics(samples, extra["time/train"])
     store_rollouts(parts.run.rollout_file(steps_taken), batch)
     row: dict[str, float | str] = {"branch": batch.branch, **values}
     parts.metrics.write(steps_taken, row)

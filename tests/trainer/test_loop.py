@@ -595,8 +595,8 @@ class Counting(Utilisation):
     def __init__(self) -> None:
         """Measures nothing."""
 
-    def of(self, samples: Sequence[Sample], seconds: float) -> float:
-        return len(samples)
+    def metrics(self, samples: Sequence[Sample], seconds: float) -> dict[str, float]:
+        return {"train/mfu": len(samples)}
 
 
 def test_samples_without_any_weight_take_no_part_in_a_step(tmp_path: Path) -> None:
