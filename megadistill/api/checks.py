@@ -4,13 +4,17 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from megadistill.api.inputs import ConfigSource, Overrides, load_run, source_name
-from megadistill.config import ConfigError, RunConfig
+from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
+from megadistill.config.loading import FILES
+from megadistill.config.work import WorkConfig
 from megadistill.data.sources import check_pool
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
+from megadistill.launch.workflow.commands import fill
 from megadistill.preflight import machine_problems, setting_problems, used_pools
+from megadistill.support.extensions import extension_problems
 
 Check = Callable[[], object]
 """A function that raises `ValueError` if it finds a problem."""
@@ -26,8 +30,9 @@ def check_run(
 ) -> None:
     """Check that a run can start, without creating or submitting it.
 
-    The config's keys are validated first. If they are valid, the process layout, models, data and
-    disk space are checked. A finished run needs no models or data, so they are not checked for it.
+    The config's keys are validated first. If they are valid, the process layout, custom import
+    paths, models, data and disk space are checked. For a finished run, only the keys and the layout
+    are.
 
     Args:
         source: A `RunConfig`, a YAML file or a run directory.
@@ -47,9 +52,12 @@ def check_run(
             partial(check_layout, config, context),
         ]
     )
+    is_done = run.has_done(config)
+    if not is_done:
+        problems += custom_problems(config)
     if not models:
         problems += setting_problems(config)
-    elif not run.has_done(config):
+    elif not is_done:
         problems += machine_problems(config)
         # Reading all of the data is slow, so do it only once everything else has passed.
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
@@ -86,6 +94,34 @@ def check_on_export(config: RunConfig) -> None:
 
     config_file = [] if work.config is None else [work.config]
     check_words("checkpoint.on_export", [work.verb, *config_file, *work.args])
+
+
+def custom_problems(config: RunConfig) -> list[str]:
+    """Return the problems of a run's `kind: custom` sections, and of its work on exports."""
+    problems = extension_problems(config, pools=used_pools(config))
+    if (work := config.checkpoint.on_export) is not None:
+        problems += [f"checkpoint.on_export: {line}" for line in work_custom_problems(work)]
+    return problems
+
+
+def work_custom_problems(work: WorkConfig) -> list[str]:
+    """Return the problems of the `kind: custom` sections in the config of a command."""
+    if work.config is None or work.verb not in ("train", "eval"):
+        return []
+    try:
+        if work.verb == "train":
+            config = load(RunConfig, work.config, work_overrides(work))
+            return extension_problems(config, pools=used_pools(config))
+        return extension_problems(load(EvaluateConfig, work.config, work_overrides(work)))
+    except ConfigError:  # it may name a file that earlier work has yet to write
+        return []
+
+
+def work_overrides(work: WorkConfig) -> list[str]:
+    """Return the config overrides among a command's arguments, with placeholders filled in."""
+    values = {"{shard}": "0", "{shards}": str(work.array), "{export}": "export", "{step}": "0"}
+    words = [fill(word, values) for word in work.args if not word.startswith("-")]
+    return [word for word in words if "=" in word or word.endswith(FILES)]
 
 
 def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:

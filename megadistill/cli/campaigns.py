@@ -29,10 +29,25 @@ _UnusedLocal = Annotated[bool, Option("--local", hidden=True)]
 
 
 def check_stages(chosen: "Campaign") -> None:
-    """Raise `ValueError` if a stage's command line is invalid."""
+    """Raise `ValueError` for an invalid command line, or a bad import path in unfinished work."""
+    from megadistill.api.checks import custom_problems, work_custom_problems
+    from megadistill.config import ConfigError
+    from megadistill.launch.workflow.run_stage import Gang
+
     for name, commands in chosen.commands().items():
         for words in commands:
             check_words(f"stages.{name}", words)
+    problems: list[str] = []
+    for name, stage in chosen.stages.items():
+        if stage.is_done:
+            continue
+        if isinstance(stage, Gang):
+            lines = custom_problems(stage.config)
+        else:
+            lines = work_custom_problems(chosen.config.stages[name])
+        problems += [f"stages.{name}: {line}" for line in lines]
+    if problems:
+        raise ConfigError.listing(chosen.config.name, problems)
 
 
 @command(campaign, example="campaign submit configs/campaign/embedded_table.yaml")

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from megadistill.api.checks import Check, check_run, collect_problems
+from megadistill.api.checks import Check, check_run, collect_problems, work_overrides
 from megadistill.config import (
     KINDS,
     CampaignConfig,
@@ -20,12 +20,11 @@ from megadistill.config import (
 from megadistill.config.campaign import SiteConfig
 from megadistill.config.fields import Config
 from megadistill.config.inference import ChatModelConfig, ServedConfig
-from megadistill.config.loading import FILES
 from megadistill.config.rows import Location
 from megadistill.data.files import files_of
-from megadistill.launch.workflow.commands import work_shards
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
+from megadistill.support.extensions import extension_problems
 
 
 def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -> str | None:
@@ -46,7 +45,9 @@ def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -
                 from megadistill.study.work import check_trade
 
                 problems = collect_problems([partial(check_trade, config)])
-            if with_models:
+            if isinstance(config, EvaluateConfig) and (custom := extension_problems(config)):
+                problems += custom  # its inputs cannot be opened without these
+            elif with_models:
                 problems += collect_problems(_input_checks(config))
             if problems:
                 raise ConfigError.listing(path, problems)
@@ -90,10 +91,7 @@ def _stage_checks(config: Config) -> Iterator[Check]:
     if isinstance(config, CampaignConfig):
         for name, stage in config.stages.items():
             if stage.config is not None:
-                first, *_ = work_shards(stage, label=name, config=Path(stage.config))
-                words = [word for word in first.arguments.words[2:] if not word.startswith("-")]
-                overrides = [word for word in words if "=" in word or word.endswith(FILES)]
-                yield partial(_check_stage, name, stage.config, overrides)
+                yield partial(_check_stage, name, stage.config, work_overrides(stage))
 
 
 def _check_stage(name: str, file: str, overrides: Sequence[str]) -> None:
