@@ -156,9 +156,10 @@ def check_holes(rows: Sequence[Row], most_holes: float) -> None:
     failures = Counter(reason for reason in reasons if reason in RETRYABLE_REASONS)
     if failures.total() > most_holes * len(reasons):
         raise ValueError(
-            f"max_missing_fraction: {failures.total()} of {len(reasons)} answers could not be "
-            f"fused or judged ({_counts(failures)}), which exceeds the limit of {most_holes:.0%}. "
-            "Check the logs under stages/fusion, then rerun the same command to retry them."
+            f"max_missing_fraction: {failures.total()} of {len(reasons)} answers "
+            f"could not be fused or judged ({_counts(failures)}), which exceeds the limit of "
+            f"{most_holes:.0%}. Check the logs under stages/fusion, then rerun the same command to "
+            "retry them."
         )
 
 
