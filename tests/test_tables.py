@@ -28,7 +28,8 @@ TREES = {
 def variants(union: Any) -> set[type[BaseModel]]:
     """The classes of a tagged union."""
     assert get_origin(union) is Annotated
-    return set(get_args(get_args(union)[0]))
+    members = get_args(get_args(union)[0]) or get_args(union)[:1]
+    return {c for m in members for c in (variants(m) if get_origin(m) is Annotated else {m})}
 
 
 def kinds(union: Any) -> set[str]:
@@ -36,7 +37,7 @@ def kinds(union: Any) -> set[str]:
 
 
 def test_every_algorithm_of_the_configuration_is_tried_here() -> None:
-    assert set(TREES) == kinds(algorithm.AlgorithmConfig)
+    assert {*TREES, "custom"} == kinds(algorithm.AlgorithmConfig)
 
 
 @pytest.mark.parametrize("kind", TREES)
@@ -74,7 +75,7 @@ def test_an_error_in_a_model_has_the_key_that_its_user_wrote(tree: Tree, key: st
 def test_every_kind_is_used_by_a_shipped_configuration_or_is_a_users_own() -> None:
     configs = Path(__file__).parents[1] / "configs"
     used = {found for path in configs.rglob("*.yaml") for found in kinds_in(path)}
-    users_own = {"reasoning_gym", "file", "dataset"}
+    users_own = {"reasoning_gym", "file", "dataset", "custom"}
     assert used | users_own >= kinds(algorithm.AlgorithmConfig) | kinds(schema.Source)
 
 

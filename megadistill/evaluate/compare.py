@@ -14,7 +14,7 @@ import numpy as np
 
 from megadistill.compat.formats import check_format
 from megadistill.evaluate import results
-from megadistill.evaluate.benchmarks import get_benchmark
+from megadistill.evaluate.benchmarks import benchmark_of_summary
 from megadistill.evaluate.protocol import Benchmark
 from megadistill.evaluate.results import Rules
 from megadistill.evaluate.tables import RENDERERS, Table, draw, mark
@@ -25,7 +25,7 @@ from megadistill.support.json_files import read_json
 
 NO_INTERVAL = stats.Interval(value=math.nan, low=math.nan, high=math.nan)
 """Placeholder for a missing score in a data frame."""
-ASKED = {"draw": "sampling settings", "judges": "judges"}
+ASKED = {"draw": "sampling settings", "judges": "judges", "custom": "the code or kwargs"}
 """Summary keys that should be equal across systems -> their labels."""
 SUMMARISED = {"benchmark", "title", "items", "whole_set"}
 """Keys that every entry of a summary must have."""
@@ -48,7 +48,7 @@ class Column:
 
     @property
     def benchmark(self) -> Benchmark:
-        return get_benchmark(self.summary["benchmark"])
+        return benchmark_of_summary(self.summary)
 
 
 def read_columns(systems: Mapping[str, Sequence[Path]]) -> list[Column]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokenizer import UnreadableTextError, answer_opening, chat_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
@@ -58,7 +59,7 @@ class ItemsArguments(ShardArguments):
 
     benchmark: str
     """Name of the benchmark in the config."""
-    kind: str
+    kind: BenchmarkKind
     """Name of the benchmark's protocol."""
     items: KnownFile
     limit: int | None

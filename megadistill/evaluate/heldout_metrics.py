@@ -18,8 +18,8 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.data.files import files_of
 from megadistill.data.pools import answer_ids, make_pools
+from megadistill.data.sources import pool_fingerprints
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import measure_texts, text_span
@@ -32,7 +32,6 @@ from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
-from megadistill.support.hashing import fingerprint
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:
@@ -92,7 +91,7 @@ def text_arguments(
     return TextsArguments(
         signal=signal.model_copy(update=signal_overrides),
         data=config.data.model_copy(update=data_overrides),
-        files=tuple(fingerprint(f) for source in pool.sources for f in files_of(source.location)),
+        files=pool_fingerprints(pool, signal.pool),
         writer=models[signal.teacher or measured_systems(config)[0]],
         seed=config.seed,
         gpu=gpu,

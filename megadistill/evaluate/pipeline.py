@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
+from megadistill.config.evaluate import BenchmarkKind
 from megadistill.evaluate import (
     compare,
     external,
@@ -22,7 +23,7 @@ from megadistill.evaluate import (
     results,
     scoring,
 )
-from megadistill.evaluate.benchmarks import locate_files, recorded
+from megadistill.evaluate.benchmarks import custom, locate_files, recorded
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Fields
 from megadistill.inference.model_argument import ModelArgument
@@ -74,10 +75,15 @@ class Evaluation:
 
     def items(self, name: str, file: Path) -> ItemsArguments:
         settings = self.config.benchmarks[name]
+        items = inputs.known_items(requirements.benchmark_of(self.config, name), file)
+        if settings.custom is not None:
+            # Editing the code reruns the shards, which reuse the answers to unchanged prompts.
+            content = f"{items.content}-{custom.code_hash(settings.custom)}"
+            items = items.model_copy(update={"content": content})
         return ItemsArguments(
             benchmark=name,
-            kind=settings.kind or name,
-            items=inputs.known_items(requirements.benchmark_of(self.config, name), file),
+            kind=settings.resolved_kind(name),
+            items=items,
             limit=settings.limit,
             block=self.config.shards.block,
             gpu=self.shard.gpu,
@@ -260,20 +266,23 @@ class Evaluation:
             write_atomic(directory / results.SUMMARY, json.dumps(described, indent=1))
         return directories
 
-    def columns(self) -> dict[str, tuple[str, Fields]]:
+    def columns(self) -> dict[str, tuple[BenchmarkKind, Fields]]:
         """Return the kind and the extra summary fields of each benchmark and held-out metric."""
-        columns: dict[str, tuple[str, Fields]] = {}
+        columns: dict[str, tuple[BenchmarkKind, Fields]] = {}
+        titles = [requirements.benchmark_of(self.config, n).title for n in self.config.benchmarks]
         for name, settings in self.config.benchmarks.items():
             judges = [self.models[judge].identity["model"] for judge in settings.judges]
             facts: dict[str, Any] = {"draw": asdict(self.sampling(name)), "judges": judges}
             benchmark = requirements.benchmark_of(self.config, name)
             # Several benchmarks can share a kind, so a custom name goes into the column title.
             has_custom_name = settings.kind not in (None, name)
+            if settings.custom is not None:
+                has_custom_name = titles.count(benchmark.title) > 1
             if has_custom_name:
                 facts["title"] = f"{benchmark.title}, {name}"
             if has_custom_name or benchmark.size is None:
                 facts["whole_set"] = settings.limit is None
-            columns[name] = settings.kind or name, facts
+            columns[name] = settings.resolved_kind(name), facts
         for name, signal in self.config.signals.items():
             columns[name] = signal.kind, {"title": heldout_metrics.title_of(signal)}
         return columns
@@ -286,7 +295,7 @@ def download_benchmarks(config: EvaluateConfig) -> list[Path]:
     problems = []
     for name, settings in benchmarks.items():
         try:
-            files += locate_files(settings.kind or name, settings.path)
+            files += locate_files(settings.resolved_kind(name), settings.path)
         except ValueError as error:
             problems.append(f"benchmarks.{name}.{error}")
     if problems:

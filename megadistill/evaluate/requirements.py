@@ -7,8 +7,9 @@ from pathlib import Path
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.evaluate import external, sandbox
-from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark, recorded
+from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
 from megadistill.evaluate.protocol import Benchmark, benchmark_file
+from megadistill.support.extensions import extension_problems
 from megadistill.support.hashing import content_hash, fingerprint
 
 log = logging.getLogger(__name__)
@@ -16,7 +17,7 @@ log = logging.getLogger(__name__)
 
 def benchmark_of(config: EvaluateConfig, name: str) -> Benchmark:
     """Return the protocol of an entry in `benchmarks`."""
-    return get_benchmark(config.benchmarks[name].kind or name)
+    return get_benchmark(config.benchmarks[name].resolved_kind(name))
 
 
 def checkout_of(config: EvaluateConfig, name: str) -> Path | None:
@@ -37,6 +38,9 @@ def tools_hash(config: EvaluateConfig, name: str) -> str | None:
     """Hash the benchmark's official code and our driver's version, if it uses a checkout."""
     benchmark = benchmark_of(config, name)
     checkout = checkout_of(config, name)
+    if (section := config.benchmarks[name].custom) is not None:
+        needed = checkout / benchmark.needs if checkout and benchmark.needs else None
+        return content_hash([custom.code_hash(section), needed and fingerprint(needed)])
     if benchmark.needs is None or checkout is None:
         return None
     return content_hash([fingerprint(checkout / benchmark.needs), benchmark.run_version])
@@ -47,8 +51,9 @@ def without_missing(config: EvaluateConfig, *, download: bool = False) -> Evalua
 
     Raises `ConfigError` for unknown benchmarks.
     """
-    if unknown := list(_unknown_benchmarks(config)):
-        raise ConfigError.listing(config.name, unknown)
+    pools = {signal.pool for signal in config.signals.values()}
+    if problems := [*_unknown_benchmarks(config), *extension_problems(config, pools=pools)]:
+        raise ConfigError.listing(config.name, problems)
     available = dict(config.benchmarks)
     for name, settings in config.benchmarks.items():
         if not settings.optional:
@@ -83,6 +88,8 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
         ]
         try:
             files[name] = benchmark_file(benchmark, settings.path, download=download)
+            if settings.custom is not None:
+                custom.try_first_item(benchmark, files[name])
         except ValueError as error:
             problems.append(f"benchmarks.{name}.{error}")
     if problems:
@@ -98,8 +105,8 @@ def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
                 f"benchmarks.{name}: unknown benchmark, expected one of {known}. To use a name "
                 "of your own, set `kind` to one of these."
             )
-        elif settings.kind is not None and settings.kind not in BENCHMARKS:
-            yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {known}"
+        elif settings.kind not in (None, custom.CUSTOM, *BENCHMARKS):
+            yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {known}, custom"
 
 
 def _recorded_problems(config: EvaluateConfig) -> Iterator[str]:

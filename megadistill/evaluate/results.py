@@ -20,7 +20,8 @@ from typing import Any
 
 import numpy as np
 
-from megadistill.evaluate.benchmarks import get_benchmark
+from megadistill.config.evaluate import BenchmarkKind
+from megadistill.evaluate.benchmarks import custom, get_benchmark
 from megadistill.evaluate.protocol import SHORTENED
 from megadistill.refine.blocks import Row, read_rows_of
 from megadistill.report import stats
@@ -132,13 +133,13 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
     return Estimate(interval=interval, remark=remark, answers=answers, holes=holes.total())
 
 
-def describe(file: Path, kind: str, rules: Rules) -> dict[str, Any]:
+def describe(file: Path, kind: BenchmarkKind, rules: Rules) -> dict[str, Any]:
     """Build the `summary.json` entry for a benchmark's results file."""
     benchmark = get_benchmark(kind)
     scores = load_scores(file, benchmark.groups)
     estimated = estimate([scores], rules, is_share=benchmark.is_share)
     return {
-        "benchmark": kind,
+        **custom.summary_fields(kind, benchmark),
         "title": benchmark.title,
         "whole_set": benchmark.size in (None, len(scores.items)),
         "items": len(scores.items),
