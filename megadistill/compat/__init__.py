@@ -1,1 +1,1 @@
-"""Keeps programs that were written against earlier releases working."""
+"""Keeps the programs and the stored directories of earlier releases working."""

@@ -1,19 +1,33 @@
-"""The table of module paths and names that earlier releases used, and where each is now.
+"""The tables of module paths and names that earlier releases used, and where each is now.
 
-All paths are relative to the `megadistill` package. `importer.py` applies the table.
+All paths are relative to the `megadistill` package. `importer.py` applies the tables.
 """
 
 MODULES = {
+    "algorithms.sketch": "megatron.sketch",
     "assemble": "trainer.setup",
     "atomic": "support.atomic",
+    "cli.sets": "cli.data",
+    "cli.verbs": "cli.application",
     "collect": "trainer.collect",
     "config.batch": "config.schema",
     "config.checks": "config.schema",
+    "config.load": "config.loading",
     "config.passes": "config.schema",
     "config.probe": "config.schema",
+    "configfiles": "api.checks",
+    "evaluate.benchmarks.signals": "evaluate.benchmarks.heldout",
     "evaluate.coser_gca": "evaluate.benchmarks.coser_gca",
     "evaluate.letters": "evaluate.benchmarks.letters",
+    "evaluate.measuring": "evaluate.heldout_metrics",
+    "evaluate.picture": "evaluate.tables",
+    "evaluate.playing": "evaluate.generating",
     "evaluate.probe": "trainer.probe",
+    "evaluate.questions": "evaluate.generating",
+    "evaluate.rendering": "evaluate.tables",
+    "evaluate.signals": "evaluate.heldout_metrics",
+    "evaluate.statistics": "report.stats",
+    "evaluate.style_control": "evaluate.benchmarks.style_control",
     "fp8_budget": "algorithms.fp8_budget",
     "gloo": "support.gloo",
     "guard": "trainer.guard",
@@ -23,9 +37,14 @@ MODULES = {
     "json_files": "support.json_files",
     "launch.attempt_log": "launch.runtime.attempt_log",
     "launch.attempts": "launch.runtime.attempts",
+    "launch.board": "launch.runtime.heartbeats",
     "launch.campaign": "launch.workflow.campaign",
     "launch.commands": "launch.workflow.commands",
     "launch.doctor": "verify.doctor",
+    "launch.evaluation": "launch.workflow.on_export",
+    "launch.exports": "launch.workflow.on_export",
+    "launch.failures": "launch.runtime.attempt_log",
+    "launch.guard": "launch.runtime.orphan_killer",
     "launch.heartbeats": "launch.runtime.heartbeats",
     "launch.locks": "support.locks",
     "launch.network": "launch.runtime.network",
@@ -33,21 +52,28 @@ MODULES = {
     "launch.node_context": "launch.runtime.node_context",
     "launch.on_export": "launch.workflow.on_export",
     "launch.orphan_killer": "launch.runtime.orphan_killer",
+    "launch.place": "launch.runtime.node_context",
+    "launch.probe": "launch.node_checks",
     "launch.processes": "launch.runtime.processes",
     "launch.ranks": "launch.runtime.ranks",
     "launch.roles": "launch.runtime.roles",
+    "launch.roots": "launch.allowed_paths",
     "launch.shards": "launch.workflow.shards",
+    "launch.site": "launch.sbatch_options",
     "launch.staged_work": "launch.workflow.staged_work",
     "launch.stages": "launch.workflow.stages",
     "launch.stopping": "launch.runtime.stopping",
     "launch.supervisor": "launch.runtime.supervisor",
     "launch.trial": "launch.runtime.trial",
+    "launch.verdict": "launch.runtime.supervisor",
     "listening": "support.listening",
+    "losses.raft": "losses.joined",
     "media_packages": "support.media_packages",
     "megatron.adam": "megatron.compat.adam",
     "megatron.adapters": "megatron.layers.adapters",
     "megatron.all_reduce": "verify.all_reduce",
     "megatron.attention": "megatron.layers.attention",
+    "megatron.boundary": "megatron.compat.megatron_call",
     "megatron.cpu": "megatron.compat.cpu",
     "megatron.direct_file": "megatron.checkpoint.direct_file",
     "megatron.experts": "megatron.layers.experts",
@@ -64,14 +90,26 @@ MODULES = {
     "megatron.self_attention": "megatron.layers.self_attention",
     "megatron.spec": "megatron.layers.spec",
     "plots": "report.plots",
+    "prepare.records": "data.formats",
     "processor": "support.processor",
     "publish": "weight_sync",
     "publish.broadcast": "weight_sync.broadcast",
     "publish.checksum": "weight_sync.checksum",
     "publish.files": "weight_sync.files",
     "publish.mapped": "weight_sync.mapped",
+    "refine.endpoints": "inference.chat",
+    "refine.prompts": "data.tokenizer",
+    "refine.serving": "inference.serving",
+    "refine.statistics": "refine.answer_measures",
+    "refine.templates": "inference.templates",
     "rendezvous": "support.rendezvous",
+    "report.charts": "report.plots",
+    "report.history": "launch.runtime.attempts",
     "report.rollouts": "trainer.rollout_log",
+    "report.spread": "report.groups",
+    "rollout.batch": "inference.engine",
+    "rollout.vllm_batch": "inference.vllm_batch",
+    "rollout.vllm_serve": "inference.vllm_serve",
     "startup": "trainer.startup",
     "state": "trainer.state",
     "stats": "report.stats",
@@ -79,7 +117,75 @@ MODULES = {
 }
 """Old module path -> the module that has its contents now."""
 
+
+def _wrapped(*names: str) -> dict[str, str]:
+    """Map each name to its wrapper in `v0_1.py`."""
+    return {name: f"compat.v0_1:{name}" for name in names}
+
+
+OLD_EXPORTS = {
+    "algorithms": {
+        **_wrapped("Camopd", "Raft"),
+        "Algorithm": "algorithms.protocol:Algorithm",
+        "Sft": "algorithms.sft:Sft",
+    },
+    "config": {
+        **_wrapped("config_schema", "load_config", "parse_config"),
+        "dump_config": "config.loading:dump",
+    },
+    "head": {
+        **_wrapped("forward_kl", "jsd", "mass", "reverse_kl"),
+        "Divergences": "head.divergence:Divergences",
+        "HeadScores": "head.score:HeadScores",
+        "NllStatistics": "head.nll:NllStatistics",
+    },
+    "launch.fanout": _wrapped(
+        "FanoutResult", "Limits", "Shard", "command_shard", "run_fanout", "submit_fanout"
+    ),
+    "losses": _wrapped(
+        "TeacherTopK",
+        "TopKStatistics",
+        "cross_entropy",
+        "forward_kl_loss",
+        "gkd_loss",
+        "reverse_kl_loss",
+        "teacher_top_k",
+        "topk_temperature_kl",
+    ),
+}
+"""Module -> name that 0.1 exported and 0.2.0 dropped -> its replacement. These join `__all__`."""
+
 NAMES: dict[str, dict[str, str]] = {
+    **OLD_EXPORTS,
+    "algorithms.mopd": _wrapped("Camopd"),
+    "algorithms.protocol": _wrapped("TopKRequest"),
+    "config.algorithm": {
+        "BranchConfig": "config.distillation:BranchConfig",
+        "ImportanceConfig": "config.distillation:ImportanceConfig",
+    },
+    "config.loading": {
+        **OLD_EXPORTS["config"],
+        "cache_dir": "config.fields:cache_dir",
+        "resolve_path": "config.fields:resolve_path",
+    },
+    "head.divergence": _wrapped("forward_kl", "jsd", "reverse_kl"),
+    "head.score": _wrapped("mass"),
+    "launch.fanout": OLD_EXPORTS["launch.fanout"] | _wrapped("ShardsTask", "run_task"),
+    "launch.slurm": {
+        **_wrapped("NodeTask"),
+        "Submitted": "launch:Submitted",
+        "submit": "launch:submit",
+    },
+    "launch.workflow.shards": {
+        **_wrapped("command_shard", "run_command"),
+        "content_hash": "support.hashing:content_hash",
+        "fingerprint": "support.hashing:fingerprint",
+    },
+    "losses.full_vocabulary": _wrapped("forward_kl_loss", "gkd_loss", "reverse_kl_loss"),
+    "losses.sampled": _wrapped("cross_entropy"),
+    "losses.top_k": _wrapped(
+        "TeacherTopK", "TopKStatistics", "teacher_top_k", "topk_temperature_kl"
+    ),
     "config.refine": {
         "EngineConfig": "config.inference:EngineConfig",
         "EndpointConfig": "config.inference:EndpointConfig",
@@ -107,4 +213,13 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "trainer": {"main": "trainer.__main__:main"},
 }
-"""Current module path -> old name -> its replacement, as `name` or `module:name`."""
+"""Module -> old name -> its replacement, as `name` or `module:name`."""
+
+ADAPTERS = {
+    "algorithms.mopd": {"Mopd": "compat.v0_1:adapt_mopd"},
+    "algorithms.raft": {"Raft": "compat.v0_1:adapt_raft"},
+    "head.divergence": {"Divergences": "compat.v0_1:adapt_divergences"},
+    "losses.joined": {"answer_conditioned": "compat.v0_1:adapt_answer_conditioned"},
+    "types": {"Sample": "compat.v0_1:adapt_sample", "Scored": "compat.v0_1:adapt_scored"},
+}
+"""Module -> name whose interface has changed -> a decorator that adds the old interface to it."""
