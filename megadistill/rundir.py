@@ -1,16 +1,17 @@
-"""The run directory: the bus on which the processes of a run meet, and what a resume reads.
+"""The run directory, which holds all of a run's persistent state and connects its processes.
 
-config.yaml        the resolved configuration, itself a valid input
-control/           token, engine addresses, stop request; renewed by every attempt
-state/             progress.json (for people and for the launcher)
-checkpoints/       step-000010/ ..., each whole or absent
+FORMAT             the directory's format number
+config.yaml        the resolved config, which is itself a valid input
+control/           token, engine addresses and stop request, renewed by every attempt
+state/             progress.json and other state for the launcher and for `status`
+checkpoints/       step-000010/ ..., each written atomically
 rollouts/          step-000010.parquet ..., every rollout with its scores
-weights/           what the trainer publishes to the engines
-metrics.jsonl      one line a step
+weights/           weights that the trainer syncs to the engines through files
+metrics.jsonl      one line per step
 logs/  report/  export/
-profile/           where the time of a few steps went, if `log.profile` asks for it
-exports/           step-000010/ ..., students in Hugging Face format before the last
-evaluations/       step-000010/ ...: the work that an export has started
+profile/           the time breakdown of a few steps, if `log.profile` is set
+exports/           step-000010/ ..., intermediate students in Hugging Face format
+evaluations/       step-000010/ ..., the work that each export started
 """
 
 import json
@@ -25,82 +26,109 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number, write_format
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
 from megadistill.support.atomic import move_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
 
 WHOLE = "WHOLE"
-"""Written last into a checkpoint, with size and CRC-32 of every file: without it, it is torn."""
+"""The file that marks a checkpoint as complete. It is written last, and holds the format number and
+the size and CRC-32 of every other file."""
 
 MAY_CHANGE = (
-    *("data.accept_changes", "batch.share_prefixes"),
-    *("student.lora.publish", "student.lora.export"),
-    *("cluster.", "log.", "checks.", "checkpoint.", "parallel.", "batch.micro_batch_tokens"),
-    *(f"rollout.{key}" for key in ("engines", "dealing", "tp", "placement", "threads")),
-    *(f"rollout.{key}" for key in ("max_num_seqs", "memory_fraction", "kv_cache_gib")),
-    *(f"rollout.{key}" for key in ("timeout_s", "start_", "publish")),
+    "batch.micro_batch_tokens",
+    "batch.share_prefixes",
+    "checkpoint.",
+    "checks.",
+    "cluster.",
+    "data.accept_changes",
+    "log.",
+    "parallel.",
+    "rollout.dealing",
+    "rollout.engines",
+    "rollout.kv_cache_gib",
+    "rollout.max_num_seqs",
+    "rollout.memory_fraction",
+    "rollout.placement",
+    "rollout.publish",
+    "rollout.start_",
+    "rollout.threads",
+    "rollout.timeout_s",
+    "rollout.tp",
+    "student.lora.export",
+    "student.lora.publish",
 )
-"""Settings that a resumed run may change: where and how it computes, not what."""
+"""Prefixes of the keys that may change on resume. They affect how a run computes, not what."""
 
 READ_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
-    """How far a run is, as its trainer says."""
+    """The progress of a run, as reported by its trainer."""
 
     step: int = 0
-    """Steps taken."""
+    """Number of completed steps."""
     steps: int = 0
-    """Steps it is to take; 0: not known yet."""
+    """Total number of steps, or 0 if it is not known yet."""
     done: bool = False
     phase: str = ""
     updated: float = 0.0
-    """Seconds since the epoch."""
+    """Time of the report, in seconds since the epoch."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunDir:
-    """Paths of one run. Creating it touches nothing; `create` and the writers do."""
+    """The paths and files of one run.
+
+    Constructing it writes nothing. It raises `FormatError` if a newer version wrote the directory.
+    """
 
     path: Path
+
+    def __post_init__(self) -> None:
+        check_format(self.path)
 
     @classmethod
     def of(cls, config: RunConfig) -> "RunDir":
         return cls((Path(config.runs_dir) / config.name).absolute())
 
     def create(self, config: RunConfig) -> None:
-        """Make the directories (mode 0700) and write the resolved configuration.
+        """Create the directories and store the resolved config.
 
-        Only whoever owns the run (`launch.heartbeats.sole_owner`) may call it. Settings of
-        `MAY_CHANGE` may differ from those of an earlier attempt, and where no step goes by their number
-        a run may get another number of steps that it has not reached yet, also when it was done
-        with fewer; what changed is a line of `state/events.jsonl`. A run that failed before it had measured
-        anything may take any. Raises `ValueError` when the directory belongs to a run with other settings.
+        Only the owner of the run may call this (see `launch.runtime.heartbeats.sole_owner`).
+
+        On resume, the settings in `MAY_CHANGE` may differ from the stored ones. So may `steps`,
+        even for a finished run, if the run has not reached the new value and no schedule depends on
+        it. A run that has not logged any metrics accepts any change. Changes are recorded in
+        `state/events.jsonl`.
+
+        Raises `ValueError` if the directory holds a run with other settings.
         """
         self.make_directories()
-        config = self._dated(config)
+        config = self._with_start_date(config)
         changed: dict[str, str] = {}
         if self.config_file.exists():
             changed = changed_settings(self.load_config(), config)
-            named = self._not_allowed(changed, config)
-            if named and self.metrics_file.exists():
+            forbidden = self._forbidden_changes(changed, config)
+            if forbidden and self.metrics_file.exists():
                 raise ValueError(
-                    f"{self.path} holds a run with other settings ({', '.join(named[:5])}); "
-                    "change `name` to start a new run, or delete that directory"
+                    f"{self.path} holds a run with other settings ({', '.join(forbidden[:5])}). "
+                    "Change `name` to start a new run, or delete that directory."
                 )
-            if named:  # its prompts and held-out answers were chosen by the old ones
+            if forbidden:  # The prompts and held-out texts depend on the old settings.
                 self.data_file.unlink(missing_ok=True)
                 self.texts_file.unlink(missing_ok=True)
+        write_format(self.path)
         if "steps" in changed and self.read_progress().step:
-            self._take_up_again(config)
+            self._change_num_steps(config)
         if changed:
             self.note_event("settings changed", changed)
         if changed or not self.config_file.exists():
             write_atomic(self.config_file, dump(config))
 
     def make_directories(self) -> None:
-        """The run's directories, for nobody else's eyes."""
+        """Create the run's directories with mode 0700."""
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         for name in ("control", "state", "checkpoints", "rollouts", "weights", "logs", "report"):
             (self.path / name).mkdir(mode=0o700, exist_ok=True)
@@ -109,51 +137,52 @@ class RunDir:
         return load(RunConfig, self.config_file)
 
     def look_at_config(self) -> RunConfig:
-        """For those who only look at a run: without keys that another version has written."""
+        """Load the config for display, ignoring keys that another version wrote."""
         tree = read_tree(self.config_file)
         return parse(RunConfig, tree, str(self.config_file), unknown="ignore")
 
     def has_done(self, config: RunConfig) -> bool:
-        """Whether the run is done and `config` asks nothing more of it."""
+        """Return whether the run is finished and `config` asks for no further work."""
         if not (self.read_progress().done and self.config_file.exists()):
             return False
-        changed = changed_settings(self.load_config(), self._dated(config))
-        return "steps" not in changed and not self._not_allowed(changed, config)
+        changed = changed_settings(self.load_config(), self._with_start_date(config))
+        return "steps" not in changed and not self._forbidden_changes(changed, config)
 
     def note_event(self, what: str, details: Mapping[str, Any]) -> None:
-        """A line in `state/events.jsonl`, for people."""
+        """Append an event to `state/events.jsonl`."""
         line = {"time": time.time(), "what": what, **details}
         with (self.path / "state" / "events.jsonl").open("a", encoding="utf-8") as stream:
             stream.write(json.dumps(line) + "\n")
 
-    def _dated(self, config: RunConfig) -> RunConfig:
-        """The configuration with the day on which the run began, where it names none."""
+    def _with_start_date(self, config: RunConfig) -> RunConfig:
+        """Set `data.date` to the day on which the run started, unless the config sets it."""
         date = config.data.date or first_day(self.config_file, "data", "date")
         return config.model_copy(update={"data": config.data.model_copy(update={"date": date})})
 
-    def _not_allowed(self, changed: Mapping[str, str], config: RunConfig) -> list[str]:
-        """The changes, as `key: old -> new`, that a run cannot take in the middle."""
-        named = [f"{k}: {change}" for k, change in changed.items() if not k.startswith(MAY_CHANGE)]
+    def _forbidden_changes(self, changed: Mapping[str, str], config: RunConfig) -> list[str]:
+        """Return the changes that a started run cannot accept, as `key: old -> new`."""
+        forbidden = [
+            f"{key}: {change}" for key, change in changed.items() if not key.startswith(MAY_CHANGE)
+        ]
         if "steps" not in changed:
-            return named
-        reached = self.read_progress().step
-        is_same = config.optimizer.decay == "constant" and not config.algorithm.goes_by_steps
-        if is_same and config.steps > reached:
-            named.remove(f"steps: {changed['steps']}")
-        return named
+            return forbidden
+        depends_on_steps = config.optimizer.decay != "constant" or config.algorithm.goes_by_steps
+        if not depends_on_steps and config.steps > self.read_progress().step:
+            forbidden.remove(f"steps: {changed['steps']}")
+        return forbidden
 
-    def _take_up_again(self, config: RunConfig) -> None:
-        """Give a begun run another number of steps; a student exported as its last stays as that of a step.
+    def _change_num_steps(self, config: RunConfig) -> None:
+        """Give a started run a new length, and turn its final export into an intermediate one.
 
-        There may be one though the run is not done: it waits for its last checkpoint after the export.
+        Even an unfinished run can have a final export, because the export precedes the last
+        checkpoint.
         """
         progress = self.read_progress()
-        named = config.checkpoint.export_dir
-        export = Path(resolve_path(named)).absolute() if named else self.export
-        kept = self.step_export(progress.steps)
+        export_dir = config.checkpoint.export_dir
+        export = Path(resolve_path(export_dir)).absolute() if export_dir else self.export
         if export.exists():
             self.exports.mkdir(mode=0o700, exist_ok=True)
-            move_directory(export, kept)
+            move_directory(export, self.step_export(progress.steps))
         self.write_progress(asdict(progress) | {"steps": config.steps, "done": False})
 
     @property
@@ -166,22 +195,22 @@ class RunDir:
 
     @property
     def progress_file(self) -> Path:
-        """JSON, see `Progress`."""
+        """The JSON file that holds `Progress`."""
         return self.path / "state" / "progress.json"
 
     @property
     def data_file(self) -> Path:
-        """JSON: the marks of what prompts were read from, as `data.manifest` makes them."""
+        """The JSON file with the hashes of the prompt sources (see `data.manifest`)."""
         return self.path / "state" / "data.json"
 
     @property
     def texts_file(self) -> Path:
-        """JSON: the teachers' answers on which the run is measured, unless several runs share them."""
+        """The JSON file with the teachers' held-out texts, unless several runs share them."""
         return self.path / "state" / "heldout.json"
 
     @property
     def stop_file(self) -> Path:
-        """Exists when somebody asked the run to save at the next edge and end."""
+        """The file that asks the run to save a checkpoint at the next step boundary and exit."""
         return self.path / "control" / "stop"
 
     @property
@@ -194,14 +223,14 @@ class RunDir:
 
     @property
     def exports(self) -> Path:
-        """Holds the students exported before the last, `step_export(step)`."""
+        """The directory of the intermediate exports."""
         return self.path / "exports"
 
     def step_export(self, step: int) -> Path:
         return self.exports / f"step-{step:06d}"
 
     def step_exports(self) -> list[Path]:
-        """Those there are, oldest first."""
+        """List the intermediate exports, oldest first."""
         return of_steps(self.exports)
 
     @property
@@ -210,30 +239,30 @@ class RunDir:
 
     @property
     def profile(self) -> Path:
-        """Summary of the recorded steps; their trace lies beside it."""
+        """The profile summary. The trace is in the same directory."""
         return self.path / "profile" / "summary.txt"
 
     def log_file(self, role: str, attempt: int) -> Path:
         return self.path / "logs" / f"{role}.{attempt}.log"
 
     def engine_file(self, index: int) -> Path:
-        """JSON with the address of engine `index`, written by the engine once it listens."""
+        """Return the JSON file to which engine `index` writes its address once it is listening."""
         return self.path / "control" / f"engine-{index}.json"
 
     def rollout_file(self, step: int) -> Path:
-        """The rollouts that made optimizer step number `step`, counted from 1."""
+        """Return the file with the rollouts of optimizer step `step`, counted from 1."""
         return self.path / "rollouts" / f"step-{step:06d}.parquet"
 
     def rollout_files(self) -> list[Path]:
-        """Those of all steps, in their order."""
+        """List the rollout files in step order."""
         return sorted((self.path / "rollouts").glob("step-*.parquet"))
 
     def heldout_file(self, step: int) -> Path:
-        """JSON: what was measured after `step` steps on each held-out text."""
+        """Return the JSON file with the per-text held-out metrics after `step` steps."""
         return self.report / f"heldout-step-{step:06d}.json"
 
     def token(self) -> str:
-        """The run's secret, made on first use; engines refuse requests without it."""
+        """Return the secret that engines require with every request, creating it on first use."""
         file = self.path / "control" / "token"
         try:
             handle = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -244,7 +273,7 @@ class RunDir:
         return token
 
     def begin_attempt(self) -> int:
-        """Clear what the last attempt left in `control/` and count this one, from 0."""
+        """Clear the last attempt's files from `control/` and return the new attempt's index."""
         for file in (self.path / "control").glob("engine-*.json"):
             file.unlink()
         self.stop_file.unlink(missing_ok=True)
@@ -256,7 +285,7 @@ class RunDir:
 
     @property
     def num_attempts(self) -> int:
-        """Attempts that have begun."""
+        """The number of attempts that have started."""
         return (read_as(dict[str, int], self._attempt_counter) or {}).get("attempts", 0)
 
     @property
@@ -270,22 +299,22 @@ class RunDir:
         write_atomic(self.progress_file, json.dumps({**values, "updated": time.time()}))
 
     def read_progress(self) -> Progress:
-        """The last progress; none before the first step."""
+        """Return the last reported progress, or an empty one before the first report."""
         return read_as(Progress, self.progress_file) or Progress()
 
     def checkpoint(self, step: int) -> Path:
         return self.path / "checkpoints" / f"step-{step:06d}"
 
     def checkpoints(self) -> list[Path]:
-        """The directories of all checkpoints, whole or torn, newest first."""
+        """List all checkpoint directories, complete or not, newest first."""
         return of_steps(self.path / "checkpoints")[::-1]
 
     def whole_checkpoints(self) -> list[tuple[int, Path]]:
-        """(step, directory) of every checkpoint with all of its files, oldest first."""
+        """List the step and directory of every complete checkpoint, oldest first."""
         return [(step_of(path), path) for path in self.checkpoints()[::-1] if is_whole(path)]
 
     def new_checkpoint(self, step: int) -> Path:
-        """Rank 0 only: a fresh directory, which is torn until `complete_checkpoint`."""
+        """Create an empty checkpoint directory. Only rank 0 may call this."""
         directory = self.checkpoint(step)
         if directory.exists():
             shutil.rmtree(directory)
@@ -293,32 +322,35 @@ class RunDir:
         return directory
 
     def complete_checkpoint(self, step: int, crc32: Mapping[str, str]) -> None:
-        """Mark it as whole. `crc32` are the sums of files that their writers have flushed to disk."""
+        """Mark a checkpoint as complete.
+
+        `crc32` holds the checksums of the files that their writers have already flushed to disk.
+        """
         directory = self.checkpoint(step)
         sizes = sync_tree(directory)
-        rest = hash_files(directory, sizes.keys() - crc32.keys())
-        marks = {"sizes": sizes, "crc32": {**crc32, **rest}}
-        write_atomic(directory / WHOLE, json.dumps(marks))
+        remaining = hash_files(directory, sizes.keys() - crc32.keys())
+        manifest = {"format": CURRENT_FORMAT, "sizes": sizes, "crc32": {**crc32, **remaining}}
+        write_atomic(directory / WHOLE, json.dumps(manifest))
 
     def drop_old_checkpoints(self, keep: int) -> None:
-        """Delete all but the newest `keep` whole checkpoints, and torn ones older than those."""
-        whole = self.whole_checkpoints()
-        kept = {directory for _, directory in whole[-keep:]}
-        newest = whole[-1][0] if whole else -1
+        """Delete all but the newest `keep` complete checkpoints, and older incomplete ones."""
+        complete = self.whole_checkpoints()
+        retained = {directory for _, directory in complete[-keep:]}
+        newest = complete[-1][0] if complete else -1
         for directory in self.checkpoints():
-            if directory not in kept and step_of(directory) <= newest:
-                # What cannot go yet, because somebody still reads it, goes after the next save.
+            if directory not in retained and step_of(directory) <= newest:
+                # A checkpoint that is still being read is deleted after the next save instead.
                 shutil.rmtree(directory, ignore_errors=True)
 
     def drop_later_checkpoints(self, step: int) -> None:
-        """Delete those of later steps: they are damaged, and the run has gone on from an earlier one."""
+        """Delete the checkpoints after `step`, which the run skipped as damaged when it resumed."""
         for directory in self.checkpoints():
             if step_of(directory) > step:
                 shutil.rmtree(directory)
 
 
 def hash_files(directory: Path, names: Iterable[str]) -> dict[str, str]:
-    """Name -> CRC-32 of each file's content; several at once, for they are read through."""
+    """Compute the CRC-32 of each file, reading several files in parallel."""
 
     def crc32(name: str) -> str:
         value = 0
@@ -332,38 +364,51 @@ def hash_files(directory: Path, names: Iterable[str]) -> dict[str, str]:
         return dict(zip(names, threads.map(crc32, names), strict=True))
 
 
+def check_checkpoint(directory: Path) -> None:
+    """Raise `FormatError` if a newer version wrote this checkpoint."""
+    try:
+        number = int(json.loads((directory / WHOLE).read_text())["format"])
+    except (FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
+        return  # It is incomplete, or it predates format numbers.
+    check_number(directory, number)
+
+
 def is_whole(directory: Path) -> bool:
-    """Whether a checkpoint was finished and none of its files has been lost or cut since."""
+    """Return whether a checkpoint was completed and none of its files is missing or truncated.
+
+    Raises `FormatError` for a newer checkpoint, which would otherwise be deleted as incomplete.
+    """
+    check_checkpoint(directory)
     try:
         sizes: dict[str, int] = json.loads((directory / WHOLE).read_text())["sizes"]
         return all((directory / name).stat().st_size == size for name, size in sizes.items())
-    except (FileNotFoundError, ValueError, KeyError):  # no marker, or not one that we wrote
+    except (FileNotFoundError, ValueError, KeyError):  # The marker is missing or damaged.
         return False
 
 
 def was_whole(directory: Path) -> bool:
-    """Whether a checkpoint was finished once, whatever has become of its files."""
+    """Return whether a checkpoint was ever completed, even if it has been damaged since."""
     return (directory / WHOLE).exists()
 
 
 def damaged_files(directory: Path, part: int = 0, num_parts: int = 1) -> list[str]:
-    """Files of a whole checkpoint whose content is not what was written.
+    """List the files of a complete checkpoint whose checksum does not match.
 
-    Reads one of `num_parts` parts of them, which have about as many files each.
+    The files are divided evenly into `num_parts` parts, of which only `part` is read.
     """
     crc32: dict[str, str] = json.loads((directory / WHOLE).read_text())["crc32"]
     expected = dict(sorted(crc32.items())[part::num_parts])
-    found = hash_files(directory, expected)
-    return [name for name, value in expected.items() if found[name] != value]
+    actual = hash_files(directory, expected)
+    return [name for name, value in expected.items() if actual[name] != value]
 
 
 def changed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
-    """Key path -> `old -> new` of what differs between two configurations."""
+    """Return dotted key -> `old -> new` for every setting that differs."""
     return changed_values(*(leaves(config.model_dump(mode="json")) for config in (old, new)))
 
 
 def changed_values(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:
-    """Key -> `old -> new` of what differs, whatever the values are."""
+    """Return key -> `old -> new` for every value that differs between two mappings."""
     return {
         key: f"{old.get(key, 'absent')} -> {new.get(key, 'absent')}"
         for key in {**old, **new}
@@ -372,24 +417,24 @@ def changed_values(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, 
 
 
 def of_steps(directory: Path) -> list[Path]:
-    """What lies there under the name of a step, in their order; not what a user has put aside."""
-    named = (
+    """List the entries named `step-NUMBER` in step order, skipping copies that users renamed."""
+    paths = (
         path for path in directory.glob("step-*") if path.name.removeprefix("step-").isdecimal()
     )
-    return sorted(named, key=step_of)
+    return sorted(paths, key=step_of)
 
 
 def step_of(checkpoint: Path) -> int:
-    """The number of steps after which a checkpoint was written."""
+    """Return the number of steps after which a checkpoint was written."""
     return int(checkpoint.name.removeprefix("step-"))
 
 
 def leaves(tree: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Dotted key -> value of everything in a configuration that is not itself a mapping."""
-    found: dict[str, Any] = {}
+    """Flatten a nested mapping into dotted key -> value."""
+    flat: dict[str, Any] = {}
     for key, value in tree.items():
         if isinstance(value, Mapping):
-            found |= leaves(value, f"{prefix}{key}.")
+            flat |= leaves(value, f"{prefix}{key}.")
         else:
-            found[f"{prefix}{key}"] = value
-    return found
+            flat[f"{prefix}{key}"] = value
+    return flat

@@ -10,7 +10,7 @@ from pathlib import Path
 
 CURRENT_FORMAT = 2
 FORMAT_FILE = "FORMAT"
-"""The file that holds a directory's format number. It has no suffix, so it is never read as data."""
+"""The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
 """The names under which a directory stores its resolved config."""
 

@@ -1,10 +1,11 @@
-"""What a refinement and an evaluation begin with: a directory, stages, and shards for them."""
+"""Shared setup of refinements and evaluations: their directory, their stages and their shards."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from megadistill.compat.formats import check_format, write_format
 from megadistill.config import KINDS, dump, kind_of
 from megadistill.config.staged import StagedConfig
 from megadistill.launch.allowed_paths import check_root
@@ -14,28 +15,29 @@ from megadistill.rollout.vllm_arguments import vllm_environment
 from megadistill.support.atomic import write_atomic
 
 FORMAT = 2
-"""Changes when a shard computes something else from the same settings."""
+"""The shard version, which is part of every shard key. Raise it when results change."""
 
 
 def begin(config: StagedConfig, *verb: str) -> StagedWork:
-    """Make the directory, with the resolved configuration; `verb` is the command that goes on.
+    """Create the directory and store the resolved config. `verb` is the command that resumes it.
 
-    Raises `ValueError` for the directory of a run or of other work, whose configuration it would replace.
+    Raises `ValueError` if the directory holds another kind of work, whose config would be
+    overwritten.
     """
     check_root("runs_dir", config.root)
+    check_format(config.root)
     is_new = not config.root.exists()
-    kept = config.root / "config.yaml"
-    is_others = kept.exists() and KINDS[kind_of(kept)] is not type(config)
-    if is_others or (config.root / "campaign.yaml").exists():
-        raise ValueError(
-            f"{config.root}: holds other work, expected a new directory; change `name`"
-        )
+    config_file = config.root / "config.yaml"
+    is_other_kind = config_file.exists() and KINDS[kind_of(config_file)] is not type(config)
+    if is_other_kind or (config.root / "campaign.yaml").exists():
+        raise ValueError(f"{config.root}: holds other work. Change `name` to use a new directory.")
     config.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-    write_atomic(kept, dump(config))
+    write_format(config.root)
+    write_atomic(config_file, dump(config))
     return StagedWork(
         name=config.name,
         root=config.root,
-        command=(*verb, str(config.root / "config.yaml")),
+        command=(*verb, str(config_file)),
         limits=config.shards,
         cluster=config.cluster,
         is_new=is_new,
@@ -44,11 +46,11 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardMaker:
-    """Makes shards for GPUs, or for CPUs."""
+    """Creates shards that run on GPUs or on CPUs."""
 
     gpu: bool
     threads: int | None = None
-    """Of each shard on CPUs; absent: as it says itself."""
+    """CPU threads per shard. If None, each shard chooses its own number."""
 
     def __call__(
         self,
@@ -58,7 +60,7 @@ class ShardMaker:
         gpus: int = 0,
     ) -> Shard[Any]:
         environment = {}
-        if self.threads is not None:  # torch and vLLM read it when they are imported
+        if self.threads is not None:  # torch and vLLM read these variables at import time.
             environment = vllm_environment(self.threads, gpu=self.gpu)
         return Shard(
             function=function,
@@ -71,7 +73,7 @@ class ShardMaker:
 
 
 def uses_gpu(config: StagedConfig) -> bool:
-    """Whether shards compute on GPUs."""
+    """Return whether the shards run on GPUs."""
     if config.device != "auto":
         return config.device == "cuda"
     if config.cluster is not None:

@@ -1,1 +1,1 @@
-"""Work that consists of several jobs: shards, stages and campaigns."""
+"""Workflows that consist of several jobs: shards, stages and campaigns."""

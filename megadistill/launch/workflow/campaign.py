@@ -1,13 +1,14 @@
-"""Campaigns: stages of different sizes as dependent Slurm jobs, or one after the other right here.
+"""Campaigns: stages of different sizes that run as dependent Slurm jobs, or locally in order.
 
-    RUNS/NAME/campaign.yaml         the resolved campaign, itself a valid input
-    RUNS/NAME/configs/STAGE-*.yaml  the stages' configurations as they were submitted
-    RUNS/NAME/stages/STAGE/         shards (`launch/stages.py`), one unless it is an array;
-                                    for a train stage what was submitted, its run is elsewhere
+    RUNS/NAME/FORMAT                the directory's format number
+    RUNS/NAME/campaign.yaml         the resolved campaign, which is itself a valid input
+    RUNS/NAME/configs/STAGE-*.yaml  the stages' configs at the time of submission
+    RUNS/NAME/stages/STAGE/         the stage's shards (see `stages.py`), or for a training stage,
+                                    the record of its submission
 
-A stage is identified by a hash of its command, its configuration's content, its inputs' content, and
-the hashes of the stages it needs. Submitting again runs the stages that are not done under the hash
-they have now; so a changed configuration also repeats what depends on it.
+A stage is identified by a hash of its command, its config, the content of its inputs, and the
+hashes of the stages that it needs. Submitting again runs the stages that are not done under their
+current hash, so changing a config also reruns everything that depends on it.
 """
 
 import os
@@ -17,6 +18,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from megadistill.compat import format_1_campaign
+from megadistill.compat.formats import check_format, write_format
 from megadistill.config import CampaignConfig, RunConfig, dump, load, read_tree
 from megadistill.config.campaign import StageConfig, in_order
 from megadistill.config.cluster import ClusterConfig
@@ -42,16 +45,22 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash, fingerprint
 
 UNHASHED = (
-    *("cpu_jobs", "gpu_option", "sbatch_options"),
-    *("memory_per_gpu_gib", "memory_per_cpu_gib", "request_memory"),
+    "cpu_jobs",
+    "gpu_option",
+    "memory_per_cpu_gib",
+    "memory_per_gpu_gib",
+    "request_memory",
+    "sbatch_options",
 )
-"""Keys of `cluster` that can be adjusted without repeating a stage and all that depends on it. The other keys
-cannot join them, because that would change the hashes of existing campaigns."""
+"""Keys of `cluster` that can change without rerunning a stage and its dependents.
+
+The other keys cannot be added here, because that would change the hashes of existing campaigns.
+"""
 
 
 @dataclass(kw_only=True)
 class StagePlan:
-    """A stage with everything that follows from the configurations as they are now."""
+    """A stage of a campaign, resolved against the current contents of its config and inputs."""
 
     name: str
     config: StageConfig
@@ -61,11 +70,11 @@ class StagePlan:
 
     @cached_property
     def digest(self) -> str:
-        """Identifies the work and all it depends on."""
+        """The hash of the stage and of everything that it depends on."""
         return content_hash(
             {
                 "verb": self.config.verb,
-                "args": [] if self.is_gang else self.config.args,  # which are in the settings
+                "args": [] if self.is_gang else self.config.args,  # A run's are in its settings.
                 "array": self.config.array,
                 "config": without_site_settings(self.settings),
                 "inputs": [fingerprint(self.input_path(path)) for path in self.config.inputs],
@@ -75,9 +84,9 @@ class StagePlan:
 
     @cached_property
     def settings(self) -> dict[str, Any] | None:
-        """What the stage's configuration file says (any: it is YAML), includes merged.
+        """The contents of the stage's config file, with its includes merged.
 
-        Of a run, what it computes; where and how it does so does not make it another.
+        For a training run, these are only the settings that affect its results.
         """
         if self.is_gang:
             settings: dict[str, Any] = computed(self.open_run()[0])
@@ -87,25 +96,26 @@ class StagePlan:
     def input_path(self, path: str) -> Path:
         if not Path(path).exists():
             raise ValueError(
-                f"stages.{self.name}.inputs: found {path!r}, which does not exist; what another "
-                "stage makes is followed through `needs`"
+                f"stages.{self.name}.inputs: found {path!r}, which does not exist. To depend on "
+                "another stage's output, use `needs` instead."
             )
         return Path(path)
 
     @property
     def is_gang(self) -> bool:
-        """Whether it is one run; an array of them, a sweep, is shards like any other."""
+        """Whether the stage is a single training run. An array of runs is sharded instead."""
         return self.config.verb == "train" and not self.config.array
 
     @property
     def submits_jobs(self) -> bool:
-        """Whether its job is to submit others, as a refinement's and an evaluation's do."""
-        asked = not self.is_gang and self.settings is not None and self.settings.get("cluster")
-        return bool(asked) and "cluster=null" not in self.config.args
+        """Whether the stage's job submits further jobs, as refinements and evaluations do."""
+        cluster = not self.is_gang and self.settings is not None and self.settings.get("cluster")
+        return bool(cluster) and "cluster=null" not in self.config.args
 
     def runnable(self) -> Stage:
-        """What is run, submitted and shown."""
-        folder, job_name = self.root / "stages" / self.name, f"{self.campaign.name}-{self.name}"
+        """Build the stage that is run, submitted and shown."""
+        folder = self.root / "stages" / self.name
+        job_name = f"{self.campaign.name}-{self.name}"
         if self.is_gang:
             config, run = self.open_run()
             return Gang(
@@ -131,20 +141,20 @@ class StagePlan:
         )
 
     def open_run(self) -> tuple[RunConfig, RunDir]:
-        """A train stage's run, with the resources it gets here."""
+        """Return a training stage's config, with the campaign's resources, and its directory."""
         assert self.config.config is not None
         config, run = open_run(self.config.config, self.config.args)
         site = inherit(config.cluster, self.campaign.cluster)
         return config.model_copy(update={"cluster": with_resources(site, self.config)}), run
 
     def shards(self) -> list[Shard[CommandArguments]]:
-        """The command lines of a stage that is no run; their configuration is the campaign's copy."""
+        """Return the shards of a stage that is not a single run. They read the stored config."""
         return work_shards(
             self.config, label=self.name, config=self.kept_config, depends=self.digest
         )
 
     def commands(self) -> list[list[str]]:
-        """Its command lines."""
+        """Return the stage's command lines."""
         if self.is_gang:
             return [["train", str(self.config.config), *self.config.args]]
         return [list(shard.arguments.words) for shard in self.shards()]
@@ -158,11 +168,11 @@ class StagePlan:
             write_atomic(self.kept_config, write_yaml(self.at_this_site(self.settings)))
 
     def at_this_site(self, settings: dict[str, Any]) -> dict[str, Any]:
-        """A refinement and an evaluation submit arrays of their own, which go to the campaign's site, too."""
-        if not (own := settings.get("cluster")):
+        """Add the campaign's `cluster` settings, for a stage that submits its own jobs."""
+        if not (cluster := settings.get("cluster")):
             return settings
         site = self.campaign.cluster.model_dump(mode="json", exclude_defaults=True)
-        return settings | {"cluster": site | own}
+        return settings | {"cluster": site | cluster}
 
 
 def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | None:
@@ -173,22 +183,24 @@ def without_site_settings(settings: dict[str, Any] | None) -> dict[str, Any] | N
 
 
 def inherit(own: ClusterConfig, site: ClusterConfig) -> ClusterConfig:
-    """`own`, with what it leaves at the default taken from `site`."""
-    said = own.model_dump(exclude_defaults=True)
-    return site.model_copy(update={name: getattr(own, name) for name in said})
+    """Return `own`, taking the settings that it leaves at their defaults from `site`."""
+    explicit = own.model_dump(exclude_defaults=True)
+    return site.model_copy(update={name: getattr(own, name) for name in explicit})
 
 
 def load_begun(kind: type[Kind], source: str | Path, overrides: Sequence[str], name: str) -> Kind:
-    """A configuration from its file, or from the directory of work that has begun, where it is `name`.
+    """Load a config from a file, or from the file `name` in an existing directory.
 
-    What is relative in that one is so to where it was submitted: go there.
+    For a directory, this also changes to the working directory of the original submission, which
+    the relative paths in the config refer to.
     """
     folder = Path(source).absolute()
     if not folder.is_dir():
         return load(kind, source, overrides)
+    check_format(folder)
     if not (folder / name).exists():
-        what = name.removesuffix(".yaml")
-        raise ValueError(f"{source}: found no {name}, expected the directory of a {what}")
+        noun = name.removesuffix(".yaml")
+        raise ValueError(f"{source}: found no {name}, expected the directory of a {noun}")
     config = load(kind, folder / name, overrides)
     os.chdir(read_plan(folder).directory)
     return config
@@ -196,16 +208,17 @@ def load_begun(kind: type[Kind], source: str | Path, overrides: Sequence[str], n
 
 @dataclass(kw_only=True)
 class Campaign:
-    """A campaign and its directory. Every verb of `megadistill campaign` is a method."""
+    """A campaign and its directory."""
 
     config: CampaignConfig
     root: Path
     plans: dict[str, StagePlan]
-    """In an order in which each comes after those it needs."""
+    """The stages, in dependency order."""
 
     @classmethod
     def of(cls, config: CampaignConfig) -> "Campaign":
         root = (Path(config.runs_dir) / config.name).absolute()
+        check_format(root)
         plans: dict[str, StagePlan] = {}
         for name in in_order(config.stages):
             stage = config.stages[name]
@@ -217,30 +230,32 @@ class Campaign:
 
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
-        """From a configuration file, or from a campaign's directory."""
+        """Load a campaign from its config file or from its directory."""
         return cls.of(load_begun(CampaignConfig, source, overrides, "campaign.yaml"))
 
     @property
     def was_submitted(self) -> bool:
-        """Whether Slurm has had jobs of it, which may be at work."""
+        """Whether any stage was submitted to Slurm, and so may still be running."""
         return any(self.root.glob(f"stages/*/{JOBS}"))
 
     def commands(self) -> dict[str, list[list[str]]]:
-        """Every stage's command lines, to be checked before anything is submitted."""
+        """Return every stage's command lines, so that they can be checked before submission."""
         return {name: plan.commands() for name, plan in self.plans.items()}
 
     def begin(self) -> None:
-        """Make the directory (mode 0700) and keep the configurations there."""
+        """Create the directory with mode 0700 and store the configs in it."""
         check_root("runs_dir", self.root)
         if (self.root / "config.yaml").exists():
             raise ValueError(
-                f"{self.root}: holds a run, a refinement or an evaluation, expected a new directory; "
-                "change `name`"
+                f"{self.root}: holds a run, a refinement or an evaluation. Change `name` to use a "
+                "new directory."
             )
-        for stage in self.stages.values():  # problems of any come up before anything is written
+        format_1_campaign.upgrade(self)
+        for stage in self.stages.values():  # Check all stages before writing anything.
             if isinstance(stage, Gang):
                 stage.check_inputs()
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_format(self.root)
         for name in ("configs", "stages"):
             (self.root / name).mkdir(mode=0o700, exist_ok=True)
         for name, plan in self.plans.items():
@@ -255,18 +270,19 @@ class Campaign:
         return {name: plan.runnable() for name, plan in self.plans.items()}
 
     def submit(self) -> dict[str, list[str]]:
-        """Submit what is neither done nor in the queue; the jobs of each stage that is to run."""
+        """Submit the stages that are neither done nor queued, and return each stage's jobs."""
         submitting = [name for name, plan in self.plans.items() if plan.submits_jobs]
         if self.config.cluster.container is not None and submitting:
             say(
-                f"{', '.join(submitting)}: will submit jobs from within the container, whose image must have "
-                "Slurm's commands; or name their GPUs in `resources`, and cluster=null in `args`"
+                f"{', '.join(submitting)}: will submit jobs from within the container, so its "
+                "image needs Slurm's commands. Otherwise, request their GPUs in `resources` and "
+                "add cluster=null to `args`."
             )
         with gone_if_refused(self.root, is_new=not self.root.exists()):
             self.begin()
             return submit_stages(list(self.stages.values()))
 
     def run_here(self) -> bool:
-        """The stages one after the other on this machine, without Slurm; whether all ended well."""
+        """Run the stages in order on this machine, and return whether all succeeded."""
         self.begin()
         return run_stages(list(self.stages.values()))

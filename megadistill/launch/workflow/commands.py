@@ -1,4 +1,4 @@
-"""Shards that are `megadistill` command lines: the stages of campaigns, the work on exports."""
+"""Shards that run a `megadistill` command line, as campaign stages and `on_export` work do."""
 
 import runpy
 import sys
@@ -16,23 +16,23 @@ class CommandArguments(ShardArguments):
 
     words: tuple[str, ...]
     depends: Any = None
-    """What else identifies it (any JSON value)."""
+    """Any JSON value that is hashed into the shard's key."""
 
 
 def run_command(directory: Path, arguments: CommandArguments) -> None:
-    """A command line, as if typed, in this process."""
+    """Run a command line in this process."""
     sys.argv = ["megadistill", *arguments.words]
     try:
         runpy.run_module("megadistill", run_name="__main__")
-    except SystemExit as ended:
-        if ended.code:
+    except SystemExit as error:
+        if error.code:
             raise
 
 
 def command_shard(
     words: Sequence[str], *, label: str = "", depends: Any = None
 ) -> Shard[CommandArguments]:
-    """A shard that is a command line; `depends` (any JSON value) enters its identity beside the words."""
+    """Return a shard that runs a command line. `depends` is hashed into its key."""
     arguments = CommandArguments(words=tuple(words), depends=depends)
     return Shard(function=run_command, arguments=arguments, label=label)
 
@@ -40,34 +40,37 @@ def command_shard(
 def work_shards(
     work: WorkConfig, *, label: str, config: Path, depends: Any = None
 ) -> list[Shard[CommandArguments]]:
-    """The command lines of some work, of which `config` is the configuration if it has one.
+    """Return one shard per command line of `work`.
 
-    `depends` (any JSON value) is part of what they are.
+    `config` is the stored copy of its config file, if it has one. `depends` is hashed into the
+    keys.
     """
     count = max(work.array, 1)
     shards = []
     for index in range(count):
         words = [work.verb, *([str(config)] if work.config is not None else [])]
-        marks = {"{shard}": str(index), "{shards}": str(count)} if work.array else {}
-        words += [fill(word, marks) for word in work.args]
-        own = f"{label}-{index}" if work.array else label
-        shards.append(command_shard(words, label=own, depends=depends))
+        placeholders = {"{shard}": str(index), "{shards}": str(count)} if work.array else {}
+        words += [fill(word, placeholders) for word in work.args]
+        shard_label = f"{label}-{index}" if work.array else label
+        shards.append(command_shard(words, label=shard_label, depends=depends))
     return shards
 
 
 def fill(word: str, marks: Mapping[str, str]) -> str:
-    """The word with each mark replaced by its text, other braces as they are."""
-    for mark, text in marks.items():
-        word = word.replace(mark, text)
+    """Replace each placeholder in `word` with its text, leaving other braces unchanged."""
+    for placeholder, text in marks.items():
+        word = word.replace(placeholder, text)
     return word
 
 
 def with_resources(cluster: ClusterConfig, work: WorkConfig) -> ClusterConfig:
-    """`cluster`, changed as the work's `resources` say."""
+    """Return `cluster` with the work's `resources` applied."""
     resources = work.resources.model_dump(exclude_none=True)
-    if cluster.cpu_jobs is not None:  # what a stage names itself holds with or without GPUs
-        own = {key: value for key, value in resources.items() if key in CpuJobsConfig.model_fields}
-        resources["cpu_jobs"] = cluster.cpu_jobs.model_copy(update=own)
+    if cluster.cpu_jobs is not None:  # A stage's own settings apply with and without GPUs.
+        overrides = {
+            key: value for key, value in resources.items() if key in CpuJobsConfig.model_fields
+        }
+        resources["cpu_jobs"] = cluster.cpu_jobs.model_copy(update=overrides)
     changed = cluster.model_copy(update=resources)
     for problem in changed.contradictions():
         raise ValueError(f"resources.{problem}")

@@ -1,9 +1,8 @@
-"""Every student a run exports starts work of its own, which nobody waits for.
+"""Submits `checkpoint.on_export` for every exported student, and deletes old exports.
 
-`checkpoint.on_export` says what. The node process sees a new export and starts
-`python -m megadistill.launch.workflow.on_export RUN EXPORT` beside the run, which submits it: what goes wrong
-there, or on the way to Slurm, is a line in RUN/logs/on_export.log and none of the run's business.
-It also deletes old exports, so that `checkpoint.keep_exports` of them are left.
+When the node process sees a new export, it starts
+`python -m megadistill.launch.workflow.on_export RUN EXPORT`, which submits the work. The run does
+not wait for it. Any failure is logged to RUN/logs/on_export.log and does not affect the run.
 """
 
 import shutil
@@ -29,20 +28,20 @@ LOOK_EVERY_S = 5.0
 
 @dataclass(slots=True, kw_only=True)
 class ExportWatch:
-    """Starts the work for new exports and deletes old ones; never raises for what they cause."""
+    """Starts the work for new exports and deletes old ones. Its failures never stop the run."""
 
     run: RunDir
     work: WorkConfig | None
     final: Path
-    """Where the last export goes."""
+    """The directory of the final export."""
     keep: int
-    """How many exports before the last are left."""
+    """The number of intermediate exports to keep."""
     _next: float = 0.0
     _children: "dict[Path, subprocess.Popen[bytes]]" = field(default_factory=dict)
-    """Export -> the process that submits its work, or did."""
+    """Export -> the process that submits its work."""
 
     def look(self, at_once: bool = False) -> None:
-        """Start work for new exports and delete old ones, not more often than every few seconds."""
+        """Handle new and old exports, at most every `LOOK_EVERY_S` seconds unless `at_once`."""
         if time.monotonic() < self._next and not at_once:
             return
         self._next = time.monotonic() + LOOK_EVERY_S
@@ -50,11 +49,11 @@ class ExportWatch:
             for export in self.new_exports() if self.work is not None else []:
                 self._children[export] = self.start(export)
             self.delete_old()
-        except OSError as error:  # the run goes on whatever becomes of its evaluation
-            note(self.run, f"could not look after exports: {error}")
+        except OSError as error:  # Training continues even if its evaluation fails.
+            note(self.run, f"could not process the exports: {error}")
 
     def new_exports(self) -> list[Path]:
-        """Whole exports whose work was not begun in this attempt, nor submitted in an earlier one."""
+        """List the complete exports whose work has not been started or submitted yet."""
         return [
             export
             for export in [*self.run.step_exports(), self.final]
@@ -64,7 +63,7 @@ class ExportWatch:
         ]
 
     def delete_old(self) -> None:
-        """Leave `keep` exports; of the others those go first whose work is done, then the oldest."""
+        """Delete all but `keep` exports, starting with the oldest ones whose work is done."""
         working = {export: self.is_at_work(export) for export in self.run.step_exports()}
         for export in sorted(working, key=lambda export: (working[export], export))[: -self.keep]:
             if working[export]:
@@ -72,7 +71,7 @@ class ExportWatch:
             delete(export)
 
     def is_at_work(self, export: Path) -> bool:
-        """Whether work on an export is still to be submitted, waits for its turn, or is under way."""
+        """Return whether an export's work is yet to be submitted, queued or running."""
         if self.work is None:
             return False
         root = evaluation(self.run, export)
@@ -99,18 +98,18 @@ class ExportWatch:
             )
 
     def finish(self, timeout_s: float) -> None:
-        """At the run's end: see the last export, and let the submissions get to Slurm."""
+        """Start the work for the final export, and wait for the submissions to reach Slurm."""
         self.look(at_once=True)
         deadline = time.monotonic() + timeout_s
         for export, child in self._children.items():
             try:
                 child.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
-                note(self.run, f"{export}: its submission was under way when the run ended")
+                note(self.run, f"{export}: its submission was still in progress when the run ended")
 
 
 def export_watch(run: RunDir) -> ExportWatch:
-    """The watch of a run, as its configuration asks."""
+    """Create the `ExportWatch` that the run's config describes."""
     checkpoint = run.load_config().checkpoint
     final = run.export
     if checkpoint.export_dir is not None:
@@ -121,39 +120,42 @@ def export_watch(run: RunDir) -> ExportWatch:
 
 
 def delete(export: Path) -> None:
-    """Under another name, so that nobody takes the rest of it for a whole one."""
-    doomed = export.with_name(f".{export.name}.deleted")
-    if doomed.exists():  # an earlier attempt could not finish, and has exported the step again
-        shutil.rmtree(doomed)
-    export.rename(doomed)
-    for left in export.parent.glob(".*.deleted"):
-        shutil.rmtree(left)
+    """Delete an export, renaming it first so that a partial one never looks complete."""
+    trash = export.with_name(f".{export.name}.deleted")
+    if trash.exists():  # An earlier attempt was interrupted here, and the step was exported again.
+        shutil.rmtree(trash)
+    export.rename(trash)
+    for directory in export.parent.glob(".*.deleted"):
+        shutil.rmtree(directory)
 
 
 def evaluation(run: RunDir, export: Path) -> Path:
-    """Where the work on an export lies, as a stage; by its step, for a run may get more after its last."""
+    """Return the stage directory of an export's work.
+
+    It is named by step even for the final export, because a finished run can be extended.
+    """
     return run.path / "evaluations" / run.step_export(step_of(run, export)).name
 
 
 def read_evaluations(run: RunDir) -> list[str]:
-    """How far the work is that exports have started, a line each, in the order of their steps."""
-    every = list((run.path / "evaluations").glob("*"))
-    work = run.look_at_config().checkpoint.on_export if every else None
-    found = []
-    for root in sorted(every):
+    """Return one line of progress for each export's work, in step order."""
+    roots = sorted((run.path / "evaluations").glob("*"))
+    work = run.look_at_config().checkpoint.on_export if roots else None
+    lines = []
+    for root in roots:
         keys = tuple(path.name for path in (root / "shards").glob("*"))
         record = StageRecord(name=root.name, root=root, tries=work.tries if work else 1, keys=keys)
-        found.append(f"{root.name}: shards done: {record.state({}).progress}")
-    return found
+        lines.append(f"{root.name}: shards done: {record.state({}).progress}")
+    return lines
 
 
 def log_file(run: RunDir) -> Path:
-    """Tells what became of every export."""
+    """Return the log that records what happened to each export."""
     return run.path / "logs" / "on_export.log"
 
 
 def note(run: RunDir, text: str) -> None:
-    """A line in the log of what became of the exports; a full disk is no reason to end the run."""
+    """Append a line to the log, or write it to stderr if that fails, as on a full disk."""
     try:
         with log_file(run).open("a") as log:
             log.write(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {text}\n")
@@ -162,19 +164,19 @@ def note(run: RunDir, text: str) -> None:
 
 
 def submit_work(run: RunDir, export: Path) -> list[str]:
-    """Submit the run's `checkpoint.on_export` for one export; the arrays' numbers."""
+    """Submit the run's `checkpoint.on_export` for one export, and return the job IDs."""
     config = run.load_config()
     work = config.checkpoint.on_export
     assert work is not None
     step = str(step_of(run, export))
-    marks = {"{export}": str(export), "{step}": step}
-    filled = work.model_copy(update={"args": [fill(word, marks) for word in work.args]})
+    placeholders = {"{export}": str(export), "{step}": step}
+    filled = work.model_copy(update={"args": [fill(word, placeholders) for word in work.args]})
     root = evaluation(run, export)
-    kept_config = root / "config.yaml"
+    stored_config = root / "config.yaml"
     if work.config is not None:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomic(kept_config, write_yaml(read_tree(work.config)))
-    shards = work_shards(filled, label=f"step-{step}", config=kept_config, depends=str(export))
+        write_atomic(stored_config, write_yaml(read_tree(work.config)))
+    shards = work_shards(filled, label=f"step-{step}", config=stored_config, depends=str(export))
     one_node = config.cluster.model_copy(update={"rollout_gpus_per_node": None})
     stage = ShardedStage(
         name=f"step-{step}",
@@ -188,15 +190,16 @@ def submit_work(run: RunDir, export: Path) -> list[str]:
 
 
 def step_of(run: RunDir, export: Path) -> int:
-    """The number of optimizer steps an export has seen."""
+    """Return the number of optimizer steps after which an export was written."""
     if export.parent == run.exports:
         return int(export.name.removeprefix("step-"))
     return run.load_config().steps
 
 
 def main() -> int:
-    """`python -m megadistill.launch.workflow.on_export RUN EXPORT`, started by the node process."""
-    run, export = RunDir(Path(sys.argv[1])), Path(sys.argv[2])
+    """Submit the work for one export. The node process passes RUN and EXPORT as arguments."""
+    run = RunDir(Path(sys.argv[1]))
+    export = Path(sys.argv[2])
     if shutil.which("sbatch") is None:
         note(run, f"{export}: not submitted, found no sbatch here")
         return 0
@@ -205,7 +208,7 @@ def main() -> int:
     except ValueError as error:
         note(run, f"{export}: could not be submitted: {error}")
         return 1
-    except Exception:  # noqa: BLE001 - the end of this process; its log is where one looks
+    except Exception:  # noqa: BLE001 - users look for the traceback in this log
         note(run, f"{export}: could not be submitted\n{traceback.format_exc()}")
         return 1
     note(run, f"{export}: job {', '.join(jobs)}")

@@ -32,44 +32,48 @@ POLL_S = 0.2
 
 
 PLACES = ("runs_dir.", "evaluate.texts.")
-"""Settings that say where a run's files are, which changes nothing in them."""
+"""Prefixes of the settings that only say where a run's files are stored."""
 
 
 def computed(value: Any, key: str = "") -> Any:
-    """What a run computes, as plain values: no settings of `MAY_CHANGE` or `PLACES`, and none at its default.
+    """Return the settings that affect a run's results, as JSON values.
 
-    So it stays what it is when a new version has further settings. `value` is the configuration or a part
-    of it, `key` leads there; a `kind` stays, for it tells parts that are else alike.
+    Settings in `MAY_CHANGE` or `PLACES` are left out. So are those at their defaults, which keeps
+    the result stable when a new version adds settings. A `kind` is always included, because it
+    distinguishes sections that are otherwise equal.
+
+    `value` is the config or a part of it, and `key` is that part's dotted path.
     """
     if isinstance(value, Config):
-        found = {}
+        settings = {}
         for name, field in type(value).model_fields.items():
-            own = f"{key}{name}."
-            said = computed(getattr(value, name), own)
-            default = computed(field.get_default(call_default_factory=True), own)
-            if not own.startswith((*MAY_CHANGE, *PLACES)) and (name == "kind" or said != default):
-                found[name] = said
-        return found
+            path = f"{key}{name}."
+            actual = computed(getattr(value, name), path)
+            default = computed(field.get_default(call_default_factory=True), path)
+            is_relevant = not path.startswith(MAY_CHANGE + PLACES)
+            if is_relevant and (name == "kind" or actual != default):
+                settings[name] = actual
+        return settings
     if isinstance(value, Mapping):
-        return {name: computed(one, f"{key}{name}.") for name, one in value.items()}
+        return {name: computed(item, f"{key}{name}.") for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [computed(one, key) for one in value]
+        return [computed(item, key) for item in value]
     return to_jsonable_python(value, fallback=str)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Gang:
-    """A stage that is one run, whose directory is elsewhere."""
+    """A stage that is a single training run, which has its own directory."""
 
     name: str
     root: Path
-    """Holds what was submitted."""
+    """The stage's directory, which records what was submitted."""
     needs: Sequence[str]
     lanes: Sequence[str] = ()
     config: RunConfig
     run: RunDir
     digest: str
-    """Identifies the run and all that it depends on."""
+    """The hash of the run and of everything that it depends on."""
     job_name: str
 
     @property
@@ -78,7 +82,7 @@ class Gang:
 
     @property
     def is_stale(self) -> bool:
-        """Whether the run was begun, or a job waits for it, when what it depends on was something else."""
+        """Whether the run was started or queued with different settings or inputs."""
         begun = read_json(self.root / BEGUN)
         if not self.run.config_file.exists() or begun in (None, {"digest": self.digest}):
             return False
@@ -92,15 +96,15 @@ class Gang:
             return True
 
     def check_inputs(self) -> None:
-        """Raise `ValueError` when the run's directory holds one for something else, maybe at work."""
+        """Raise `ValueError` if the run directory holds a stale run, which may still be running."""
         if self.is_stale:
             raise ValueError(
-                f"stages.{self.name}: {self.run.path} holds a run that was made from other inputs; "
-                "change its `name`, or delete that directory"
+                f"stages.{self.name}: {self.run.path} holds a run that was made from other inputs. "
+                "Change its `name`, or delete that directory."
             )
 
     def begin(self) -> None:
-        """Write the run's directory; `ValueError` when it holds another run."""
+        """Create the run directory. Raises `ValueError` if it holds another run."""
         self.check_inputs()
         create_run(self.run, self.config)
         write_atomic(self.root / BEGUN, json.dumps({"digest": self.digest}))
@@ -113,8 +117,9 @@ class Gang:
         behind: Sequence[str] = (),
         afresh: bool = True,
     ) -> list[str]:
-        """The job after which it has ended."""
-        known = {**read_jobs(self.root), **read_jobs(self.run.path)}  # noted or not, also by hand
+        """Submit the run unless it is already queued, and return its jobs."""
+        # The run's own directory also lists jobs that were submitted by hand or never recorded.
+        known = {**read_jobs(self.root), **read_jobs(self.run.path)}
         if alive := [job for job in known if job in live]:
             return alive
         self.begin()
@@ -123,14 +128,14 @@ class Gang:
         return [job.job_id]
 
     def run_here(self) -> None:
-        """The run on this machine; asked to stop, it is saved first, and `KeyboardInterrupt` raised."""
+        """Train on this machine. On a stop request, save the run and raise `KeyboardInterrupt`."""
         self.begin()
         command = [sys.executable, "-m", "megadistill", "train", str(self.run.path)]
         with stop_requests() as stop, start_guard() as guard:
-            # In a session of its own a Ctrl-C does not reach it: a second one would cut the saving short.
+            # A new session shields it from Ctrl-C, since a second one would interrupt the save.
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
             assert guard.stdin is not None
-            guard.stdin.write(f"add {process.pid}\n")  # ends it when this process is killed
+            guard.stdin.write(f"add {process.pid}\n")  # Ends the run if this process is killed.
             guard.stdin.flush()
             try:
                 while process.poll() is None and stop.reason is None:
@@ -155,5 +160,5 @@ class Gang:
         )
 
     def describe(self) -> str:
-        """How far it is."""
+        """Return the run's progress as text."""
         return self.record.state({}).progress

@@ -1,21 +1,19 @@
-"""A shard: one call of a function whose output lies in a directory named by what it computes.
+"""Shards: resumable function calls whose output directory is named by a hash of the call.
 
-    ROOT/shards/KEY/shard.json      the call; KEY is its hash
-    ROOT/shards/KEY/output/         belongs to the shard's function, which finds there what an earlier
-                                    try left and goes on from it
-    ROOT/shards/KEY/done.json       written last: never run again
-    ROOT/shards/KEY/failures.jsonl  the failed tries since it was last submitted
-    ROOT/shards/KEY/waits.json      the jobs for whose end it waits, to be run again after them
-    ROOT/shards/KEY/try-0.log ...   what every try printed
+    ROOT/shards/KEY/shard.json      the call, of which KEY is the hash
+    ROOT/shards/KEY/output/         the function's output; a retry resumes from what it finds here
+    ROOT/shards/KEY/done.json       written last; the shard is never run again
+    ROOT/shards/KEY/failures.jsonl  the failed tries since the last submission
+    ROOT/shards/KEY/waits.json      the jobs after which the shard must run again
+    ROOT/shards/KEY/try-0.log ...   the output of each try
 
-A try is a process of its own, `megadistill shard ROOT/shards/KEY`, so whatever kills it (a crash, a
-signal, the kernel when memory runs out) is one failed try, no more.
+Each try is a separate process, `megadistill shard ROOT/shards/KEY`, so a crash, a signal or an OOM
+kill costs only that try.
 """
 
 import importlib
 import json
 import logging
-import math
 import os
 import socket
 import sys
@@ -38,6 +36,7 @@ from pydantic import (
     WrapSerializer,
 )
 
+from megadistill.compat import format_1_shards
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
@@ -48,23 +47,27 @@ from megadistill.support.locks import held_lock, is_locked
 
 POLL_S = 0.2
 REPORT_S = 60.0
-"""So often a worker says what its running shards have printed last."""
+"""The interval at which a worker prints the last log line of each running shard."""
 REPORT_CHARS = 160
 GRACE_S = 30.0
-"""A try that is ended has this long to save what it has, after SIGINT, unless its job says otherwise."""
+"""The default time that a try has to save its work after SIGINT."""
 LOCK_WAIT_S = 30.0
 OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
-"""Environment variable of a shard's process: the output directory."""
+"""The environment variable that holds a shard's output directory."""
 MAY_WAIT = "MEGADISTILL_SHARD_MAY_WAIT"
-"""Another: not empty, it may end with `STOPPED` to be run again after the jobs it says."""
+"""An environment variable. If it is not empty, the shard may exit with `STOPPED` to wait for other
+jobs.
+"""
 
 FAILED = "failed"
-"""File in a shard's output: some of it has failed for reasons that may pass. The shard is done, but
-whoever asks for its stage again has it run again, for that part."""
+"""A file in a shard's output that means some rows failed for reasons that may be transient.
+
+The shard counts as done, but the next invocation of its command retries those rows.
+"""
 EARLIER = "earlier.json"
-"""File of a stage: the shards that lie there and are none of its any more, whose rows may be used."""
+"""A stage's list of superseded shards, whose rows the current shards may reuse."""
 FOR_KEY = "key"
-"""Context in which arguments are dumped to be hashed."""
+"""The serialization context in which arguments are dumped for hashing."""
 T = TypeVar("T")
 
 
@@ -75,23 +78,23 @@ def _unless_for_key(
 
 
 Runtime = Annotated[T, WrapSerializer(_unless_for_key)]
-"""A field of a shard's arguments that says how to compute; no result depends on it, nor the key."""
+"""Marks an argument that does not affect the result and is therefore left out of the key."""
 
 _ENTRY_MODULES = {"megadistill.launch.workflow.commands": "megadistill.launch.commands"}
 """Modules of shard functions that have moved -> the path under which their shards are stored."""
 
 
 class ShardArguments(BaseModel):
-    """What a shard's function is told, or a part of it: the base of one class for each function."""
+    """Base class of the arguments of shard functions."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 class Upstream(ShardArguments):
-    """Other shards that a shard reads; of its identity are their keys, not what they made."""
+    """The shards that a shard reads. Their keys are part of its key; their output is not."""
 
     root: Runtime[Path]
-    """Of their stage."""
+    """The directory of their stage."""
     keys: tuple[str, ...]
 
     @property
@@ -100,7 +103,7 @@ class Upstream(ShardArguments):
 
 
 class KnownFile(ShardArguments):
-    """A file or directory that a shard reads; of its identity is the content, not the place."""
+    """A file or directory that a shard reads. Its content is part of the key; its path is not."""
 
     path: Runtime[Path]
     content: str
@@ -117,22 +120,22 @@ Arguments = TypeVar("Arguments", bound=ShardArguments)
 class Shard(Generic[Arguments]):
     """One call, `function(directory, arguments)`, that can run anywhere and be repeated.
 
-    Two shards with the same function and arguments are the same work. What else the outcome depends
-    on, such as the content of an input file, belongs into the arguments (see `fingerprint`); of other
-    shards their keys do, not what they made, so that shards can be named before those have run.
+    Two shards with the same function and arguments are the same work. Anything else that affects
+    the result, such as the content of an input file, must be in the arguments (see `KnownFile`).
+    Other shards are referred to by their keys, so that a shard can be named before they have run.
     """
 
     function: Callable[[Path, Arguments], object]
-    """Of a module; takes the output directory and the arguments, by whose annotation they are read."""
+    """A module-level function. Stored arguments are parsed as the type that it annotates."""
     arguments: Arguments
     label: str = ""
-    """What people call it; no part of its identity, as is all that follows but the version."""
+    """A display name. Like `gpus` and `environment`, it is not part of the key."""
     gpus: int | None = None
-    """GPUs it uses; absent: those of its job, or of this machine."""
+    """Number of GPUs. If None, the shard uses all GPUs of its job or machine."""
     environment: Mapping[str, str] = field(default_factory=dict)
-    """Variables of its process beside those it inherits."""
+    """Additional environment variables of the shard's process."""
     version: int = 1
-    """Changes when the function computes something else from the same arguments."""
+    """Raise this when the function's result changes for the same arguments."""
 
     @property
     def entry(self) -> str:
@@ -142,29 +145,29 @@ class Shard(Generic[Arguments]):
 
     @cached_property
     def key(self) -> str:
-        """Sixteen hexadecimal digits that identify the work."""
+        """The hash that identifies the work, as 16 hexadecimal digits."""
         arguments = self.arguments.model_dump(mode="json", context=FOR_KEY)
         return content_hash({"entry": self.entry, "version": self.version, "arguments": arguments})
 
     @property
     def name(self) -> str:
-        """Unlike any other shard's, for people."""
+        """A unique display name."""
         return f"{self.label} [{self.key}]" if self.label else self.key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ShardState:
-    """What is known of a shard from its files."""
+    """The state of a shard, as read from its files."""
 
     name: str
     status: Literal["done", "failed", "unfinished"] = "unfinished"
-    """`failed`: every try it was granted has failed."""
+    """`failed` means that all of its tries have failed."""
     failures: int = 0
     detail: str = ""
-    """How its last try ended and that one's last lines."""
+    """How the last try ended, with the end of its log."""
     is_running: bool = False
     seconds: float = 0.0
-    """Of the try that did it."""
+    """Duration of the successful try."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +190,7 @@ class ShardFolder:
 
     @property
     def running_file(self) -> Path:
-        """Locked by the process of a try."""
+        """The file that a running try keeps locked."""
         return self.path / "running"
 
     @property
@@ -195,7 +198,7 @@ class ShardFolder:
         return self.path / "waits.json"
 
     def create(self, shard: Shard[Any], *, afresh: bool = True) -> None:
-        """Make the directory (mode 0700); `afresh` forgets the failures of earlier submissions."""
+        """Create the directory with mode 0700. `afresh` clears the earlier failures."""
         root = self.path.parents[1]
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         for directory in (root / "shards", self.path, self.output):
@@ -210,21 +213,21 @@ class ShardFolder:
             "name": shard.name,
             "environment": dict(shard.environment),
         }
-        # Not flushed to the disk, which can take seconds: it is written anew by every submission.
+        # Syncing can take seconds, and every submission rewrites the file anyway.
         write_atomic(self.path / "shard.json", json.dumps(values), sync=False)
 
     def read(self) -> dict[str, Any]:
-        """What `create` wrote."""
-        values: dict[str, Any] = json.loads((self.path / "shard.json").read_text())
-        return values
+        """Return the stored call."""
+        values = json.loads((self.path / "shard.json").read_text())
+        return format_1_shards.upgrade_call(self.path, values)
 
     def wait_for(self, jobs: Sequence[str]) -> None:
-        """Note that it is to be run again once these jobs have ended."""
+        """Record that the shard must run again after these jobs have ended."""
         rounds = self.waits()[1] + 1
         write_atomic(self.waits_file, json.dumps({"jobs": list(jobs), "rounds": rounds}))
 
     def waits(self) -> tuple[list[str], int]:
-        """The jobs for whose end it waits, and how often it has waited since it was submitted."""
+        """Return the jobs that the shard waits for, and how often it has waited so far."""
         values = read_json(self.waits_file) or {"jobs": [], "rounds": 0}
         return values["jobs"], values["rounds"]
 
@@ -232,7 +235,7 @@ class ShardFolder:
         return read_json_lines(self.failures_file)
 
     def has_work(self, tries: int) -> bool:
-        """Whether it is neither done nor has failed so often."""
+        """Return whether the shard is unfinished and has failed fewer than `tries` times."""
         return not self.done_file.exists() and len(self.failures()) < tries
 
     def add_failure(self, exited: Exit) -> None:
@@ -257,44 +260,45 @@ class ShardFolder:
             log = self.path / last["log"]
             values["detail"] = f"{last['what']}; the last lines of {log}:\n{last['detail']}"
             values["status"] = "failed" if len(failures) >= tries else "unfinished"
-        known = read_json(self.path / "shard.json") or {"name": self.path.name}
-        return ShardState(name=known["name"], is_running=self.is_running(), **values)
+        name = (read_json(self.path / "shard.json") or {}).get("name", self.path.name)
+        return ShardState(name=name, is_running=self.is_running(), **values)
 
     def is_running(self) -> bool:
         return self.running_file.exists() and is_locked(self.running_file)
 
 
 def run_shard(path: Path) -> None:
-    """One try: call the shard's function; `done.json` says that it returned."""
+    """Run one try: call the shard's function, and write `done.json` if it returns."""
     folder = ShardFolder(path)
     if folder.done_file.exists():
         return
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("megadistill").setLevel(logging.INFO)
     values = folder.read()
-    function, kind = load_entry(values["entry"])
-    arguments = kind.model_validate(values["arguments"])
-    # A worker that was killed may have left one at work, which is waited for.
-    with held_lock(folder.running_file, math.inf, str):
+    function, arguments_type = load_entry(values["entry"])
+    arguments = arguments_type.model_validate(values["arguments"])
+    # A killed worker may have left a try running, so wait for it.
+    with held_lock(folder.running_file):
         if folder.done_file.exists():
             return
-        begun = time.time()
-        function(folder.output, arguments)
-        done = {"seconds": round(time.time() - begun, 3), "host": socket.gethostname()}
+        start = time.time()
+        if not format_1_shards.reuse_output(folder.output, arguments):
+            function(folder.output, arguments)
+        done = {"seconds": round(time.time() - start, 3), "host": socket.gethostname()}
         write_atomic(folder.done_file, json.dumps(done))
 
 
 def load_entry(entry: str) -> tuple[Callable[[Path, ShardArguments], object], type[ShardArguments]]:
-    """The function a shard names, and the class of its arguments."""
+    """Import a shard's function, and return it with the class of its arguments."""
     module, _, name = entry.partition(":")
     function = getattr(importlib.import_module(module), name)
-    _, kind, *_ = typing.get_type_hints(function).values()
-    return function, kind
+    _, arguments_type, *_ = typing.get_type_hints(function).values()
+    return function, arguments_type
 
 
 @dataclass(slots=True, kw_only=True)
 class Try:
-    """A shard at work."""
+    """A running try of a shard."""
 
     folder: ShardFolder
     slot: int
@@ -303,36 +307,36 @@ class Try:
     reports: int = 0
 
     def report(self, name: str) -> None:
-        """Say its last line, or where its lines will be, when that is due."""
+        """Print the last line of the log, or else the log's path, once every `REPORT_S` seconds."""
         seconds = time.monotonic() - self.begun
         if seconds // REPORT_S > self.reports:
             self.reports = int(seconds // REPORT_S)
             last = f"its log is {self.log}"
-            with suppress(OSError, IndexError):  # no work ends for want of a line
+            with suppress(OSError, IndexError):  # An unreadable log must not stop the work.
                 last = [line for line in last_lines(self.log) if line.strip()][-1][:REPORT_CHARS]
             say(f"{name}, after {timedelta(seconds=int(seconds))}: {last}")
 
 
 @dataclass(slots=True, kw_only=True)
 class Worker:
-    """Works shards off on this machine: `slots` at a time, each with its tries."""
+    """Runs shards on this machine, `slots` at a time and each up to `tries` times."""
 
     slots: int
     tries: int
     gpus: int = 0
-    """GPUs of one slot; 0 leaves CUDA_VISIBLE_DEVICES alone."""
+    """GPUs per slot. 0 leaves CUDA_VISIBLE_DEVICES unchanged."""
     may_wait: bool = False
-    """Whether a shard may end with `STOPPED` to wait for other jobs; whoever calls sees to that."""
+    """Whether a shard may exit with `STOPPED` to wait for other jobs. The caller must rerun it."""
     stop: StopRequest = field(default_factory=StopRequest)
-    """When asked to, it ends the running tries and leaves."""
+    """When a stop is requested, the worker terminates the running tries and returns."""
     grace_s: float = GRACE_S
-    """So long a try that is ended has to save what it has."""
+    """The time that a terminated try has to save its work."""
     _processes: Processes = field(default_factory=Processes)
     _running: dict[str, Try] = field(default_factory=dict)
-    """By the name of the process."""
+    """The running tries, by process name."""
 
     def work(self, folders: Sequence[ShardFolder]) -> None:
-        """Until every shard is done or has failed `tries` times, or until asked to stop."""
+        """Run until every shard is done or has used up its tries, or until a stop is requested."""
         waiting = deque(folder for folder in folders if folder.has_work(self.tries))
         with ExitStack() as stack:
             for folder in waiting:
@@ -354,13 +358,13 @@ class Worker:
         slot = next(slot for slot in range(self.slots) if slot not in taken)
         values = folder.read()
         name = values["name"]
-        # Shards share cores: threads that spin while they wait would slow each other down.
+        # Shards share cores, so threads that spin while waiting would slow each other down.
         environment = {"OMP_WAIT_POLICY": "PASSIVE", **os.environ, "PYTHONUNBUFFERED": "1"}
         environment |= values["environment"]
         environment |= {OUTPUT: str(folder.output), MAY_WAIT: "1" if self.may_wait else ""}
         if self.gpus:
-            own = tuple(range(slot * self.gpus, (slot + 1) * self.gpus))
-            environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(own)
+            gpus = tuple(range(slot * self.gpus, (slot + 1) * self.gpus))
+            environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)
             threads = threads_per_process(self.slots * self.gpus)
             environment.setdefault("OMP_NUM_THREADS", str(threads))
         command = [sys.executable, "-m", "megadistill", "shard", str(folder.path)]
@@ -369,13 +373,13 @@ class Worker:
         self._running[name] = Try(folder=folder, slot=slot, log=log)
 
     def finish(self, exited: Exit) -> list[ShardFolder]:
-        """Note a failed try; the shard again when it has tries left."""
+        """Record how a try ended, and return the shard if it should be tried again."""
         folder = self._running.pop(exited.name).folder
         if folder.done_file.exists():
             say(f"{exited.name}: done")
             return []
         if self.may_wait and exited.code == STOPPED and (jobs := folder.waits()[0]):
-            say(f"{exited.name}: goes on after job {', '.join(jobs)}")
+            say(f"{exited.name}: resumes after job {', '.join(jobs)}")
             return []
         folder.add_failure(exited)
         left = self.tries - len(folder.failures())
@@ -385,9 +389,6 @@ class Worker:
 
 
 def lock_shard(stack: ExitStack, folder: ShardFolder) -> None:
-    """Hold the shard until the stack ends, so that nobody works on it at the same time."""
-    busy = (
-        f"{folder.path}: found another process at work on this shard, expected none; "
-        "wait for it, or end it"
-    )
+    """Lock the shard until `stack` is closed, so that no other worker runs it."""
+    busy = f"{folder.path}: another process is running this shard. Wait for it, or stop it."
     stack.enter_context(held_lock(folder.path / "lock", LOCK_WAIT_S, lambda: busy))

@@ -1,15 +1,17 @@
-"""Stages that need each other: run, submitted, shown and cancelled in order.
+"""Runs, submits, shows and cancels stages that depend on each other.
 
-A campaign is that, and so is a refinement or an evaluation, `StagedWork`, with a result at its end:
+Campaigns consist of such stages. So do refinements and evaluations (`StagedWork`), which end with
+a result:
 
-    RUN/stages/NAME/        a stage, see `launch/stages.py`
-    RUN/stages/result/      the job that puts the result together, a shard like any other
-    RUN/stages.json         what the stages consist of, for `megadistill status RUN`; also a campaign's
+    RUN/stages/NAME/        a stage (see `stages.py`)
+    RUN/stages/result/      the shard that assembles the result
+    RUN/stages.json         the list of stages, for `megadistill status RUN`
 
-A shard's name depends on the names of those it reads, not on what they made. So all stages are
-submitted at once, as dependent arrays, and nobody waits for them: a last, small job runs the same
-command again, which finds all done and makes the result, or submits what has vanished and waits for
-that without holding a node. In a shard, such as a campaign's stage, the command's own job does so.
+A shard's key depends on the keys of the shards that it reads, not on their output, so all stages
+can be submitted at once as dependent arrays. A small final job then runs the same command again. It
+either writes the result, or resubmits the jobs that have vanished and waits for them without
+holding a node. If the command itself runs in a shard, such as a campaign's stage, that shard's job
+takes the place of the final job.
 """
 
 import json
@@ -28,6 +30,8 @@ from rich.console import Console, Group
 from rich.table import Table
 from rich.text import Text
 
+from megadistill.compat import format_1_campaign
+from megadistill.compat.formats import check_format
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.runtime.node_context import complaint_of
@@ -55,14 +59,14 @@ RESULT = "result"
 
 
 Stage = ShardedStage | Gang
-"""Alike from here: each is submitted after others, run here, and shown."""
+"""The two kinds of stages, which are submitted, run and shown through the same methods."""
 
 
 def submit_stages(stages: Sequence[Stage], *, afresh: bool = True) -> dict[str, list[str]]:
-    """Submit what is neither done nor in the queue; the jobs of each stage that are to end.
+    """Submit the stages that are neither done nor queued, and return each stage's pending jobs.
 
-    Not `afresh` it goes on with an earlier call, whose failures stand. Raises `SlurmSilentError`
-    saying what is done and what is not, within seconds where a person waits.
+    Without `afresh`, this continues an earlier call and keeps its failure counts. Raises
+    `SlurmSilentError` if Slurm does not answer, within seconds when run outside a job.
     """
     if all(stage.is_done for stage in stages):
         return {}
@@ -72,68 +76,76 @@ def submit_stages(stages: Sequence[Stage], *, afresh: bool = True) -> dict[str, 
 
 @contextmanager
 def submitting(folder: Path) -> Iterator[None]:
-    """One call at a time submits stages that lie there; the next finds their jobs in the queue."""
+    """Lock the stages in `folder`, so that a concurrent call finds their jobs in the queue."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    busy = f"{folder}: another call submits these stages, expected none; wait for it, or end it"
+    busy = f"{folder}: another process is submitting these stages. Wait for it, or stop it."
     with held_lock(folder / "lock", SQUEUE_PATIENCE_S, lambda: busy):
         yield
 
 
 def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[str]]:
-    left = [stage for stage in stages if not stage.is_done]
+    unfinished = [stage for stage in stages if not stage.is_done]
     try:
         in_job = "SLURM_JOB_ID" in os.environ
-        own = {job for stage in left for job in read_jobs(stage.root)}
-        live = settled_jobs(own, SQUEUE_PATIENCE_S if in_job else PERSON_PATIENCE_S) if left else {}
+        known_jobs = {job for stage in unfinished for job in read_jobs(stage.root)}
+        live = (
+            settled_jobs(known_jobs, SQUEUE_PATIENCE_S if in_job else PERSON_PATIENCE_S)
+            if unfinished
+            else {}
+        )
     except SlurmSilentError as error:
-        names = ", ".join(stage.name for stage in left)
+        names = ", ".join(stage.name for stage in unfinished)
         raise SlurmSilentError(
-            f"{len(stages) - len(left)} of {len(stages)} stages are done; to submit the others "
-            f"({names}) needs Slurm: {error}; a campaign or a study runs here with --local"
+            f"{len(stages) - len(unfinished)} of {len(stages)} stages are done. Submitting the "
+            f"others ({names}) requires Slurm: {error}. To run a campaign or a study on this "
+            "machine, pass --local."
         ) from None
     jobs: dict[str, list[str]] = {}
     lanes: dict[str, list[str]] = defaultdict(list)
-    for stage in left:
+    for stage in unfinished:
         for lane in stage.lanes:
             lanes[lane] += [job for job in read_jobs(stage.root) if job in live]
     if afresh:
-        live = without_doomed(left, live)
-    for stage in left:
+        live = without_doomed(unfinished, live)
+    for stage in unfinished:
         after = [job for need in stage.needs for job in jobs.get(need, ())]
         behind = list(dict.fromkeys(job for lane in stage.lanes for job in lanes[lane]))
-        if found := stage.submit(live, after, behind=behind, afresh=afresh):
-            jobs[stage.name] = found
+        if stage_jobs := stage.submit(live, after, behind=behind, afresh=afresh):
+            jobs[stage.name] = stage_jobs
             for lane in stage.lanes:
-                lanes[lane] += found
-            say(f"{stage.name}: job {', '.join(found)}")
+                lanes[lane] += stage_jobs
+            say(f"{stage.name}: job {', '.join(stage_jobs)}")
     return jobs
 
 
 def without_doomed(stages: Sequence[Stage], live: Mapping[str, str]) -> dict[str, str]:
-    """The jobs in the queue, once those are cancelled that wait for one of which a shard has failed: it will
-    end badly, and Slurm cancel them then. What they were to do is submitted again."""
-    late: set[str] = set()
+    """Cancel the pending jobs that depend on a job with a failed shard, and return the other jobs.
+
+    That job will fail, and Slurm would then cancel its dependents anyway. Canceling them now lets
+    the caller resubmit their work.
+    """
+    delayed: set[str] = set()
     doomed: list[str] = []
     for stage in stages:
-        if late & set(stage.needs):
+        if delayed & set(stage.needs):
             doomed += [job for job in read_jobs(stage.root) if live.get(job) == "PENDING"]
-            late.add(stage.name)
+            delayed.add(stage.name)
         elif isinstance(stage, ShardedStage) and stage.take_over(live):
-            late.add(stage.name)
+            delayed.add(stage.name)
     if doomed and (problem := complaint_of("scancel", *doomed)):
         raise ValueError(problem)
     return {job: state for job, state in live.items() if job not in doomed}
 
 
 def run_stages(stages: Sequence[Stage]) -> bool:
-    """One after the other on this machine, without Slurm; whether all are done."""
+    """Run the stages in order on this machine, and return whether all are done."""
     return not [stage for stage, is_done in run_each(stages) if not is_done]
 
 
 def run_each(stages: Sequence[Stage]) -> Iterator[tuple[Stage, bool]]:
-    """Run each when it is asked for, and say whether it is done.
+    """Run the stages lazily, yielding each one and whether it is done.
 
-    A stage that fails keeps those from running that need it, and no others.
+    A failed stage blocks only the stages that need it.
     """
     done: set[str] = set()
     for stage in stages:
@@ -152,10 +164,9 @@ def run_each(stages: Sequence[Stage]) -> Iterator[tuple[Stage, bool]]:
 
 
 def cancel(folders: Sequence[Path]) -> list[str]:
-    """Cancel what is in the queue for stages in these directories, last ones first.
+    """Cancel the queued jobs of the stages in these directories, and return their IDs.
 
-    A job comes before those for which its shards wait, so that it does not start for their end.
-    Returns the jobs' numbers.
+    Dependent jobs are canceled first, so that they do not start when their dependencies end.
     """
     jobs: dict[str, None] = {}
     for folder in reversed(folders):
@@ -163,45 +174,46 @@ def cancel(folders: Sequence[Path]) -> list[str]:
         for waits in folder.glob("shards/*/waits.json"):
             jobs |= dict.fromkeys(ShardFolder(waits.parent).waits()[0])
     live = live_jobs(PERSON_PATIENCE_S) if jobs else {}
-    found = [job for job in jobs if job in live]
-    if found and (problem := complaint_of("scancel", *found)):
+    queued = [job for job in jobs if job in live]
+    if queued and (problem := complaint_of("scancel", *queued)):
         raise ValueError(problem)
-    return found
+    return queued
 
 
 def table(states: Sequence[StageState]) -> Group:
-    """One row a stage, and below the last trouble of each, in full."""
-    shown = Table("stage", "verb", "state", "job", "progress", box=None, pad_edge=False)
+    """Build a table with one row per stage, followed by each stage's last error."""
+    rows = Table("stage", "command", "state", "job", "progress", box=None, pad_edge=False)
     for state in states:
         cells = (state.name, state.verb, state.status, state.job, state.progress)
-        shown.add_row(*(Text(cell) for cell in cells))
-    return Group(shown, *(Text(f"{one.name}: {one.detail}") for one in states if one.detail))
+        rows.add_row(*(Text(cell) for cell in cells))
+    errors = [Text(f"{state.name}: {state.detail}") for state in states if state.detail]
+    return Group(rows, *errors)
 
 
 @dataclass(frozen=True, kw_only=True)
 class StagedWork:
-    """Stages, and where they run."""
+    """The stages of a refinement or an evaluation, and where they run."""
 
     name: str
     root: Path
     command: Sequence[str]
-    """The `megadistill` command line that goes on with it."""
+    """The `megadistill` command line that resumes the work."""
     limits: LimitsConfig
     cluster: ClusterConfig | None
-    """Absent: all runs on this machine."""
+    """If None, everything runs on this machine."""
     is_new: bool = False
-    """Whether its directory was made for this call."""
+    """Whether this call created the directory."""
     stages: list[ShardedStage] = field(default_factory=list)
-    """Each after those it needs."""
+    """The stages, in dependency order."""
 
     def stage(
         self, name: str, shards: Sequence[Shard[Any]], needs: Sequence[str] = ()
     ) -> ShardedStage:
-        """Add a stage, if there is anything to do in it."""
-        made = self.made(name, shards, needs)
+        """Create a stage, and add it to `stages` unless it has no shards."""
+        stage = self.made(name, shards, needs)
         if shards:
-            self.stages.append(made)
-        return made
+            self.stages.append(stage)
+        return stage
 
     def made(
         self, name: str, shards: Sequence[Shard[Any]], needs: Sequence[str] = ()
@@ -217,18 +229,18 @@ class StagedWork:
         )
 
     def carry_out(self, finish: Callable[[], str], *, wait: bool = False) -> str:
-        """Run or submit what is not done; returns what to say of it.
+        """Run or submit the unfinished stages, and return the text to print.
 
-        `finish` makes the result and returns what to say of that; it raises `ValueError` for stages
-        that are not done. `wait` stays until then, also where jobs do the work.
+        `finish` writes the result and returns its summary, or raises `ValueError` if a stage is not
+        done. With `wait`, this call also waits for submitted jobs and then calls `finish`.
         """
         output = os.environ.get(OUTPUT)
-        own = None
+        caller_shard = None
         if output and os.environ.get(MAY_WAIT) and not wait:
-            own = ShardFolder(Path(output).parent)
-        makes_result = own is not None and own in self.result.folders.values()
+            caller_shard = ShardFolder(Path(output).parent)
+        makes_result = caller_shard is not None and caller_shard in self.result.folders.values()
         write_plan(self.root, [*self.stages, self.result] if makes_result else self.stages)
-        rounds = own.waits()[1] if own else 0
+        rounds = caller_shard.waits()[1] if caller_shard else 0
         if not rounds:
             for stage in self.stages:
                 stage.reopen()
@@ -237,8 +249,8 @@ class StagedWork:
             return finish()
         while rounds < self.limits.tries and (jobs := self.submit(afresh=not rounds)):
             rounds += 1
-            if own is not None:
-                own.wait_for(jobs)
+            if caller_shard is not None:
+                caller_shard.wait_for(jobs)
                 sys.exit(STOPPED)
             if not wait and not output:
                 return self.submit_result(jobs)
@@ -248,78 +260,81 @@ class StagedWork:
         return finish()
 
     def submit(self, *, afresh: bool) -> list[str]:
-        """The jobs that are to end; none: nothing is left that can be done."""
+        """Submit the stages and return their pending jobs, or none if nothing more can be done."""
         if not afresh and any(
             s.status == "failed" for stage in self.stages for s in stage.states()
         ):
             return []
         with gone_if_refused(self.root, is_new=self.is_new):
             jobs = submit_stages(self.stages, afresh=afresh)
-        return [job for some in jobs.values() for job in some]
+        return [job for stage_jobs in jobs.values() for job in stage_jobs]
 
     @cached_property
     def result(self) -> ShardedStage:
-        """The small job that makes the result: this command once more."""
+        """The small job that writes the result by running the same command again."""
         shard = replace(command_shard(self.command, label=RESULT), gpus=0)
-        made = self.made(RESULT, [shard])
-        return replace(made, cluster=made.cluster.report_job())
+        stage = self.made(RESULT, [shard])
+        return replace(stage, cluster=stage.cluster.report_job())
 
     def submit_result(self, jobs: Sequence[str]) -> str:
-        """Submit the job that makes the result, once these have ended."""
+        """Submit the job that writes the result after these jobs have ended."""
         write_plan(self.root, [*self.stages, self.result])
         (folder,) = self.result.folders.values()
         with submitting(self.result.root.parent):
             folder.done_file.unlink(missing_ok=True)
             *_, job = self.result.submit(live_jobs(), jobs, how="afterany")
-            if not folder.waits()[0]:  # else it is one of an earlier call
+            if not folder.waits()[0]:  # Otherwise the job is from an earlier call.
                 folder.wait_for(jobs)
         return f"{RESULT}: job {job}\nfollow it with: megadistill status {self.root}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """What there is to do in a directory."""
+    """The contents of `stages.json`."""
 
     directory: Path
-    """Where the command ran."""
+    """The working directory of the command."""
     stages: tuple[StageRecord, ...]
 
 
 def write_plan(root: Path, stages: Sequence[Stage]) -> None:
-    """Keep what there is to do, for those who only look at it."""
+    """Store the list of stages for `status` and `cancel`."""
     plan = Plan(directory=Path.cwd(), stages=tuple(stage.record for stage in stages))
     write_atomic(root / PLAN, json.dumps(asdict(plan), default=str))
 
 
 def read_plan(root: Path) -> Plan:
-    """What there is to do. Raises `ValueError` when the directory says nothing of it."""
+    """Read the list of stages. Raises `ValueError` if the directory has none."""
+    check_format(root)
+    if format_1_campaign.is_format_1(root):
+        return Plan(directory=Path.cwd(), stages=format_1_campaign.stage_records(root))
     try:
         plan = read_as(Plan, root / PLAN)
     except ValueError:
         raise ValueError(
-            f"{root / PLAN}: found no stages in it, expected what a campaign, a refinement or an "
-            "evaluation writes, whose command, run again, writes it anew"
+            f"{root / PLAN}: damaged, found no stages in it. Rerun the command of the campaign, "
+            "refinement or evaluation to rewrite it."
         ) from None
     if plan is None:
         raise ValueError(
             f"{root}: found no {PLAN}, expected the directory of a campaign, a refinement or an "
-            "evaluation; one of an older version gets it when its command is run again"
+            "evaluation. If an older version wrote it, rerun its command first."
         )
     return plan
 
 
 def show(root: Path, console: Console) -> None:
-    """The state of every stage, also when Slurm does not answer."""
+    """Print the state of every stage, even if Slurm does not answer."""
     try:
         console.print(table(read_states(root)))
     except SlurmSilentError as error:
         console.print(table([stage.state(None) for stage in read_plan(root).stages]))
-        console.print(Text(f"by the files alone, without the queue: {error}"), soft_wrap=True)
+        console.print(Text(f"The queue's state is not shown: {error}"), soft_wrap=True)
 
 
 def read_states(root: Path) -> list[StageState]:
-    """The state of every stage; Slurm is asked only when there are jobs to ask about, and briefly."""
+    """Return the state of every stage. Slurm is queried only if a stage was submitted."""
     stages = read_plan(root).stages
-    asked = any(read_jobs(stage.root) for stage in stages)
-    live = live_jobs(PERSON_PATIENCE_S) if asked else {}
+    has_jobs = any(read_jobs(stage.root) for stage in stages)
+    live = live_jobs(PERSON_PATIENCE_S) if has_jobs else {}
     return [stage.state(live) for stage in stages]

@@ -1,24 +1,25 @@
-"""A stage: many independent shards at once, as Slurm arrays or as processes of this machine.
+"""Stages: sets of independent shards that run as Slurm arrays or as local processes.
 
     class RewriteArguments(ShardArguments):
         part: int
         of: int
 
     def rewrite(directory: Path, arguments: RewriteArguments) -> None:
-        ...                             # goes on from what it finds in `directory`, writes there
+        ...                             # Resume from `directory` and write the output there.
 
+    parts = [RewriteArguments(part=i, of=8) for i in range(8)]
     stage = ShardedStage(
         name="rewrite",
         root=Path("runs/refine/stages/rewrite"),
-        shards=[Shard(function=rewrite, arguments=RewriteArguments(part=i, of=8)) for i in range(8)],
+        shards=[Shard(function=rewrite, arguments=part) for part in parts],
         limits=LimitsConfig(concurrency=4),
     )
     stage.run_here()                    # or stage.submit(live_jobs())
-    stage.check()                       # ValueError naming the failed shards and their last lines
+    stage.check()                       # Raises ValueError if a shard failed.
     files = [directory / "rows.jsonl" for directory in stage.outputs]
 
-Run or submitted again it does only what is not done. Whether a shard is done is judged by its own
-files, whether its job lives by squeue; accounting is not needed.
+Running or submitting a stage again skips the finished shards. A shard's files say whether it is
+done, and squeue says whether its job is alive, so Slurm accounting is not required.
 """
 
 import json
@@ -59,52 +60,52 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
 
 BEGUN = "submitted.json"
-"""Says for what a stage's run was begun."""
-MOST_RESTARTS = 20
-"""Requeues of one task after which it gives up."""
+"""The file that records the hash under which a stage's run was started."""
+MAX_RESTARTS = 20
+"""The maximum number of times that an array task requeues itself."""
 Status = Literal["done", "running", "queued", "submitted", "failed", "stopped", "not submitted"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageState:
-    """A line of `megadistill campaign status`."""
+    """One row of `megadistill campaign status`."""
 
     name: str
     verb: str = ""
     status: Status
     job: str = ""
-    """Slurm's number of the last job."""
+    """The Slurm ID of the last job."""
     progress: str = ""
     detail: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StageRecord:
-    """What a stage consists of, for those who only look at it: shards, or one run."""
+    """A stored description of a stage, which is enough to show its state."""
 
     name: str
     root: Path
     verb: str = ""
     tries: int = 1
     keys: tuple[str, ...] = ()
-    """Of the shards."""
+    """The keys of the shards."""
     run: Path | None = None
     digest: str = ""
-    """Identifies the run and all that it depends on."""
+    """The hash of the run and of everything that it depends on."""
     steps: int = 0
 
     def shards(self) -> list[ShardState]:
-        """How the shards stand, by their files."""
+        """Read the state of each shard from its files."""
         folders = [ShardFolder(self.root / "shards" / key) for key in self.keys]
         return [folder.state(self.tries) for folder in folders]
 
     def state(self, live: Mapping[str, str] | None) -> StageState:
-        """Its line of the table, by its files and the jobs in the queue; None: nobody knows."""
+        """Return the stage's state, given the jobs in the queue (None if these are unknown)."""
         jobs = list(read_jobs(self.root))
         if self.run is not None:
-            status, progress, detail = self._of_run(RunDir(self.run))
+            status, progress, detail = self._run_progress(RunDir(self.run))
         else:
-            status, progress, detail = self._of_shards()
+            status, progress, detail = self._shard_progress()
         return StageState(
             name=self.name,
             verb=self.verb,
@@ -114,20 +115,20 @@ class StageRecord:
             detail=detail,
         )
 
-    def _of_run(self, run: RunDir) -> tuple[Status, str, str]:
+    def _run_progress(self, run: RunDir) -> tuple[Status, str, str]:
         progress = run.read_progress()
-        done = f"step {progress.step} of {self.steps}"
+        text = f"step {progress.step} of {self.steps}"
         begun = read_json(self.root / BEGUN)
         if progress.done and begun in (None, {"digest": self.digest}):
-            return "done", done, ""
+            return "done", text, ""
         attempts = read_attempts(run)
         failed = bool(attempts) and attempts[-1].status == "failed"
         status: Status = "failed" if failed else "not submitted"
         if not read_jobs(self.root) and run_state(run)[0] in ("starting", "running", "stopping"):
-            status = "running"  # here, without a job
-        return status, done, last_error(run) or ""
+            status = "running"  # It runs locally, without a job.
+        return status, text, last_error(run) or ""
 
-    def _of_shards(self) -> tuple[Status, str, str]:
+    def _shard_progress(self) -> tuple[Status, str, str]:
         shards = self.shards()
         done = [shard for shard in shards if shard.status == "done"]
         failed = [shard for shard in shards if shard.status == "failed"]
@@ -136,12 +137,12 @@ class StageRecord:
         parts += [f"{len(failed)} failed"] if failed else []
         parts += [f"{len(running)} running"] if running else []
         if running and done:
-            left = (len(shards) - len(done) - len(failed)) / len(running)
-            seconds = sum(shard.seconds for shard in done) / len(done) * left
+            rounds_left = (len(shards) - len(done) - len(failed)) / len(running)
+            seconds = sum(shard.seconds for shard in done) / len(done) * rounds_left
             parts.append(f"ETA {timedelta(seconds=round(seconds))}")
         status: Status = "failed" if failed else "not submitted"
         if running:
-            status = "running"  # also here, without a job
+            status = "running"  # This also covers local runs, which have no job.
         if len(done) == len(shards):
             status = "done"
         detail = f"{failed[0].name}: {failed[0].detail}" if failed else ""
@@ -150,44 +151,44 @@ class StageRecord:
 
 @dataclass(frozen=True, kw_only=True)
 class ShardedStage:
-    """The shards of one stage and the directory in which they lie."""
+    """The shards of one stage, and their directory."""
 
     name: str
     root: Path
     shards: Sequence[Shard[Any]]
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     needs: Sequence[str] = ()
-    """Names of the stages that must be done before."""
+    """The names of the stages that must finish first."""
     lanes: Sequence[str] = ()
-    """In each of which one stage runs at a time."""
+    """The lanes that the stage occupies. Each lane runs one stage at a time."""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
-    """What a job of its shards asks for, but for GPUs, where a shard says how many it uses."""
+    """The resources of each job. A shard's own `gpus` takes precedence."""
     job_name: str = "stage"
     verb: str = ""
 
     @cached_property
     def folders(self) -> dict[str, ShardFolder]:
-        """Key -> directory of each shard, in order; the same work twice is one."""
+        """Key -> directory of each distinct shard, in order."""
         return {s.key: ShardFolder(self.root.absolute() / "shards" / s.key) for s in self.shards}
 
     @property
     def outputs(self) -> list[Path]:
-        """Where each shard's output lies, in the order of the shards."""
+        """The output directory of each shard, in order."""
         return self.upstream(self.shards).outputs
 
     def upstream(self, shards: Iterable[Shard[Any]]) -> Upstream:
-        """Some of its shards, for those that read them."""
+        """Return a reference to some of the stage's shards, for the shards that read them."""
         return Upstream(root=self.root.absolute(), keys=tuple(shard.key for shard in shards))
 
     def states(self) -> list[ShardState]:
-        """How the shards stand, by their files."""
+        """Read the state of each shard from its files."""
         return self.record.shards()
 
     def describe(self) -> str:
-        """One line a shard that is not done, and a total."""
+        """Return one line per unfinished shard, followed by a total."""
         states = self.states()
-        left = [f"{s.name}: {s.status}. {s.detail}".rstrip() for s in states if s.status != "done"]
-        return "\n".join([*left, f"{len(states) - len(left)} of {len(states)} shards are done"])
+        lines = [f"{s.name}: {s.status}. {s.detail}".rstrip() for s in states if s.status != "done"]
+        return "\n".join([*lines, f"{len(states) - len(lines)} of {len(states)} shards are done"])
 
     @property
     def record(self) -> StageRecord:
@@ -209,7 +210,7 @@ class ShardedStage:
             raise ValueError(self.describe())
 
     def reopen(self) -> None:
-        """Have the shards run again of which some part has failed, for that part."""
+        """Mark the shards that have failed rows as unfinished, so that those rows are retried."""
         for folder in self.folders.values():
             if (folder.output / FAILED).exists():
                 folder.done_file.unlink(missing_ok=True)
@@ -217,8 +218,8 @@ class ShardedStage:
     def prepare(
         self, *, afresh: bool, apart_from: Collection[str] = ()
     ) -> dict[int | None, list[ShardFolder]]:
-        """Make the directories of what is not done, and return those with work, by GPUs of a shard."""
-        found: dict[int | None, list[ShardFolder]] = defaultdict(list)
+        """Create the directories of unfinished shards, and group the runnable ones by GPU count."""
+        by_gpus: dict[int | None, list[ShardFolder]] = defaultdict(list)
         if earlier := {f.name for f in self.root.glob("shards/*")} - self.folders.keys():
             write_atomic(self.root / EARLIER, json.dumps(sorted(earlier)), sync=False)
         shards = {shard.key: shard for shard in self.shards}
@@ -227,34 +228,37 @@ class ShardedStage:
                 continue
             folder.create(shards[key], afresh=afresh)
             if folder.has_work(self.limits.tries):
-                found[shards[key].gpus].append(folder)
-        return found
+                by_gpus[shards[key].gpus].append(folder)
+        return by_gpus
 
     def run_here(self) -> None:
-        """Run what is not done on this machine, until nothing more can be done; see `check`.
+        """Run the unfinished shards on this machine. Call `check` afterwards.
 
-        A shard that fails `limits.tries` times does not keep the others from running.
+        A shard that fails `limits.tries` times does not stop the others.
         """
         done = sum(folder.done_file.exists() for folder in self.folders.values())
-        say(f"{self.name}: {done} of {len(self.folders)} shards done before")
+        say(f"{self.name}: {done} of {len(self.folders)} shards already done")
         for gpus, folders in self.prepare(afresh=True).items():
-            slots, tries = self.limits.concurrency, self.limits.tries
+            slots = self.limits.concurrency
             if gpus:
                 slots = max(1, min(slots, count_gpus() // gpus))
-            grace_s = self.cluster.saving_s  # a sweep's shards are runs
+            tries = self.limits.tries
+            grace_s = self.cluster.saving_s  # The shards of a sweep are training runs.
             Worker(slots=slots, tries=tries, gpus=gpus or 0, grace_s=grace_s).work(folders)
 
     def take_over(self, live: Mapping[str, str]) -> bool:
-        """Leave no shard to a job of which one has failed; whether there is such a job.
+        """Release the shards of every live job with a failed shard. Return whether there was one.
 
-        It ends badly, so that nothing could follow it. The next comes after it and does all that is left.
+        Such a job will fail, so no `afterok` dependency can follow it. The next job waits for it
+        and then runs whatever is left.
         """
         states = {key: folder.state(self.limits.tries) for key, folder in self.folders.items()}
         failed = {key for key, state in states.items() if state.status == "failed"}
-        found = [j for j, keys in read_jobs(self.root).items() if j in live and failed & {*keys}]
-        for job in found:
+        jobs = read_jobs(self.root)
+        failing = [job for job, keys in jobs.items() if job in live and failed.intersection(keys)]
+        for job in failing:
             add_job(self.root, job)
-        return bool(found)
+        return bool(failing)
 
     def submit(
         self,
@@ -265,25 +269,32 @@ class ShardedStage:
         behind: Sequence[str] = (),
         afresh: bool = True,
     ) -> list[str]:
-        """Submit what is neither done nor under way in `live` jobs, as an array for each need of GPUs.
+        """Submit the shards that are neither done nor queued, as one array per GPU count.
 
-        Returns the jobs after which the stage has ended, those of earlier calls among them; empty:
-        nothing is left to do. `after` are jobs that must end first, `how` in Slurm's words; so must,
-        however, those `behind` and those under way in this directory. Not `afresh`, shards whose tries
-        have failed are left alone.
+        Args:
+            live: The jobs in the queue, with their states.
+            after: Jobs that must end first.
+            how: Slurm's dependency type for `after`.
+            behind: Jobs that must end first, successfully or not. The stage's own live jobs are
+                always added to these.
+            afresh: Whether to retry the shards that have used up their tries.
+
+        Returns:
+            The jobs that finish the stage, including those of earlier calls. The list is empty if
+            there is nothing left to do.
         """
         if afresh:
             self.take_over(live)
-        under_way = {job: keys for job, keys in read_jobs(self.root).items() if job in live}
-        jobs = [job for job, keys in under_way.items() if self.folders.keys() & set(keys)]
-        busy = {key for keys in under_way.values() for key in keys}
-        conditions = [(how, after), ("afterany", dict.fromkeys([*under_way, *behind]))]
-        dependency = ",".join(f"{kind}:{':'.join(some)}" for kind, some in conditions if some)
+        active = {job: keys for job, keys in read_jobs(self.root).items() if job in live}
+        jobs = [job for job, keys in active.items() if self.folders.keys() & set(keys)]
+        busy = {key for keys in active.values() for key in keys}
+        conditions = [(how, after), ("afterany", dict.fromkeys([*active, *behind]))]
+        dependency = ",".join(f"{kind}:{':'.join(ids)}" for kind, ids in conditions if ids)
         for gpus, folders in self.prepare(afresh=afresh, apart_from=busy).items():
-            # A shard asks for the GPUs it uses, not for all of a node.
-            asked = {"nodes": 1, "rollout_nodes": 0}
-            asked |= {} if gpus is None else {"gpus_per_node": gpus}
-            one_node = self.cluster.model_copy(update=asked)
+            # A shard requests only the GPUs that it uses, not a whole node's.
+            resources = {"nodes": 1, "rollout_nodes": 0}
+            resources |= {} if gpus is None else {"gpus_per_node": gpus}
+            one_node = self.cluster.model_copy(update=resources)
             if not one_node.gpus_per_node:
                 warn_if_gpus_are_required(self.name, one_node)
             executor = batch_executor(self.job_name, one_node, self.root.absolute(), dependency)
@@ -302,7 +313,7 @@ def warn_if_gpus_are_required(name: str, cluster: ClusterConfig) -> None:
 
 
 def status_of(found: Status, jobs: Sequence[str], live: Mapping[str, str] | None) -> Status:
-    """What to say of something of which its files say this, and for which these jobs were submitted."""
+    """Combine `found`, the status according to the files, with the state of the stage's jobs."""
     if found in ("done", "running"):
         return found
     if live is None:
@@ -313,9 +324,9 @@ def status_of(found: Status, jobs: Sequence[str], live: Mapping[str, str] | None
 
 
 def work_off(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_S) -> int:
-    """A task of the array: work its shards off.
+    """Run the shards of one array task.
 
-    On Slurm's warning, or when shards wait for other jobs, it is requeued and goes on later.
+    The task requeues itself on Slurm's time limit warning, or when its shards wait for other jobs.
     """
     with stop_requests() as stop:
         try:
@@ -324,21 +335,22 @@ def work_off(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_
             clear_scratch()
         if stop.reason is not None:
             leave_to_resume(f"asked to stop ({stop.reason})")
-        left = [folder for folder in folders if folder.has_work(tries)]
-        if waits := [job for folder in left for job in folder.waits()[0]]:
+        unfinished = [folder for folder in folders if folder.has_work(tries)]
+        if waits := [job for folder in unfinished for job in folder.waits()[0]]:
             leave_to_resume("waits for other jobs", behind=waits)
     failed = [folder.path.name for folder in folders if not folder.done_file.exists()]
     if failed:
         raise RuntimeError(f"shards failed {tries} times: {', '.join(failed)}")
-    if ran_out_of_memory():  # Slurm would hold it against what is done, and cancel what comes after
+    # Slurm would fail the job despite the successful retry, and cancel its dependents.
+    if ran_out_of_memory():
         leave_to_resume("done, but a try ran out of memory")
     return DONE
 
 
 def leave_to_resume(reason: str, behind: Sequence[str] = ()) -> None:
-    """End this task without a result, for which submitit would take it for finished."""
-    problem: str | None = f"it was requeued {MOST_RESTARTS} times"
-    if int(os.environ.get("SLURM_RESTART_COUNT", "0")) < MOST_RESTARTS:
+    """Requeue this task and exit without a result, which submitit would take for completion."""
+    problem: str | None = f"it was requeued {MAX_RESTARTS} times"
+    if int(os.environ.get("SLURM_RESTART_COUNT", "0")) < MAX_RESTARTS:
         problem = requeue(own_job(os.environ), behind)
     say(f"{reason}; " + (f"not requeued: {problem}" if problem else "requeued"))
     sys.stdout.flush()
@@ -346,11 +358,12 @@ def leave_to_resume(reason: str, behind: Sequence[str] = ()) -> None:
 
 
 def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[ShardFolder]) -> str:
-    """Submit some of a stage's shards, prepared before, and return the job's number."""
-    limits, grace_s = stage.limits, stage.cluster.saving_s
+    """Submit prepared shards of a stage as an array, and return its job ID."""
+    limits = stage.limits
+    grace_s = stage.cluster.saving_s
     parameters = executor.parameters
-    where = {key: parameters[key] for key in ("partition", "account") if parameters.get(key)}
-    num_tasks = min(len(folders), array_room(parameters.get("qos"), **where))
+    placement = {key: parameters[key] for key in ("partition", "account") if parameters.get(key)}
+    num_tasks = min(len(folders), array_room(parameters.get("qos"), **placement))
     shares = [folders[first::num_tasks] for first in range(num_tasks)]
     executor.update_parameters(array_parallelism=limits.concurrency)
     with submission():
@@ -363,19 +376,21 @@ def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[Shar
 
 
 def read_jobs(root: Path) -> dict[str, list[str]]:
-    """Slurm's numbers of the jobs submitted for what lies in `root`, oldest first, and their shards.
+    """Return job ID -> shard keys for the jobs submitted from `root`, oldest first.
 
-    One whose submission was killed, or found the disk full, before it was noted may work on any.
+    A job with unknown shards is assumed to run all of them. That applies to the jobs of version
+    0.1, and to those that were never recorded because of a kill or a full disk.
     """
     values = read_json(root / JOBS) or {}
-    jobs: dict[str, list[str]] = values.get("shards", {})  # 0.1 had no such table
+    jobs: dict[str, list[str]] = values.get("shards", {})
     files = (root / "jobs").glob("*/*_submitted.pkl")
-    if left := {file.name.partition("_")[0] for file in files} - jobs.keys():
+    submitted = {file.name.partition("_")[0] for file in files}.union(values.get("jobs", ()))
+    if unrecorded := submitted - jobs.keys():
         keys = [path.name for path in root.glob("shards/*")]
-        jobs |= dict.fromkeys(sorted(left, key=int), keys)
+        jobs |= dict.fromkeys(sorted(unrecorded, key=int), keys)
     return jobs
 
 
 def add_job(root: Path, job: str, keys: Sequence[str] = ()) -> None:
-    """Note a job that was submitted for what lies in `root`, and the shards it works on."""
+    """Record a job that was submitted from `root`, with the keys of its shards."""
     write_atomic(root / JOBS, json.dumps({"shards": {**read_jobs(root), job: list(keys)}}))
