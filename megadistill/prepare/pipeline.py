@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from megadistill.compat.formats import check_format, write_format
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
 from megadistill.data.pools import is_heldout
@@ -39,9 +40,10 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
     files.check_sources(config.recipe.sources)
     if download_only:
         return "\n".join(str(file) for file in _download(config))
+    folder = Path(resolve_path(config.output_dir))
+    check_format(folder)
     cleaner = _cleaner(config)  # Built before the large downloads, so that errors show early.
     inputs = _source_files(config)
-    folder = Path(resolve_path(config.output_dir))
     written = {(folder / name).resolve() for name in outputs_of(config)}
     if conflicts := written & {file.resolve() for file in inputs}:
         raise ValueError(
@@ -51,6 +53,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
     remove_torn(folder, config.name)
     try:
         with atomic_files(folder, config.name) as staging:
+            write_format(staging)
             return _write(config, cleaner, staging)
     except OSError as error:
         raise ValueError(f"{error.filename or folder}: {error.strerror}") from error

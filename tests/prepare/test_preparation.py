@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from megadistill.compat.formats import CURRENT_FORMAT, FORMAT_FILE, FormatError, read_format
 from megadistill.config import PrepareConfig, load, parse
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.data.pools import is_heldout
@@ -134,6 +135,20 @@ def test_a_preparation_without_a_record_leaves_the_last_one_alone(tmp_path: Path
     write_jsonl(file, [])
     with pytest.raises(ValueError, match=r"^recipe: .*no usable record"):
         run_preparation(config)
+    assert len(prepared(tmp_path)) == 1
+
+
+def test_a_directory_of_a_newer_format_is_left_unchanged(tmp_path: Path) -> None:
+    file = write_jsonl(tmp_path / "in.jsonl", [{"question": "q", "answer": "a"}])
+    config = parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}))
+    run_preparation(config)
+    folder = Path(config.output_dir)
+    assert read_format(folder) == CURRENT_FORMAT
+    (folder / FORMAT_FILE).write_text("99\n")
+    write_jsonl(file, [{"question": q, "answer": "a"} for q in ("apples", "pears")])
+    with pytest.raises(FormatError, match=r"\b99\b"):
+        run_preparation(config)
+    assert read_format(folder) == 99
     assert len(prepared(tmp_path)) == 1
 
 
