@@ -3,6 +3,7 @@
 import base64
 import json
 import pickle
+import socket
 import zlib
 from dataclasses import replace
 from pathlib import Path
@@ -154,7 +155,6 @@ def test_hidden_tests_are_text_and_nothing_else_is_unpickled(tools: Tools) -> No
         ("print(int(input()) ** 2)", 0.25),
         ("raise SystemError", 0.0),
         ("import os; os._exit(0)", 0.0),
-        ("import socket; socket.create_connection(('1.1.1.1', 53)); print(0)", 0.0),
         ("print(open('/etc/passwd').read())", 0.0),
     ],
 )
@@ -162,6 +162,14 @@ def test_a_program_is_right_when_all_tests_pass(tools: Tools, program: str, pass
     found = livecodebench.run(item(), block(program), tools)
     assert (found.value, found.details["passed"]) == (float(passed == 1.0), passed)
     assert found.extracted == program
+
+
+@boxed
+def test_a_program_cannot_reach_the_network(tools: Tools) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        connect = f"import socket; socket.create_connection({server.getsockname()})"
+        found = livecodebench.run(item(), block(f"{connect}; print(2 * int(input()))"), tools)
+    assert (found.value, found.details["passed"]) == (0.0, 0.0)
 
 
 @boxed

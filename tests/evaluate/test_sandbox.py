@@ -2,6 +2,7 @@
 
 import os
 import platform
+import socket
 import sys
 import time
 from pathlib import Path
@@ -37,8 +38,11 @@ def test_a_program_reads_its_input_and_uses_the_standard_library() -> None:
 
 
 def test_there_is_no_network() -> None:
-    assert "Network is unreachable" in attempt("socket.create_connection(('1.1.1.1', 53), 1)")
-    assert "gaierror" in attempt("socket.getaddrinfo('example.org', 80)")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        socket.create_connection(address, 1).close()  # It is reachable from outside the sandbox.
+        assert "ConnectionRefusedError" in attempt(f"socket.create_connection({address}, 1)")
+    assert "FileNotFoundError" in attempt("open('/etc/resolv.conf')")
     names = run("import socket; print([name for _, name in socket.if_nameindex()])").stdout
     assert names == "['lo']\n"
 
