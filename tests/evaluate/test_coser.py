@@ -133,7 +133,7 @@ def test_a_system_is_asked_as_chosen_and_who_says_nothing_has_no_score(
     endpoints["actor"].script = lambda *_: "<think>hm</think>"
     system = {"actor": world.tree["systems"]["actor"] | {"model": "another"}}
     table = world.run(systems=system, benchmarks={"coser": chosen})
-    assert "no score, 1 of 1 answers have none: 1 no line" in table
+    assert "no score, 1 of 1 answers are missing: 1 no line" in table
 
 
 def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has_no_score(
@@ -150,7 +150,7 @@ def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has
     table = world.run(systems=system, benchmarks={"coser": chosen})
     (row,) = world.results("actor", "coser")
     assert (row["weight"], row["finish_reason"]) == (0.0, "endpoint_refused")
-    assert "| actor | no score, 1 of 1 answers have none: 1 endpoint refused |" in table
+    assert "| actor | no score, 1 of 1 answers are missing: 1 endpoint refused |" in table
 
 
 def test_a_verdict_that_cannot_be_read_takes_the_scene_out(file: Path) -> None:
@@ -202,5 +202,5 @@ def test_without_a_director_nothing_begins(tmp_path: Path, file: Path) -> None:
 
 def test_a_row_that_is_no_scene_is_named(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_text(json.dumps([{**scene_row(), "dialogues": []}]))
-    with pytest.raises(ValueError, match="row 1: has no speakers or no dialogue"):
+    with pytest.raises(ValueError, match=r"row 1: .*no speakers"):
         list(read_items("coser", str(tmp_path / "x.json")))

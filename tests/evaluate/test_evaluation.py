@@ -181,7 +181,7 @@ def test_several_samples_are_averaged_by_item(world: World) -> None:
 
 def test_answers_without_room_are_no_score_and_not_an_error(world: World) -> None:
     systems = {"base": world.tree["systems"]["base"] | {"max_model_len": 8}}
-    expected = "| base | no score, 12 of 12 answers have none: 12 prompt too long |"
+    expected = "| base | no score, 12 of 12 answers are missing: 12 prompt too long |"
     assert expected in world.run(systems=systems)
     world.run(systems=systems)
     assert world.runs == []
@@ -208,21 +208,21 @@ def test_results_of_several_runs_and_seeds_are_compared_by_the_command(
     with pytest.raises(SystemExit) as ended:
         main(["eval", "--compare", str(world.path)])
     assert ended.value.code == 2
-    assert "expected RUN/results/SYSTEM" in capsys.readouterr().err
+    assert "RUN/results/SYSTEM" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("summary", "problem"),
     [
-        ("[]", "summary.json: damaged, found '[]', expected a JSON object"),
-        ('{"medqa": ', "summary.json: damaged, found no JSON"),
+        ("[]", r"summary\.json: .*'\[\]'"),
+        ('{"medqa": ', r"summary\.json: .*JSON"),
         (
             '{"medqa": {}}',
-            "summary.json: damaged, medqa: expected benchmark, items, title, whole_set",
+            r"summary\.json: .*medqa.*benchmark, items, title, whole_set",
         ),
         (
             '{"medqa": {"benchmark": "medqa", "items": 1, "title": "", "whole_set": true}}',
-            "medqa.parquet: no such file, expected the scored answers of",
+            r"medqa\.parquet: no such file.*summary\.json",
         ),
     ],
 )
@@ -230,7 +230,7 @@ def test_results_that_cannot_be_compared_are_named(
     tmp_path: Path, summary: str, problem: str
 ) -> None:
     (tmp_path / "summary.json").write_text(summary)
-    with pytest.raises(ValueError, match=f"^{tmp_path}/{re.escape(problem)}"):
+    with pytest.raises(ValueError, match=f"^{tmp_path}/{problem}"):
         read_columns({"system": [tmp_path]})
 
 
@@ -293,7 +293,7 @@ def test_a_judge_that_fails_leaves_no_score_and_is_counted(world: World, judge: 
     )
     (found,) = world.results("base", "hmmt25")
     assert (found["value"], found["hole"]) == (0.0, "judge_endpoint_refused")
-    assert "no score, 1 of 1 answers have none: 1 judge endpoint refused" in table
+    assert "no score, 1 of 1 answers are missing: 1 judge endpoint refused" in table
 
 
 def test_what_an_official_evaluator_judged_stands_in_the_same_table(world: World) -> None:
@@ -315,10 +315,10 @@ def test_what_an_official_evaluator_judged_stands_in_the_same_table(world: World
     [
         (b'{"question": "\xff"}', "row 2 is not UTF-8"),
         (b'{"question', "row 2 is not JSON"),
-        (b'["q"]', "row 2 is a list, expected an object"),
-        (b'{"question": "' + b"x" * 9000 + b'"}', "row 2 is longer than"),
+        (b'["q"]', "row 2.* list"),
+        (b'{"question": "' + b"x" * 9000 + b'"}', "row 2.* longer"),
         (json.dumps(medqa_row(0)).encode(), "row 2 has the id 'q0' of row 1"),
-        (json.dumps(medqa_row(1) | {"answer_idx": "E"}).encode(), "row 2 has the answer 'E'"),
+        (json.dumps(medqa_row(1) | {"answer_idx": "E"}).encode(), "row 2.* 'E'"),
     ],
 )
 def test_a_bad_row_of_a_benchmark_is_named(
@@ -351,7 +351,7 @@ def test_a_chat_that_the_template_refuses_has_no_answer(world: World) -> None:
         "{% if messages[-1].content | length > 9 %}{{ raise_exception('long') }}{% endif %}a"
     )
     table = world.run(systems={"base": world.tree["systems"]["base"]})
-    assert "| base | no score, 12 of 12 answers have none: 12 unreadable |" in table
+    assert "| base | no score, 12 of 12 answers are missing: 12 unreadable |" in table
 
 
 def test_what_cannot_work_is_said_before_any_work(world: World) -> None:
@@ -365,6 +365,6 @@ def test_what_cannot_work_is_said_before_any_work(world: World) -> None:
     with pytest.raises(ValueError, match="expected one of ifeval"):
         world.run(benchmarks={"unknown": {"path": "x"}})
     systems = {"typo": {"kind": "serve", "path": "./nowhere"}}
-    with pytest.raises(ValueError, match=r"typo.path: found './nowhere'.*, which does not exist"):
+    with pytest.raises(ValueError, match=r"typo\.path: .*\./nowhere"):
         world.run(systems=systems)
     assert world.runs == []

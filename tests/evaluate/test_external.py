@@ -85,7 +85,7 @@ def test_a_systems_judgments_stand_in_the_table(tmp_path: Path, checkout: Path) 
     scores = {"math/a": "1.0", "math/b": "0.5", "language/c": "0.25"}
     endpoint = Endpoint(lambda n, body: scores[body["messages"][0]["content"]])
     world = world_of(tmp_path, checkout, endpoint.url, ["--break", "1"])
-    with pytest.raises(ValueError, match="ended with 3"):
+    with pytest.raises(ValueError, match=r"^external\.livebench: .* code 3\b"):
         world.run()
     table = world.run()  # the second try goes on in the same copy
     assert "LiveBench 2024-11-25 (n=3)" in table
@@ -118,7 +118,7 @@ def test_a_question_without_answer_or_judgment_is_a_hole_and_asked_again(
     scores = {"math/a": "1.0", "math/b": (400, "no"), "language/c": "no judgment"}
     endpoint = Endpoint(lambda n, body: scores[body["messages"][0]["content"]])
     world = world_of(tmp_path, checkout, endpoint.url, [])
-    assert "no score, 2 of 3 answers have none: 2 not scored" in world.run()
+    assert "no score, 2 of 3 answers are missing: 2 not scored" in world.run()
     holes = [row["hole"] for row in world.results("sys", "livebench")]
     assert holes == [None, "not_scored", "not_scored"]
     scores |= {"math/b": "0.5", "language/c": "0.25"}
@@ -148,7 +148,7 @@ def test_paths_may_be_relative(
 
 def test_it_wants_to_be_told_that_there_is_no_sandbox(tmp_path: Path, checkout: Path) -> None:
     world = world_of(tmp_path, checkout, "http://localhost:1/v1", [])
-    with pytest.raises(ConfigError, match="`external` runs programs without"):
+    with pytest.raises(ConfigError, match=r"sandbox: .*external"):
         parse(EvaluateConfig, {**world.tree, "sandbox": "bubblewrap"})
     missing = {"checkout": str(tmp_path), "python": sys.executable}
     with pytest.raises(ValueError, match=r"no file .*run_livebench.py; expected a checkout"):

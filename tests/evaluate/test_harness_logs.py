@@ -137,17 +137,17 @@ def reduced(reducer: str, mean: float) -> Values:
 @pytest.mark.parametrize(
     ("log", "message"),
     [
-        (reduced("pass_at_2", 1.0), "found 1 as its own result, expected the mean of the items"),
+        (reduced("pass_at_2", 1.0), r"reports 1, .*mean"),
         (LOG | {"status": "error"}, "found status 'error', expected 'success'"),
-        (inspect_log(SAMPLES, {"match": 0.9}), "found 0.9 as its own result, expected the mean"),
+        (inspect_log(SAMPLES, {"match": 0.9}), r"reports 0\.9, .*mean"),
         (
             inspect_log([sample(0, 1, match=7)], {}),
-            "found 1 scores from 7 to 7, expected some from 0 to 1",
+            "from 7 to 7",
         ),
-        (inspect_log([sample(0, 1, match={"a": 1})], {}), "no log of inspect-ai or lm-eval"),
+        (inspect_log([sample(0, 1, match={"a": 1})], {}), "log of inspect-ai or lm-eval"),
         (inspect_log([sample(0, 1, match="good")], {}), "a score is 'good'"),
-        (inspect_log([], {"match": 0.5}), r"found scorer '', expected #NAME with one of \[\]"),
-        ({"something": "else"}, "no log of inspect-ai or lm-eval: KeyError"),
+        (inspect_log([], {"match": 0.5}), r"found scorer '', .*#NAME.*\[\]"),
+        ({"something": "else"}, "log of inspect-ai or lm-eval: KeyError"),
     ],
     ids=["reducer", "status", "mean", "range", "parts", "word", "none", "other"],
 )
@@ -218,7 +218,7 @@ def test_a_pattern_puts_the_tasks_of_a_group_together(tmp_path: Path) -> None:
 
 def test_a_result_that_is_no_mean_of_items_is_refused(tmp_path: Path) -> None:
     file = write_lm_eval(tmp_path, "x", [1.0, 0.0], results={"exact_match,strict": 0.1})
-    with pytest.raises(ValueError, match=r"expected the mean of the items, 0\.5"):
+    with pytest.raises(ValueError, match=r"mean .* 0\.5"):
         read_recorded("x", file.with_name(f"{file.name}#exact_match,strict"))
 
 

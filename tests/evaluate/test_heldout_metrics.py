@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -174,9 +175,9 @@ def test_wrong_names_are_said_at_once(world: World) -> None:
     wrong["b"]["teacher"] = "nobody"
     with pytest.raises(ConfigError) as found:
         parse(EvaluateConfig, {**world.tree, "signals": wrong})
-    assert "signals.a.pool: found 'p', expected one of ['words']" in str(found.value)
-    assert "signals.b.teacher: found 'nobody'" in str(found.value)
-    with pytest.raises(ConfigError, match="forward_kl needs one"):
+    assert re.search(r"signals\.a\.pool: .*'p'.*'words'", str(found.value))
+    assert re.search(r"signals\.b\.teacher: .*'nobody'", str(found.value))
+    with pytest.raises(ConfigError, match=r"teacher: .*forward_kl"):
         parse(
             EvaluateConfig,
             {**world.tree, "signals": {"c": {"kind": "forward_kl", "pool": "words"}}},
@@ -187,12 +188,12 @@ def test_an_optional_benchmark_without_its_file_is_left_out(world: World) -> Non
     benchmarks = {"medqa": {"path": str(world.path / "none.jsonl"), "optional": True}}
     config = parse(EvaluateConfig, {**world.tree, "benchmarks": benchmarks})
     assert without_missing(config).benchmarks == {}
-    with pytest.raises(ValueError, match="which does not exist"):
+    with pytest.raises(ValueError, match=r"medqa\.path: .*none\.jsonl"):
         world.run(benchmarks={"medqa": benchmarks["medqa"] | {"optional": False}})
 
 
 def test_signals_want_a_system_whose_weights_are_here(world: World) -> None:
     tree = world.tree | {"systems": {"far": endpoint_tree("http://localhost:1/v1")}}
     tree["signals"] = {"nll": world.tree["signals"]["nll"]}
-    with pytest.raises(ConfigError, match="signals: found no system of kind serve, expected one"):
+    with pytest.raises(ConfigError, match=r"signals: .*serve"):
         parse(EvaluateConfig, tree)

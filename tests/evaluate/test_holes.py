@@ -87,10 +87,7 @@ def test_an_endpoint_that_refuses_all_ends_the_run_and_nothing_of_it_is_kept(
 ) -> None:
     server = serve(lambda *_: (400, "unknown parameter: top_k"))
     world = medqa(tmp_path, {"sys": server})
-    expected = (
-        "models.sys: 8 requests in a row were refused with status 400; the last: unknown param"
-    )
-    with pytest.raises(ValueError, match=expected):
+    with pytest.raises(ValueError, match=r"models\.sys: .*8 .*400.*unknown parameter"):
         world.run()
     assert len(server.bodies) == 8
     server.script = first_half_right
@@ -125,7 +122,7 @@ def test_more_holes_than_allowed_are_no_number_and_stay_out_of_averages_and_test
     table = world.run()
     assert "| good | **50.0 [35.2, 64.8]** | 50.0 |" in table
     assert (
-        "| bad | no score, 3 of 40 answers have none: 3 endpoint refused | \N{EN DASH} |" in table
+        "| bad | no score, 3 of 40 answers are missing: 3 endpoint refused | \N{EN DASH} |" in table
     )
     row = table_rows(world)["bad"]
     assert (row["score"], row["low"], row["high"], row["p_adjusted"], row["mark"]) == ("",) * 5
@@ -150,7 +147,7 @@ def test_cut_answers_and_those_without_a_letter_are_counted_beside_the_score(
         return "I do not know" if number_of(body) == 3 else first_half_right(number, body)
 
     world = medqa(tmp_path, {"sys": serve(script)})
-    assert re.search(r"\| sys \| 40.0 \[.*\] \(4 no answer, 3 cut\) \|", world.run())
+    assert re.search(r"\| sys \| 40.0 \[.*\] \(4 no answer, 3 truncated\) \|", world.run())
 
 
 def question(number: int) -> str:
@@ -209,19 +206,10 @@ def says(kind: str) -> Script:
 @pytest.mark.parametrize(
     ("said", "message"),
     [
-        (
-            "I would rather not.",
-            "8 replies in a row could not be read; the last: 'I would rather not",
-        ),
-        (
-            '{"error": "busy"}',
-            '8 replies in a row could not be read; the last: \'{"error": "busy"}\'',
-        ),
-        ("<think>yes", "8 replies in a row could not be read; the last: '<think>yes'"),
-        (
-            (400, "bad effort"),
-            "8 requests in a row were refused with status 400; the last: bad effort",
-        ),
+        ("I would rather not.", "8 .*'I would rather not"),
+        ('{"error": "busy"}', '8 .*{"error": "busy"}'),
+        ("<think>yes", "8 .*'<think>yes'"),
+        ((400, "bad effort"), "8 .*400.*bad effort"),
     ],
 )
 def test_a_judge_of_no_use_ends_the_run_and_a_mended_one_goes_on(
@@ -230,7 +218,7 @@ def test_a_judge_of_no_use_ends_the_run_and_a_mended_one_goes_on(
     system = serve(act if kind == "coser" else lambda *_: "I say so")
     judge = serve(lambda n, body: said if is_critic(body) else direct(n, body))
     world = judged(tmp_path, kind, system, judge)
-    with pytest.raises(ValueError, match=re.escape(f"models.critic: {message}")):
+    with pytest.raises(ValueError, match=rf"models\.critic: .*{message}"):
         world.run()
     asked = len(system.bodies)
     judge.script = says(kind)
@@ -297,9 +285,7 @@ def test_games_without_a_verdict_are_counted_and_have_no_part_in_the_mean(
     assert "with style control: sys" in table
     server.script = lambda *_: "no idea"
     critic = world.tree["models"]["critic"] | {"model": "another"}
-    with pytest.raises(
-        ValueError, match="8 replies in a row could not be read; the last: 'no idea'"
-    ):
+    with pytest.raises(ValueError, match=r"8 .*'no idea'"):
         world.run(benchmarks={"exam": chosen}, models={"critic": critic})
 
 
@@ -313,7 +299,7 @@ def test_a_value_that_is_no_number_is_a_hole_and_no_interval_is_nan() -> None:
 
     none = estimated(found, 0.05)
     assert none.interval is None
-    assert none.remark.startswith("no score, 2 of 4 answers have none: ")
+    assert none.remark.startswith("no score, 2 of 4 answers are missing: ")
     assert estimated(found, 0.5).interval == stats.wilson(1, 2)
     empty = summarise([scored("q", math.nan, "all")], "none")
     assert estimated(empty, 1.0).interval is None

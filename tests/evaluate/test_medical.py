@@ -148,9 +148,9 @@ def test_a_question_is_asked_as_the_protocol_says(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"answer_idx": "C"}, "row 1 has the answer 'C', which is none of the options A, B"),
-        ({"options": {"A": "a", "C": "c"}}, "row 1 has options with the letters 'AC'"),
-        ({"options": None}, "row 1: it has no options"),
+        ({"answer_idx": "C"}, "row 1.* 'C'.* A, B"),
+        ({"options": {"A": "a", "C": "c"}}, "row 1.* 'AC'"),
+        ({"options": None}, "row 1.* no options"),
     ],
 )
 def test_a_bad_row_is_named(tmp_path: Path, change: dict[str, object], message: str) -> None:

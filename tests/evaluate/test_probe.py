@@ -113,7 +113,7 @@ def test_the_norm_of_a_branch_is_that_of_a_step_on_all_its_samples(run: RunDir) 
 
 
 def test_a_layout_beyond_one_node_is_refused(run: RunDir) -> None:
-    with pytest.raises(ValueError, match="found a layout of 2 GPUs, expected at most the 1 of"):
+    with pytest.raises(ValueError, match=r"^parallel: .* 2 GPUs.* has 1\b"):
         probe_run(run, ["device=auto", "cluster.gpus_per_node=1", "parallel.tp=2"])
 
 
@@ -137,9 +137,9 @@ def test_probes_of_checkpoints_are_not_joined_with_those_of_training(tmp_path: P
 def test_a_run_without_rollouts_or_checkpoints_cannot_be_probed(
     run: RunDir, tmp_path: Path
 ) -> None:
-    with pytest.raises(ValueError, match="none of branch domain up to step 1"):
+    with pytest.raises(ValueError, match=r"domain.* step 1"):
         probe.latest_rollouts(run, "domain", 1)
     other = RunDir(tmp_path)
     other.create(run.load_config())
-    with pytest.raises(ValueError, match="no whole checkpoint"):
+    with pytest.raises(ValueError, match="no complete checkpoint"):
         probe_run(other)

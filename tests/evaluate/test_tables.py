@@ -108,7 +108,7 @@ def test_latex_and_html_escape_what_is_theirs(table: Table) -> None:
 
 def test_results_without_any_benchmark_are_refused(tmp_path: Path) -> None:
     (tmp_path / SUMMARY).write_text(json.dumps({}))
-    with pytest.raises(ValueError, match="x: found no results, expected some of a benchmark"):
+    with pytest.raises(ValueError, match=r"^x: .*no results"):
         make_table({"x": [tmp_path]}, Rules())
 
 

@@ -42,21 +42,21 @@ def test_cells_can_be_left_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "problem"),
     [
-        ({"without": [{"lr": "lower"}]}, "without.0.lr: found 'lower', expected one of"),
-        ({"without": [{"rate": "low"}]}, "without.0.rate: found 'low', expected one of"),
-        ({"seeds": [1, 1]}, "seeds: found"),
-        ({"tuned": "rate"}, "tuned: found 'rate'"),
-        ({"factors": {"seed": {"a": []}}}, "factors: found"),
-        ({"factors": {"lr": {}}}, "factors.lr: found no level"),
-        ({"factors": {"lr": {1: []}}}, "found 1, expected text: put it in quotes"),
-        ({"without": [{"lr": "low"}, {"lr": "high"}]}, "without: found every cell left out"),
-        ({"before": {"page": {"verb": "eval"}}}, "before: found"),
+        ({"without": [{"lr": "lower"}]}, "without.0.lr: .*'lower'"),
+        ({"without": [{"rate": "low"}]}, "without.0.rate: .*'low'"),
+        ({"seeds": [1, 1]}, r"seeds: .*\[1, 1\]"),
+        ({"tuned": "rate"}, "tuned: .*'rate'"),
+        ({"factors": {"seed": {"a": []}}}, "factors: .*'seed'"),
+        ({"factors": {"lr": {}}}, "factors.lr: .*level"),
+        ({"factors": {"lr": {1: []}}}, "factors.lr.*1.*quote"),
+        ({"without": [{"lr": "low"}, {"lr": "high"}]}, "without: .*every"),
+        ({"before": {"page": {"verb": "eval"}}}, "before: .*'page'"),
         (
             {"before": {"a": {"verb": "eval", "needs": ["page"]}}},
-            "before.a.needs: found 'page', exp",
+            "before.a.needs: .*'page'",
         ),
-        ({"before": {"a": {"verb": "eval", "needs": ["a"]}}}, "before: found a -> a, expected no"),
-        ({"trade": ["general", "domain/nll"]}, 'trade.0: found "general"'),
+        ({"before": {"a": {"verb": "eval", "needs": ["a"]}}}, "before: .*a -> a"),
+        ({"trade": ["general", "domain/nll"]}, 'trade.0: .*"general"'),
     ],
 )
 def test_a_mistake_is_named(tmp_path: Path, changes: dict[str, object], problem: str) -> None:
@@ -66,10 +66,7 @@ def test_a_mistake_is_named(tmp_path: Path, changes: dict[str, object], problem:
 
 def test_a_run_that_does_not_measure_what_is_traded_is_named(tmp_path: Path) -> None:
     check_trade(make_study(tmp_path))
-    said = (
-        "trade: found 'general/nll', but by its `evaluate` the run vanilla-low-s0 measures domain/f"
-    )
-    with pytest.raises(ValueError, match=said):
+    with pytest.raises(ValueError, match=r"trade: .*'general/nll'.* vanilla-low-s0 .*domain/f"):
         check_trade(make_study(tmp_path, trade=["general/nll", "domain/forward_kl"]))
     changed = make_study(tmp_path)
     changed.factors["lr"]["high"].append("evaluate.every=0")

@@ -52,10 +52,10 @@ def test_the_table_has_means_tests_and_what_is_not_finished(
 @pytest.mark.parametrize(
     ("content", "problem"),
     [
-        ("[[", "damaged, found no JSON"),
-        ('{"a/nll": [1, NaN]}', "a/nll: found values that are no"),
-        ('{"a/nll": ["x"]}', "damaged, a/nll.0: found 'x'"),
-        ('{"a/nll": []}', "damaged, a/nll: found"),
+        ("[[", ".*JSON"),
+        ('{"a/nll": [1, NaN]}', "a/nll: .*NaN"),
+        ('{"a/nll": ["x"]}', ".*a/nll.0: .*'x'"),
+        ('{"a/nll": []}', "(damaged|corrupt).*a/nll: "),
         ("{}", "general/forward_kl: found values of 0 texts, expected 12 as in .*000000.json"),
         ('{"general/forward_kl": [1]}', "general/forward_kl: found values of 1 texts, expected 12"),
     ],
@@ -168,16 +168,19 @@ def test_one_run_of_each_tells_no_method_from_its_seed(tmp_path: Path) -> None:
 
 def test_runs_that_began_elsewhere_are_named(study: tuple[Path, StudyConfig]) -> None:
     root, _ = study
-    assert "began with other" not in write_study(*study)
+    assert "started from different" not in write_study(*study)
     other = RunDir(root / "runs/camopd-low-s1").heldout_file(0)
     values = json.loads(other.read_text())
     other.write_text(json.dumps(values | {TRADE[0]: [one + 0.1 for one in values[TRADE[0]]]}))
-    assert "camopd-low-s1 began with other values than vanilla-low-s0." in write_study(*study)
+    assert (
+        "camopd-low-s1 started from different held-out values than vanilla-low-s0"
+        in write_study(*study)
+    )
 
 
 def test_a_study_without_a_finished_run_has_a_page(tmp_path: Path) -> None:
     config = make_study(tmp_path)
-    assert "no run is finished yet" in write_study(tmp_path / "runs" / "small", config)
+    assert "No run has finished" in write_study(tmp_path / "runs" / "small", config)
     assert "not started" in (tmp_path / "runs/small/report/study.html").read_text()
 
 

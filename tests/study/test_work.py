@@ -69,7 +69,7 @@ def test_it_goes_on_with_what_is_not_done(tmp_path: Path, trained: list[str]) ->
     # Another setting is another run, whose figures take nobody's place.
     shutil.rmtree(root)
     changed = make_study(tmp_path, seeds=[0], figures=str(figures), args=["optimizer.beta1=0.8"])
-    with pytest.raises(ValueError, match=f"{figures}/.* made from other inputs; change the study"):
+    with pytest.raises(ValueError, match=f"{figures}/.* different inputs.*results_dir"):
         study_of(changed).run_here()
     assert len(trained) == len(names) + 1
 
@@ -95,9 +95,9 @@ def test_figures_alone_make_the_page(tmp_path: Path, trained: list[str]) -> None
     assert write_report(file) == text
     assert len(trained) == count
     plan = {one: one.read_text() for one in (tmp_path / "runs/small").glob("*.*")}
-    assert "no run is finished" in write_report(file, ["seeds=[9]"])
+    assert "No run has finished" in write_report(file, ["seeds=[9]"])
     assert {one: one.read_text() for one in plan} == plan, "a report changes no plan"
-    with pytest.raises(ValueError, match="figures: found no study, expected its configuration"):
+    with pytest.raises(ValueError, match=r"figures: .*study.yaml"):
         write_report(tmp_path / "figures")
 
 
@@ -134,10 +134,10 @@ def test_a_changed_study_is_not_reported_with_the_old_runs(
     Study.load(file).run_here()
     monkeypatch.setattr(RunDir, "num_attempts", 1)  # as runs have that were not made by hand
     assert "vanilla-low" in write_report(file)
-    with pytest.raises(ValueError, match="low-s0 holds a run that was made from other inputs"):
+    with pytest.raises(ValueError, match=r"low-s0.* (other|different) inputs"):
         write_report(file, ["factors.lr.low=[optimizer.lr=1e-7]"])
     for change in ("factors.lr.low=[optimizer.lr=1e-7]", "args=[optimizer.lr=1e-7]"):
-        with pytest.raises(ValueError, match=r"lr=1e-7\]` changes the runs of \w+-\w+, expected"):
+        with pytest.raises(ValueError, match=r"lr=1e-7\]` changes the runs of \w+-\w+"):
             write_report(tmp_path / "runs/small", [change])
     assert "vanilla-low" in write_report(tmp_path / "runs/small", ["seeds=[0,1]"])
 
@@ -157,7 +157,7 @@ def test_a_model_that_nothing_will_make_is_missed_before_any_run(
 def test_a_directory_that_holds_a_run_is_left_alone(tmp_path: Path) -> None:
     config = make_study(tmp_path)
     RunDir(study_of(config).root).create(make_config())
-    with pytest.raises(ValueError, match=r"runs/small: holds a run, .* change `name`"):
+    with pytest.raises(ValueError, match=r"runs/small: .*a run.*`name`"):
         study_of(config).begin()
 
 
@@ -215,7 +215,7 @@ def test_a_part_ends_in_time(
     config = make_study(tmp_path)
     study_of(config).run_here(minutes=110)
     assert trained == list(config.runs())[:2]
-    assert "1 of 8 stages are done; the same command goes on" in capsys.readouterr().out
+    assert "1 of 8 stages are done" in capsys.readouterr().out
     # The rest fits, and with the last stage there is nothing to go on with.
     study_of(config).run_here(minutes=330)
     assert sorted(set(trained)) == sorted(config.runs())

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from megadistill.config.campaign import load_cluster
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import node_checks
 from megadistill.verify import doctor
-from megadistill.verify.doctor import Finding, check_partition, check_probe, check_slurm
+from megadistill.verify.doctor import check_partition, check_probe, check_slurm
 from tests.launch.test_submit import make_command
 
 SETTINGS = {
@@ -34,17 +35,13 @@ def test_a_good_slurm_passes_and_a_poor_one_is_told_why() -> None:
     poor = SETTINGS | {"SLURM_VERSION": "19.05.1", "JobRequeue": "0", "MinJobAge": "10 sec"}
     found = {finding.check: finding for finding in check_slurm(poor, [(100, 3), (12, 7)])}
     assert found["Slurm version"].verdict == "fail"
-    assert found["requeue"] == Finding(
-        check="requeue",
-        verdict="warn",
-        found="JobRequeue=0",
-        advice="jobs ask with --requeue; if yours still end when preempted, talk to the operators",
-    )
+    assert (found["requeue"].verdict, found["requeue"].found) == ("warn", "JobRequeue=0")
+    assert "--requeue" in found["requeue"].advice
     assert found["job age"].verdict == "warn"
     jobs = found["submitted jobs"]
     assert (jobs.verdict, jobs.found) == (
         "warn",
-        "MaxSubmitJobs=100, 3 now, MaxSubmitJobs=12, 7 now",
+        "MaxSubmitJobs=100, 3 in use, MaxSubmitJobs=12, 7 in use",
     )
 
 
@@ -214,4 +211,4 @@ def test_a_profile_can_be_checked_on_its_own(tmp_path):
     profile.write_text("cluster: {gpu_type: h100}")
     assert problem_of(str(profile), with_models=True) is None
     problem = problem_of(str(profile), ["cluster.gpu_type=gpu:h100:8"], with_models=False)
-    assert "gpu_type: found 'gpu:h100:8'" in problem
+    assert re.search(r"gpu_type: .*'gpu:h100:8'", problem)

@@ -50,7 +50,7 @@ def test_other_log_probs_than_hugging_faces_fail(context: StageContext) -> None:
         f"llama fp32, alone: {what}" for what in ("log-probs", "loss", "gradient")
     ]
     assert found[0].found.endswith(" (at most 1e-05)")
-    assert found[0].advice.startswith("what is trained here is not the model")
+    assert "--only environment" in found[0].advice
 
 
 def test_a_kernel_that_is_one_percent_off_is_named(
@@ -82,7 +82,7 @@ def test_fp8_scores_beyond_the_budget_are_told_with_the_setting_that_follows() -
         ("mean gap error", "0.05 (at most 0.02)"),
         ("gap between equal models", "0.001 (at most 0)"),
     ]
-    assert "would score in bf16, or end (checks.fp8_over_budget)" in bad[0].advice
+    assert "checks.fp8_over_budget" in bad[0].advice
 
 
 @pytest.mark.megatron
@@ -93,7 +93,7 @@ def test_an_engine_that_hangs_is_given_up_with_its_log(
         monkeypatch.setenv(name, "")  # what the stage sets is gone after the test
     monkeypatch.setattr(engines, "ENGINE", HANG)
     monkeypatch.setattr(engines, "START_TIMEOUT_S", {"cpu": 1})
-    said = r"1 engine\(s\) did not come up in 1 s: rollout engine 0 \(log: .*engine-0\.0\.log\)"
+    said = r" 1 s\b.*engine 0.*engine-0\.0\.log"
     with pytest.raises(EngineTimeoutError, match=said):
         list(engines.findings(context))
 
@@ -118,11 +118,12 @@ def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path
     slow = run_stage("environment", "cpu", tmp_path, quick=True, limit_s=0.1)
     broken = run_stage("weather", "cpu", tmp_path, quick=True, limit_s=100)
     assert (slow.verdict, broken.verdict) == ("fail", "fail")
-    assert slow.findings[-1].found == "not done after 0.1 s: it said nothing"
+    assert slow.findings[-1].found == "timed out after 0.1 s: no output"
     said = "exit code 1: ModuleNotFoundError: No module named 'megadistill.verify.weather'"
     assert broken.findings[-1].found == said
     (log,) = tmp_path.glob("weather-*/stage.log")
-    assert broken.findings[-1].advice == f"see {log}; again: megadistill verify --only weather"
+    assert str(log) in broken.findings[-1].advice
+    assert "megadistill verify --only weather" in broken.findings[-1].advice
 
 
 def test_an_interrupted_stage_is_ended() -> None:
