@@ -1,4 +1,4 @@
-"""Metrics of a run: one JSON line a step, and the same numbers to Weights & Biases."""
+"""A run's metrics: one JSON line per step, mirrored to Weights & Biases."""
 
 import json
 import logging
@@ -16,74 +16,74 @@ from megadistill.support.json_files import read_json_lines
 log = logging.getLogger(__name__)
 
 ACTIVITIES = ("rollout", "score", "train", "publish", "evaluate")
-"""Parts of a step that are measured, as `time/...`; a step's rest is `other`."""
+"""The phases that are timed as `time/...`. Reports show the rest of a step as `other`."""
 
 
 class MetricWriter:
-    """Appends to `metrics.jsonl`: line n is the state after n optimizer steps, 0 before the first.
+    """The writer of `metrics.jsonl`, whose line n describes the run after n optimizer steps.
 
-    A resumed run first drops the lines it is about to repeat.
+    A resumed run first drops the lines of the steps that it is about to repeat.
     """
 
     def __init__(self, file: Path, config: LogConfig, name: str, steps_taken: int) -> None:
-        """`WANDB_MODE` in the environment wins over `log.wandb`, as for every user of wandb."""
+        """Open the log. As usual with wandb, `WANDB_MODE` overrides the mode in `log.wandb`."""
         self._file = file
-        kept = [row for row in read_metrics(file) if row["step"] <= steps_taken and steps_taken]
-        if file.exists():  # else there is none before the first line
-            write_atomic(file, "".join(json.dumps(row) + "\n" for row in kept))
-        self._wandb: Any = None  # wandb has no types
+        rows = [row for row in read_metrics(file) if row["step"] <= steps_taken and steps_taken]
+        if file.exists():  # A new run creates the file with its first line.
+            write_atomic(file, "".join(json.dumps(row) + "\n" for row in rows))
+        self._wandb: Any = None  # wandb is untyped.
         if config.wandb != "off":
             run_id = wandb_id(file.parent / "state" / "wandb-id", anew=steps_taken == 0)
-            with self._only_warned():
+            with self._tolerate_wandb_errors():
                 self._wandb = _start_wandb(config, name, run_id, file.parent)
 
     def write(self, step: int, values: Mapping[str, float | str]) -> None:
-        """One line for `step`; it is on disk when this returns."""
+        """Append the line for `step` and sync it to disk."""
         with self._file.open("a", encoding="utf-8") as stream:
             stream.write(json.dumps({"step": step, **values}) + "\n")
             stream.flush()
             os.fsync(stream.fileno())
         if self._wandb is not None:
-            with self._only_warned():
-                # With a step metric of our own: what a resumed run repeats would be dropped as old.
+            with self._tolerate_wandb_errors():
+                # Use our own step metric: wandb's would drop the steps that a resumed run repeats.
                 self._wandb.log({"step": step, **values})
 
     def close(self) -> None:
-        """Hand everything over; more than once does no harm."""
+        """Flush and finish the Weights & Biases run. Calling this again does nothing."""
         if self._wandb is not None:
-            with self._only_warned():
+            with self._tolerate_wandb_errors():
                 self._wandb.finish()
             self._wandb = None
 
     @contextmanager
-    def _only_warned(self) -> Iterator[None]:
-        """Whatever Weights & Biases stumbles over (no login, no network) does not end the run."""
+    def _tolerate_wandb_errors(self) -> Iterator[None]:
+        """Turn off Weights & Biases if it fails (no login, no network), and keep training."""
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - its errors are of many kinds
+        except Exception as error:  # noqa: BLE001 - wandb raises many unrelated types
             self._wandb = None
-            log.warning("Weights & Biases is left out from here on: %s", error)
+            log.warning("Weights & Biases failed, so training continues without it: %s", error)
 
 
 def read_metrics(file: Path) -> list[dict[str, Any]]:
-    """Every whole line, in order; a torn last line (the writer was killed) is left out.
+    """Return all complete rows in order, ignoring a last line that a kill left incomplete.
 
-    All but the branch's name are numbers. Raises `ValueError` naming the file when one is not.
+    Every value except the branch name must be a number; otherwise this raises `ValueError`.
     """
     rows = [row for row in read_json_lines(file) if "step" in row]
-    kinds = {"branch": str, "step": int}
+    types = {"branch": str, "step": int}
     for row in rows:
         for key, value in row.items():
-            if not isinstance(value, kinds.get(key, int | float)):
+            if not isinstance(value, types.get(key, int | float)):
                 raise ValueError(
-                    f"{file}: damaged, in the line of step {row['step']} {key} is {value!r}; "
-                    "delete that line"
+                    f"{file}: the line of step {row['step']} is damaged ({key} is {value!r}). "
+                    "Delete that line."
                 )
     return rows
 
 
 def wandb_id(file: Path, *, anew: bool) -> str:
-    """What Weights & Biases knows this run by: random, so that no other run of its name has it."""
+    """Return the run's Weights & Biases ID, which is random so that equal names do not collide."""
     if anew or not file.exists():
         file.parent.mkdir(exist_ok=True)
         write_atomic(file, secrets.token_hex(8))
@@ -91,20 +91,18 @@ def wandb_id(file: Path, *, anew: bool) -> str:
 
 
 def _start_wandb(config: LogConfig, name: str, run_id: str, directory: Path) -> Any:
-    import wandb  # noqa: PLC0415 - slow to import; only the writer of a logged run needs it
+    import wandb  # noqa: PLC0415 - slow to import, and most runs do not need it
 
     os.environ.setdefault("WANDB_SILENT", "true")
-    online_or_not: Literal["online", "offline"] = (
-        "online" if config.wandb == "online" else "offline"
-    )
-    started = wandb.init(
+    mode: Literal["online", "offline"] = "online" if config.wandb == "online" else "offline"
+    wandb_run = wandb.init(
         project=config.project,
         name=name,
         id=run_id,
         resume="allow",
         dir=str(directory),
-        mode=None if "WANDB_MODE" in os.environ else online_or_not,
+        mode=None if "WANDB_MODE" in os.environ else mode,
         settings=wandb.Settings(console="off", x_disable_stats=True),
     )
-    started.define_metric("*", step_metric="step")
-    return started
+    wandb_run.define_metric("*", step_metric="step")
+    return wandb_run

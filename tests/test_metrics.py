@@ -75,7 +75,7 @@ def test_a_mark_before_the_first_line_hides_nothing(file: Path) -> None:
 @pytest.mark.parametrize("step", ["1.5", "NaN", "null"])
 def test_a_step_that_is_none_is_named_with_its_file(file: Path, step: str) -> None:
     file.write_text(f'{{"step": {step}}}\n')
-    with pytest.raises(ValueError, match=r"metrics\.jsonl: damaged, .* step is "):
+    with pytest.raises(ValueError, match=r"metrics\.jsonl: .*damaged.*step is "):
         read_metrics(file)
 
 
@@ -145,7 +145,7 @@ def test_a_run_goes_on_where_weights_and_biases_lets_nobody_in(file: Path) -> No
         [sys.executable, "-c", code, str(file)], capture_output=True, text=True, env=environment
     )
     assert done.returncode == 0, done.stderr
-    assert "Weights & Biases is left out from here on:" in done.stderr
+    assert "Weights & Biases failed" in done.stderr
     assert steps_in(file) == [1]
 
 

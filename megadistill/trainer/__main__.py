@@ -1,6 +1,6 @@
-"""One trainer rank as a process: `python -m megadistill.trainer RUN_DIR`.
+"""The entry point of one trainer rank: `python -m megadistill.trainer RUN_DIR`.
 
-The launcher sets RANK, WORLD_SIZE and MASTER_*; all ranks run the same loop, `loop.py`.
+The launcher sets RANK, WORLD_SIZE and MASTER_*. Every rank runs the training loop in `loop.py`.
 """
 
 import logging
@@ -16,46 +16,52 @@ from megadistill.support.imports import quick_imports
 
 
 def main() -> int:
-    """Assemble the run, train, and leave; the exit code."""
+    """Set up the run, train, and return the exit code."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    for name in ("megatron", "httpx2"):  # they list every parameter, and every request
+    for name in ("megatron", "httpx2"):  # At INFO they log every parameter and every request.
         logging.getLogger(name).setLevel(logging.WARNING)
     run = RunDir(Path(sys.argv[1]))
-    stacks = _leave_traces(run)
+    stacks_file = _enable_hang_diagnostics(run)
     try:
-        # For a way of decoding that no trainer uses, and for Megatron's inference.
+        # Only transformers' assisted decoding and Megatron's inference code import these.
         with quick_imports("sklearn", "wandb"):
-            from megadistill.trainer import loop, setup  # noqa: PLC0415 - inside, to be quick
+            from megadistill.trainer import loop, setup  # noqa: PLC0415 - needs quick_imports
         parts, state = setup.assemble(run)
         loop.train(parts, state)
         parts.close()
-    except KeyboardInterrupt:  # the node ends all roles when one has failed
+    except KeyboardInterrupt:  # The node interrupts all roles when one of them fails.
         return 128 + signal.SIGINT
-    except (ValueError, OSError) as error:  # mostly something the user can mend
+    except (ValueError, OSError) as error:  # Usually a problem that the user can fix.
         file = run.log_file(f"trainer-{os.environ.get('RANK', '0')}", _attempt())
         file.with_suffix(".traceback").write_text(traceback.format_exc())
         sys.stderr.write(f"megadistill: {error}\n")
         return MISTAKE
     except Exception:
-        logging.exception("this trainer ends")
+        logging.exception("The trainer failed with an unexpected error.")
         return 1
-    stacks.unlink(missing_ok=True)
+    stacks_file.unlink(missing_ok=True)
     return 0
 
 
-def _leave_traces(run: RunDir) -> Path:
-    """Have a hang leave in RUN/logs every rank's stacks, and its last collectives for `torchfrtrace`.
+def _enable_hang_diagnostics(run: RunDir) -> Path:
+    """Arrange for a hang to leave stack traces and recent collectives in RUN/logs.
 
-    Returns the file of the stacks, which is empty until the launcher asks for them.
+    The collectives come from PyTorch's flight recorder and are read with `torchfrtrace`. Returns
+    the stack trace file, which stays empty until the launcher requests a dump.
     """
-    rank, collectives = os.environ.get("RANK", "0"), run.log_file("collectives", _attempt())
-    recorder = {"TORCH_FR_BUFFER_SIZE": "2000", "TORCH_NCCL_DUMP_ON_TIMEOUT": "1"}
-    recorder["TORCH_FR_DUMP_TEMP_FILE"] = f"{collectives.with_suffix('')}."  # and the rank
+    rank = os.environ.get("RANK", "0")
+    collectives_file = run.log_file("collectives", _attempt())
+    recorder = {
+        "TORCH_FR_BUFFER_SIZE": "2000",
+        "TORCH_NCCL_DUMP_ON_TIMEOUT": "1",
+        # PyTorch appends the rank to this prefix.
+        "TORCH_FR_DUMP_TEMP_FILE": f"{collectives_file.with_suffix('')}.",
+    }
     for name, value in recorder.items():
         os.environ.setdefault(name, value)
-    stacks = run.log_file(f"stacks-{rank}", _attempt())
-    answer_with_stacks(stacks)
-    return stacks
+    stacks_file = run.log_file(f"stacks-{rank}", _attempt())
+    answer_with_stacks(stacks_file)
+    return stacks_file
 
 
 def _attempt() -> int:
@@ -64,8 +70,8 @@ def _attempt() -> int:
 
 if __name__ == "__main__":
     code = main()
-    # An ordinary exit would wait for the thread that samples rollouts ahead, and take Triton apart,
-    # which complains of thirty leaks of its own.
+    # A normal exit would wait for the thread that samples asynchronous rollouts, and Triton would
+    # report dozens of its own leaks while it shuts down.
     logging.shutdown()
     sys.stderr.flush()
     os._exit(code)

@@ -1,7 +1,7 @@
-"""From a step's number to its training batch: draw, sample, score, select.
+"""The collect phase: draw prompts, sample rollouts, score them, and select training samples.
 
-Rank 0 alone talks to the rollout engines; every rank holds the whole batch and computes the same
-selection, and the training engine shards the work inside itself.
+Only rank 0 talks to the rollout engines. Every rank holds the whole batch and computes the same
+selection; the training engine shards the work internally.
 """
 
 import time
@@ -31,29 +31,29 @@ from megadistill.types import (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """What one step trains on, with everything worth logging about it."""
+    """The training samples of one step, with their scored rollouts and metrics."""
 
     branch: str
-    """The active branches, joined by `+`."""
+    """The names of the active branches, joined by `+`."""
     selection: Selection
     scored: Sequence[Scored] = ()
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
 class Collector(Protocol):
-    """Makes the batch of a step; `cursors` counts the prompts ever drawn from each pool."""
+    """A source of training batches. `cursors` counts the prompts drawn so far from each pool."""
 
     cursors: dict[str, int]
 
     def collect(self, step: int) -> Batch:
-        """The batch of `step`; steps come in order."""
+        """Return the batch of `step`. Steps must be collected in order."""
 
     def prefetch(self, step: int) -> None:
-        """Begin to fetch the model that scores first at `step`; nothing to do where it is there."""
+        """Start copying the first teacher of `step` to the device, unless it is already there."""
 
 
 class AnswerCollector:
-    """Batches of prompts with their reference answers (SFT)."""
+    """The collector for SFT, which pairs prompts with their reference answers."""
 
     def __init__(
         self,
@@ -76,11 +76,11 @@ class AnswerCollector:
         return Batch(branch="sft", selection=selection, metrics=selection.metrics)
 
     def prefetch(self, step: int) -> None:
-        """Nobody scores answers."""
+        """Do nothing, because SFT has no teacher."""
 
 
 class OnPolicyCollector:
-    """Batches of the student's own responses, scored by the active branch's teacher."""
+    """The collector of the student's own rollouts, each scored by its branch's teacher."""
 
     def __init__(
         self,
@@ -91,13 +91,13 @@ class OnPolicyCollector:
         cursors: Mapping[str, int],
         responses: int = 1,
     ) -> None:
-        """`sampler` is rank 0's access to the engines; the other ranks pass None.
+        """Create a collector that samples `responses` consecutive rollouts per prompt.
 
-        `responses` are sampled of each prompt that is drawn, behind each other.
+        `sampler` is rank 0's connection to the rollout engines. The other ranks pass None.
         """
         self._branches = algorithm.branches
-        drawn = sorted({branch.pool for branch in self._branches.values()})
-        self.cursors = dict.fromkeys(drawn, 0) | dict(cursors)
+        pool_names = sorted({branch.pool for branch in self._branches.values()})
+        self.cursors = dict.fromkeys(pool_names, 0) | dict(cursors)
         self._algorithm = algorithm
         self._pools = pools
         self._engine = engine
@@ -108,7 +108,7 @@ class OnPolicyCollector:
         times: dict[str, float] = {}
         drawn = self._draw(step, self.cursors)
         branch_of = [branch for branch, prompts in drawn.items() for _ in prompts]
-        self._begin(step, drawn)
+        self._start_sampling(step, drawn)
         scored = self._score_finished(step, branch_of, times)
         selection = self._algorithm.select(scored)
         tokens = sum(len(item.rollout.response_ids_R) for item in scored)
@@ -116,7 +116,7 @@ class OnPolicyCollector:
             times |= self._sampler.measured()
         sampling_s = times["time/rollout"] + times.get("time/rollout_hidden", 0.0)
         speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
-        metrics = {**selection.metrics, **times, **speed, **self._switches()}
+        metrics = {**selection.metrics, **times, **speed, **self._switch_metrics()}
         branch = "+".join(drawn)
         return Batch(branch=branch, selection=selection, scored=scored, metrics=metrics)
 
@@ -125,17 +125,19 @@ class OnPolicyCollector:
         self._engine.prefetch(self._branches[first].teacher)
 
     def sample_aside(self, step: int, count: int) -> list[Scored]:
-        """Responses of every branch to the first `count` prompts of its pool, scored.
+        """Sample and score responses to the first `count` prompts of every branch's pool.
 
-        From the weights that are published now; the training stream goes on as if nothing had been.
+        They come from the weights that the engines hold now. The training data is not affected.
         """
-        drawn = {name: self._pools[own.pool].draw(0, count) for name, own in self._branches.items()}
-        sampled = self._sampler.aside(step, _flat(drawn)) if self._sampler else []
+        drawn = {
+            name: self._pools[branch.pool].draw(0, count) for name, branch in self._branches.items()
+        }
+        sampled = self._sampler.aside(step, _flatten(drawn)) if self._sampler else []
         branch_of = [branch for branch in drawn for _ in range(count)]
         return self._score(self._engine.broadcast(sampled), branch_of, {})
 
     def compare(self, step: int, count: int) -> dict[str, Sequence[Sample]]:
-        """Branch -> what would be trained on of `sample_aside`."""
+        """Return, by branch, the samples that the algorithm selects from `sample_aside`."""
         scored = self.sample_aside(step, count)
         return {
             branch: self._algorithm.select([s for s in scored if s.branch == branch]).samples
@@ -143,21 +145,22 @@ class OnPolicyCollector:
         }
 
     def score(self, rollouts: Mapping[str, Sequence[Rollout]]) -> list[Scored]:
-        """What the algorithm wants to know of each branch's rollouts."""
-        branch_of = [branch for branch, own in rollouts.items() for _ in own]
-        return self._score([one for own in rollouts.values() for one in own], branch_of, {})
+        """Score each branch's rollouts as the algorithm requires."""
+        branch_of = [branch for branch, group in rollouts.items() for _ in group]
+        flat = [rollout for group in rollouts.values() for rollout in group]
+        return self._score(flat, branch_of, {})
 
     def fp8_errors(self, step: int, count: int) -> dict[str, float]:
-        """How far FP8 scores of `sample_aside` are from those that the same weights give in bf16."""
+        """Score `sample_aside` in FP8 and again in bf16, and return the differences as metrics."""
         fp8 = self.sample_aside(step, count)
-        own = {name: [s.rollout for s in fp8 if s.branch == name] for name in self._branches}
+        rollouts = {name: [s.rollout for s in fp8 if s.branch == name] for name in self._branches}
         self._engine.scores_fp8 = False
-        exact = self.score(own)
+        bf16 = self.score(rollouts)
         self._engine.scores_fp8 = True
-        return score_errors(fp8, exact, self._algorithm.select)
+        return score_errors(fp8, bf16, self._algorithm.select)
 
     def _draw(self, step: int, cursors: dict[str, int]) -> dict[str, list[Prompt]]:
-        """Branch -> the step's prompts; moves `cursors` behind them."""
+        """Draw the step's prompts for each branch, and advance `cursors` past them."""
         drawn: dict[str, list[Prompt]] = {}
         for branch, count in self._algorithm.draws(step).items():
             pool = self._branches[branch].pool
@@ -166,120 +169,139 @@ class OnPolicyCollector:
             cursors[pool] += count
         return drawn
 
-    def _begin(self, step: int, drawn: Mapping[str, list[Prompt]]) -> None:
-        """Let rank 0's engines sample, which get new weights every `look_ahead` steps."""
+    def _start_sampling(self, step: int, drawn: Mapping[str, list[Prompt]]) -> None:
+        """Queue this step's rollouts on rank 0, and later steps' if rollouts are asynchronous.
+
+        The engines get new weights every `look_ahead` steps, and then sample that many steps ahead.
+        """
         if self._sampler is None:
             return
-        self._sampler.prefetch({step: _flat(drawn)})
-        depth, cursors = self._sampler.look_ahead, dict(self.cursors)
+        self._sampler.prefetch({step: _flatten(drawn)})
+        depth = self._sampler.look_ahead
+        cursors = dict(self.cursors)
         if depth and step % depth == 0:
             steps = range(step + 1, step + depth + 1)
-            self._sampler.prefetch({later: _flat(self._draw(later, cursors)) for later in steps})
+            self._sampler.prefetch({later: _flatten(self._draw(later, cursors)) for later in steps})
 
     def _score_finished(
         self, step: int, branch_of: Sequence[str], times: dict[str, float]
     ) -> list[Scored]:
-        """The step's rollouts in the order of their prompts, scored in as many parts as they come.
+        """Score the step's rollouts in chunks as they finish, and return them in prompt order.
 
-        Behind them are those of earlier prompts; they belong to the branch that draws from their pool.
+        Rollouts carried over from earlier steps come last. Each belongs to the branch that draws
+        from its pool.
         """
-        found: dict[int, Scored] = {}
+        by_index: dict[int, Scored] = {}
         branch_by_pool = {self._branches[name].pool: name for name in reversed(branch_of)}
-        is_rest = False
-        while not is_rest:
+        is_last_chunk = False
+        while not is_last_chunk:
             with timed(times, "time/rollout"):
                 taken = self._sampler.take(step) if self._sampler else ({}, False)
-                part, is_rest = self._engine.broadcast(taken)
-            own = [
+                chunk, is_last_chunk = self._engine.broadcast(taken)
+            branches = [
                 branch_of[index] if index < len(branch_of) else branch_by_pool[rollout.prompt.pool]
-                for index, rollout in part.items()
+                for index, rollout in chunk.items()
             ]
-            if part:
+            if chunk:
                 with timed(times, "time/score"):
-                    found |= zip(part, self._score(list(part.values()), own, times), strict=True)
-        return [found[index] for index in sorted(found)]
+                    by_index |= zip(
+                        chunk, self._score(list(chunk.values()), branches, times), strict=True
+                    )
+        return [by_index[index] for index in sorted(by_index)]
 
     def _score(
         self, rollouts: Sequence[Rollout], branch_of: Sequence[str], times: dict[str, float]
     ) -> list[Scored]:
-        """Student and teacher log-probs from one engine; only mu came from elsewhere."""
+        """Score rollouts with the student and their teachers, all in the training engine.
+
+        The rollout engines supply only the log-probs of the behavior policy, mu.
+        """
         responses = [rollout.span for rollout in rollouts]
         request = self._algorithm.scoring.student
-        if request is None:  # the rollout engine's word until the step has told
+        if request is None:
+            # Use the rollout engine's log-probs until the training forward pass replaces them.
             student = [TokenScores(logprobs_R=rollout.logprobs_R) for rollout in rollouts]
         else:
             student = self._read_student(request, responses, branch_of)
         spans = self._algorithm.teacher_spans(rollouts)
-        found: dict[int, Scored] = {}
-        for teacher, members in self._members(branch_of).items():
-            own = [student[index] for index in members]
+        by_index: dict[int, Scored] = {}
+        for teacher, members in self._indices_by_teacher(branch_of).items():
+            student_scores = [student[index] for index in members]
             with timed(times, f"time/teacher/{teacher}"):
-                taught = self._ask(teacher, [spans[index] for index in members], own)
-            for index, scores in zip(members, taught, strict=True):
-                found[index] = Scored(
+                teacher_scores = self._read_teacher(
+                    teacher, [spans[index] for index in members], student_scores
+                )
+            for index, scores in zip(members, teacher_scores, strict=True):
+                by_index[index] = Scored(
                     rollout=rollouts[index],
                     branch=branch_of[index],
                     student=student[index],
                     teacher=scores,
                 )
-        scored = [found[index] for index in range(len(rollouts))]
-        return self._measured(scored, responses)
+        scored = [by_index[index] for index in range(len(rollouts))]
+        return self._add_extra_scores(scored, responses)
 
     def _read_student(
         self, request: ScoreRequest, responses: Sequence[TokenSpan], branch_of: Sequence[str]
     ) -> list[TokenScores]:
-        """What the algorithm wants to know of the student.
+        """Score the responses with the student.
 
-        In FP8 a token's rounding depends on what else is in its micro-batch, so that student and teacher
-        then read the same ones: models that are equal have gaps of zero.
+        In FP8, a token's rounding depends on the rest of its micro-batch. The student therefore
+        scores the same groups as the teachers do, so that identical models have gaps of exactly
+        zero.
         """
         groups = [list(range(len(responses)))]
         if self._engine.scores_fp8:
-            groups = list(self._members(branch_of).values())
-        found: dict[int, TokenScores] = {}
+            groups = list(self._indices_by_teacher(branch_of).values())
+        by_index: dict[int, TokenScores] = {}
         for members in groups:
             spans = [responses[index] for index in members]
             scores = self._engine.read("student", spans, request)
-            found |= zip(members, scores, strict=True)
-        return [found[index] for index in range(len(responses))]
+            by_index |= zip(members, scores, strict=True)
+        return [by_index[index] for index in range(len(responses))]
 
-    def _switches(self) -> dict[str, float]:
-        """What it took since the last step to bring teachers to the device; nothing on a CPU."""
-        found: dict[str, float] = {}
+    def _switch_metrics(self) -> dict[str, float]:
+        """Return the cost of copying teachers to the GPU since the last step (empty on CPUs)."""
+        metrics: dict[str, float] = {}
         for switch in self._engine.switches():
             for key, value in (
                 (f"time/switch/{switch.model}", switch.seconds),
                 (f"time/switch_waited/{switch.model}", switch.waited_s),
                 (f"switch/{switch.model}/gib", switch.num_bytes / 2**30),
             ):
-                found[key] = found.get(key, 0.0) + value
-        return found
+                metrics[key] = metrics.get(key, 0.0) + value
+        return metrics
 
-    def _members(self, branch_of: Sequence[str]) -> dict[str, list[int]]:
-        """Teacher -> indices of the rollouts that it scores: each is loaded once."""
+    def _indices_by_teacher(self, branch_of: Sequence[str]) -> dict[str, list[int]]:
+        """Group rollout indices by teacher, so that each teacher is loaded only once."""
         members: dict[str, list[int]] = {}
         for name in dict.fromkeys(branch_of):
             indices = [index for index, branch in enumerate(branch_of) if branch == name]
             members.setdefault(self._branches[name].teacher, []).extend(indices)
         return members
 
-    def _ask(
+    def _read_teacher(
         self, teacher: str, spans: Sequence[TokenSpan], student: Sequence[TokenScores]
     ) -> list[TokenScores]:
-        """What the algorithm wants to know of a teacher, where it says so at the student's top K."""
+        """Score spans with a teacher, also at the student's top-K ids if the algorithm asks."""
         plan = self._algorithm.scoring
-        ids = [own.top_k.ids_RK for own in student if own.top_k] if plan.at_student_ids else None
+        ids = (
+            [scores.top_k.ids_RK for scores in student if scores.top_k]
+            if plan.at_student_ids
+            else None
+        )
         return self._engine.read(teacher, spans, plan.teacher, ids)
 
-    def _measured(self, scored: list[Scored], spans: Sequence[TokenSpan]) -> list[Scored]:
-        """With the reference's log-probabilities and comparisons of distributions, where wanted."""
+    def _add_extra_scores(self, scored: list[Scored], spans: Sequence[TokenSpan]) -> list[Scored]:
+        """Add reference log-probs and full-vocabulary comparisons if the algorithm asks."""
         plan = self._algorithm.scoring
         if plan.reference is not None:
             logprobs = self._engine.score(plan.reference, spans)
             pairs = zip(scored, logprobs, strict=True)
-            scored = [replace(item, reference_logprobs_R=own_R) for item, own_R in pairs]
+            scored = [replace(item, reference_logprobs_R=logprobs_R) for item, logprobs_R in pairs]
         if plan.compares:
-            for teacher, members in self._members([item.branch for item in scored]).items():
+            branch_of = [item.branch for item in scored]
+            for teacher, members in self._indices_by_teacher(branch_of).items():
                 rows = self._engine.token_divergences(
                     "student", teacher, [spans[index] for index in members]
                 )
@@ -292,12 +314,12 @@ class OnPolicyCollector:
 
 @contextmanager
 def timed(times: dict[str, float], name: str) -> Iterator[None]:
-    """Add the block's wall-clock seconds to `times[name]`, by which a profile knows it, too."""
+    """Add the block's wall-clock seconds to `times[name]`, and label it `name` in profiles."""
     start = time.perf_counter()
     with record_function(name):
         yield
     times[name] = times.get(name, 0.0) + time.perf_counter() - start
 
 
-def _flat(drawn: Mapping[str, list[Prompt]]) -> list[Prompt]:
+def _flatten(drawn: Mapping[str, list[Prompt]]) -> list[Prompt]:
     return [prompt for prompts in drawn.values() for prompt in prompts]

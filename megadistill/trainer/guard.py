@@ -1,4 +1,4 @@
-"""Leaves out optimizer steps that would do harm, and gives up when they do not end."""
+"""Skipping of optimizer steps whose loss or gradient norm spikes or is not finite."""
 
 import logging
 from collections.abc import Mapping
@@ -11,56 +11,64 @@ from megadistill.megatron.training import require_finite
 log = logging.getLogger(__name__)
 
 WINDOW = 16
-"""Steps of a branch by which the next is judged; before that many no step is a spike."""
+"""The number of a branch's recent steps that define a spike. Detection starts once it is full."""
 
 
 class Guard:
-    """Judges every step by loss and gradient norm, which are equal on every rank, as its answers are."""
+    """The check that accepts or skips each optimizer step.
+
+    Loss and gradient norm are equal on all ranks, so all ranks reach the same decision.
+    """
 
     def __init__(self, config: ChecksConfig, state: Mapping[str, Any]) -> None:
-        """`state` (any: JSON) is what `state` returned before the run was interrupted, or empty."""
+        """Restore the result of an earlier `state()` call, which is empty for a new run."""
         self._config = config
         self._skipped: int = state.get("skipped", 0)
         self._seen: dict[str, list[list[float]]] = dict(state.get("seen", {}))
 
     def state(self) -> dict[str, Any]:
-        """What the next attempt at the run must know (any: JSON); nothing for most runs."""
-        found = {"skipped": self._skipped, "seen": self._seen}
-        return {name: value for name, value in found.items() if value}
+        """Return the JSON state that a resumed run needs. It is empty for most runs."""
+        state = {"skipped": self._skipped, "seen": self._seen}
+        return {name: value for name, value in state.items() if value}
 
     def accepts(self, branch: str, loss: float, grad_norm: float) -> bool:
-        """Whether to take the step; raises `FloatingPointError` after too many that were left out."""
+        """Return whether to take the step.
+
+        Raises `FloatingPointError` if more than `checks.max_skipped_steps` in a row would be
+        skipped.
+        """
         try:
             require_finite(loss, grad_norm)
             if self._config.max_spike is not None:
-                self._require_usual(branch, loss, grad_norm)
+                self._check_for_spike(branch, loss, grad_norm)
         except FloatingPointError as error:
             if self._skipped >= self._config.max_skipped_steps:
                 if self._skipped:
                     error.add_note(
-                        f"{self._skipped} steps before it were left out, as many as checks.max_skipped_steps allows"
+                        f"The previous {self._skipped} step(s) were skipped, which is the limit "
+                        "set by checks.max_skipped_steps."
                     )
                 raise
             self._skipped += 1
-            log.warning("left out: %s", error)
+            log.warning("Skipping this step. %s", error)
             return False
         self._skipped = 0
         return True
 
-    def _require_usual(self, branch: str, loss: float, grad_norm: float) -> None:
-        """Neither number may lie much further above the median than its predecessors lie around it."""
+    def _check_for_spike(self, branch: str, loss: float, grad_norm: float) -> None:
+        """Raise if a value is over `max_spike` median absolute deviations above its median."""
         assert self._config.max_spike is not None
-        seen = self._seen.get(branch, [])
+        history = self._seen.get(branch, [])
         names = ("loss", "gradient norm before clipping")
-        for name, number, before in zip(
-            names, (loss, grad_norm), zip(*seen, strict=True), strict=False
+        for name, value, recent in zip(
+            names, (loss, grad_norm), zip(*history, strict=True), strict=False
         ):
-            middle = median(before)
-            spread = median(abs(one - middle) for one in before)
-            if len(seen) == WINDOW and number > middle + self._config.max_spike * spread:
+            center = median(recent)
+            deviation = median(abs(earlier - center) for earlier in recent)
+            if len(history) == WINDOW and value > center + self._config.max_spike * deviation:
                 raise FloatingPointError(
-                    f"the step's {name} is {number:.4g}, but that of branch {branch} was "
-                    f"{middle:.4g} +- {spread:.2g}: more than checks.max_spike = "
-                    f"{self._config.max_spike:g} times as far off; no weight was changed"
+                    f"The {name} is {value:.4g}, but recent steps of branch {branch} had "
+                    f"{center:.4g} +- {deviation:.2g}. This spike exceeds checks.max_spike = "
+                    f"{self._config.max_spike:g} deviations, so the weights were not updated."
                 )
-        self._seen[branch] = [*seen, [loss, grad_norm]][-WINDOW:]
+        self._seen[branch] = [*history, [loss, grad_norm]][-WINDOW:]

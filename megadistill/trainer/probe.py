@@ -9,7 +9,6 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from functools import partial
 from itertools import combinations
 from pathlib import Path
@@ -78,7 +77,7 @@ def measure(
     for branch in algorithm.branches:
         responses = [item for item in scored if item.branch == branch]
         selected = algorithm.select(responses).selected
-        samples = replace(algorithm, selects=False).select(responses).samples
+        samples = algorithm.without_selection().select(responses).samples
         loss = algorithm.loss(partial(engine.measure, samples))
         # The token weights already include 1 / N. Undo it, so that the mean of these rows is the
         # gradient of a step on all samples.
@@ -96,7 +95,7 @@ def measure(
 
 
 def _conflicts(engine: Engine, algorithm: Mopd, scored: Sequence[Scored]) -> dict[str, float]:
-    """Compute the teachers' mean log-prob difference and the fraction of tokens above `CONFLICT`."""
+    """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`."""
     teachers = dict.fromkeys(branch.teacher for branch in algorithm.branches.values())
     if len(teachers) < 2:
         return {}

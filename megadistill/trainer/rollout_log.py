@@ -1,4 +1,4 @@
-"""Every rollout with its scores, one Parquet file a step: browsable, and enough to replay a step."""
+"""The rollout log: a Parquet file per step, with enough detail to browse or replay the step."""
 
 from pathlib import Path
 from typing import Any
@@ -12,13 +12,13 @@ from megadistill.trainer.collect import Batch
 
 
 def store_rollouts(file: Path, batch: Batch) -> None:
-    """Write the batch's rollouts to `file`, whole or absent; nothing for a batch without any."""
+    """Write the batch's rollouts and scores to `file` atomically, if it has any."""
     if not batch.scored:
         return
     table = pa.Table.from_pylist([_row(batch, index) for index in range(len(batch.scored))])
     remove_torn(file.parent, file.name)
-    with atomic_file(file, sync=False) as made:
-        pq.write_table(table, made, compression="zstd", use_dictionary=False)
+    with atomic_file(file, sync=False) as temporary:
+        pq.write_table(table, temporary, compression="zstd", use_dictionary=False)
 
 
 def _row(batch: Batch, index: int) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Start-up checks that fail closed: each says the number found and the number allowed."""
+"""Startup checks that stop a run before it trains on wrong data, tokens or log-probs."""
 
 import json
 import logging
@@ -24,30 +24,35 @@ from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan
 log = logging.getLogger(__name__)
 
 NUM_PROBE_PROMPTS = 2
-"""Prompts of a branch, scored by the student and an equal teacher before the first step."""
+"""The number of prompts per branch that `check_equal_start` scores."""
 
 MAX_PROBE_TOKENS = 32
-"""Scored tail of a probe prompt."""
+"""The number of tokens scored at the end of each such prompt."""
 
 MASS_TOLERANCE = 1e-3
-"""How far from 1 the probabilities of all ids may add up in fp32."""
+"""How far the fp32 sum of all token probabilities may be from 1."""
 
 
 def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
-    """The student's tokenizer, after checking that the teachers read its ids the same way.
+    """Return the student's tokenizer, after checking that every teacher uses the same token ids.
 
-    Raises `ConfigError` on a missing chat template or end token, and on a token of prompts or responses
-    that has another id or none in a teacher: probabilities are compared id by id.
+    Probabilities are compared id by id. This raises `ConfigError` if a token that can occur in
+    prompts or responses has a different id, or none, in a teacher, or if the chat template or end
+    token is missing.
     """
     student = load_tokenizer(config.student.path)
     if not student.chat_template:
-        raise ConfigError(f"student.path: {config.student.path} has no chat template")
+        raise ConfigError(
+            f"student.path: {config.student.path} has no chat template. Use a chat model, or add "
+            "a template to its tokenizer."
+        )
     if (end := answer_end(student)[-1]) != student.eos_token_id:
         log.warning(
-            "student.path: the chat template ends a turn with %r, the tokenizer's end token is %r: "
-            "answers are trained to end as the template says, but sampling stops where config.json "
-            "or generation_config.json say",
-            *(student.decode([token]) for token in (end, student.eos_token_id)),
+            "student.path: the chat template ends a turn with %r, but the tokenizer's end token is "
+            "%r. Answers are trained to end as in the template, while sampling stops at the tokens "
+            "in config.json or generation_config.json.",
+            student.decode([end]),
+            student.decode([student.eos_token_id]),
         )
     unused = unused_tokens(resolve("model", config.student.path))
     for name, model in config.teachers.items():
@@ -62,25 +67,29 @@ def _check_ids(
     student: PreTrainedTokenizerBase,
     unused: Collection[str],
 ) -> None:
-    """Every token that a prompt or a response can hold has one id in both; what else differs is told."""
-    others, own = teacher.get_vocab(), student.get_vocab()
+    """Require equal ids for every token that can occur, and log any other differences."""
+    teacher_vocab = teacher.get_vocab()
+    student_vocab = student.get_vocab()
     try:
-        check_same(others, own, unused)
+        check_same(teacher_vocab, student_vocab, unused)
     except ValueError as error:
         raise ConfigError(f"teachers.{name}.path: {error}") from None
-    if (found := teacher.eos_token_id) != (expected := student.eos_token_id):
+    if teacher.eos_token_id != student.eos_token_id:
         raise ConfigError(
-            f"teachers.{name}.path: its tokenizer's eos_token_id is {found}, expected {expected} "
-            "as in the student's"
+            f"teachers.{name}.path: its tokenizer's eos_token_id is {teacher.eos_token_id}, but "
+            f"the student's is {student.eos_token_id}. Use a teacher with the same end token."
         )
-    for whose, tokens in (("student", own.keys() - others), ("teacher", others.keys() - own)):
+    extra_tokens = {
+        "student": student_vocab.keys() - teacher_vocab,
+        "teacher": teacher_vocab.keys() - student_vocab,
+    }
+    for owner, tokens in extra_tokens.items():
         if tokens:
-            log.info(
-                "teachers.%s: only the %s knows %s", name, whose, ", ".join(sorted(tokens)[:5])
-            )
+            examples = ", ".join(sorted(tokens)[:5])
+            log.info("teachers.%s: only the %s knows %s", name, owner, examples)
     for kind in ("bos_token", "pad_token"):
-        if (found := getattr(teacher, kind)) != (expected := getattr(student, kind)):
-            log.info("teachers.%s: its %s is %r, the student's %r", name, kind, found, expected)
+        if (token := getattr(teacher, kind)) != (expected := getattr(student, kind)):
+            log.info("teachers.%s: its %s is %r, the student's is %r", name, kind, token, expected)
 
 
 def check_vocabularies(
@@ -88,24 +97,25 @@ def check_vocabularies(
     pools: Mapping[str, PromptPool],
     read: Callable[[str, Sequence[TokenSpan], ScoreRequest], list[TokenScores]],
 ) -> None:
-    """The ids that all models have, and no row that pads a vocabulary, hold all of the probability.
+    """Check that every model puts all its probability on the shared token ids. Collective.
 
-    Collective: every rank calls it.
+    Rows that only pad a vocabulary must get none.
     """
     prompt = next(iter(pools.values())).train[0]
     span = TokenSpan(token_ids_N=np.asarray(prompt.token_ids, dtype=np.int32), num_scored=1)
     models = {"student": config.student, **config.teachers}
     size = num_shared_ids(config)
     for name in models:
-        (found,) = read(name, [span], ScoreRequest(top_k=size))
-        top = found.top_k
+        (scores,) = read(name, [span], ScoreRequest(top_k=size))
+        top = scores.top_k
         assert top is not None
         mass = float(np.exp(top.logprobs_RK.astype(np.float64)).sum())
         num_ids = len(np.unique(top.ids_RK[(top.ids_RK >= 0) & (top.ids_RK < size)]))
-        if num_ids != size or not abs(mass - 1) <= MASS_TOLERANCE:  # NaN fails too
+        if num_ids != size or not abs(mass - 1) <= MASS_TOLERANCE:  # NaN also fails.
             raise RuntimeError(
-                f"{name}: {num_ids} of its {size} ids hold a probability of {mass:.6f} together, "
-                f"expected all of them and 1 (within {MASS_TOLERANCE}): padding takes part"
+                f"{name}: padded vocabulary rows have nonzero probability. {num_ids} of its {size} "
+                f"token ids have a total probability of {mass:.6f}; expected all of them to sum "
+                f"to 1 (within {MASS_TOLERANCE})."
             )
 
 
@@ -115,18 +125,22 @@ def check_equal_start(
     pools: Mapping[str, PromptPool],
     score: Callable[[str, Sequence[TokenSpan]], list[FloatArray]],
 ) -> None:
-    """Where the student starts as the branch's teacher, their scores must be equal to the bit.
+    """Require bitwise identical scores if the student starts as this teacher. Collective.
 
-    Any difference between the two forward passes would become a positive domain score and be
-    selected on (requirement 1 of CaMOPD's implementation). Collective: every rank calls it.
+    Any difference between the two forward passes would become a positive domain score and drive the
+    selection (requirement 1 of CaMOPD's implementation).
     """
     teacher_model = config.teachers[branch.teacher]
-    starts = [resolve("model", model.path).resolve() for model in (config.student, teacher_model)]
-    if starts[0] != starts[1]:
+    paths = [resolve("model", model.path).resolve() for model in (config.student, teacher_model)]
+    if paths[0] != paths[1]:
         return
     precisions = [model.precision or config.precision for model in (config.student, teacher_model)]
     if precisions[0] != precisions[1]:
-        log.info("equal start: not checked, student in %s and teacher in %s differ", *precisions)
+        log.info(
+            "Not checking that student and teacher score identically, because the student is in "
+            "%s and the teacher in %s.",
+            *precisions,
+        )
         return
     prompts = pools[branch.pool].train[:NUM_PROBE_PROMPTS]
     spans = [
@@ -138,19 +152,17 @@ def check_equal_start(
     ]
     student = np.concatenate(score("student", spans))
     teacher = np.concatenate(score(branch.teacher, spans))
-    largest = float(np.abs(student - teacher).max())
-    if largest != 0:  # true for NaN as well
+    max_difference = float(np.abs(student - teacher).max())
+    if max_difference != 0:  # Also true for NaN.
         raise RuntimeError(
-            f"the student starts as teacher {branch.teacher!r}, but their log-probabilities differ "
-            f"by up to {largest:.3g} (0 allowed): the two do not run through the same code"
+            f"The student starts as teacher {branch.teacher!r}, but their log-probabilities differ "
+            f"by up to {max_difference:.3g} (0 allowed). The two models are not running the same "
+            "code."
         )
 
 
 def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> None:
-    """The rollout engine and the trainer must agree on what the student's policy is.
-
-    Raises `RuntimeError` naming the number found and the number allowed.
-    """
+    """Raise `RuntimeError` if the rollout and training engines disagree on the student's policy."""
     allowed = {
         "log_ratio_absolute": ("max_mean_log_ratio", limits.max_mean_log_ratio),
         "masked_fraction": ("max_masked_fraction", limits.max_masked_fraction),
@@ -160,53 +172,53 @@ def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> Non
         if quantity not in allowed:
             continue
         key, limit = allowed[quantity]
-        if not value <= limit:  # NaN fails too
+        if not value <= limit:  # NaN also fails.
             raise RuntimeError(
-                f"first batch of branch {branch!r}: {quantity} is {value:.4f}, checks.{key} allows "
-                f"{limit}: the rollout engine does not sample from the student that is trained "
-                "(wrong weights, tokenizer, or precision)"
+                f"In the first batch of branch {branch!r}, {quantity} is {value:.4f}, but "
+                f"checks.{key} allows {limit}. The rollout engine is not sampling from the student "
+                "being trained; check its weights, tokenizer and precision."
             )
 
 
 def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
-    """Every held-out measurement must find as many prompts as it asks for."""
+    """Raise `ConfigError` if an evaluation asks for more prompts than its pool holds out."""
     evaluate = config.evaluate
-    keys: dict[str, HeldoutConfig | AnswersConfig] = {
-        **{f"heldout.{name}": chosen for name, chosen in evaluate.heldout.items()},
-        **{f"answers.{name}": chosen for name, chosen in evaluate.answers.items()},
+    by_key: dict[str, HeldoutConfig | AnswersConfig] = {
+        **{f"heldout.{name}": section for name, section in evaluate.heldout.items()},
+        **{f"answers.{name}": section for name, section in evaluate.answers.items()},
     }
-    for key, heldout in keys.items():
-        found = len(pools[heldout.pool].heldout)
-        if found < heldout.prompts:
+    for key, heldout in by_key.items():
+        available = len(pools[heldout.pool].heldout)
+        if available < heldout.prompts:
             raise ConfigError(
-                f"evaluate.{key}.prompts: found {heldout.prompts}, but pool "
-                f"{heldout.pool!r} holds out {found}; raise data.heldout_fraction or ask for fewer"
+                f"evaluate.{key}.prompts: found {heldout.prompts}, but pool {heldout.pool!r} holds "
+                f"out {available}. Raise data.heldout_fraction or ask for fewer prompts."
             )
 
 
 def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writes: bool) -> None:
-    """The prompts must be those with which the run began, or others be accepted.
+    """Raise `ConfigError` if the prompts have changed, unless `data.accept_changes` is set.
 
-    `marks` are a manifest, which the rank that `writes` keeps. Raises `ConfigError` with what changed.
+    `marks` is the current data manifest. The rank that `writes` stores it in the run directory.
     """
-    known: dict[str, str] = read_json(run.data_file) or {}
-    changed = changed_values(known, marks) if known else {}
-    if all(FILE in key for key in changed):  # or nothing: the prompts are the same
+    stored: dict[str, str] = read_json(run.data_file) or {}
+    changed = changed_values(stored, marks) if stored else {}
+    if all(FILE in key for key in changed):  # At most the files changed, not their prompts.
         changed = {}
     if changed and not config.data.accept_changes:
         lines = [f"{key}: {change}" for key, change in changed.items()]
-        problem = "found other prompts than those with which the run began:"
-        advice = "restore them, or go on with the new ones by data.accept_changes=true"
+        problem = "The prompts have changed since the run began:"
+        advice = "Restore them, or set data.accept_changes=true to continue with the new ones."
         raise ConfigError("\n  ".join([problem, *lines, advice]))
-    if writes and (changed or not known):
+    if writes and (changed or not stored):
         write_atomic(run.data_file, json.dumps(marks, indent=1))
     if writes and changed:
-        log.warning("data.accept_changes: the run goes on with other prompts: %s", changed)
+        log.warning("data.accept_changes: continuing with changed prompts: %s", changed)
         run.note_event("data changed", changed)
 
 
 def describe_run(run: RunDir, pools: Mapping[str, PromptPool]) -> list[str]:
-    """Lines for the log: what is about to be trained on."""
+    """Return log lines that describe the run directory and the training data."""
     lines = [f"run directory {run.path}"]
     for pool in pools.values():
         lengths = [len(prompt.token_ids) for prompt in pool.train]

@@ -1,4 +1,4 @@
-"""The state of a run between two steps: one object, saved and restored with the weights."""
+"""The state of a run between steps, and how it is checkpointed and restored with the weights."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -19,20 +19,20 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunState:
-    """Where a run stands between two steps."""
+    """The state of a run between two steps, apart from the model and the optimizer."""
 
     step: int = 0
-    """Optimizer steps taken; also the version of the weights."""
+    """The number of optimizer steps taken, which is also the weight version."""
     cursors: Mapping[str, int] = field(default_factory=dict)
-    """Prompts ever drawn from each pool."""
+    """The number of prompts drawn so far from each pool."""
     algorithm: Mapping[str, Any] = field(default_factory=dict)
-    """What the algorithm has learnt about the run, e.g. moving averages of its losses (any: JSON)."""
+    """The algorithm's JSON state, such as moving averages of its losses."""
     models: Mapping[str, str] = field(default_factory=dict)
-    """Fingerprint of the student's start and of each teacher, by dotted key."""
+    """The fingerprints of the initial student and of each teacher, by dotted config key."""
     scores_fp8: bool = True
-    """False once FP8 scores were beyond their budget: models of that precision then score in bf16."""
+    """False once FP8 scores have exceeded their error budget. FP8 models then score in bf16."""
     guard: Mapping[str, Any] = field(default_factory=dict)
-    """What `Guard` remembers of the last steps (any: JSON)."""
+    """The JSON state of `Guard`."""
 
     def after(
         self,
@@ -41,7 +41,7 @@ class RunState:
         algorithm: Mapping[str, Any],
         guard: Mapping[str, Any] | None = None,
     ) -> "RunState":
-        """The state once `step` (from 0) has been taken."""
+        """Return the state after the zero-based `step`."""
         return replace(
             self,
             step=step + 1,
@@ -52,16 +52,17 @@ class RunState:
 
 
 AHEAD = "ahead.parquet"
-"""In a checkpoint: rollouts of the next step, where they were sampled with older weights."""
+"""The checkpoint file with asynchronous rollouts that were sampled for upcoming steps."""
 
 
 def save(
     run: RunDir, engine: TrainingEngine, state: RunState, keep: int, ahead: Sequence[Rollout] = ()
 ) -> None:
-    """Begin to write a checkpoint, which is whole or absent; then old ones are deleted. Collective.
+    """Start writing a checkpoint atomically in the background. Collective.
 
-    Only waits for the one before: there is one at a time. `ahead` are rank 0's rollouts that the
-    next step will train on.
+    This blocks only until the previous checkpoint is finished. Old checkpoints are deleted once the
+    new one is complete. `ahead` holds the rollouts that rank 0 has already sampled for upcoming
+    steps.
     """
     engine.await_save(wait=True)
     if engine.is_writer:
@@ -79,70 +80,74 @@ def save(
 
 
 def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
-    """Load the newest whole checkpoint, or start anew. Collective.
+    """Load the latest intact checkpoint, or return the initial state. Collective.
 
-    Raises `ValueError` when a teacher or the starting student changed since the run began.
+    Raises `ValueError` if a teacher or the initial student has changed since the run began.
     """
-    directory = _newest(run, engine)
+    directory = _latest_intact_checkpoint(run, engine)
     models = {key: fingerprint(path) for key, path in model_paths(config).items()}
     if directory is None:
         return RunState(models=models)
     state = RunState(**engine.load(directory))
-    changed = [key for key, mark in models.items() if state.models.get(key) != mark]
+    changed = [key for key, digest in models.items() if state.models.get(key) != digest]
     if changed:
         raise ValueError(
-            f"{', '.join(changed)}: the files changed since {directory} was written; "
-            "restore them, or start a new run under another `name`"
+            f"{', '.join(changed)}: the model files have changed since {directory} was written. "
+            "Restore them, or start a new run with a different `name`."
         )
     log.info("resuming after step %d from %s", state.step, directory)
     return state
 
 
 def restore_ahead(run: RunDir, state: RunState) -> list[Rollout]:
-    """The rollouts that were saved with `state`; none where it had none."""
+    """Return the asynchronous rollouts that were saved with `state`, if any."""
     file = run.checkpoint(state.step) / AHEAD
     return read_rollouts(file) if file.exists() else []
 
 
 def fingerprint(path: str) -> str:
-    """A short mark of a model's files: names, sizes, and blocks spread over each.
+    """Return a short hash of a model's file names, sizes and sampled blocks of content.
 
-    Raises `ValueError` when there is no such model, or it has no weights.
+    Raises `ValueError` if the model does not exist or has no weights.
     """
     directory = resolve("model", path)
     weights = sorted(directory.glob("*.safetensors"))
     if not weights:
-        raise ValueError(f"{directory}: found no *.safetensors, expected a Hugging Face model")
+        raise ValueError(
+            f"{directory}: there are no *.safetensors files. Use a Hugging Face model directory."
+        )
     files = [*weights, *directory.glob("config.json")]
     return hash_of(part for file in files for part in file_bytes(file))
 
 
-def _newest(run: RunDir, engine: TrainingEngine) -> Path | None:
-    """The newest checkpoint with nothing lost and nothing changed; says what is passed over.
+def _latest_intact_checkpoint(run: RunDir, engine: TrainingEngine) -> Path | None:
+    """Return the latest intact checkpoint, with a warning for each newer one that is skipped.
 
-    First by the sizes of its files, then by their contents, of which each rank reads a part. Raises
-    `ValueError` when there is none left of those that were once whole: beginning anew would throw
-    away what the run has done.
+    File sizes are checked first, then contents, of which each rank reads a share. Raises
+    `ValueError` if every checkpoint that was once complete is damaged, because starting over would
+    silently discard the run's progress.
     """
-    torn: list[str] = []
-    was_lost, every = False, run.load_config().checkpoint.every
-    for directory, whole in engine.broadcast(
+    problems: list[str] = []
+    was_lost = False
+    every = run.load_config().checkpoint.every
+    for directory, is_complete in engine.broadcast(
         [(path, is_whole(path)) for path in run.checkpoints()]
     ):
         damaged = ["not finished"]
-        if whole:
+        if is_complete:
             damaged = engine.join(damaged_files(directory, engine.rank, engine.size))
         if not damaged:
             return directory
-        problem = f"{directory} is torn or damaged"
-        log.warning("%s and is passed over: %s", problem, ", ".join(damaged))
-        # A kill may come while the newest is written, which ends before the next one begins.
+        problem = f"{directory} is incomplete or damaged"
+        log.warning("%s, so it is skipped: %s", problem, ", ".join(damaged))
+        # A kill can interrupt only the latest checkpoint, because each one is finished before the
+        # next begins. Any other incomplete checkpoint was damaged later.
         steps_since = run.read_progress().step - step_of(directory)
-        was_lost |= was_whole(directory) or bool(torn) or steps_since > every
-        torn.append(f"{problem}: {', '.join(damaged)}")
+        was_lost |= was_whole(directory) or bool(problems) or steps_since > every
+        problems.append(f"{problem}: {', '.join(damaged)}")
     if was_lost and not run.load_config().checkpoint.start_over:
         raise ValueError(
-            "\n  ".join(["found no checkpoint to go on from:", *torn])
-            + "\n  restore one of them, or begin at step 0 with checkpoint.start_over=true"
+            "\n  ".join(["There is no intact checkpoint to resume from:", *problems])
+            + "\n  Restore one of them, or set checkpoint.start_over=true to restart at step 0."
         )
     return None

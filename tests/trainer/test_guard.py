@@ -2,6 +2,7 @@
 
 import logging
 import math
+import re
 
 import pytest
 
@@ -17,7 +18,7 @@ def test_without_settings_the_first_number_that_is_not_finite_ends_the_run() -> 
     guard = Guard(ChecksConfig(), {})
     assert guard.accepts("all", 1e9, 1e9)
     assert guard.state() == {}
-    with pytest.raises(FloatingPointError, match="loss, summed over the batch, is nan, expected"):
+    with pytest.raises(FloatingPointError, match=r"loss.* nan"):
         guard.accepts("all", math.nan, 1.0)
 
 
@@ -32,9 +33,9 @@ def test_a_spike_is_judged_by_its_own_branch_and_left_out(caplog: pytest.LogCapt
     assert guard.accepts("domain", 190.0, 14.0)
     with caplog.at_level(logging.WARNING):
         assert not guard.accepts("general", 190.0, 6.0)
-    assert "the step's loss is 190, but that of branch general was 1.1 +- 0.1" in caplog.text
+    assert re.search(r"loss .*190.* general .*1\.1 \+- 0\.1", caplog.text)
     assert not guard.accepts("general", 1.1, 60.0)
-    with pytest.raises(FloatingPointError, match=r"more than checks\.max_spike = 10 times"):
+    with pytest.raises(FloatingPointError, match=r"checks\.max_spike = 10\b"):
         guard.accepts("general", 1.1, 60.0)
 
 

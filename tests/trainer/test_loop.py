@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -229,9 +230,8 @@ def test_a_run_that_ends_by_bad_steps_has_saved_its_state_and_goes_on_from_there
     stage.trainer.norms = dict.fromkeys((2, 3), math.inf)
     with pytest.raises(FloatingPointError, match="gradient norm before clipping is inf") as ended:
         stage.train()
-    assert ended.value.__notes__ == [
-        "1 steps before it were left out, as many as checks.max_skipped_steps allows"
-    ]
+    (note,) = ended.value.__notes__
+    assert re.search(r"\b1 .*checks\.max_skipped_steps", note)
     weights, again = stage.trainer.weights, attempt(tmp_path, checks=checks)
     assert (again.state.step, again.trainer.weights) == (3, weights)
     assert again.state.guard == {"skipped": 1}
@@ -289,7 +289,7 @@ def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
     stage.train()
     errors = {r["step"]: r["fp8/mean_gap_error"] for r in stage.rows if "fp8/mean_gap_error" in r}
     assert errors == pytest.approx({1: 0.015625, 3: 0.015625, 5: -0.5}, abs=1e-5)
-    assert "mean_gap_error is -0.5000, checks.fp8_mean_gap_error allows 0.02" in caplog.text
+    assert re.search(r"mean_gap_error.* -0\.5000.*fp8_mean_gap_error.* 0\.02", caplog.text)
     assert not stage.trainer.scores_fp8
     assert not attempt(tmp_path, steps=8, checks=checks).state.scores_fp8, "nor after a resume"
 
@@ -297,7 +297,7 @@ def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
 def test_a_run_may_rather_end_than_score_in_bf16(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checks={"fp8_over_budget": "refuse"})
     stage.trainer.scores_fp8, stage.trainer.fp8_error = True, 0.5
-    with pytest.raises(RuntimeError, match=r"allows 0\.02.*checks\.fp8_over_budget=bf16"):
+    with pytest.raises(RuntimeError, match=r"0\.02.*checks\.fp8_over_budget=bf16"):
         stage.train()
     assert not stage.trainer.rates
 
@@ -499,7 +499,7 @@ def test_the_export_goes_where_the_configuration_says(
     attempt(tmp_path, checkpoint={"export_dir": "cache:student"}).train()
     # Another run that had begun before this one was done finds what is not its own.
     late = attempt(tmp_path, name="late", seed=1, checkpoint={"export_dir": "cache:student"})
-    with pytest.raises(ValueError, match=r"checkpoint\.export_dir: found .* another run"):
+    with pytest.raises(ValueError, match=r"checkpoint\.export_dir: .*student"):
         late.train()
 
 

@@ -26,6 +26,8 @@ def test_a_mistake_is_one_line_and_its_traceback_lies_beside_the_log(tmp_path: P
     )
     assert done.returncode == 2
     assert done.stdout == ""
-    assert done.stderr == f"megadistill: student.path: {student} has no chat template\n"
+    (line,) = done.stderr.splitlines()
+    assert line.startswith(f"megadistill: student.path: {student} ")
+    assert "chat template" in line
     traceback = (run.path / "logs" / "trainer-0.3.traceback").read_text()
     assert "common_tokenizer" in traceback

@@ -42,9 +42,7 @@ def test_the_teacher_also_reads_a_response_and_words_around(
 
 def test_responses_that_leave_no_room_are_an_error(models: Tree) -> None:
     assert longest_answered(raft(models, response=119)) == 1
-    with pytest.raises(
-        ConfigError, match=r"rollout.max_tokens: .*120.*teachers.general.*184"
-    ):
+    with pytest.raises(ConfigError, match=r"rollout.max_tokens: .*120.*teachers.general.*184"):
         longest_answered(raft(models, response=120))
 
 

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 import threading
 from pathlib import Path
 from typing import Any
@@ -70,7 +71,7 @@ def test_a_torn_checkpoint_falls_back_to_the_one_before(
     with caplog.at_level(logging.WARNING):
         state = restore(run, engine, config)
     assert (state.step, engine.weights) == (2, 2)
-    assert "step-000003 is torn or damaged and is passed over" in caplog.text
+    assert re.search(r"step-000003 .*damaged", caplog.text)
 
 
 def test_several_torn_checkpoints_are_passed_over(run: RunDir, config: RunConfig) -> None:
@@ -89,7 +90,7 @@ def test_a_checkpoint_with_other_content_of_the_same_size_is_passed_over(
     (run.checkpoint(3) / "rank-0.txt").write_text("\0")
     assert is_whole(run.checkpoint(3))
     assert restore(run, FakeTrainingEngine(), config).step == 2
-    assert "step-000003 is torn or damaged and is passed over: rank-0.txt" in caplog.text
+    assert re.search(r"step-000003 .*: rank-0\.txt", caplog.text)
 
 
 def test_what_is_saved_after_damaged_checkpoints_takes_their_place(
@@ -119,11 +120,10 @@ def test_with_every_checkpoint_damaged_a_run_is_refused_unless_told_to_start_ove
     run.write_progress({"step": 4})
     for directory in run.checkpoints():
         (directory / (WHOLE if damage == "mark" else "rank-0.txt")).unlink()
-    with pytest.raises(ValueError, match="found no checkpoint to go on from") as caught:
+    with pytest.raises(ValueError, match=r"checkpoint\.start_over=true") as caught:
         restore(run, FakeTrainingEngine(), config)
-    assert "step-000002 is torn or damaged: not finished" in str(caught.value)
-    assert "step-000003 is torn or damaged: not finished" in str(caught.value)
-    assert "checkpoint.start_over=true" in str(caught.value)
+    assert re.search(r"step-000002 .*: not finished", str(caught.value))
+    assert re.search(r"step-000003 .*: not finished", str(caught.value))
     text = run.config_file.read_text()
     run.config_file.write_text(text.replace("start_over: false", "start_over: true"))
     assert restore(run, FakeTrainingEngine(), config).step == 0
@@ -154,7 +154,7 @@ def test_a_changed_model_is_refused_by_its_keys(
 ) -> None:
     train_to(run, config, steps=2)
     (tmp_path / model / "model.safetensors").write_bytes(b"other weights")
-    with pytest.raises(ValueError, match=f"^{keys}: the files changed since"):
+    with pytest.raises(ValueError, match=f"^{keys}: .*changed"):
         restore(run, FakeTrainingEngine(), config)
 
 
@@ -189,9 +189,9 @@ def test_a_hub_name_has_the_fingerprint_of_its_cached_files(
 
 
 def test_a_model_without_weights_has_no_fingerprint(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="found no"):
+    with pytest.raises(ValueError, match=r"\*\.safetensors"):
         fingerprint(str(tmp_path))
-    with pytest.raises(ValueError, match="gone', which does not exist"):
+    with pytest.raises(ValueError, match=r"gone.*not exist"):
         fingerprint(str(tmp_path / "gone"))
 
 
@@ -222,7 +222,7 @@ def test_two_ranks_save_one_checkpoint_that_is_whole_only_when_both_have_written
     assert seen == [False]
     assert is_whole(run.checkpoint(5))
     loaded = two_ranks(0, 0)
-    with pytest.raises(ValueError, match="the files changed"):
+    with pytest.raises(ValueError, match=r"files.*changed"):
         restore(run, FakeTrainingEngine(), config)  # this state names no models
     on_both(loaded, lambda engine: engine.load(run.checkpoint(5)))
     assert [engine.weights for engine in loaded] == [7, 8]
