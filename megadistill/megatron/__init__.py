@@ -1,6 +1,6 @@
-"""Megatron-Core models as this project uses them; nothing else imports Megatron or its engine.
+"""The training engine, built on Megatron-Core. No other package imports Megatron.
 
-Importing this package imports Megatron-Core, because the settings below must be in place first.
+Importing this package also imports Megatron-Core, because the settings below must come first.
 """
 
 import importlib
@@ -12,10 +12,10 @@ import warnings
 import torch
 
 if torch.cuda.is_available():
-    # Transformer Engine multiplies fp32 matrices in TF32, which keeps only 10 bits of the mantissa.
+    # By default Transformer Engine runs fp32 matmuls in TF32, which has only a 10-bit mantissa.
     os.environ.setdefault("NVIDIA_TF32_OVERRIDE", "0")
 else:
-    # Megatron compiles its fused functions on import, which takes minutes on a CPU and gains nothing.
+    # Megatron compiles its fused functions on import, which on a CPU takes minutes for no gain.
     os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
     # Without a GPU driver, as on a login node, Transformer Engine raises OSError on import, and
     # Megatron catches only ImportError.
@@ -25,7 +25,7 @@ with warnings.catch_warnings():
     # Megatron warns a dozen times that apex, and on a CPU Transformer Engine, are not installed.
     warnings.simplefilter("ignore")
     if torch.cuda.is_available() and importlib.util.find_spec("transformer_engine"):
-        # Transformer Engine and Megatron both hide a failure of this import and fail obscurely later.
+        # Transformer Engine and Megatron both swallow errors of this import, then fail obscurely.
         importlib.import_module("transformer_engine.pytorch")
     for _name in ("models.gpt.gpt_layer_specs", "optimizer", "dist_checkpointing"):
         importlib.import_module(f"megatron.core.{_name}")

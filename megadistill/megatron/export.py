@@ -1,4 +1,4 @@
-"""The model's weights as Hugging Face tensors, streamed to rank 0 one parameter at a time."""
+"""Gathering of sharded weights into Hugging Face tensors on rank 0, one parameter at a time."""
 
 from collections.abc import Iterator, Mapping
 
@@ -19,23 +19,26 @@ EXPERTS = ".mlp.experts."
 def hf_tensors(
     parameters: Mapping[str, Tensor], spec: ModelSpec, world: World
 ) -> Iterator[tuple[str, Tensor]]:
-    """(Hugging Face name, tensor) of every weight on rank 0; nothing on the other ranks.
+    """Yield every weight with its Hugging Face name on rank 0, and nothing on other ranks.
 
-    `parameters` are this rank's, by their names in the model. Collective: every rank must exhaust
-    the iterator. Rank 0 holds one full parameter at a time, and of experts one from each rank.
+    `parameters` holds this rank's shards by their local names. Every rank must exhaust the
+    iterator. Rank 0 holds one full parameter at a time, or one expert from each expert-parallel
+    rank.
     """
     groups = world.groups
     if groups.dp_cp.rank() and groups.expt_dp.rank():
         return
-    own = {_layer_name(name, spec, world): p.detach() for name, p in parameters.items()}
-    for stage, names in enumerate(_names_by_stage(own, spec, world)):
+    local = {_layer_name(name, spec, world): p.detach() for name, p in parameters.items()}
+    for stage, names in enumerate(_names_by_stage(local, spec, world)):
         for name in names:
             is_expert = EXPERTS in name
-            copies, parts = (groups.expt_dp, groups.ep) if is_expert else (groups.dp_cp, groups.tp)
-            if copies.rank():
+            replica_group, shard_group = (
+                (groups.expt_dp, groups.ep) if is_expert else (groups.dp_cp, groups.tp)
+            )
+            if replica_group.rank():
                 continue
-            shards = _shards(own[name], parts) if name in own else []
-            if stage > 0 and parts.rank() == 0:
+            shards = _gather_shards(local[name], shard_group) if name in local else []
+            if stage > 0 and shard_group.rank() == 0:
                 shards = _to_first_stage(shards, stage, world)
             if world.rank == 0:
                 yield from _hf_parts(name, shards, spec)
@@ -44,7 +47,7 @@ def hf_tensors(
 def merged_tensors(
     parameters: Mapping[str, Tensor], spec: ModelSpec, world: World
 ) -> Iterator[tuple[str, Tensor]]:
-    """As `hf_tensors`, with every adapter added to its weight; rank 0 holds all adapters meanwhile."""
+    """Yield `hf_tensors` with the adapters merged in. Rank 0 holds all adapters meanwhile."""
     weights = {name: p for name, p in parameters.items() if PART not in name}
     tensors = hf_tensors(weights, spec, world)
     if spec.adapters is None:
@@ -59,53 +62,57 @@ def merged_tensors(
 def adapter_tensors(
     parameters: Mapping[str, Tensor], spec: ModelSpec, world: World
 ) -> Iterator[tuple[str, Tensor]]:
-    """As `hf_tensors` the adapters alone, by the `peft` library's names."""
+    """Yield only the adapters like `hf_tensors`, under their `peft` names."""
     return hf_tensors({n: p for n, p in parameters.items() if PART in n}, spec, world)
 
 
 def global_name(name: str, spec: ModelSpec, world: World) -> str:
-    """A parameter of this rank by its name in the whole model."""
+    """Translate a local parameter name to its name in the unsharded model."""
     name = _layer_name(name, spec, world)
     if EXPERTS not in name:
         return name
-    return renumbered(name, own_experts(spec, world)[_expert(name)])
+    return renumbered(name, own_experts(spec, world)[_expert_index(name)])
 
 
 def _layer_name(name: str, spec: ModelSpec, world: World) -> str:
-    """The same with this rank's own numbers of experts, which are every rank's."""
+    """Replace the local layer index with the global one, but keep the local expert index."""
     if not name.startswith(LAYERS):
         return name
     number, rest = name.removeprefix(LAYERS).split(".", 1)
     return f"{LAYERS}{stage_layers(spec, world)[int(number)]}.{rest}"
 
 
-def _expert(name: str) -> int:
+def _expert_index(name: str) -> int:
     return int(name.rsplit("weight", 1)[1])
 
 
 def _hf_parts(name: str, shards: list[Tensor], spec: ModelSpec) -> Iterator[tuple[str, Tensor]]:
-    """Hugging Face tensors of one parameter's shards, or of one expert from each rank."""
-    wholes = {name: shards}
+    """Convert one parameter's shards, or one expert from each rank, to Hugging Face tensors."""
+    shards_by_name = {name: shards}
     if EXPERTS in name:
         assert spec.mixture is not None
-        each, own = spec.mixture.num_experts // len(shards), _expert(name)
-        wholes = {renumbered(name, r * each + own): [shard] for r, shard in enumerate(shards)}
-    for whole, parts in wholes.items():
-        entry = find_entry(spec, whole)
-        full = parts[0] if len(parts) == 1 else entry.layout.unshard(parts)  # which copies
+        experts_per_rank = spec.mixture.num_experts // len(shards)
+        local_index = _expert_index(name)
+        shards_by_name = {
+            renumbered(name, rank * experts_per_rank + local_index): [shard]
+            for rank, shard in enumerate(shards)
+        }
+    for full_name, parts in shards_by_name.items():
+        entry = find_entry(spec, full_name)
+        full = parts[0] if len(parts) == 1 else entry.layout.unshard(parts)  # Unsharding copies.
         yield from zip(entry.hf, entry.layout.split(spec, full), strict=True)
 
 
-def _names_by_stage(own: dict[str, Tensor], spec: ModelSpec, world: World) -> list[list[str]]:
-    """Names of each stage's parameters, without the second copy of a tied embedding."""
+def _names_by_stage(local: dict[str, Tensor], spec: ModelSpec, world: World) -> list[list[str]]:
+    """Return each pipeline stage's parameter names, without a tied embedding's second copy."""
     names: list[list[str]] = [[]] * world.groups.pp.size()
-    dist.all_gather_object(names, [*own], group=world.groups.pp)
+    dist.all_gather_object(names, [*local], group=world.groups.pp)
     skipped = {"output_layer.weight"} if spec.tied_embeddings else set()
     return [[name for name in stage if name not in skipped] for stage in names]
 
 
-def _shards(parameter: Tensor, group: dist.ProcessGroup) -> list[Tensor]:
-    """What each rank of the group holds, in rank order, on its first rank."""
+def _gather_shards(parameter: Tensor, group: dist.ProcessGroup) -> list[Tensor]:
+    """Gather the group's shards in rank order on its first rank. Other ranks get an empty list."""
     if group.size() == 1:
         return [parameter]
     is_first = group.rank() == 0
@@ -115,7 +122,7 @@ def _shards(parameter: Tensor, group: dist.ProcessGroup) -> list[Tensor]:
 
 
 def _to_first_stage(shards: list[Tensor], stage: int, world: World) -> list[Tensor]:
-    """Send a later stage's shards to rank 0, which returns them."""
+    """Send a later pipeline stage's shards to rank 0, and return them there."""
     group = world.groups.pp
     header: list[tuple[torch.Size, torch.dtype]] = [(s.shape, s.dtype) for s in shards]
     if group.rank() == stage:

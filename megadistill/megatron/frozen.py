@@ -1,4 +1,4 @@
-"""Models that only score, on this process alone: no optimizer, so two large ones fit side by side."""
+"""Scoring-only models in one process. Without an optimizer, two large models fit side by side."""
 
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
@@ -14,11 +14,11 @@ from megadistill.megatron.world import connect, disconnect, pick_device
 from megadistill.types import FloatArray, ScoreRequest, TokenSpan
 
 MICRO_BATCH_TOKENS = 2048
-ALONE = timedelta(minutes=30)
+TIMEOUT = timedelta(minutes=30)
 
 
 class FrozenModels:
-    """The training engine's scores of several models; on a GPU those not in use wait on the host."""
+    """Models that score as in the training engine. On a GPU, idle ones are offloaded."""
 
     def __init__(
         self,
@@ -28,16 +28,16 @@ class FrozenModels:
         gpu: bool,
         threads: int = 1,
     ) -> None:
-        """Load them; names with the same directory and precision share one.
+        """Load the models for sequences of up to `context` tokens.
 
-        No text is longer than `context` tokens.
+        Names with the same directory and precision share one model.
         """
         self._context = context
         self._parallel = ParallelConfig(dp=1, threads=threads)
         device = pick_device("cuda" if gpu else "cpu", 0)
-        self._world = connect(self._parallel, device=device, seed=0, timeout=ALONE)
+        self._world = connect(self._parallel, device=device, seed=0, timeout=TIMEOUT)
         self._offloader = TeacherOffloader(device)
-        # Rows past the smallest vocabulary are padding or unused: no model puts probability there.
+        # Rows beyond the smallest vocabulary are padding or unused, so they get no probability.
         self._vocab_size = min(read_spec(path).vocab_size for path, _ in models.values())
         loaded: dict[tuple[Path, Precision], Scorable] = {}
         for key in models.values():
@@ -46,23 +46,23 @@ class FrozenModels:
         self._models = {name: loaded[key] for name, key in models.items()}
 
     def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:
-        """Log-probabilities of each span's scored tail."""
+        """Compute the log-probs of each span's scored tokens."""
         scorable = self._models[model]
         with self._offloader.on_device(scorable.model):
-            found = read_spans(scorable, spans, self._rules(spans), ScoreRequest())
-        return [scores.logprobs_R for scores in found]
+            results = read_spans(scorable, spans, self._rules(spans), ScoreRequest())
+        return [scores.logprobs_R for scores in results]
 
     def divergences(
         self, student: str, teacher: str, spans: Sequence[TokenSpan]
     ) -> tuple[FloatArray, FloatArray]:
-        """Per span the mean full-vocabulary KL(teacher || student) and KL(student || teacher)."""
+        """Compute each span's mean KL(teacher || student) and KL(student || teacher)."""
         first, second = self._models[student], self._models[teacher]
         with self._offloader.on_device(first.model, second.model):
             tables = token_divergences(first, second, spans, self._rules(spans))
         return mean_divergences(tables)
 
     def close(self) -> None:
-        """Undo what the constructor set up in this process."""
+        """Destroy the process groups that the constructor created."""
         disconnect(self._world)
 
     def _load(self, directory: Path, precision: Precision) -> Scorable:

@@ -1,4 +1,4 @@
-"""Texts whose forward has been, one in a micro-batch: its graph waits for a step on some of them."""
+"""Keep each sequence's autograd graph so that selected samples need no second forward pass."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -12,41 +12,41 @@ from megadistill.types import MicroBatch, Sample, TokenSpan
 
 
 class KeptGraphs:
-    """One forward of the student over `spans`, with all its activations."""
+    """The student's activations from one forward pass over `spans`."""
 
     def __init__(self, student: Student, spans: Sequence[TokenSpan], rules: PackingRules) -> None:
         self.rules = replace(rules, max_tokens=1)
-        """By which the spans are to be packed: each alone, so that it goes backward alone."""
+        """Packing rules with one span per micro-batch, so that each has its own backward pass."""
         self._student = student
-        self._texts = [_text(span) for span in spans]
+        self._keys = [_key(span) for span in spans]
         self._outputs: dict[int, Tensor] = {}
-        """By the number of the span; this rank's share."""
+        """The outputs of this rank's spans, by span index."""
 
     def forward(
         self, batches: Sequence[MicroBatch], visit: Callable[[Tensor, MicroBatch], Result]
     ) -> list[Result]:
-        """What `visit` makes of every micro-batch's hidden states `[W, D]`."""
+        """Apply `visit` to each micro-batch's hidden states `[W, D]`, and keep the graphs."""
         outputs, results = self._student.keep(batches, visit)
         for batch, output in zip(batches, outputs, strict=True):
             self._outputs |= dict.fromkeys(batch.sample_ids, output)
         return results
 
     def take(self, samples: Sequence[Sample]) -> tuple[list[MicroBatch], list[Tensor]]:
-        """This rank's micro-batches of `samples`, each one of the spans, and their outputs.
+        """Return this rank's micro-batches and outputs for `samples`, and free the other graphs.
 
-        The graphs of all others are let go.
+        Each sample must be one of the original spans.
         """
-        left: dict[bytes, list[int]] = {}
-        for number, text in reversed(list(enumerate(self._texts))):
-            left.setdefault(text, []).append(number)
-        numbers = [left[_text(sample.span)].pop() for sample in samples]
-        own = [index for index, number in enumerate(numbers) if number in self._outputs]
-        outputs = [self._outputs[numbers[index]] for index in own]
+        unused: dict[bytes, list[int]] = {}
+        for span_id, key in reversed(list(enumerate(self._keys))):
+            unused.setdefault(key, []).append(span_id)
+        span_ids = [unused[_key(sample.span)].pop() for sample in samples]
+        local = [index for index, span_id in enumerate(span_ids) if span_id in self._outputs]
+        outputs = [self._outputs[span_ids[index]] for index in local]
         self._outputs.clear()
-        batches = [batch for index in own for batch in micro_batches(samples, [index], self.rules)]
+        batches = [b for index in local for b in micro_batches(samples, [index], self.rules)]
         return batches or [empty_micro_batch(self.rules)], outputs
 
 
-def _text(span: TokenSpan) -> bytes:
-    """Equal texts have equal graphs."""
+def _key(span: TokenSpan) -> bytes:
+    """Identify a span by its tokens, since equal sequences have equal graphs."""
     return span.token_ids_N.tobytes()

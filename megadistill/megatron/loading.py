@@ -1,4 +1,4 @@
-"""The models of a run on this rank: each is in memory once, under however many names."""
+"""Loading of a run's models on this rank. A model with several names is loaded only once."""
 
 import math
 from collections.abc import Iterable
@@ -19,23 +19,23 @@ from megadistill.megatron.world import World
 from megadistill.resolve import resolve
 
 FP8_MULTIPLE = 16
-"""Transformer Engine's fp8 products want lengths that this divides."""
+"""Transformer Engine's FP8 matmuls need sequence lengths that are a multiple of this."""
 CP_MULTIPLE = 1024
-"""Of the lengths of sequences that context-parallel GPUs share."""
+"""With context parallelism on GPUs, sequences are padded to a multiple of this."""
 
 
 def precision_of(config: RunConfig, model: ModelConfig) -> Precision:
-    """The model's own precision, or the run's."""
+    """Return the model's own precision if it sets one, and otherwise the run's."""
     return model.precision or config.precision
 
 
 def spec_of(config: RunConfig, model: ModelConfig) -> ModelSpec:
-    """The shape of a model in this run."""
+    """Return the model's architecture at this run's context length."""
     return read_spec(resolve("model", model.path)).for_context(config.context)
 
 
 def checked_specs(config: RunConfig, device: torch.device) -> list[ModelSpec]:
-    """The shapes of student and teachers; all are cut by the one layout of this world."""
+    """Return the specs of student and teachers, after checking that the layout fits each."""
     specs = []
     teachers = {f"teachers.{name}": model for name, model in config.teachers.items()}
     for key, model in {"student": config.student, **teachers}.items():
@@ -50,13 +50,13 @@ def checked_specs(config: RunConfig, device: torch.device) -> list[ModelSpec]:
 
 
 def load_student(config: RunConfig, vocab_size: int, world: World) -> tuple[Scorable, ModelSpec]:
-    """The student as it starts, with adapters where it trains them, and its shape."""
+    """Load the initial student, add adapters if it trains them, and return it with its spec."""
     student, spec = _load(config, config.student, vocab_size, world)
     if (lora := config.student.lora) is not None:
         if spec.fused_projections and config.parallel.tp > 1:
             raise ValueError(
-                f"parallel.tp: found {config.parallel.tp}, expected 1 with student.lora: a {spec.family} "
-                "model holds several projections in one tensor, whose adapters are not cut among ranks"
+                f"parallel.tp: found {config.parallel.tp}, but student.lora needs 1 for a "
+                f"{spec.family} model, because adapters on its fused projections cannot be sharded."
             )
         spec = add_adapters(student.model, spec, lora, config.seed, world)
     return student, spec
@@ -65,9 +65,9 @@ def load_student(config: RunConfig, vocab_size: int, world: World) -> tuple[Scor
 def load_teachers(
     config: RunConfig, student: Scorable, offloader: TeacherOffloader
 ) -> dict[str, Scorable]:
-    """Frozen models by name; names with the same files and precision share one.
+    """Load the frozen teachers by name. Names with the same files and precision share one model.
 
-    Where the student trains adapters, a teacher with its files is the student without them.
+    With LoRA, a teacher that has the student's files is the student with its adapters disabled.
     """
     loaded: dict[tuple[Path, Precision], Scorable] = {}
     if config.student.lora is not None:
@@ -84,11 +84,12 @@ def load_teachers(
 
 
 def weights_gib(scorables: Iterable[Scorable]) -> tuple[float, float]:
-    """What this rank's weights take, and what they would if no model shared another's."""
+    """Return the size of this rank's weights in GiB, with and without sharing between models."""
     distinct = {id(scorable): scorable for scorable in scorables}.values()
     used = [parameter for scorable in distinct for parameter in scorable.parameters()]
-    together, apart = (sum(p.nbytes for p in held) / 2**30 for held in (set(used), used))
-    return together, apart
+    shared_gib = sum(parameter.nbytes for parameter in set(used)) / 2**30
+    unshared_gib = sum(parameter.nbytes for parameter in used) / 2**30
+    return shared_gib, unshared_gib
 
 
 def _identity(config: RunConfig, model: ModelConfig) -> tuple[Path, Precision]:
@@ -106,7 +107,7 @@ def _load(
 
 
 def packing_rules(config: RunConfig, world: World) -> PackingRules:
-    """What the run's layout and precisions ask of micro-batches."""
+    """Return the constraints that the run's layout and precisions put on micro-batches."""
     parallel = config.parallel
     multiple = parallel.tp if parallel.sequence_parallel else 1
     models = [config.student, *config.teachers.values()]
@@ -117,7 +118,7 @@ def packing_rules(config: RunConfig, world: World) -> PackingRules:
     elif precisions & RECIPES.keys():
         multiple *= FP8_MULTIPLE
     if parallel.cp > 1 and world.device.type == "cuda":
-        # cuDNN plans its attention anew for every length of a sequence that is not packed.
+        # cuDNN builds a new attention plan for every distinct length of an unpacked sequence.
         multiple = math.lcm(multiple, CP_MULTIPLE // (2 * parallel.cp))
     return PackingRules(
         max_tokens=config.batch.micro_batch_tokens,

@@ -1,4 +1,4 @@
-"""Frozen models wait in pinned host memory while others work; on a CPU there is nothing to move."""
+"""Offloading of idle teachers to pinned host memory. On a CPU nothing is moved."""
 
 import contextlib
 import time
@@ -11,23 +11,23 @@ from megadistill.types import Switch
 
 
 class TeacherOffloader:
-    """Keeps on the device the frozen models in use, or else the last ones used; others wait on the host.
+    """The manager that keeps only the current, or most recently used, teachers on the device.
 
-    One may be fetched ahead of its use: it takes the place of the last ones used.
+    A teacher can be prefetched, which evicts the ones on the device.
     """
 
     def __init__(self, device: torch.device, *, moves: bool | None = None) -> None:
-        """`moves`: whether models leave the device at all; they do where that is a GPU."""
+        """Create an offloader. `moves` turns offloading on or off; by default it is on for GPUs."""
         self._device = device
         self._moves = device.type == "cuda" if moves is None else moves
         self._names: dict[torch.nn.Module, str] = {}
         self._host_copies: dict[torch.nn.Parameter, Tensor] = {}
         self._resident: list[torch.nn.Module] = []
-        self._coming: tuple[torch.nn.Module, _Fetch] | None = None
+        self._incoming: tuple[torch.nn.Module, _Fetch] | None = None
         self._switches: list[Switch] = []
 
     def park(self, name: str, model: torch.nn.Module) -> None:
-        """Take a frozen model into this object's care and off the device."""
+        """Register a frozen model and offload it to the host."""
         if not self._moves:
             return
         self._names[model] = name
@@ -36,72 +36,72 @@ class TeacherOffloader:
             host = parameter.data.cpu()
             on_gpu = self._device.type == "cuda"
             self._host_copies[parameter] = host.pin_memory() if on_gpu else host
-        self._leave(model)
+        self._offload(model)
 
     @contextlib.contextmanager
     def on_device(self, *models: torch.nn.Module) -> Iterator[None]:
-        """Within it `models` are on the device; parked ones stay until others want the room."""
+        """Keep `models` on the device within this context. They stay until they are evicted."""
         self._settle([model for model in models if model in self._names])
         yield
 
     def prefetch(self, model: torch.nn.Module) -> None:
-        """Begin to fetch a parked model that is wanted next, in the room of those that are there.
+        """Evict the resident models and start copying `model` to the device.
 
-        The copy runs beside what the device computes.
+        The copy overlaps with computation on the device.
         """
         if model not in self._names or model in self._resident:
             return
-        if self._coming is not None and self._coming[0] is model:
+        if self._incoming is not None and self._incoming[0] is model:
             return
-        self._await()
+        self._finish_fetch()
         for other in self._resident:
-            self._leave(other)
+            self._offload(other)
         self._resident = []
-        self._coming = model, self._fetch(model)
+        self._incoming = model, self._fetch(model)
 
     def leave(self) -> None:
-        """Give all of the device's room back: engines that share it want it while they sample."""
-        self._await()
+        """Offload all models, so that colocated engines can use the memory for sampling."""
+        self._finish_fetch()
         for model in self._resident:
-            self._leave(model)
+            self._offload(model)
         self._resident = []
 
     def weight(self, parameter: torch.nn.Parameter) -> Tensor:
-        """One parameter's values on the device, wherever its model is; a copy where that is away."""
-        there = {p for model in self._resident for p in model.parameters()}
-        if parameter in there or parameter not in self._host_copies:
+        """Return a parameter's values on the device, copying them if its model is offloaded."""
+        resident = {p for model in self._resident for p in model.parameters()}
+        if parameter in resident or parameter not in self._host_copies:
             return parameter.detach()
         return self._host_copies[parameter].to(self._device, non_blocking=True)
 
     def switches(self) -> list[Switch]:
-        """What was fetched since the last call, in order."""
-        found, self._switches = self._switches, []
-        return found
+        """Return the copies to the device since the last call, in order."""
+        switches, self._switches = self._switches, []
+        return switches
 
     def _settle(self, models: Sequence[torch.nn.Module]) -> None:
         if not models:
             return
-        self._await()
+        self._finish_fetch()
         for model in self._resident:
             if model not in models:
-                self._leave(model)
+                self._offload(model)
         for model in models:
             if model not in self._resident:
-                self._coming = model, self._fetch(model)
-                self._await()
+                self._incoming = model, self._fetch(model)
+                self._finish_fetch()
         self._resident = list(models)
 
     def _fetch(self, model: torch.nn.Module) -> "_Fetch":
         return _Fetch({p: self._host_copies[p] for p in model.parameters()}, self._device)
 
-    def _await(self) -> None:
-        """Let a model that is on its way arrive."""
-        if self._coming is None:
+    def _finish_fetch(self) -> None:
+        """Wait for the copy in progress, if there is one."""
+        if self._incoming is None:
             return
-        (model, fetch), self._coming = self._coming, None
-        begun = time.perf_counter()
+        (model, fetch), self._incoming = self._incoming, None
+        start = time.perf_counter()
         seconds = fetch.finish()
-        waited_s = time.perf_counter() - begun
+        waited_s = time.perf_counter() - start
         self._resident.append(model)
         self._switches.append(
             Switch(
@@ -112,46 +112,46 @@ class TeacherOffloader:
             )
         )
 
-    def _leave(self, model: torch.nn.Module) -> None:
-        """Give the device's memory back; the host copy is still right, for frozen weights stay."""
+    def _offload(self, model: torch.nn.Module) -> None:
+        """Free the model's device memory. Its weights are frozen, so the host copy is current."""
         for parameter in model.parameters():
             parameter.data = self._host_copies[parameter]
 
 
 class _Fetch:
-    """The copy of a model's weights from the host, on a stream of its own where there are streams."""
+    """An asynchronous copy of a model's weights from the host, on its own CUDA stream."""
 
     def __init__(self, host_copies: dict[torch.nn.Parameter, Tensor], device: torch.device) -> None:
         self.num_bytes = sum(host.nbytes for host in host_copies.values())
-        self._rooms = {p: torch.empty_like(h, device=device) for p, h in host_copies.items()}
-        self._begun = time.perf_counter()
+        self._destinations = {p: torch.empty_like(h, device=device) for p, h in host_copies.items()}
+        self._start_time = time.perf_counter()
         self._events: list[torch.cuda.Event] = []
         if device.type != "cuda":
             for parameter, host in host_copies.items():
-                self._rooms[parameter].copy_(host)
+                self._destinations[parameter].copy_(host)
             return
-        # The room belongs to the stream that computes, and may have been another model's: the copy
-        # begins when all that was queued before it is done.
+        # The destination was allocated on the compute stream and may have held another model, so
+        # the copy must wait for all the work that is already queued there.
         stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
         stream.wait_stream(torch.cuda.current_stream(device))
-        begun, done = (
+        start, end = (
             torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
             for _ in range(2)
         )
         with torch.cuda.stream(stream):
-            begun.record(stream)
+            start.record(stream)
             for parameter, host in host_copies.items():
-                self._rooms[parameter].copy_(host, non_blocking=True)
-            done.record(stream)
-        self._events = [begun, done]
+                self._destinations[parameter].copy_(host, non_blocking=True)
+            end.record(stream)
+        self._events = [start, end]
 
     def finish(self) -> float:
-        """Wait, put the weights in their places, and return the seconds that the copy took."""
-        seconds = time.perf_counter() - self._begun
+        """Wait for the copy, point the parameters at it, and return its duration in seconds."""
+        seconds = time.perf_counter() - self._start_time
         if self._events:
-            begun, done = self._events
-            done.synchronize()
-            seconds = begun.elapsed_time(done) / 1000
-        for parameter, room in self._rooms.items():
-            parameter.data = room
+            start, end = self._events
+            end.synchronize()
+            seconds = start.elapsed_time(end) / 1000
+        for parameter, destination in self._destinations.items():
+            parameter.data = destination
         return seconds

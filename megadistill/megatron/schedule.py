@@ -1,4 +1,6 @@
-"""Micro-batches through the model: Megatron's pipeline schedule around our hidden-state head.
+"""Forward and backward passes over micro-batches, using Megatron's pipeline schedules.
+
+The model returns hidden states, and the caller's function applies the LM head.
 
 Shape legend: T packed tokens of this rank, W rows, D hidden size.
 """
@@ -26,7 +28,7 @@ from megadistill.types import MicroBatch
 
 Result = TypeVar("Result")
 Metrics = Mapping[str, Tensor]
-Loss = Callable[[Tensor, MicroBatch], tuple[Tensor, Metrics]]
+MicroBatchLoss = Callable[[Tensor, MicroBatch], tuple[Tensor, Metrics]]
 """`(hidden_WD, micro-batch) -> (sum over rows, named sums)`."""
 
 
@@ -37,9 +39,9 @@ def forward(
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> list[Result]:
-    """`visit(hidden_WD, micro-batch)` of every micro-batch, without gradient.
+    """Return `visit(hidden_WD, micro_batch)` for every micro-batch, without gradients.
 
-    Results exist on the last pipeline stage only; other stages return an empty list.
+    Only the last pipeline stage has results. The other stages return an empty list.
     """
 
     def collect(batch: MicroBatch, output: Tensor, non_loss_data: bool) -> Result:
@@ -55,15 +57,16 @@ def forward_with_graphs(
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> tuple[list[Tensor], list[Result]]:
-    """Outputs for `forward_backward`, and what `visit` makes of each without gradient.
+    """Return outputs for a later `forward_backward`, and the result of `visit` on each.
 
-    For one pipeline stage: Megatron's schedules of several go backward right behind each forward.
+    `visit` runs without gradients. This supports only one pipeline stage, because Megatron's
+    pipeline schedules interleave the backward passes with the forward passes.
     """
     outputs, results = [], []
     for batch in batches:
-        output, there = _enter(model, batch, world)
+        output, device_batch = _forward_stage(model, batch, world)
         with torch.no_grad():
-            results.append(visit(rows_of(output, there, model, world), there))
+            results.append(visit(rows_of(output, device_batch, model, world), device_batch))
         outputs.append(output)
     return outputs, results
 
@@ -72,13 +75,13 @@ def forward_backward(
     model: DistributedDataParallel,
     batches: Sequence[MicroBatch],
     world: World,
-    loss: Loss,
+    loss: MicroBatchLoss,
     outputs: Sequence[Tensor] = (),
 ) -> list[tuple[Tensor, Metrics]]:
-    """Add the gradient of the summed losses to the model's gradient buffers, and reduce them.
+    """Accumulate the gradient of the summed losses in the gradient buffers, and reduce it.
 
-    `outputs` are those of the micro-batches, where they went forward already.
-    Returns detached (loss, metrics) of each micro-batch with rows, on the last stage only.
+    If the forward passes have already run, pass their `outputs`. Returns the detached loss and
+    metrics of each micro-batch that has rows, on the last stage only.
     """
 
     def backward_from(batch: MicroBatch, output: Tensor) -> tuple[Tensor, Tensor, object]:
@@ -87,8 +90,8 @@ def forward_backward(
             total, metrics = loss(rows_of(output, batch, model, world), batch)
             report = (total.detach(), {name: value.detach() for name, value in metrics.items()})
         else:
-            # Zeros keep the whole model and the head in the graph: their collectives, and the
-            # reduction that waits for the gradient of every weight, run here as on other ranks.
+            # A zero loss keeps the model and the LM head in the graph. Their collectives, and the
+            # reduction that waits for every weight's gradient, must run here as on other ranks.
             total = output.sum() * 0.0 + output_weight(model.module)[:1].sum() * 0.0
         return total, torch.zeros((), dtype=torch.int, device=total.device), report
 
@@ -97,9 +100,10 @@ def forward_backward(
 
 
 def rows_of(output: Tensor, batch: MicroBatch, model: torch.nn.Module, world: World) -> Tensor:
-    """`[W, D]` hidden states of a micro-batch's rows from the last stage's output.
+    """Select the hidden states `[W, D]` of a micro-batch's rows from the last stage's output.
 
-    Backward sums the tensor-parallel ranks' partial gradients, which is what the head leaves to do.
+    The backward pass sums the partial gradients of the tensor-parallel ranks, which the LM head
+    does not do itself.
     """
     hidden: Tensor = output.squeeze(0)
     group = world.groups.tp
@@ -117,14 +121,14 @@ def _run(
     finish: Callable[..., Any],
     outputs: Sequence[Tensor] = (),
     **options: bool,
-) -> list[Any]:  # whatever `finish` reports, for every micro-batch
+) -> list[Any]:  # The result of `finish` for each micro-batch.
     def step(batches_left: Iterator[MicroBatch], module: torch.nn.Module) -> tuple[Tensor, Any]:
         batch = next(batches_left)
         if (output := next(outputs_left, None)) is None:
-            output, there = _enter(module, batch, world)
+            output, device_batch = _forward_stage(module, batch, world)
         else:
-            there = _on(world.device, batch)
-        return output, partial(finish, there)
+            device_batch = _on(world.device, batch)
+        return output, partial(finish, device_batch)
 
     outputs_left = iter(outputs)
     results: list[Any] = get_forward_backward_func()(
@@ -132,7 +136,7 @@ def _run(
         data_iterator=iter(batches),
         model=model,
         num_microbatches=len(batches),
-        # Lengths vary: stages tell each other the shape of every hidden state they send.
+        # Lengths vary, so the stages exchange the shape of every hidden state that they send.
         seq_length=len(batches[0].token_ids_T),
         micro_batch_size=1,
         **options,
@@ -140,9 +144,11 @@ def _run(
     return results
 
 
-def _enter(module: torch.nn.Module, batch: MicroBatch, world: World) -> tuple[Tensor, MicroBatch]:
-    """The stage's output for a micro-batch, and this on the device."""
-    longest = int(batch.cu_seqlens.diff().max())  # read here, before it is on a GPU
+def _forward_stage(
+    module: torch.nn.Module, batch: MicroBatch, world: World
+) -> tuple[Tensor, MicroBatch]:
+    """Run this stage's forward pass; return its output and the micro-batch on the device."""
+    longest = int(batch.cu_seqlens.diff().max())  # Read on the host to avoid a GPU sync.
     batch = _on(world.device, batch)
     packed = _packed_params(batch, longest) if world.groups.cp.size() == 1 else None
     replay_routing(module, batch.routing_TLE, world.groups.tp)

@@ -1,4 +1,4 @@
-"""The student: a model with data parallelism, the distributed optimizer, and one step of both."""
+"""The trainable student: data parallelism, the distributed optimizer, and the training step."""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -22,7 +22,7 @@ from megadistill.megatron.compat.cpu import sum_gradients_quickly
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
-    Loss,
+    MicroBatchLoss,
     Result,
     forward,
     forward_backward,
@@ -32,26 +32,26 @@ from megadistill.megatron.world import World
 from megadistill.types import MicroBatch
 
 Accepts = Callable[[float, float], bool]
-"""Whether a step with this loss and gradient norm is taken; the same on every rank."""
+"""`(loss, gradient norm) -> whether to take the step`. It must agree on all ranks."""
 
 
 class Student:
-    """The model that is trained: its parameters, gradients and optimizer state."""
+    """The model being trained, with its gradients and optimizer state."""
 
     @calls_megatron
     def __init__(
         self, model: GPTModel, config: OptimizerConfig, world: World, *, trains: bool = True
     ) -> None:
-        """`model` with its weights loaded; the optimizer copies them to fp32 here.
+        """Wrap `model`, whose weights must be loaded, because the optimizer copies them to fp32.
 
-        Where it never `trains` there is none, and no memory for it: gradients alone can be had.
+        With `trains=False` no optimizer is allocated, and only gradients can be computed.
         """
         self.world = world
         self.model = model
         self.parallel_model = DistributedDataParallel(
             model.config,
             DistributedDataParallelConfig(
-                # Always, so that there is one checkpoint format.
+                # Even on one rank, so that there is only one checkpoint format.
                 use_distributed_optimizer=True,
                 grad_reduce_in_fp32=True,
                 overlap_grad_reduce=world.device.type == "cuda",
@@ -69,8 +69,8 @@ class Student:
             sum_gradients_quickly(model)
 
     @property
-    def buffers(self) -> list[Any]:  # Megatron's own type
-        """Those of parameters and gradients, experts' included."""
+    def buffers(self) -> list[Any]:  # The element type is private to Megatron.
+        """The parameter and gradient buffers, including those of experts."""
         model = self.parallel_model
         return [*model.buffers, *model.expert_parallel_buffers]
 
@@ -78,57 +78,58 @@ class Student:
     def keep(
         self, batches: Sequence[MicroBatch], visit: Callable[[Tensor, MicroBatch], Result]
     ) -> tuple[list[Tensor], list[Result]]:
-        """Outputs with their graphs, for `step`, and what `visit` makes of the rows' hidden states."""
+        """Run the forward pass, and return its outputs for `step` and the results of `visit`."""
         self.parallel_model.train()
-        self._forget_choices()
+        self._reset_expert_counts()
         return forward_with_graphs(self.parallel_model, batches, self.world, visit)
 
     @calls_megatron
     def step(
         self,
         batches: Sequence[MicroBatch],
-        loss: Loss,
+        loss: MicroBatchLoss,
         learning_rate: float,
         accepts: Accepts,
         outputs: Sequence[Tensor] = (),
     ) -> tuple[float, float, dict[str, float], bool, list[Tensor]]:
-        """One optimizer step on the sum of the losses of every rank's micro-batches.
+        """Take one optimizer step on the summed loss of every rank's micro-batches.
 
-        `outputs` are what `keep` gave for them. Returns loss, gradient norm before clipping, and
-        metrics, sums over all ranks, equal on all ranks; and what `accepts` says of the first two. No
-        weight is changed unless it is True. At last the log-probabilities `[W]` of each own
-        micro-batch with rows, if the loss tells them.
+        If `keep` has already run the forward pass, pass its `outputs`. Returns:
+
+        - the loss, the gradient norm before clipping, and the metrics, each over all ranks;
+        - whether `accepts` approved the step (if not, the weights are unchanged);
+        - the log-probs `[W]` of each local micro-batch with rows, if the loss reports them.
         """
-        assert self.optimizer is not None, "what never trains takes no step"
+        assert self.optimizer is not None, "a student with trains=False cannot take a step"
         self.parallel_model.train()
         self.parallel_model.restore_grad_buffers(synchronize=False)
         self.parallel_model.zero_grad_buffer()
         self.optimizer.zero_grad()
         if not outputs:
-            self._forget_choices()
+            self._reset_expert_counts()
         reports = forward_backward(self.parallel_model, batches, self.world, loss, outputs)
         total, metrics = self._sum_over_ranks(reports)
-        told = [named[LOGPROBS] for _, named in reports if LOGPROBS in named]
+        logprobs = [named[LOGPROBS] for _, named in reports if LOGPROBS in named]
         self.optimizer.prepare_grads()
         grad_norm = float(self.optimizer.get_grad_norm())
         if not accepts(total, grad_norm):
-            return total, grad_norm, metrics, False, told
+            return total, grad_norm, metrics, False, logprobs
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
-            # Zero for norms and biases, which are not decayed.
+            # `wd_mult` is zero for norms and biases, which are not decayed.
             group["weight_decay"] = self._weight_decay * group["wd_mult"]
         _, grad_norm, _ = self.optimizer.step()
-        return total, float(grad_norm), metrics, True, told
+        return total, float(grad_norm), metrics, True, logprobs
 
     def expert_load(self) -> dict[str, float]:
-        """How evenly the last step's tokens were shared out among experts; nothing without them."""
+        """Return the last step's expert load balance metrics, which are empty for a dense model."""
         if not self._choices:
             return {}
         return expert_load(self._choices, self.model.config.num_layers)
 
     @calls_megatron
-    def gradient(self, batches: Sequence[MicroBatch], loss: Loss) -> None:
-        """Leave the reduced gradient in the buffers, for others to read; changes no weight."""
+    def gradient(self, batches: Sequence[MicroBatch], loss: MicroBatchLoss) -> None:
+        """Compute the reduced gradient into the gradient buffers, without updating the weights."""
         self.parallel_model.train()
         self.parallel_model.restore_grad_buffers(synchronize=False)
         self.parallel_model.zero_grad_buffer()
@@ -136,12 +137,12 @@ class Student:
 
     @calls_megatron
     def drop_gradients(self) -> None:
-        """Free their buffers on a GPU until the next step or gradient."""
+        """Free the gradient buffers on a GPU until the next call of `step` or `gradient`."""
         if self.world.device.type == "cuda":
             self.parallel_model.offload_grad_buffers(empty_cache=False)
 
     def whole_gradients(self) -> dict[str, Tensor]:
-        """What is left in the buffers, by parameter; of its sum each data-parallel rank has a piece."""
+        """All-gather the reduced gradient over the data-parallel ranks, and return it by name."""
         for buffer in self.buffers:
             group = buffer.data_parallel_group
             for bucket in buffer.buckets:
@@ -151,8 +152,8 @@ class Student:
         return {name: p.main_grad for name, p in named if p.requires_grad}
 
     @calls_megatron
-    def measure(self, batches: Sequence[MicroBatch], loss: Loss) -> dict[str, float]:
-        """The metrics of `loss` summed over every rank's micro-batches, without gradient."""
+    def measure(self, batches: Sequence[MicroBatch], loss: MicroBatchLoss) -> dict[str, float]:
+        """Sum the metrics of `loss` over every rank's micro-batches, without gradients."""
         self.model.eval()
         reports = forward(
             self.model,
@@ -162,22 +163,22 @@ class Student:
         )
         return self._sum_over_ranks([report for report in reports if report])[1]
 
-    def _forget_choices(self) -> None:
+    def _reset_expert_counts(self) -> None:
         for choice in self._choices.values():
             choice.tokens_E.zero_()
 
     def _sum_over_ranks(
         self, reports: Sequence[tuple[Tensor, Mapping[str, Tensor]]]
     ) -> tuple[float, dict[str, float]]:
-        """Sum of losses, and of metrics by name; a rank without rows knows no names of its own."""
+        """Sum the loss and metrics over ranks. Names are gathered too: an idle rank has none."""
         local: list[tuple[str | None, float]] = []
         for total, metrics in reports if self.world.is_reporting_rank else ():
             local.append((None, float(total)))
             local += [(name, float(value.sum())) for name, value in metrics.items()]
-        everywhere: list[list[tuple[str | None, float]]] = [[]] * self.world.size
-        dist.all_gather_object(everywhere, local)
+        gathered: list[list[tuple[str | None, float]]] = [[]] * self.world.size
+        dist.all_gather_object(gathered, local)
         values: dict[str | None, list[float]] = {None: []}
-        for part in everywhere:
+        for part in gathered:
             for name, value in part:
                 values.setdefault(name, []).append(value)
         sums = {name: math.fsum(terms) for name, terms in values.items() if name is not None}
@@ -185,18 +186,16 @@ class Student:
 
 
 def require_finite(loss: float, grad_norm: float) -> bool:
-    """True, or a `FloatingPointError` that says which of the two is not finite."""
-    names = {"loss, summed over the batch,": loss, "gradient norm before clipping": grad_norm}
-    for name, number in names.items():
-        if not math.isfinite(number):
-            raise FloatingPointError(
-                f"the step's {name} is {number}, expected a finite number; no weight was changed"
-            )
+    """Return True, or raise a `FloatingPointError` that names the value that is not finite."""
+    values = {"loss, summed over the batch,": loss, "gradient norm before clipping": grad_norm}
+    for name, value in values.items():
+        if not math.isfinite(value):
+            raise FloatingPointError(f"The {name} is {value}, so the weights were not updated.")
     return True
 
 
 def _optimizer(model: DistributedDataParallel, config: OptimizerConfig) -> MegatronOptimizer:
-    precise = model.config.params_dtype == torch.float32
+    is_fp32 = model.config.params_dtype == torch.float32
     optimizer = get_megatron_optimizer(
         MegatronOptimizerConfig(
             optimizer="adam",
@@ -206,16 +205,17 @@ def _optimizer(model: DistributedDataParallel, config: OptimizerConfig) -> Megat
             adam_eps=config.eps,
             weight_decay=config.weight_decay,
             clip_grad=config.clip_grad,
-            bf16=not precise,
+            bf16=not is_fp32,
             params_dtype=model.config.params_dtype,
             use_distributed_optimizer=True,
         ),
         [model],
-        use_gloo_process_groups=not next(model.parameters()).is_cuda,  # as `connect` has made them
+        # `connect` creates Gloo groups only on CPUs.
+        use_gloo_process_groups=not next(model.parameters()).is_cuda,
     )
     for part in optimizer.chained_optimizers:
         if part.optimizer is not None:
-            # A checkpoint may be written or read before the first step, in which FusedAdam makes its state.
+            # FusedAdam creates its state in the first step, but a checkpoint may come earlier.
             part.init_state_fn(part.optimizer)
             for group in part.optimizer.param_groups:
                 group["step"] = 0
@@ -223,5 +223,5 @@ def _optimizer(model: DistributedDataParallel, config: OptimizerConfig) -> Megat
 
 
 def _sum_gradients(models: list[Any], _num_tokens: Tensor, **groups: Any) -> None:
-    """Reduce gradients over all groups; as sums, for weights already hold their normaliser."""
+    """Sum gradients over all groups without averaging: the token weights are already normalized."""
     finalize_model_grads(models, None, **groups)

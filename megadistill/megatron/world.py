@@ -1,4 +1,4 @@
-"""This process's place among all trainer processes: ranks, groups, device."""
+"""The distributed setup of a trainer process: its rank, process groups and device."""
 
 import itertools
 import os
@@ -24,39 +24,42 @@ from megadistill.support.rendezvous import open_store
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class World:
-    """Ranks and process groups of this process; the same layout on every one."""
+    """The device and process groups of this rank. All ranks use the same parallel layout."""
 
     device: torch.device
     groups: ProcessGroupCollection
     opened_here: bool
-    """Whether `connect` started torch.distributed, so that `disconnect` must end it."""
+    """Whether `connect` initialized torch.distributed, in which case `disconnect` destroys it."""
     meetings: Iterator[int] = field(default_factory=itertools.count)
-    """Numbers those of `await_first`."""
+    """A counter that gives each call of `await_first` its own store key."""
 
     @property
     def rank(self) -> int:
-        """Global rank; rank 0 is the writer."""
+        """The global rank. Rank 0 is the writer."""
         return dist.get_rank()
 
     @property
     def size(self) -> int:
-        """Number of trainer processes."""
+        """The number of trainer processes."""
         return dist.get_world_size()
 
     def await_first(self) -> None:
-        """Wait on the host until rank 0 is here, too: NCCL would keep the GPU busy, which engines may share."""
+        """Block on the host until rank 0 arrives.
+
+        Waiting in NCCL would spin on the GPU, which colocated engines may be using.
+        """
         if self.device.type != "cuda" or self.size == 1:
             return
         store = dist.distributed_c10d._get_default_store()
         number = next(self.meetings)
         if self.rank == 0:
             store.set(f"meeting/{number}", "")
-            store.delete_key(f"meeting/{number - 2}")  # which all have left
+            store.delete_key(f"meeting/{number - 2}")  # Every rank is past that one by now.
         else:
             store.wait([f"meeting/{number}"])
 
     def release_memory(self) -> None:
-        """Give the memory that torch keeps for later back to the GPUs; collective."""
+        """Release PyTorch's cached GPU memory on all ranks. Collective."""
         if self.device.type == "cuda":
             torch.cuda.empty_cache()
             dist.barrier()
@@ -73,9 +76,9 @@ class World:
 
     @property
     def is_reporting_rank(self) -> bool:
-        """Whether this rank's results count in sums over all ranks.
+        """Whether this rank's results are included in sums over all ranks.
 
-        Tensor-parallel ranks of a last stage hold equal results, other stages none.
+        Only the last stage has results, and its tensor-parallel ranks hold identical copies.
         """
         return self.is_last_stage and bool(self.groups.tp.rank() == 0)
 
@@ -84,17 +87,17 @@ class World:
 def connect(
     parallel: ParallelConfig, *, device: torch.device, seed: int, timeout: timedelta
 ) -> World:
-    """Join the other trainer processes and lay them out; every process calls it.
+    """Connect to the other trainer processes and create the parallel groups. Collective.
 
-    Ranks come from RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT; without them this process is
-    alone. Uses gloo on a CPU, nccl on a GPU (LOCAL_RANK or SLURM_LOCALID picks it). Raises
+    RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe the job; without them the process runs
+    alone. CPUs use Gloo. GPUs use NCCL, and LOCAL_RANK or SLURM_LOCALID selects the device. Raises
     `ValueError` if the layout does not fit the number of processes.
     """
     if device.type == "cuda":
         torch.cuda.set_device(_local_rank())
         device = torch.device("cuda", torch.cuda.current_device())
     else:
-        if parallel.threads:  # else as the launcher has set it
+        if parallel.threads:  # Otherwise keep the launcher's setting.
             torch.set_num_threads(parallel.threads)
         if not multiplies_bf16():
             multiply_bf16_in_fp32()
@@ -108,8 +111,9 @@ def connect(
         parallel.pp,
         context_parallel_size=parallel.cp,
         expert_model_parallel_size=parallel.ep,
-        expert_tensor_parallel_size=1,  # experts are whole on a rank
-        # Beside NCCL nothing uses them, and gloo cannot meet where a node's name is its loopback address.
+        expert_tensor_parallel_size=1,  # An expert is never sharded.
+        # Gloo groups are unused with NCCL, and they cannot connect on clusters where a node's name
+        # resolves to its loopback address.
         create_gloo_process_groups=device.type != "cuda",
         distributed_timeout_minutes=max(1, int(timeout.total_seconds() / 60)),
     )
@@ -119,33 +123,36 @@ def connect(
 
 
 def disconnect(world: World) -> None:
-    """Undo `connect`; every process calls it."""
+    """Destroy the process groups that `connect` created. Collective."""
     parallel_state.destroy_model_parallel()
     if world.opened_here:
         dist.destroy_process_group()
 
 
 def most_memory_gib(world: World) -> float:
-    """The largest memory of a rank: its GPU's peak since the last call, or what it has resident."""
+    """Return the maximum over ranks of peak GPU memory since the last call, or of CPU RSS."""
     if world.device.type == "cuda":
         size = torch.cuda.max_memory_allocated(world.device)
         torch.cuda.reset_peak_memory_stats(world.device)
     else:
         pages = Path("/proc/self/statm").read_text(encoding="ascii").split()[1]
         size = int(pages) * resource.getpagesize()
-    most = torch.tensor(size / 2**30, device=world.device)
-    dist.all_reduce(most, dist.ReduceOp.MAX)
-    return float(most)
+    max_gib = torch.tensor(size / 2**30, device=world.device)
+    dist.all_reduce(max_gib, dist.ReduceOp.MAX)
+    return float(max_gib)
 
 
 def pick_device(wanted: str, gpus_per_node: int) -> torch.device:
-    """`auto` is a GPU where the cluster has them. Raises `ValueError` where torch sees none."""
+    """Resolve the `device` setting, where `auto` means a GPU if the cluster has any.
+
+    Raises `ValueError` if a GPU is needed but PyTorch sees none.
+    """
     name = wanted if wanted != "auto" else "cuda" if gpus_per_node > 0 else "cpu"
     if name == "cuda" and not torch.cuda.is_available():
         raise ValueError(
-            f"device: found {wanted} with cluster.gpus_per_node = {gpus_per_node}, expected a GPU, "
-            f"but torch {torch.__version__} sees none (torch.version.cuda is {torch.version.cuda}; "
-            "None is a build for CPUs); set device: cpu to run without"
+            f"device: {wanted} with cluster.gpus_per_node = {gpus_per_node} needs a GPU, but torch "
+            f"{torch.__version__} sees none (torch.version.cuda is {torch.version.cuda}; None "
+            "means a CPU-only build). Set device: cpu to run without one."
         )
     return torch.device(name)
 
@@ -156,32 +163,33 @@ def _open(device: torch.device, timeout: timedelta) -> None:
         rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         store = open_store(rank, size, timeout)
     else:
-        # Alone: a store in memory needs no port that another process could hold.
-        rank, size, store = 0, 1, dist.HashStore()  # type: ignore[attr-defined]
+        # A single process uses an in-memory store, which needs no free port.
+        rank, size = 0, 1
+        store = dist.HashStore()  # type: ignore[attr-defined]
     dist.init_process_group(
         backend,
         store=store,
         rank=rank,
         world_size=size,
         timeout=timeout,
-        # Bound to its GPU: NCCL connects now, where a wrong network shows, and not in the first step.
+        # With a device, NCCL connects now, so network problems surface before the first step.
         device_id=device if device.type == "cuda" else None,
     )
 
 
 def _check_size(parallel: ParallelConfig, size: int) -> None:
     model_size = parallel.tp * parallel.pp * parallel.cp
-    wanted = model_size * parallel.dp if parallel.dp else -(-size // model_size) * model_size
-    if size != wanted:
+    expected = model_size * parallel.dp if parallel.dp else -(-size // model_size) * model_size
+    if size != expected:
         raise ValueError(
             f"parallel: found {size} trainer processes for tp x pp x cp = {model_size} and "
-            f"dp = {parallel.dp or 'any'}, expected {wanted}"
+            f"dp = {parallel.dp or 'any'}, expected {expected}"
         )
     check_ep(parallel, size)
 
 
 def _seed(seed: int, groups: ProcessGroupCollection) -> None:
-    """Same numbers on ranks that hold copies, others on other stages and shards."""
+    """Seed the RNGs equally on replicas, and differently across pipeline stages and shards."""
     stage_seed = seed + 100 * groups.pp.rank()
     torch.manual_seed(stage_seed)
     model_parallel_cuda_manual_seed(stage_seed)

@@ -1,1 +1,1 @@
-"""Publishing: from the trainer's tensors to files that a running engine loads."""
+"""Weight sync: the transports that bring the trainer's weights to running rollout engines."""

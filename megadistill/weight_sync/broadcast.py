@@ -1,9 +1,8 @@
-"""Weights from the trainer's memory into that of every engine's workers, without files.
+"""Weight sync from the trainer's memory to every engine worker's, without files.
 
-The trainer's tensors go piece by piece: one broadcast takes a piece to all workers while the next is
-gathered, so that nobody holds the model twice. What is in a piece stands in the store where the processes
-have met. The group is gloo's on a CPU and NCCL's between GPUs, and within a machine pieces can be mapped instead
-(`mapped.py`); all else is the same.
+The tensors are packed into pieces. One piece is broadcast while the next is gathered, so no process
+holds the model twice. Each piece's table of contents goes through the rendezvous store. The
+broadcast uses Gloo on CPUs and NCCL on GPUs, or shared memory within one machine (`mapped.py`).
 """
 
 import itertools
@@ -24,35 +23,35 @@ from megadistill.weight_sync.checksum import Checksum, bytes_of
 from megadistill.weight_sync.mapped import MappedPieces
 
 PIECE_BYTES = 64 << 20
-"""gloo's broadcasts to two receivers on one host took 2.1 GB/s with it, 1.1 GB/s with 1 MiB."""
+"""The size of a piece. Gloo broadcast 2.1 GB/s to two local receivers with it, 1.1 with 1 MiB."""
 MEETING = timedelta(minutes=2)
-"""For all to join the group, which they do when they have nothing else to do."""
+"""The rendezvous timeout. It can be short, because all processes join while they are idle."""
 POLL_S = 0.0005
 
 ALIGNED = 16
-"""Of each tensor's bytes in a piece, so that they can be read as numbers where they lie."""
+"""The byte alignment of tensors in a piece, which lets receivers view them without a copy."""
 
 Content = list[tuple[str, str, list[int], int, int]]
-"""Name, type, shape, first byte and number of bytes of each tensor in a piece."""
+"""The name, dtype, shape, byte offset and byte size of each tensor in a piece."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sent:
-    """One version of the weights, as it went to the engines."""
+    """The size and checksum of one weight version that was sent to the engines."""
 
     num_bytes: int
     checksum: str
 
 
 class Link:
-    """This process's place in a group of its own: the trainer is number 0, worker n number n + 1."""
+    """A process group just for weight sync. The trainer is rank 0, and worker n is rank n + 1."""
 
     def __init__(self, meeting: Meeting, rank: int, device: torch.device) -> None:
-        """Meet the others; raises `RuntimeError` when one does not come."""
+        """Join the group, and raise `RuntimeError` if another process does not arrive."""
         self.device = device
         self.timeout = timedelta(seconds=meeting.timeout_s)
         self.keys = (f"weights/{number}" for number in itertools.count())
-        """In the store, where what is in each piece stands; gloo has its own there."""
+        """The store keys of the pieces' tables of contents, prefixed to avoid Gloo's own keys."""
         self.posted: list[str] = []
         store = dist.TCPStore(  # type: ignore[attr-defined]
             meeting.host, meeting.port, is_master=False, timeout=MEETING
@@ -63,7 +62,7 @@ class Link:
             self._group: Any = MappedPieces(self.store, rank, meeting.num_workers)
         elif device.type == "cuda":
             nccl = dist.ProcessGroupNCCL.Options()
-            nccl._timeout = self.timeout  # it connects when it is first used
+            nccl._timeout = self.timeout  # NCCL connects on first use.
             self._group = dist.ProcessGroupNCCL(self.store, rank, size, nccl)
         else:
             gloo = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
@@ -73,7 +72,7 @@ class Link:
         self.store.set_timeout(self.timeout)
 
     def broadcast(self, piece: Tensor) -> Any:
-        """Begin to send the piece, or to receive into it; returns torch's `Work`."""
+        """Start sending `piece`, or receiving into it, and return PyTorch's `Work` handle."""
         options = dist.BroadcastOptions()
         options.rootRank = options.rootTensor = 0
         options.timeout = self.timeout
@@ -81,28 +80,31 @@ class Link:
 
 
 def send(link: Link, tensors: Iterable[tuple[str, Tensor]], look: Callable[[], None]) -> Sent:
-    """Send `tensors`, which are consumed one by one, to all workers; they must have had the last.
+    """Send `tensors` to all workers, consuming them one at a time.
 
-    `look` is called while a piece is on its way, and raises when a worker has failed.
+    The workers must have finished receiving the previous version. `look` is polled during each
+    transfer and should raise if a worker has failed.
     """
     while link.posted:
         link.store.delete_key(link.posted.pop())
-    total, num_bytes, under_way = Checksum(), 0, None
+    total = Checksum()
+    num_bytes = 0
+    in_flight = None
     pieces = itertools.chain(_pieces(tensors, link.device, total), [([], None)])
     for content, piece in pieces:
         link.posted.append(next(link.keys))
         link.store.set(link.posted[-1], json.dumps(content))
         work = None if piece is None else link.broadcast(piece)
-        _wait(under_way, look)  # its buffer is the next to be filled
-        under_way = work
+        _wait(in_flight, look)  # Its buffer is the next one to be filled.
+        in_flight = work
         num_bytes += sum(size for *_, size in content)
     return Sent(num_bytes=num_bytes, checksum=total.hexdigest())
 
 
 def receive(link: Link) -> Iterator[tuple[str, Tensor]]:
-    """What the trainer sends, tensor by tensor; their memory is the caller's.
+    """Yield the tensors that the trainer sends. The caller owns their memory.
 
-    Raises `RuntimeError` when the trainer falls silent or is gone.
+    Raises `RuntimeError` if the trainer times out or has exited.
     """
     for key in link.keys:
         try:
@@ -112,10 +114,10 @@ def receive(link: Link) -> Iterator[tuple[str, Tensor]]:
             *_, start, size = content[-1]
             piece = torch.empty(start + size, dtype=torch.uint8, device=link.device)
             link.broadcast(piece).wait()
-        except RuntimeError as error:  # the only one of torch's
+        except RuntimeError as error:  # PyTorch raises this type for every failure.
             raise RuntimeError(
-                f"{key} did not come from the trainer, which may be silent for "
-                f"{link.timeout.total_seconds():g} s: {error}"
+                f"Did not receive {key} from the trainer "
+                f"(timeout: {link.timeout.total_seconds():g} s): {error}"
             ) from error
         for name, dtype, shape, start, size in content:
             yield name, piece[start : start + size].view(getattr(torch, dtype)).view(shape)
@@ -124,38 +126,42 @@ def receive(link: Link) -> Iterator[tuple[str, Tensor]]:
 def _pieces(
     tensors: Iterable[tuple[str, Tensor]], device: torch.device, total: Checksum
 ) -> Iterator[tuple[Content, Tensor]]:
-    """Pieces and what is in them; each holds until the next but one is asked for.
+    """Yield pieces with their tables of contents. A piece stays valid while the next is built.
 
-    Small tensors are copied behind each other into one of two buffers, larger ones go as they lie.
+    Small tensors are packed into one of two alternating buffers. Larger ones are sent without a
+    copy.
     """
     buffers = itertools.cycle(
         [torch.empty(PIECE_BYTES, dtype=torch.uint8, device=device) for _ in range(2)]
     )
-    buffer, used = next(buffers), 0
+    buffer = next(buffers)
+    used = 0
     content: Content = []
     for name, tensor in tensors:
         total.add(name, tensor)
-        plain = bytes_of(tensor)
-        kind = name, str(tensor.dtype).removeprefix("torch."), list(tensor.shape)
+        data = bytes_of(tensor)
+        header = name, str(tensor.dtype).removeprefix("torch."), list(tensor.shape)
         start = -(-used // ALIGNED) * ALIGNED
-        if content and start + len(plain) > PIECE_BYTES:
+        if content and start + len(data) > PIECE_BYTES:
             yield content, buffer[:used]
-            buffer, start, used, content = next(buffers), 0, 0, []
-        if len(plain) > PIECE_BYTES:
-            yield [(*kind, 0, len(plain))], plain
+            buffer = next(buffers)
+            start = used = 0
+            content = []
+        if len(data) > PIECE_BYTES:
+            yield [(*header, 0, len(data))], data
             continue
-        used = start + len(plain)
-        buffer[start:used] = plain
-        content.append((*kind, start, len(plain)))
+        used = start + len(data)
+        buffer[start:used] = data
+        content.append((*header, start, len(data)))
     if content:
         yield content, buffer[:used]
 
 
-def _wait(work: Any, look: Callable[[], None]) -> None:
-    """Until a piece has arrived everywhere; NCCL would not notice that somebody is gone."""
+def _wait(work: Any, check_workers: Callable[[], None]) -> None:
+    """Wait for a broadcast while checking the workers, since NCCL does not notice dead peers."""
     if work is None:
         return
     while not work.is_completed():
-        look()
+        check_workers()
         time.sleep(POLL_S)
     work.wait()

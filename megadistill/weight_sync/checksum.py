@@ -1,4 +1,4 @@
-"""One number for a set of named tensors, computed alike by the trainer and by every engine."""
+"""A checksum of named tensors that the trainer and every engine compute in the same way."""
 
 import zlib
 from collections.abc import Iterable, Iterator
@@ -11,49 +11,52 @@ from safetensors import safe_open
 from megadistill.types import Int64Array
 
 FOLD_WORDS = 1021
-"""64-bit words in a row. Rows are summed before the CRC, which alone is six times slower; a prime,
-so that exchanged rows of a weight matrix do not add up to the same sum."""
+"""The number of 64-bit words per row.
+
+Rows are summed before the CRC, because a CRC of all bytes is six times slower. The length is prime
+so that swapping two rows of a weight matrix changes the sum.
+"""
 
 MASK = (1 << 64) - 1
 
 
 def tensor_checksum(name: str, tensor: torch.Tensor) -> int:
-    """64 bits of a tensor's name, dtype, shape and bytes.
+    """Return a 64-bit checksum of a tensor's name, dtype, shape and bytes.
 
-    The bytes are read as rows of little-endian words, summed modulo 2^64 on the tensor's device,
-    and the sum goes through CRC-32. It tells stale, torn and mixed-up weights apart; it is no defence against
-    somebody who forges them.
+    The bytes are read as rows of little-endian words and summed modulo 2^64 on the tensor's device,
+    and the sums go through CRC-32. This detects stale, incomplete and swapped weights, but not
+    deliberate tampering.
     """
     header = f"{name}|{tensor.dtype}|{tuple(tensor.shape)}".encode()
-    plain = bytes_of(tensor)
-    whole = len(plain) - len(plain) % (8 * FOLD_WORDS)
-    fold = fold_by_numpy if plain.device.type == "cpu" else fold_by_torch
-    folded = fold(plain[:whole])
-    content = zlib.crc32(plain[whole:].cpu().numpy().tobytes(), zlib.crc32(folded.tobytes()))
+    data = bytes_of(tensor)
+    num_folded = len(data) - len(data) % (8 * FOLD_WORDS)
+    fold = fold_by_numpy if data.device.type == "cpu" else fold_by_torch
+    folded = fold(data[:num_folded])
+    content = zlib.crc32(data[num_folded:].cpu().numpy().tobytes(), zlib.crc32(folded.tobytes()))
     return zlib.crc32(header, content) << 32 | content
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
-    """The tensor's content as uint8 [bytes]; a view where it lies in one piece."""
+    """Return the tensor's bytes as a flat uint8 tensor, which is a view if it is contiguous."""
     return tensor.detach().contiguous().reshape(-1).view(torch.uint8)
 
 
 def fold_by_numpy(plain: torch.Tensor) -> Int64Array:
-    """Sums of 64-bit words over rows, which wrap around; four times as fast on a CPU as torch."""
+    """Sum rows of 64-bit words with wraparound, four times faster on a CPU than torch does."""
     words = plain.numpy().view(np.int64).reshape(-1, FOLD_WORDS)
     sums: Int64Array = words.sum(0)
     return sums
 
 
 def fold_by_torch(plain: torch.Tensor) -> Int64Array:
-    """The same, on the tensor's device."""
+    """Compute the same sums as `fold_by_numpy` on the tensor's device."""
     if plain.storage_offset() % 8:
         plain = plain.clone()
     return plain.view(torch.int64).reshape(-1, FOLD_WORDS).sum(0).cpu().numpy()
 
 
 class Checksum:
-    """The order-independent sum of `tensor_checksum` over everything added."""
+    """A running, order-independent sum of `tensor_checksum` values."""
 
     def __init__(self) -> None:
         self._sum = 0
@@ -66,7 +69,7 @@ class Checksum:
 
 
 def checksum(tensors: Iterable[tuple[str, torch.Tensor]]) -> str:
-    """Checksum of all (name, tensor) pairs, in any order."""
+    """Return the checksum of (name, tensor) pairs, regardless of their order."""
     total = Checksum()
     for name, tensor in tensors:
         total.add(name, tensor)
@@ -74,12 +77,12 @@ def checksum(tensors: Iterable[tuple[str, torch.Tensor]]) -> str:
 
 
 def file_checksum(files: Iterable[str | Path]) -> str:
-    """Checksum of all tensors of some safetensors files."""
+    """Return the checksum of all tensors in the safetensors `files`."""
     return checksum(read_tensors(files))
 
 
 def read_tensors(files: Iterable[str | Path]) -> Iterator[tuple[str, torch.Tensor]]:
-    """Every tensor of some safetensors files, with its name."""
+    """Yield the name and value of every tensor in the safetensors `files`."""
     for file in files:
         with safe_open(file, framework="pt") as reader:
             for name in reader.keys():  # noqa: SIM118 - not a mapping

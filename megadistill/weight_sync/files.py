@@ -1,4 +1,4 @@
-"""Weights as safetensors on a path that trainer and engines share."""
+"""Weight sync through safetensors files on a file system that trainer and engines share."""
 
 import shutil
 from collections.abc import Iterable
@@ -16,15 +16,15 @@ from megadistill.support.atomic import atomic_directory, remove_torn
 from megadistill.weight_sync.checksum import Checksum, file_checksum
 
 SHARD_BYTES = 1 << 30
-"""Most bytes of a file; one larger tensor has a file of its own."""
+"""The maximum size of a file. A larger tensor gets a file of its own."""
 
 KEEP = 2
-"""Versions kept on disk: the newest, and the one that an engine may still be reading."""
+"""The number of versions kept on disk: the newest, and one that an engine may still be reading."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Published:
-    """One version of the weights, whole on disk."""
+    """One complete weight version on disk."""
 
     files: tuple[Path, ...]
     checksum: str
@@ -35,9 +35,9 @@ class Published:
 
 
 def published_at(directory: Path) -> Published:
-    """The files of a Hugging Face directory that hold its weights, as they lie there.
+    """Describe the weight files of an existing Hugging Face directory, without copying them.
 
-    Reads every byte once for the checksum. Raises `ValueError` when there is no such file.
+    This reads every byte once for the checksum. Raises `ValueError` if there are no weight files.
     """
     names = sorted(set(weight_map(directory).values()))
     files = tuple(directory.absolute() / name for name in names)
@@ -51,26 +51,27 @@ def publish_files(
     *,
     shard_bytes: int = SHARD_BYTES,
 ) -> Published:
-    """Write `tensors` to `directory/version-NNNNNN/` and delete all but the newest two versions.
+    """Write `tensors` to `directory/version-NNNNNN/`, and delete all but the newest two versions.
 
-    The tensors are consumed one by one, and none is kept; files have at most `shard_bytes` or one
-    larger tensor. The version appears by a rename, so that it is whole
-    or absent; publishing a version again (after a resume) replaces it. Raises `ValueError`
-    when there is no tensor at all. One process publishes into a directory at a time; what a
-    killed one left half-written is cleared first.
+    The tensors are consumed one at a time and not retained. A file holds at most `shard_bytes`, or
+    one larger tensor. The version appears atomically, and writing it again after a resume replaces
+    it. Only one process may write to `directory` at a time, because leftovers of a killed writer
+    are removed first. Raises `ValueError` if there are no tensors.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     remove_torn(directory)
-    final, total, is_empty = directory / f"version-{version:06d}", Checksum(), True
-    # Nothing is flushed to disk: a crash makes the trainer publish again, and a shared
-    # filesystem shows a closed file to other nodes without it.
+    final = directory / f"version-{version:06d}"
+    total = Checksum()
+    is_empty = True
+    # There is no fsync: after a crash the trainer writes the version again, and a shared file
+    # system makes closed files visible to other nodes without one.
     with writing_model(final, shard_bytes, replace=True, sync=False) as writer:
         for name, tensor in tensors:
             total.add(name, tensor)
             writer.write(name, tensor)
             is_empty = False
         if is_empty:
-            raise ValueError(f"version {version}: found no tensors to publish, expected a model")
+            raise ValueError(f"version {version}: there are no tensors to send to the engines.")
     _drop_old(directory, version)
     return Published(files=tuple(sorted(final.glob("*.safetensors"))), checksum=total.hexdigest())
 
@@ -81,24 +82,24 @@ def publish_adapter(
     version: int,
     student: StudentConfig,
 ) -> Published:
-    """As `publish_files` the student's adapters alone, as a directory of the `peft` library."""
+    """Write only the student's adapters like `publish_files`, as a `peft` directory."""
     assert student.lora is not None
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     remove_torn(directory)
     final = directory / f"version-{version:06d}"
-    with atomic_directory(final, replace=True, sync=False) as made:
-        write_adapter(made, tensors, student.lora, student.path)
+    with atomic_directory(final, replace=True, sync=False) as temporary:
+        write_adapter(temporary, tensors, student.lora, student.path)
     _drop_old(directory, version)
     file = final / ADAPTER_WEIGHTS
     return Published(files=(file,), checksum=file_checksum([file]))
 
 
 def _drop_old(directory: Path, version: int) -> None:
-    """Keep the newest two versions up to this one; those above it belong to a run since undone."""
-    found = sorted(
+    """Keep the newest two versions up to `version`. Higher ones are left from before a resume."""
+    versions = sorted(
         (int(path.name.removeprefix("version-")), path) for path in directory.glob("version-*")
     )
-    past = [path for number, path in found if number <= version]
-    undone = [path for number, path in found if number > version]
-    for path in [*past[:-KEEP], *undone]:
+    past = [path for number, path in versions if number <= version]
+    abandoned = [path for number, path in versions if number > version]
+    for path in [*past[:-KEEP], *abandoned]:
         shutil.rmtree(path, ignore_errors=True)

@@ -1,7 +1,7 @@
-"""Pieces of weights in memory that the workers of the trainer's machine map and copy from.
+"""Weight sync through shared memory, for engine workers on the trainer's machine.
 
-Of a GPU it is named by CUDA's handles for other processes, on a CPU it is a file without a name. What a piece
-lies in, and who has copied it, stands in the store where the processes have met.
+GPU buffers are shared through CUDA IPC handles, and CPU buffers through anonymous files. The
+rendezvous store says which buffer holds a piece and how many workers have copied it.
 """
 
 import base64
@@ -18,25 +18,25 @@ from torch import Tensor
 from torch.multiprocessing import reductions
 
 POLL_S = 0.0005
-LEAST_BYTES = 64 << 20
-"""Of a buffer: few pieces are larger."""
+MIN_BUFFER_BYTES = 64 << 20
+"""The minimum size of a buffer. Few pieces are larger, so buffers are rarely reallocated."""
 
-_reductions: Any = reductions  # which have no types
+_reductions: Any = reductions  # This module is untyped.
 
 Offer = list[Any]
-"""How another process opens a buffer: strings and numbers."""
+"""The JSON values that another process needs to open a buffer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Buffer:
-    """Memory of the trainer's, with an offer for each worker."""
+    """A buffer in the trainer's memory, with one offer per worker."""
 
     memory: Tensor
     offers: list[Offer]
 
     @classmethod
     def new(cls, size: int, device: torch.device, num_workers: int) -> "Buffer":
-        """Of `size` bytes. CUDA counts openings, each of which wants an offer of its own."""
+        """Allocate `size` bytes. Each worker gets its own offer, because CUDA counts references."""
         if device.type == "cuda":
             memory = torch.empty(size, dtype=torch.uint8, device=device)
             return cls(memory, [_offer_of(memory) for _ in range(num_workers)])
@@ -48,10 +48,10 @@ class Buffer:
 
 
 class MappedPieces:
-    """Stands in for torch's process group where a `Link` needs no more than broadcasts from rank 0."""
+    """A stand-in for a PyTorch process group that supports only broadcasts from rank 0."""
 
     def __init__(self, store: Any, rank: int, num_workers: int) -> None:
-        self._store = store  # torch's, which has no types
+        self._store = store  # PyTorch's stores are untyped.
         self._rank = rank
         self._num_workers = num_workers
         self._numbers = itertools.count()
@@ -59,35 +59,42 @@ class MappedPieces:
         self._opened: dict[int, tuple[Offer, Tensor]] = {}
 
     def broadcast(self, pieces: list[Tensor], options: object = None) -> "Taken":
-        """Offer the one piece, or fill it with what the trainer offers. Of two pieces one may be under way."""
-        (piece,), number = pieces, next(self._numbers)
-        key, place = f"piece/{number}", number % 2
+        """Offer a single piece on the trainer, or copy it on a worker.
+
+        Two buffers alternate, so the previous piece may still be in flight.
+        """
+        (piece,) = pieces
+        number = next(self._numbers)
+        key = f"piece/{number}"
+        slot = number % 2
         if self._rank == 0:
-            buffer = self._buffers.get(place)
+            buffer = self._buffers.get(slot)
             if buffer is None or len(buffer.memory) < len(piece):
-                size = max(LEAST_BYTES, len(piece))
+                size = max(MIN_BUFFER_BYTES, len(piece))
                 buffer = Buffer.new(size, piece.device, self._num_workers)
-                self._buffers[place] = buffer
+                self._buffers[slot] = buffer
             buffer.memory[: len(piece)] = piece
-            _finish(piece.device)
+            _synchronize(piece.device)
             self._store.set(key, json.dumps(buffer.offers))
             return Taken(self._store, key, self._num_workers)
         offer = json.loads(self._store.get(key))[self._rank - 1]
-        known, memory = self._opened.get(place, (None, None))
-        if offer != known or memory is None:
+        opened_offer, memory = self._opened.get(slot, (None, None))
+        if offer != opened_offer or memory is None:
             memory = _open(offer)
-            self._opened[place] = offer, memory
+            self._opened[slot] = offer, memory
         piece.copy_(memory[: len(piece)])
-        _finish(piece.device)
+        _synchronize(piece.device)
         self._store.add(f"{key}/taken", 1)
         return Taken(self._store, key, 0)
 
 
 class Taken:
-    """As torch's `Work`: whether so many workers have copied a piece."""
+    """A handle like PyTorch's `Work`, which completes when `count` workers have copied a piece."""
 
     def __init__(self, store: Any, key: str, count: int) -> None:
-        self._store, self._key, self._missing = store, key, count
+        self._store = store
+        self._key = key
+        self._missing = count
 
     def is_completed(self) -> bool:
         if self._missing and self._store.add(f"{self._key}/taken", 0) == self._missing:
@@ -101,8 +108,8 @@ class Taken:
             time.sleep(POLL_S)
 
 
-def _finish(device: torch.device) -> None:
-    """Wait for copies that a GPU has only been told to make."""
+def _synchronize(device: torch.device) -> None:
+    """Wait for the copies that are queued on the GPU."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)
 
@@ -112,23 +119,36 @@ def _mapped(path: str, size: int) -> Tensor:
 
 
 def _offer_of(memory: Tensor) -> Offer:
-    """CUDA's handles, and which GPU it is, whatever its number is elsewhere."""
-    *_, handle, size, start, _, counter, counter_at, event, waits = _reductions.reduce_tensor(
-        memory
-    )[1]
+    """Return the buffer's CUDA IPC handles and its GPU's UUID, since indices differ by process."""
+    _, ipc_args = _reductions.reduce_tensor(memory)
+    *_, handle, size, start, _, counter, counter_offset, event, needs_event_sync = ipc_args
     gpu = str(torch.cuda.get_device_properties(memory.device).uuid)
-    names = [base64.b64encode(one).decode() for one in (handle, counter, event)]
-    return [gpu, size, start, counter_at, waits, *names]
+    handles = [base64.b64encode(raw).decode() for raw in (handle, counter, event)]
+    return [gpu, size, start, counter_offset, needs_event_sync, *handles]
 
 
 def _open(offer: Offer) -> Tensor:
     if len(offer) == 2:
         return _mapped(*offer)
-    gpu, size, start, counter_at, waits, *names = offer
-    handle, counter, event = map(base64.b64decode, names)
+    gpu, size, start, counter_offset, needs_event_sync, *handles = offer
+    handle, counter, event = map(base64.b64decode, handles)
     visible = range(torch.cuda.device_count())
-    number = [str(torch.cuda.get_device_properties(one).uuid) for one in visible].index(gpu)
-    kind = torch.Tensor, (size,), (1,), 0, torch.storage.TypedStorage, torch.uint8, number
-    rest = False, counter, counter_at, event, waits
-    memory: Tensor = _reductions.rebuild_cuda_tensor(*kind, handle, size, start, *rest)
+    uuids = [str(torch.cuda.get_device_properties(index).uuid) for index in visible]
+    memory: Tensor = _reductions.rebuild_cuda_tensor(
+        torch.Tensor,
+        (size,),  # Shape
+        (1,),  # Stride
+        0,  # Offset within the storage
+        torch.storage.TypedStorage,
+        torch.uint8,
+        uuids.index(gpu),
+        handle,
+        size,
+        start,
+        False,  # requires_grad
+        counter,
+        counter_offset,
+        event,
+        needs_event_sync,
+    )
     return memory

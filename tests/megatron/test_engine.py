@@ -201,19 +201,19 @@ def test_measuring_a_loss_gives_what_the_step_will_report(engine: Engine) -> Non
         ),
         (
             lambda e: e.read(STUDENT, [], ScoreRequest(top_k=VOCAB_SIZE + 1)),
-            f"top_k: found {VOCAB_SIZE + 1}, expected at most the vocabulary's {VOCAB_SIZE}",
+            f"top_k: found {VOCAB_SIZE + 1}, .* {VOCAB_SIZE}",
         ),
         (
             lambda e: e.read(
                 STUDENT, random_spans((9,)), ScoreRequest(), [np.zeros((5, 2), dtype=np.int32)]
             ),
-            r"ids\[0\]: found the shape \(5, 2\), .* \(6, 2\)",
+            r"ids\[0\]: .*\(5, 2\), .* \(6, 2\)",
         ),
         (
             lambda e: e.score(
                 STUDENT, [TokenSpan(token_ids_N=np.arange(4, dtype=np.int32), num_scored=4)]
             ),
-            "num_scored: found 4",
+            r"num_scored.* 4",
         ),
     ],
 )
@@ -226,7 +226,7 @@ def test_wrong_input_is_refused_with_the_rank(engine: Engine, call: Any, message
 def test_models_that_the_layout_does_not_divide_are_refused(models: Path) -> None:
     spec = read_spec(models / MODEL)
     for parallel in (ParallelConfig(pp=3), ParallelConfig(tp=3)):
-        with pytest.raises(ValueError, match="p: found 3, expected a divisor"):
+        with pytest.raises(ValueError, match=r"parallel\.[pt]p: .*3"):
             check_model(spec, parallel, "fp32", torch.device("cpu"))
 
 
@@ -235,7 +235,7 @@ def test_the_model_that_the_layout_does_not_divide_is_named(models: Path) -> Non
     teachers["small"] = ModelConfig(path=str(models / "shallow"))
     with (
         pytest.raises(
-            ValueError, match=r"^teachers\.small: .*shallow: parallel\.tp: found 4, .* the 2 .* \("
+            ValueError, match=r"^teachers\.small: .*shallow: parallel\.tp: .*4.* 2 .* \("
         ),
         opened(models, {"tp": 4}, teachers=teachers),
     ):
@@ -245,13 +245,13 @@ def test_the_model_that_the_layout_does_not_divide_is_named(models: Path) -> Non
 @pytest.mark.skipif(torch.cuda.is_available(), reason="fp8 can be had here")
 def test_fp8_and_gpus_are_refused_where_there_is_none(models: Path) -> None:
     with (
-        pytest.raises(ValueError, match=r"precision: found 'fp8_blockwise'.*expected 'bf16'"),
+        pytest.raises(ValueError, match=r"precision: .*'fp8_blockwise'.*'bf16'"),
         opened(models, precision="fp8_blockwise"),
     ):
         pass
-    with pytest.raises(ValueError, match="device: found cuda with"), opened(models, device="cuda"):
+    with pytest.raises(ValueError, match=r"device: .*cuda"), opened(models, device="cuda"):
         pass
-    with pytest.raises(ValueError, match="head: found 'triton'"), opened(models, head="triton"):
+    with pytest.raises(ValueError, match=r"head: .*'triton'"), opened(models, head="triton"):
         pass
 
 
@@ -349,8 +349,8 @@ def broken_gradient(
 @pytest.mark.parametrize(
     ("loss", "weight", "message"),
     [
-        (nll, float("nan"), "the step's loss, .* is nan"),
-        (broken_gradient, 1.0, "the step's gradient norm before clipping is nan"),
+        (nll, float("nan"), "loss.* nan"),
+        (broken_gradient, 1.0, "gradient norm.* nan"),
     ],
 )
 def test_what_is_not_finite_changes_no_weight(

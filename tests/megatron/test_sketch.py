@@ -9,7 +9,7 @@ import torch
 
 from megadistill.convert.families import read_spec
 from megadistill.convert.mapping import entries
-from megadistill.megatron.sketch import _owned, _places, add
+from megadistill.megatron.sketch import _owned_pieces, _shard_indices, add
 from megadistill.megatron.training import Student
 from megadistill.megatron.world import World
 from tests.megatron.jobs import ALL
@@ -44,7 +44,7 @@ def test_every_entry_of_a_shard_keeps_its_place_in_the_whole(
         for rank in range(tp):
             groups = SimpleNamespace(tp=Group(tp, rank))
             world = cast(World, SimpleNamespace(groups=groups, device=torch.device("cpu")))
-            rows_R, columns_C = _places(entry, shape, world)
+            rows_R, columns_C = _shard_indices(entry, shape, world)
             found = (rows_R[:, None] * width + columns_C).flatten()
             expected = entry.layout.shard(numbers, tp, rank).flatten()
             assert found.shape == expected.shape
@@ -68,7 +68,7 @@ def test_ranks_own_every_entry_once() -> None:
             buckets=buckets, param_index_map=places, data_parallel_group=Group(4, rank)
         )
         student = cast(Student, SimpleNamespace(buffers=[buffer]))
-        for name, start, values in _owned(student):
+        for name, start, values in _owned_pieces(student):
             for offset, value in enumerate(values.tolist()):
                 assert seen[name][start + offset] == -1, "owned twice"
                 seen[name][start + offset] = value

@@ -45,7 +45,7 @@ Store: TypeAlias = dist.TCPStore  # type: ignore[attr-defined,name-defined]
 def store(monkeypatch: pytest.MonkeyPatch) -> Store:
     """The trainers' store; pieces are small, and so is the memory that is mapped."""
     monkeypatch.setattr(broadcast, "PIECE_BYTES", 128)
-    monkeypatch.setattr(mapped, "LEAST_BYTES", 100)
+    monkeypatch.setattr(mapped, "MIN_BUFFER_BYTES", 100)
     return Store("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
 
@@ -124,7 +124,7 @@ def test_a_worker_does_not_wait_for_ever_for_a_silent_trainer(store: Store, maps
 
     silent = Sent(num_bytes=0, checksum="")
     _, messages = on_all(store, maps, lambda _: silent, worker, timeout_s=3)
-    assert all("did not come from the trainer, which may be silent for 3 s" in m for m in messages)
+    assert all("from the trainer" in m and " 3 s" in m for m in messages)
 
 
 @both_ways

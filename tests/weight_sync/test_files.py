@@ -112,5 +112,5 @@ def test_a_model_directory_is_published_where_it_lies(tmp_path: Path) -> None:
 
 
 def test_a_directory_without_safetensors_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="found neither"):
+    with pytest.raises(ValueError, match="safetensors"):
         published_at(tmp_path)

@@ -1,4 +1,4 @@
-"""Checkpoints of the student: weights, optimizer and random states, readable at another layout."""
+"""Checkpoints of the student's weights, optimizer and RNG states, loadable in any layout."""
 
 import json
 import queue
@@ -34,42 +34,44 @@ from megadistill.megatron.layers.adapters import sharded_adapters
 from megadistill.megatron.training import Student
 from megadistill.megatron.world import World
 
-Extra = Mapping[str, Any]  # JSON: whatever the caller must find again
+Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 
 @calls_megatron
 def plan(student: Student, directory: Path, extra: Extra) -> Plan:
-    """What this rank writes of the student's whole state and `extra`, into an empty or new directory.
+    """Plan this rank's share of a checkpoint in an empty or new directory. Collective.
 
-    Collective; rank 0's `directory` and `extra` count, and all ranks must reach that directory.
-    `extra` must survive JSON. Most tensors are the student's own, not copies.
+    Rank 0's `directory` and `extra` are used. All ranks must be able to reach the directory, and
+    `extra` must be JSON-serializable. Most tensors in the plan are the student's own, not copies.
     """
     if student.world.rank == 0:
         directory.mkdir(parents=True, exist_ok=True)
-    texts = [str(directory), json.dumps(extra)]
-    dist.broadcast_object_list(texts, src=0)
+    shared = [str(directory), json.dumps(extra)]
+    dist.broadcast_object_list(shared, src=0)
     state = _sharded_state(student, is_loading=False)
-    state["extra"] = texts[1]
+    state["extra"] = shared[1]
     state["random_states"] = _gather_random_states(student.world)
-    # Else Megatron starts a process for the queue of its own writing, which nobody uses here.
+    # Otherwise Megatron starts a process for its own writer's queue, which is not used here.
     filesystem_async._results_queue = filesystem_async._results_queue or queue.SimpleQueue()
     strategy = get_default_save_sharded_strategy()
-    strategy.thread_count = 1  # and files of a rank
-    found: list[Any] = []
+    strategy.thread_count = 1  # This is also the number of files per rank.
+    captured: list[Any] = []
 
-    def keep(writer: FileSystemWriterAsync, planned: Any, *_: Any) -> AsyncRequest:
-        """In place of Megatron's own writing, which begins here."""
-        found.extend((writer, planned[1]))
+    def capture(writer: FileSystemWriterAsync, planned: Any, *_: Any) -> AsyncRequest:
+        """Capture the write plan at the point where Megatron would start writing."""
+        captured.extend((writer, planned[1]))
         return AsyncRequest(None, (), [])
 
-    strategy._get_save_and_finalize_callbacks = keep
-    # Copies of a weight on several data-parallel ranks: each rank writes its share of them.
-    spread = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
-    dist_checkpointing.save(state, texts[0], spread, content_metadata=_stored_metadata())
-    writer, metadata = found
+    strategy._get_save_and_finalize_callbacks = capture
+    # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
+    parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
+    dist_checkpointing.save(
+        state, shared[0], parallel_strategy, content_metadata=_stored_metadata()
+    )
+    writer, metadata = captured
     buckets = FileSystemWriterAsync.preload_tensors(writer.write_buckets, non_blocking=False)
     return Plan(
-        directory=Path(texts[0]),
+        directory=Path(shared[0]),
         rank=student.world.rank,
         num_ranks=student.world.size,
         buckets=buckets,
@@ -80,39 +82,40 @@ def plan(student: Student, directory: Path, extra: Extra) -> Plan:
 
 @calls_megatron
 def load(student: Student, directory: Path) -> dict[str, Any]:
-    """Restore what `save` wrote, at this layout, and return `extra`; collective. Without an optimizer the
-    weights alone are read.
+    """Load a checkpoint into the current layout, and return its `extra`. Collective.
 
-    Random states return to ranks of the same number if there are as many ranks as when saving;
-    else they stay as they are: nothing in a step draws from them but the dropout of adapters.
+    A student without an optimizer loads only the weights. RNG states are restored only if the
+    number of ranks is unchanged; adapter dropout is the only part of a step that uses them.
     """
     if not (directory / "metadata.json").is_file():
-        raise ValueError(f"{directory}: found no metadata.json, expected a Megatron checkpoint")
+        raise ValueError(
+            f"{directory}: there is no metadata.json, so this is not a Megatron checkpoint."
+        )
     if not (directory / "common.pt").is_file() and Version(megatron_version) < Version("0.19"):
         raise ValueError(
             f"{directory} was written by a newer Megatron-Core than the installed one, which is "
             "the last for Python 3.11. Open it in an environment with Python 3.12 or later."
         )
-    wanted = _sharded_state(student, is_loading=True)
-    state = dist_checkpointing.load(wanted, str(directory))
-    # Beside adapters, which are all that a checkpoint has, nothing changes.
+    template = _sharded_state(student, is_loading=True)
+    state = dist_checkpointing.load(template, str(directory))
+    # A LoRA checkpoint holds only the adapters, and the frozen weights stay as they are.
     has_adapters = any(PART in name for name in state["model"])
     student.model.load_state_dict(state["model"], strict=not has_adapters)
     if student.optimizer is not None:
         with torch.no_grad():
-            # Main parameters are leaves that want gradients; they are written in place.
+            # The main parameters are leaf tensors that require gradients, and are written in place.
             student.optimizer.load_state_dict(state["optimizer"])
         for part in student.optimizer.chained_optimizers:
-            _complete_settings(part.optimizer)
+            _fill_group_defaults(part.optimizer)
     _restore_random_states(student.world, state["random_states"])
     extra: dict[str, Any] = json.loads(state["extra"])
     return extra
 
 
-def _complete_settings(optimizer: torch.optim.Optimizer | None) -> None:
-    """Those that its parameter groups lack: a checkpoint has the groups of the optimizer that wrote it.
+def _fill_group_defaults(optimizer: torch.optim.Optimizer | None) -> None:
+    """Add the defaults that are missing from parameter groups loaded from a checkpoint.
 
-    Transformer Engine's on GPUs and this project's on CPUs do not have the same ones.
+    Transformer Engine's optimizer on GPUs and `GroupStepAdam` on CPUs have different settings.
     """
     if optimizer is not None:
         for group in optimizer.param_groups:
@@ -150,7 +153,7 @@ def _without_extra_state(model: ShardedStateDict) -> ShardedStateDict:
 
 def _stored_metadata() -> dict[str, Any]:
     return {
-        # The one format that can be read at another tensor- or pipeline-parallel size.
+        # This is the only format that loads at a different tensor- or pipeline-parallel size.
         "distrib_optim_sharding_type": "fully_reshardable",
         "singleton_local_shards": False,
         "chained_optim_avoid_prefix": True,
@@ -158,26 +161,26 @@ def _stored_metadata() -> dict[str, Any]:
 
 
 def _gather_random_states(world: World) -> list[dict[str, Any]]:
-    """Every rank's states, in rank order: all ranks must save the same common part."""
-    own: dict[str, Any] = {
+    """Gather all ranks' RNG states, because every rank must save the same unsharded data."""
+    local: dict[str, Any] = {
         "torch": torch.get_rng_state(),
         "tracker": dict(get_cuda_rng_tracker().get_states()),
     }
     if world.device.type == "cuda":
-        own["cuda"] = torch.cuda.get_rng_state()
+        local["cuda"] = torch.cuda.get_rng_state()
     states: list[dict[str, Any]] = [{}] * world.size
-    dist.all_gather_object(states, own)
+    dist.all_gather_object(states, local)
     return states
 
 
 def _restore_random_states(world: World, states: list[dict[str, Any]]) -> None:
     if len(states) != world.size:
         return
-    own = states[world.rank]
-    torch.set_rng_state(own["torch"])
+    local = states[world.rank]
+    torch.set_rng_state(local["torch"])
     on_gpu = world.device.type == "cuda"
-    if on_gpu != ("cuda" in own):  # the run has moved between CPUs and GPUs
+    if on_gpu != ("cuda" in local):  # The run has moved between CPUs and GPUs.
         return
-    get_cuda_rng_tracker().set_states(own["tracker"])
+    get_cuda_rng_tracker().set_states(local["tracker"])
     if on_gpu:
-        torch.cuda.set_rng_state(own["cuda"])
+        torch.cuda.set_rng_state(local["cuda"])

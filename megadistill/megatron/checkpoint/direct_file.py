@@ -1,7 +1,7 @@
-"""A large file that is written once, past the page cache, and summed on its way.
+"""A write-once file that bypasses the page cache and computes its CRC-32 while it is written.
 
-Filling the cache with a checkpoint that nobody reads took seven times the processor time of writing it
-directly, and pushes out the models that a restart does read.
+Writing a checkpoint through the page cache took seven times as much CPU time, and it evicts the
+model files that a restart reads.
 """
 
 import errno
@@ -15,44 +15,45 @@ from pathlib import Path
 from typing import Any
 
 BLOCK_BYTES = 16 << 20
-"""Of one write: a multiple of every disk's blocks, and of usual stripes of a parallel file system."""
+"""The size of one write: a multiple of all disk block sizes and of common file system stripes."""
 
 
 class DirectFile(io.RawIOBase):
-    """A new file for writing from start to end, with `O_DIRECT` where its file system allows that."""
+    """A new file for sequential writing, which uses `O_DIRECT` if the file system supports it."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("wb", buffering=0)
-        # Mapped memory begins at a page, as direct writes need.
+        # Direct writes need page-aligned memory, which mmap provides.
         self._block = memoryview(mmap.mmap(-1, BLOCK_BYTES, flags=mmap.MAP_PRIVATE))
         self._size = self._crc32 = 0
-        with suppress(OSError):  # the file system has no such thing
+        with suppress(OSError):  # The file system does not support O_DIRECT.
             fcntl.fcntl(self._file, fcntl.F_SETFL, os.O_DIRECT)
 
     def tell(self) -> int:
-        """Bytes that it was given so far."""
+        """Return the number of bytes passed to `write` so far."""
         return self._size
 
-    def write(self, data: Any) -> int:  # whatever has a buffer
-        """Append all of `data`; raises `OSError` as a file does."""
-        rest = whole = memoryview(data).cast("B")
-        while rest:
+    def write(self, data: Any) -> int:  # Any object with the buffer protocol.
+        """Append all of `data`, and raise `OSError` if writing fails."""
+        remaining = view = memoryview(data).cast("B")
+        while remaining:
             used = self._size % BLOCK_BYTES
-            count = min(len(rest), BLOCK_BYTES - used)
-            self._block[used : used + count], rest = rest[:count], rest[count:]
+            count = min(len(remaining), BLOCK_BYTES - used)
+            self._block[used : used + count] = remaining[:count]
+            remaining = remaining[count:]
             self._size += count
             if used + count == BLOCK_BYTES:
                 self._put(self._block)
-        return len(whole)
+        return len(view)
 
     def finish(self) -> str:
-        """Write the rest and wait for the disk; returns the content's CRC-32 in eight hexadecimal digits."""
+        """Flush and sync the file, and return its CRC-32 as eight hexadecimal digits."""
         self._put(self._block[: self._size % BLOCK_BYTES])
         os.fsync(self._file)
         return f"{self._crc32:08x}"
 
     def close(self) -> None:
-        """What was not finished is lost."""
+        """Close the file, discarding buffered data unless `finish` was called."""
         self._file.close()
         super().close()
 
@@ -64,7 +65,7 @@ class DirectFile(io.RawIOBase):
             except OSError as error:
                 if error.errno != errno.EINVAL:
                     raise
-                # No whole blocks, as at the end: the rest goes through the cache.
+                # O_DIRECT rejects partial blocks, such as the last, so use the page cache now.
                 fcntl.fcntl(self._file, fcntl.F_SETFL, 0)
                 count = self._file.write(part)
             part = part[count:]

@@ -1,10 +1,10 @@
-"""Adam for machines without Transformer Engine, shaped like its FusedAdam.
+"""Adam for machines without Transformer Engine, with the same state layout as its FusedAdam.
 
-Megatron's distributed optimizer is written for FusedAdam: the step count belongs to a parameter
-group, and a parameter's state is its two moments and nothing else. With `torch.optim.AdamW`, whose
-state has a step tensor per parameter, saving before the first step fails, loading fails on that
-tensor, and a loaded optimizer shares one step tensor between all parameters, so that every step
-counts many times in the bias correction. This class has FusedAdam's state, and torch's kernel.
+Megatron's distributed optimizer is written for FusedAdam, where the step count belongs to the
+parameter group and a parameter's state is just its two moments. `torch.optim.AdamW` keeps a step
+tensor per parameter instead. With it, saving before the first step fails, loading fails on that
+tensor, and a loaded optimizer shares one step tensor between all parameters, so each step counts
+many times in the bias correction. This class combines FusedAdam's state with PyTorch's kernel.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,11 +14,11 @@ import torch
 
 
 class GroupStepAdam(torch.optim.Optimizer):
-    """Adam with decoupled (default) or L2 weight decay; `step` counts per parameter group."""
+    """Adam with decoupled (default) or L2 weight decay, and one step count per parameter group."""
 
     def __init__(  # noqa: PLR0913 - FusedAdam's arguments, as Megatron passes them
         self,
-        params: Iterable[dict[str, Any]],  # torch's own type of a parameter group
+        params: Iterable[dict[str, Any]],  # PyTorch's type for parameter groups.
         lr: float = 1e-3,
         weight_decay: float = 0.0,
         betas: tuple[float, float] = (0.9, 0.999),
@@ -34,8 +34,8 @@ class GroupStepAdam(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:  # type: ignore[override]
-        """One update of every parameter that has a gradient; `closure` must be absent."""
-        assert closure is None, "Megatron steps with ready gradients"
+        """Update every parameter that has a gradient. `closure` is not supported."""
+        assert closure is None, "Megatron computes the gradients before it calls step"
         for group in self.param_groups:
             group["step"] = group.get("step", 0) + 1
             self._update([p for p in group["params"] if p.grad is not None], group)
@@ -46,7 +46,7 @@ class GroupStepAdam(torch.optim.Optimizer):
         self.create_state(params)
         gradients = [p.grad for p in params if p.grad is not None]
         states = [self.state[p] for p in params]
-        # The kernel wants one counter per parameter; it reads them only.
+        # The kernel expects one step count per parameter, and does not modify them.
         counts = [torch.tensor(float(group["step"]), device=p.device) for p in params]
         beta1, beta2 = group["betas"]
         self._kernel(
@@ -66,7 +66,7 @@ class GroupStepAdam(torch.optim.Optimizer):
         )
 
     def create_state(self, params: Iterable[torch.Tensor]) -> None:
-        """Zero moments for the parameters that have none."""
+        """Create zero moments for the parameters that have no state yet."""
         for p in params:
             if not self.state[p]:
                 self.state[p] = {

@@ -1,9 +1,9 @@
-"""Megatron-Core on a machine without CUDA: every workaround, each with its reason.
+"""The workarounds that run Megatron-Core without CUDA, each with its reason.
 
-Megatron names CUDA in three ways: functions of `torch.cuda`, the literal device "cuda", and tensor
-type names. `emulated_cuda` makes all three mean the CPU while Megatron runs, and leaves torch as it
-was afterwards. With a GPU it does nothing. Settings that Megatron offers itself are no business of
-this module: `model.py` sets them.
+Megatron refers to CUDA in three ways: `torch.cuda` functions, the literal device "cuda", and tensor
+type names. `emulated_cuda` redirects all three to the CPU while Megatron runs, and restores PyTorch
+afterward. It does nothing on a machine with a GPU. Options that Megatron itself offers are set in
+`layers/model.py`, not here.
 """
 
 import contextlib
@@ -30,16 +30,17 @@ CPU = torch.device("cpu")
 
 
 class _CudaLiterals(TorchFunctionMode):
-    """Reads `device="cuda"`, `pin_memory=True`, `.cuda()` and type names as their CPU meaning.
+    """A mode that maps `device="cuda"`, `pin_memory=True`, `.cuda()` and type names to the CPU.
 
-    Megatron's schedules, gradient clipping and optimizers create tensors on the literal device, its
-    tied embeddings and context-parallel rotary tables call `.cuda()`, and its optimizers accept
-    parameters only if `.type()` names a CUDA tensor. Costs some microseconds per torch call.
+    Megatron's schedules, gradient clipping and optimizers create tensors on the literal device. Its
+    tied embeddings and context-parallel rotary tables call `.cuda()`, and its optimizers accept a
+    parameter only if `.type()` names a CUDA tensor. The mode adds a few microseconds to each
+    PyTorch call.
     """
 
     def __torch_function__(
         self,
-        func: Callable[..., Any],  # torch passes any of its functions
+        func: Callable[..., Any],  # Any PyTorch function.
         types: Sequence[type],
         args: tuple[Any, ...] = (),
         kwargs: Mapping[str, Any] | None = None,
@@ -59,10 +60,10 @@ class _CudaLiterals(TorchFunctionMode):
 
 
 class _Stream:
-    """Stands in for `torch.cuda.Stream` and `Event`: a CPU has one stream, always complete."""
+    """A no-op stand-in for `torch.cuda.Stream` and `Event`, since CPU work is synchronous."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        """Accepts whatever a stream or an event is created with."""
+        """Accept the arguments of a stream or an event."""
 
     def __enter__(self) -> "_Stream":
         return self
@@ -73,29 +74,29 @@ class _Stream:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Nothing to wait for."""
+        """Do nothing."""
 
     def query(self) -> bool:
-        """Whether all work is done."""
+        """Report that all work is done."""
         return True
 
     def synchronize(self) -> None:
-        """Nothing to wait for."""
+        """Do nothing."""
 
     def record(self, stream: object = None) -> None:
-        """Nothing to mark."""
+        """Do nothing."""
 
     def wait(self, stream: object = None) -> None:
-        """Nothing to wait for."""
+        """Do nothing."""
 
     def wait_stream(self, stream: object) -> None:
-        """Nothing to wait for."""
+        """Do nothing."""
 
     def wait_event(self, event: object) -> None:
-        """Nothing to wait for."""
+        """Do nothing."""
 
     def record_event(self, event: object = None) -> "_Stream":
-        """Nothing to mark."""
+        """Return this object as the event."""
         return self
 
 
@@ -103,8 +104,8 @@ def _current_device() -> Any:
     return CPU
 
 
-def _nothing(*args: Any, **kwargs: Any) -> None:
-    """A CPU is always synchronised, and its memory is not cached by torch."""
+def _no_op(*args: Any, **kwargs: Any) -> None:
+    """Do nothing: a CPU is always synchronized, and PyTorch does not cache its memory."""
 
 
 def _rng_state(*args: Any, **kwargs: Any) -> torch.Tensor:
@@ -116,26 +117,26 @@ def _set_rng_state(state: torch.Tensor, *args: Any, **kwargs: Any) -> None:
 
 
 def _on_host(tensor: Any, as_numpy: bool = False, record_stream: bool = False) -> Any:
-    """Numbers of tokens as a collective takes them; Megatron's converts what comes from a GPU alone."""
+    """Convert token counts to NumPy for the all-to-all. Megatron converts only GPU tensors."""
     return tensor.numpy() if as_numpy and isinstance(tensor, torch.Tensor) else tensor
 
 
 def _scale_in_place(_chunk: int, _flag: Any, lists: Sequence[Any], factor: float) -> None:
-    """Clip gradients where they lie; Megatron's own stand-in for its kernel makes each anew."""
+    """Scale gradients in place for clipping. Megatron's own fallback reallocates each one."""
     sources, targets = lists
     assert sources is targets
     torch._foreach_mul_(targets, factor)
 
 
-# (owner, attribute, stand-in). The optimizer rows make Megatron believe in a FusedAdam, which
-# `GroupStepAdam` is in all that matters; see adam.py for what goes wrong otherwise.
+# Each row is (owner, attribute, stand-in). The optimizer rows make Megatron treat `GroupStepAdam`
+# as FusedAdam; adam.py explains what goes wrong otherwise.
 _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
     (distributed_c10d, "ProcessGroupGloo", GlooOfOneDevice),
     (param_and_grad_buffer, "dist_all_gather_func", all_gather),
     (param_and_grad_buffer, "dist_reduce_scatter_func", reduce_scatter),
     (torch.cuda, "current_device", _current_device),
-    (torch.cuda, "synchronize", _nothing),
-    (torch.cuda, "empty_cache", _nothing),
+    (torch.cuda, "synchronize", _no_op),
+    (torch.cuda, "empty_cache", _no_op),
     (torch.cuda, "Stream", _Stream),
     (torch.cuda, "Event", _Stream),
     (torch.cuda, "current_stream", _Stream),
@@ -151,25 +152,25 @@ _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
     (distrib_optimizer, "Adam", GroupStepAdam),
     (distrib_optimizer, "HAVE_APEX_OR_TE", True),
     (distrib_optimizer, "USING_APEX_OPTIMIZER", True),
-    # 0.16 forgets to define it where there is no Transformer Engine, and then asks whether it is None.
+    # Without Transformer Engine, Megatron-Core 0.16 reads this name but never defines it.
     (moe_utils, "te_general_gemm", None),
     (token_dispatcher, "maybe_move_tensor_to_cpu", _on_host),
 )
 
 
 def sum_gradients_quickly(model: torch.nn.Module) -> None:
-    """Have the gradient of a step's first micro-batch copied into the fp32 sum, where Megatron adds it to zeros.
+    """Copy the first micro-batch's gradient into the fp32 buffer instead of adding it to zeros.
 
-    torch adds bf16 to fp32 by way of a whole fp32 copy, which took 4 % of a step. The vocabulary's matrices keep
-    Megatron's way, for which `head.gradients` is made.
+    PyTorch adds bf16 to fp32 through a full fp32 temporary, which took 4% of a step. The embedding
+    and the LM head keep Megatron's accumulation, which `head.gradients` relies on.
     """
 
-    def accumulate(parameter: Any) -> None:  # with Megatron's attributes
+    def accumulate(parameter: Any) -> None:  # A parameter with Megatron's extra attributes.
         if parameter.grad_added_to_main_grad:
             parameter.main_grad.add_(parameter.grad)
         else:
             parameter.main_grad.copy_(parameter.grad)
-        parameter.grad_added_to_main_grad = True  # until Megatron empties the sum
+        parameter.grad_added_to_main_grad = True  # Megatron resets this when it zeroes the buffer.
 
     for name, parameter in model.named_parameters():
         if parameter.requires_grad and not name.startswith(("embedding.", "output_layer.")):
@@ -178,27 +179,28 @@ def sum_gradients_quickly(model: torch.nn.Module) -> None:
 
 @functools.cache
 def multiply_bf16_in_fp32() -> library.Library:
-    """Replace this process's product of two bf16 matrices by the rounded one of fp32 copies.
+    """Make this process compute bf16 matmuls in fp32 and round the result to bf16.
 
-    For CPUs whose own is a loop (`multiplies_bf16`). Registered with torch's dispatcher, since no
-    function mode reaches the products of a backward pass; it holds as long as the library lives.
+    This is for CPUs on which PyTorch's bf16 matmul is a slow loop (see `multiplies_bf16`). The
+    kernel is registered with the dispatcher, because function modes do not apply in the backward
+    pass. It stays in effect as long as the returned library is alive.
     """
 
-    def product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
+    def matmul(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
         if left.dtype == torch.bfloat16:
             return torch.mm(left.float(), right.float()).bfloat16()
-        # The variant with `out` is still torch's own.
+        # The `out=` overload still dispatches to PyTorch's own kernel.
         return torch.mm(left, right, out=left.new_empty(left.shape[0], right.shape[1]))
 
     kernels = library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-    with warnings.catch_warnings(action="ignore"):  # that a kernel is replaced
-        kernels.impl("mm", product, "CPU")  # type: ignore[no-untyped-call]
+    with warnings.catch_warnings(action="ignore"):  # PyTorch warns when a kernel is overridden.
+        kernels.impl("mm", matmul, "CPU")  # type: ignore[no-untyped-call]
     return kernels
 
 
 @contextlib.contextmanager
 def emulated_cuda() -> Iterator[None]:
-    """Within it Megatron runs on the CPU; nothing happens where there is a GPU. Re-entrant."""
+    """Run Megatron on the CPU within this context. It is reentrant, and a no-op with a GPU."""
     if torch.cuda.is_available() or torch.cuda.current_device is _current_device:
         yield
         return

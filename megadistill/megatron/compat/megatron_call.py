@@ -1,4 +1,4 @@
-"""Wraps calls into Megatron: emulated CUDA on a CPU, and no warnings about its own oddities."""
+"""A decorator for calls into Megatron that emulates CUDA on CPUs and hides harmless warnings."""
 
 import functools
 import logging
@@ -11,34 +11,34 @@ from megadistill.megatron.compat.cpu import emulated_cuda
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_ODDITIES = (
-    # Checkpoints hold torch's ShardedTensor, which warns of its end whenever it is touched.
+_IGNORED_WARNINGS = (
+    # Checkpoints use PyTorch's ShardedTensor, which emits a deprecation warning on every use.
     "Please use DTensor instead",
-    # With fp32 parameters the optimizer's shards are views, whose gradients it clears itself.
+    # With fp32 parameters the optimizer's shards are views, and it clears their gradients itself.
     "The .grad attribute of a Tensor that is not a leaf Tensor is being accessed",
-    # Collectives under the names that they had before torch 2.13.
+    # Megatron calls collectives by the names that they had before PyTorch 2.13.
     "`torch.distributed.",
-    # A single process reads a checkpoint without collectives, as it should.
+    # A single process correctly loads a checkpoint without collectives.
     "torch.distributed is disabled, unavailable or uninitialized",
     "The argument order of load has been changed",
-    # It frees and finds the gradients' memory by torch's older name.
+    # Megatron frees and restores the gradient buffers through PyTorch's old storage API.
     "TypedStorage is deprecated",
-    # A default of its own configuration.
+    # One of Megatron's own config defaults is deprecated.
     "full scope is deprecated",
 )
-_NOTICES = {
+_IGNORED_LOG_MESSAGES = {
     "megatron.core.models.gpt.gpt_model": "GPTModel IS DEPRECATED",
     "megatron.core.distributed.distributed_data_parallel": "full_param_layout not provided",
     "megatron.core.dist_checkpointing.strategies.torch": "async save is deprecated",
 }
-"""Logger and text of the warnings that Megatron-Core 0.19 addresses to us, not to our users."""
+"""Megatron-Core 0.19 warnings that users cannot act on, by logger name."""
 
 
 def _is_for_users(record: logging.LogRecord) -> bool:
-    return _NOTICES[record.name] not in record.getMessage()
+    return _IGNORED_LOG_MESSAGES[record.name] not in record.getMessage()
 
 
-for _name in _NOTICES:
+for _name in _IGNORED_LOG_MESSAGES:
     logging.getLogger(_name).addFilter(_is_for_users)
 
 
@@ -48,7 +48,7 @@ def calls_megatron(function: Callable[P, R]) -> Callable[P, R]:
     @functools.wraps(function)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
         with warnings.catch_warnings(), emulated_cuda():
-            for message in _ODDITIES:
+            for message in _IGNORED_WARNINGS:
                 warnings.filterwarnings("ignore", message)
             return function(*args, **kwargs)
 

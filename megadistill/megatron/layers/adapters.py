@@ -1,8 +1,10 @@
 """Low-rank adapters (LoRA, arXiv:2106.09685) on the linear layers of a frozen model.
 
-An adapter hangs on its layer as a forward hook: plain and Transformer Engine's layers are the same to it, and
-without it the model is the frozen one. Shape legend: T tokens, I inputs and O outputs of a layer on this rank,
-R rank, M adapted layers of Hugging Face's in one of ours.
+An adapter is a forward hook on its layer. It therefore works with both plain PyTorch and
+Transformer Engine layers, and disabling it gives back the frozen model.
+
+Shape legend: T tokens, I inputs and O outputs of a layer on this rank, R LoRA rank, M adapted
+Hugging Face layers fused into one Megatron layer.
 """
 
 import contextlib
@@ -50,15 +52,16 @@ EXCHANGES = {
     (True, False): reduce_from_tensor_model_parallel_region,
     (True, True): reduce_scatter_to_sequence_parallel_region,
 }
-"""Whether a layer is sharded along its inputs, and with sequence parallelism -> what lies between A and B."""
+"""The collective between A and B, by (layer is row-parallel, sequence parallelism is on)."""
 
 
 def add_adapters(
     model: GPTModel, spec: ModelSpec, lora: LoraConfig, seed: int, world: World
 ) -> ModelSpec:
-    """Freeze `model` and give it adapters, which begin as no change; returns its shape with them.
+    """Freeze `model`, add adapters that start as a no-op, and return the spec that includes them.
 
-    Their first values are the same in every layout. Raises `ValueError` for layers that are not there.
+    The initial values are the same in every layout. Raises `ValueError` if a target layer does not
+    exist.
     """
     adapters = AdapterSpec(rank=lora.rank, scale=lora.alpha / lora.rank, modules=lora.modules)
     spec = replace(spec, adapters=adapters)
@@ -68,15 +71,15 @@ def add_adapters(
             module.register_forward_hook(_pass_through_rows)
     for local, layer in enumerate(stage_layers(spec, world)):
         for linear in adapted_linears(spec):
-            added = Adapters(linear.at(layer), spec, model.config, world)
-            added.dropout = lora.dropout
-            added.draw(seed)
-            place, _, _ = linear.weight.megatron.format(i=local).rpartition(".")
-            module = model.get_submodule(place)
-            module.add_module(PART.strip("."), added)
-            module.register_forward_hook(added)
+            adapter = Adapters(linear.at(layer), spec, model.config, world)
+            adapter.dropout = lora.dropout
+            adapter.draw(seed)
+            path, _, _ = linear.weight.megatron.format(i=local).rpartition(".")
+            module = model.get_submodule(path)
+            module.add_module(PART.strip("."), adapter)
+            module.register_forward_hook(adapter)
     if world.is_first_stage and model.config.recompute_granularity is not None:
-        # What is recomputed has gradients only where its input wants one.
+        # Activation checkpointing yields gradients only if the checkpointed input requires them.
         model.embedding.register_forward_hook(lambda *call: call[-1].requires_grad_())
     return spec
 
@@ -84,10 +87,10 @@ def add_adapters(
 def _pass_through_rows(
     layer: torch.nn.Module, inputs: object, outputs: tuple[Tensor, Tensor | None]
 ) -> tuple[Tensor, Tensor | None]:
-    """A layer's output as it is, whose gradient then comes back in plain rows.
+    """Return the layer's output unchanged, but make its gradient flow back with regular strides.
 
-    With a batch dimension of one a gradient may have any stride there, and with an unusual one torch
-    multiplies it token by token where the weight is frozen, several times slower.
+    A batch dimension of size one can have any stride. With an unusual stride and a frozen weight,
+    PyTorch multiplies token by token, which is several times slower.
     """
     output, bias = outputs
     return output.reshape(-1, output.size(-1)).view(output.shape), bias
@@ -95,31 +98,32 @@ def _pass_through_rows(
 
 @contextlib.contextmanager
 def without_adapters(model: GPTModel) -> Iterator[None]:
-    """Within it the model is the frozen one."""
-    own = [module for module in model.modules() if isinstance(module, Adapters)]
-    for module in own:
+    """Disable the model's adapters within this context."""
+    adapters = [module for module in model.modules() if isinstance(module, Adapters)]
+    for module in adapters:
         module.enabled = False
     try:
         yield
     finally:
-        for module in own:
+        for module in adapters:
             module.enabled = True
 
 
 def sharded_adapters(model: GPTModel, groups: ProcessGroupCollection) -> dict[str, ShardedTensor]:
-    """The adapters by their names in `model`, for a checkpoint that loads in any layout."""
+    """Return the adapters as sharded tensors by name, for a checkpoint that loads in any layout."""
     return {
-        f"{place}.{name}": module.sharded(name, groups)
-        for place, module in model.named_modules()
+        f"{path}.{name}": module.sharded(name, groups)
+        for path, module in model.named_modules()
         if isinstance(module, Adapters)
         for name in module.rows
     }
 
 
 class Adapters(torch.nn.Module):
-    """The adapters of one linear layer, which add scale x B A x to what it returns.
+    """The adapters of one linear layer, which add `scale * B A x` to its output.
 
-    Where its weight is sharded along the outputs, B is, too, and A is on every rank; else the reverse.
+    In a column-parallel layer, B is sharded and A is replicated. In a row-parallel layer it is the
+    reverse.
     """
 
     def __init__(
@@ -130,9 +134,12 @@ class Adapters(torch.nn.Module):
         self.enabled = True
         self.dropout = 0.0
         self.rows = {row.megatron.partition(PART)[2]: row for row in linear.rows}
-        """By the names of the parameters."""
-        self._linear, self._spec, self._config = linear, spec, config
-        self._rank, self._scale = spec.adapters.rank, spec.adapters.scale
+        """The conversion table's entry for each parameter name."""
+        self._linear = linear
+        self._spec = spec
+        self._config = config
+        self._rank = spec.adapters.rank
+        self._scale = spec.adapters.scale
         self._group = world.groups.tp
         self._by_inputs = linear.weight.layout == Sharded(1)
         tp = self._group.size()
@@ -141,59 +148,61 @@ class Adapters(torch.nn.Module):
         )
         self.A, self.B = ParameterDict(), ParameterDict()
         for name, row in self.rows.items():
-            matrices, module = (self.A if name[0] == "A" else self.B), name[2:]
+            matrices = self.A if name[0] == "A" else self.B
+            module = name[2:]
             value = self._shard(row, torch.zeros(row.shape(spec), dtype=config.params_dtype))
             parameter = torch.nn.Parameter(value.to(world.device))
             if isinstance(row.layout, Sharded):
                 set_tensor_model_parallel_attributes(parameter, True, row.layout.dim, 1)
             else:
-                # Each rank then has the gradient of its part of the sequence.
+                # Each rank sees only part of the sequence, so Megatron must sum the gradients.
                 parameter.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
             matrices[module] = parameter
 
     @torch.no_grad()
     def draw(self, seed: int) -> None:
-        """Random A as `peft` begins, uniform within 1 / sqrt(I); B stays zero."""
+        """Initialize A uniformly in +-1 / sqrt(I), as `peft` does. B stays zero."""
         for module, parameter in self.A.items():
             row = self.rows[f"A.{module}"]
             digest = hashlib.sha256(f"{seed} {row.megatron}".encode()).digest()
             generator = torch.Generator().manual_seed(int.from_bytes(digest[:8], "big"))
-            whole_RI = torch.rand(row.shape(self._spec), generator=generator) * 2 - 1
-            whole_RI /= math.sqrt(whole_RI.shape[1])
-            parameter.copy_(self._shard(row, whole_RI))
+            full_RI = torch.rand(row.shape(self._spec), generator=generator) * 2 - 1
+            full_RI /= math.sqrt(full_RI.shape[1])
+            parameter.copy_(self._shard(row, full_RI))
 
     def forward(
         self, layer: torch.nn.Module, inputs: tuple[Tensor], outputs: tuple[Tensor, Tensor | None]
     ) -> tuple[Tensor, Tensor | None]:
-        """As a hook: the layer's output `[..., O]` with the change, and its bias, if not added yet."""
+        """Add the adapters' term to the layer's output `[..., O]`, and pass its bias through."""
         if not self.enabled:
             return outputs
         output, bias = outputs
-        # Plain rows, for the reason given in RMSNormColumnParallelLinear.
+        # Flatten to 2D for the reason given in `RMSNormColumnParallelLinear.forward`.
         rows_TI = inputs[0].reshape(-1, inputs[0].size(-1))
         hidden = torch.matmul(self._read(layer, rows_TI), torch.cat([*self.A.values()]).t())
-        # As B wants it: whole, and of the tokens that the output has.
+        # B needs the fully reduced values, for the same tokens as the layer's output.
         exchange = EXCHANGES[self._by_inputs, self._config.sequence_parallel]
         hidden = exchange(hidden * self._scale, group=self._group)
-        change = torch.matmul(hidden, self._up().t())
-        return output + change.view(output.shape), bias
+        delta = torch.matmul(hidden, self._up().t())
+        return output + delta.view(output.shape), bias
 
     def _read(self, layer: torch.nn.Module, x: Tensor) -> Tensor:
-        """What the layer multiplies its weight with, `[T, I]`: normed, where it owns the norm."""
-        own = dict(layer.named_parameters(recurse=False))
-        if "layer_norm_weight" in own:
-            x = normalised(x, own["layer_norm_weight"], self._config)
+        """Return the matmul's input `[T, I]`, after the layer's fused norm, if any, and dropout."""
+        parameters = dict(layer.named_parameters(recurse=False))
+        if "layer_norm_weight" in parameters:
+            x = normalised(x, parameters["layer_norm_weight"], self._config)
         if not self.dropout or not self.training:
             return x
-        # Ranks with the same input must drop the same of it, others not.
-        is_own = self._by_inputs or self._config.sequence_parallel
-        with get_cuda_rng_tracker().fork() if is_own else contextlib.nullcontext():
+        # Ranks with the same input need the same dropout mask, and the others need different ones.
+        input_is_sharded = self._by_inputs or self._config.sequence_parallel
+        with get_cuda_rng_tracker().fork() if input_is_sharded else contextlib.nullcontext():
             return functional.dropout(x, self.dropout)
 
     def _up(self) -> Tensor:
-        """All B as one matrix `[O, M R]` whose rows are in the order of the layer's outputs."""
+        """Merge all B into one `[O, M R]` matrix, with rows in the order of the layer's outputs."""
         tp = 1 if self._by_inputs else self._group.size()
-        modules, rank = [*self.B], self._rank
+        modules = [*self.B]
+        rank = self._rank
         parts = []
         for module, num_outputs in self._linear.num_outputs.items():
             if module in modules:
@@ -201,19 +210,20 @@ class Adapters(torch.nn.Module):
                 after = (len(modules) - 1) * rank - before
                 parts.append(functional.pad(self.B[module], (before, after)))
             else:
-                some = self.B[modules[0]]
-                parts.append(some.new_zeros(num_outputs // tp, len(modules) * rank))
+                template = self.B[modules[0]]
+                parts.append(template.new_zeros(num_outputs // tp, len(modules) * rank))
         return self._linear.weight.layout.merge(self._own_heads, parts)
 
     def sharded(self, name: str, groups: ProcessGroupCollection) -> ShardedTensor:
-        """A parameter as a checkpoint holds it, by its name in the whole model."""
-        row, places = self.rows[name], {"tp_group": groups.tp, "dp_cp_group": groups.dp_cp}
+        """Describe a parameter as a sharded tensor, under its name in the unsharded model."""
+        row = self.rows[name]
+        group_args = {"tp_group": groups.tp, "dp_cp_group": groups.dp_cp}
         parameter = self.get_parameter(name)
         if isinstance(row.layout, Sharded):
             return make_tp_sharded_tensor_for_checkpoint(
-                parameter, row.megatron, row.layout.dim, **places
+                parameter, row.megatron, row.layout.dim, **group_args
             )
-        return make_sharded_tensor_for_checkpoint(parameter, row.megatron, **places)
+        return make_sharded_tensor_for_checkpoint(parameter, row.megatron, **group_args)
 
-    def _shard(self, row: Entry, whole: Tensor) -> Tensor:
-        return row.layout.shard(whole, self._group.size(), self._group.rank()).contiguous()
+    def _shard(self, row: Entry, full: Tensor) -> Tensor:
+        return row.layout.shard(full, self._group.size(), self._group.rank()).contiguous()

@@ -1,8 +1,9 @@
-"""Attention in plain torch: causal, grouped-query, packed sequences, context parallel.
+"""Causal grouped-query attention in plain PyTorch, with packing and context parallelism.
 
-The stock torch attention of Megatron-Core refuses packed sequences and context parallelism. Shape
-legend: S local tokens of a sequence, B batch, H query heads and G key/value heads of this rank, D
-head size, T packed tokens.
+Megatron-Core's own PyTorch attention supports neither packed sequences nor context parallelism.
+
+Shape legend: S local tokens of a sequence, B batch, H query heads and G key/value heads of this
+rank, D head size, T packed tokens.
 """
 
 import math
@@ -19,10 +20,10 @@ from torch.nn import functional
 
 
 def gather_zigzag(local_SBGD: Tensor, group: torch.distributed.ProcessGroup) -> Tensor:
-    """Whole sequence from the pieces of a context-parallel group, in natural order.
+    """Gather the full sequence from a context-parallel group, in its natural order.
 
-    Rank r of n holds chunks r and 2n-1-r of 2n, so that causal work is even. Backward sums each
-    chunk's gradient over the ranks and returns it to the owner.
+    Rank r of n holds chunks r and 2n-1-r of 2n, which balances the work of causal attention. The
+    backward pass sums each chunk's gradient over the ranks and returns it to the owner.
     """
     num_ranks = group.size()
     gathered = gather_from_sequence_parallel_region(local_SBGD.contiguous(), group=group)
@@ -31,7 +32,7 @@ def gather_zigzag(local_SBGD: Tensor, group: torch.distributed.ProcessGroup) -> 
 
 
 class CoreAttention(torch.nn.Module):
-    """Scaled dot-product attention with the constructor and call of Megatron's core attention."""
+    """Scaled dot-product attention with the interface of Megatron's core attention."""
 
     def __init__(
         self,
@@ -40,7 +41,7 @@ class CoreAttention(torch.nn.Module):
         pg_collection: ProcessGroupCollection | None = None,
         *,
         layer_number: int,
-        **layer: Any,  # Megatron also passes the mask type and the like
+        **layer: Any,  # Megatron also passes the mask type and similar options.
     ) -> None:
         super().__init__()
         if config.attention_dropout:
@@ -61,11 +62,12 @@ class CoreAttention(torch.nn.Module):
         value: Tensor,
         attention_mask: Tensor | None,
         packed_seq_params: PackedSeqParams | None = None,
-        **unused: Any,  # mask type and bias: always causal, never biased
+        **unused: Any,  # The mask type is always causal, and there is never a bias.
     ) -> Tensor:
-        """`[S, B, H, D]`, `[S, B, G, D]` twice to `[S, B, H D]`; packed `[T, H, D]` to `[T, H D]`.
+        """Attend from queries `[S, B, H, D]` to keys and values `[S, B, G, D]`.
 
-        `attention_mask` is not read: attention is causal within each sequence.
+        Returns `[S, B, H D]`, or `[T, H D]` for packed queries `[T, H, D]`. `attention_mask` is
+        ignored, because attention is always causal within each sequence.
         """
         if packed_seq_params is not None:
             return self._packed(query, key, value, packed_seq_params)
@@ -91,31 +93,31 @@ class CoreAttention(torch.nn.Module):
         key, value = gather_zigzag(key, self.cp_group), gather_zigzag(value, self.cp_group)
         positions = torch.arange(key.size(0), device=key.device)
         late = 2 * num_ranks - 1 - rank
-        own = torch.cat(
+        local_positions = torch.cat(
             [positions[rank * chunk : (rank + 1) * chunk], positions[late * chunk :][:chunk]]
         )
-        return self._attend(query, key, value, self._visible(own, positions))
+        return self._attend(query, key, value, self._visible(local_positions, positions))
 
     def _mask(self, query: Tensor) -> Tensor | None:
-        """What the tokens of a whole sequence see; None where that is all before them."""
+        """Return the sliding window mask for a full sequence, or None if it is plainly causal."""
         if self.window is None or query.size(0) <= self.window:
             return None
         positions = torch.arange(query.size(0), device=query.device)
         return self._visible(positions, positions)
 
-    def _visible(self, own: Tensor, others: Tensor) -> Tensor:
-        """Whether each token at the positions `own` sees those at `others`."""
-        distance = own[:, None] - others[None, :]
+    def _visible(self, query_positions: Tensor, key_positions: Tensor) -> Tensor:
+        """Return the boolean mask of the keys that each query may attend to."""
+        distance = query_positions[:, None] - key_positions[None, :]
         return (distance >= 0) & (distance < (self.window or math.inf))
 
     def _attend(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
-        """`[S, B, H, D]` to `[S, B, H D]`; causal unless a mask (True: may look) is given.
+        """Map `[S, B, H, D]` to `[S, B, H D]`, causally unless a mask (True: attend) is given.
 
-        A CPU computes in fp32, because its backward kernel takes twice as long in bf16.
+        CPUs compute in fp32, because their backward kernel takes twice as long in bf16.
         """
         q, k, v = (t.permute(1, 2, 0, 3) for t in (query, key, value))
         if q.is_cuda:
-            # The memory-efficient kernel, the only linear one for fp32, has no grouped queries.
+            # The only fp32 kernel with linear memory does not support grouped queries.
             k, v = (t.repeat_interleave(q.size(1) // t.size(1), dim=1) for t in (k, v))
         else:
             q, k, v = q.float(), k.float(), v.float()
@@ -128,6 +130,6 @@ class CoreAttention(torch.nn.Module):
             scale=self.scale,
             enable_gqa=q.size(1) != k.size(1),
         )
-        # Through plain rows, for the reason given in RMSNormColumnParallelLinear.
+        # Flatten to 2D for the reason given in `RMSNormColumnParallelLinear.forward`.
         rows = out.permute(2, 0, 1, 3).reshape(-1, q.size(1) * q.size(3)).to(value.dtype)
         return rows.view(query.size(0), query.size(1), -1)

@@ -1,7 +1,8 @@
-"""Mixtures of experts: their layers in plain torch for a CPU, and what both kinds of layers are told.
+"""MoE layers in plain PyTorch, and the MoE settings shared with Transformer Engine's layers.
 
-Experts are whole on a rank: expert-parallel ranks share them out, tensor-parallel ranks do not cut them.
-Shape legend: T tokens that came to this rank's experts, sorted by expert, D input size, F output size.
+Expert parallelism distributes whole experts over ranks. Tensor parallelism never shards an expert.
+
+Shape legend: T tokens routed to this rank's experts, sorted by expert, D input size, F output size.
 """
 
 from typing import Any
@@ -23,7 +24,7 @@ from megadistill.convert.families import ModelSpec
 
 
 class GroupedLinear(torch.nn.Module):
-    """A linear layer for each of this rank's experts: twin of Transformer Engine's grouped ones."""
+    """One linear layer per local expert: the PyTorch twin of Transformer Engine's grouped GEMM."""
 
     def __init__(
         self,
@@ -33,7 +34,7 @@ class GroupedLinear(torch.nn.Module):
         *,
         config: TransformerConfig,
         pg_collection: ProcessGroupCollection,
-        **unused: Any,  # what Megatron tells a layer with biases or tensor parallelism
+        **unused: Any,  # Megatron's options for biases and tensor parallelism.
     ) -> None:
         super().__init__()
         self.groups = pg_collection
@@ -47,13 +48,13 @@ class GroupedLinear(torch.nn.Module):
             self.register_parameter(f"weight{expert}", torch.nn.Parameter(weight_FD))
 
     def forward(self, rows_TD: Tensor, lengths: list[int]) -> tuple[Tensor, None]:
-        """`[T, F]` of rows that lie expert by expert, so many each; and no bias."""
+        """Apply each expert to its `lengths[i]` consecutive rows; return `[T, F]` and no bias."""
         pairs = zip(torch.split(rows_TD, lengths), self.parameters(), strict=True)
-        products = [self._forward_impl(input=rows, weight=weight_FD) for rows, weight_FD in pairs]
-        return torch.cat(products), None
+        outputs = [self._forward_impl(input=rows, weight=weight_FD) for rows, weight_FD in pairs]
+        return torch.cat(outputs), None
 
     def _forward_impl(self, input: Tensor, weight: Tensor) -> Tensor:
-        """The product under the name that it has in Megatron's linear layers."""
+        """Compute the matmul. FP8 emulation wraps this method, as in Megatron's linear layers."""
         return torch.matmul(input, weight.t())
 
     def sharded_state_dict(
@@ -62,9 +63,10 @@ class GroupedLinear(torch.nn.Module):
         sharded_offsets: tuple[tuple[int, int, int], ...] = (),
         metadata: dict[str, Any] | None = None,
     ) -> dict[str, ShardedTensor]:
-        """All experts of all ranks are one tensor, behind the axes of `sharded_offsets`."""
+        """Describe all ranks' experts as one tensor, with its axis after `sharded_offsets`."""
         weights = dict(self.named_parameters())
-        first, total = (len(weights) * n for n in (self.groups.ep.rank(), self.groups.ep.size()))
+        first = len(weights) * self.groups.ep.rank()
+        total = len(weights) * self.groups.ep.size()
         return {
             f"{prefix}{name}": ShardedTensor.from_rank_offsets(
                 f"{prefix}weight",
@@ -79,7 +81,7 @@ class GroupedLinear(torch.nn.Module):
 
 
 def torch_mixture() -> ModuleSpec:
-    """The feed-forward block of a layer with experts, and with a shared one where there is any."""
+    """Return the spec of an MoE block, including the shared expert if the model has one."""
     grouped = MLPSubmodules(linear_fc1=GroupedLinear, linear_fc2=GroupedLinear)
     shared = MLPSubmodules(linear_fc1=ColumnParallelLinear, linear_fc2=RowParallelLinear)
     return ModuleSpec(
@@ -92,7 +94,7 @@ def torch_mixture() -> ModuleSpec:
 
 
 def mixture_settings(spec: ModelSpec, parallel: ParallelConfig, *, fused: bool) -> dict[str, Any]:
-    """Megatron's settings of the model's mixture. No token is dropped, and nothing evens out the load."""
+    """Return Megatron's MoE settings for the model: no token dropping and no load balancing."""
     mixture = spec.mixture
     assert mixture is not None
     return {
@@ -101,7 +103,7 @@ def mixture_settings(spec: ModelSpec, parallel: ParallelConfig, *, fused: bool) 
         "moe_shared_expert_intermediate_size": spec.ffn_size or None,
         "moe_shared_expert_gate": spec.ffn_size > 0,
         "moe_router_topk": mixture.top_k,
-        # The softmax over the chosen experts alone is the whole one, renormalised.
+        # A softmax over only the chosen experts equals the full softmax, renormalized.
         "moe_router_pre_softmax": not mixture.renormalized,
         "moe_router_load_balancing_type": "none",
         "moe_router_dtype": "fp32",
@@ -113,10 +115,10 @@ def mixture_settings(spec: ModelSpec, parallel: ParallelConfig, *, fused: bool) 
 
 
 def mark_experts(model: torch.nn.Module) -> None:
-    """Tell Megatron that experts' gradients are summed over other ranks than the rest.
+    """Mark expert parameters so that Megatron reduces their gradients over the expert groups.
 
-    It knows so with expert parallelism only. But tensor-parallel ranks have different tokens and whole
-    experts, whose gradients none of them may leave out of the norm as another's copy.
+    Megatron does this by itself only with expert parallelism. But tensor-parallel ranks also hold
+    whole experts and see different tokens, so the gradient norm must not skip theirs as duplicates.
     """
     for name, parameter in model.named_parameters():
         if ".mlp.experts." in name:

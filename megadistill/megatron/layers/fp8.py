@@ -1,7 +1,9 @@
-"""Products in FP8: Transformer Engine's on a GPU, and their emulation in plain torch on any device.
+"""FP8 matmuls: Transformer Engine's recipes on GPUs, and their emulation in plain PyTorch.
 
-An emulated product rounds both factors to e4m3 with the scales of Transformer Engine's recipes, and multiplies
-them in the model's own type; its gradient is that of the rounded factors. Shape legend: N rows, I inputs.
+An emulated matmul rounds both operands to e4m3 with the scales of Transformer Engine's recipe, and
+multiplies them in the model's dtype. The backward pass uses the rounded operands.
+
+Shape legend: N rows, I inputs.
 """
 
 import contextlib
@@ -21,16 +23,16 @@ from megadistill.config.schema import Precision
 from megadistill.megatron.layers.experts import GroupedLinear
 
 RECIPES: Mapping[Precision, str] = {"fp8_current": "tensorwise", "fp8_blockwise": "blockwise"}
-"""Precision -> Megatron's name of Transformer Engine's recipe."""
+"""Megatron's name for the Transformer Engine recipe of each precision."""
 FORMATS: Mapping[Precision, str] = {"fp8_current": "hybrid", "fp8_blockwise": "e4m3"}
-"""`hybrid` has gradients in e5m2, whose range one scale for all of them needs."""
+"""The FP8 formats. `hybrid` uses e5m2 for gradients, which need its range with a single scale."""
 EMULATED: Mapping[Precision, str] = {
     "fp8_emulated": "tensorwise",
     "fp8_emulated_blockwise": "blockwise",
 }
-"""Precision -> the recipe that is emulated."""
+"""The recipe that each emulated precision imitates."""
 BLOCK = 128
-"""Side of a weight's blocks, and length of an activation's, which have one row."""
+"""The scaling block size: 128 x 128 for weights, and 1 x 128 for activations."""
 E4M3 = torch.float8_e4m3fn
 LARGEST = torch.finfo(E4M3).max
 
@@ -46,20 +48,21 @@ class _Rounded(torch.autograd.Function):
 
 
 def round_tensor(x: Tensor, group: dist.ProcessGroup | None = None) -> Tensor:
-    """`x` in e4m3 with one scale, in its own type; the gradient passes straight through.
+    """Round `x` to e4m3 with one scale (Float8CurrentScaling), keeping its dtype.
 
-    The largest value of all ranks of `group` sets the scale (recipe Float8CurrentScaling).
+    The largest magnitude on any rank of `group` sets the scale. The gradient passes straight
+    through.
     """
-    largest = x.detach().abs().amax().float() if x.numel() else x.new_zeros((), dtype=torch.float32)
+    amax = x.detach().abs().amax().float() if x.numel() else x.new_zeros((), dtype=torch.float32)
     if group is not None:
-        dist.all_reduce(largest, dist.ReduceOp.MAX, group=group)
-    return _Rounded.apply(x, _scale(largest))  # type: ignore[no-any-return, no-untyped-call]
+        dist.all_reduce(amax, dist.ReduceOp.MAX, group=group)
+    return _Rounded.apply(x, _scale(amax))  # type: ignore[no-any-return, no-untyped-call]
 
 
 def round_blocks(x: Tensor, num_rows: int) -> Tensor:
-    """The same with a scale for each `num_rows` x 128 block, a power of two (Float8BlockScaling).
+    """Round `x` with a power-of-two scale per `num_rows` x 128 block (Float8BlockScaling).
 
-    Transformer Engine wants whole blocks; here the last ones may be smaller.
+    Unlike Transformer Engine, this allows partial blocks at the edges.
     """
     x_NI = x.detach().reshape(-1, x.size(-1))
     if not len(x_NI):
@@ -71,14 +74,14 @@ def round_blocks(x: Tensor, num_rows: int) -> Tensor:
     return _Rounded.apply(x, scale.view(x.shape))  # type: ignore[no-any-return, no-untyped-call]
 
 
-def _scale(largest: Tensor) -> Tensor:
-    """What brings the largest value to e4m3's; 1 for zeros."""
-    return torch.where(largest == 0, 1.0, LARGEST / largest)
+def _scale(amax: Tensor) -> Tensor:
+    """Return the scale that maps `amax` to the largest e4m3 value, or 1 if `amax` is zero."""
+    return torch.where(amax == 0, 1.0, LARGEST / amax)
 
 
 @dataclass
 class Emulation:
-    """Stands before the products of a model's linear layers."""
+    """The FP8 emulation that wraps the matmuls of a model's linear layers."""
 
     blockwise: bool
     enabled: bool = True
@@ -86,28 +89,28 @@ class Emulation:
     def product(
         self, multiply: Callable[..., Tensor], *, input: Tensor, weight: Tensor, **layout: Any
     ) -> Tensor:
-        """`multiply` with both factors rounded; `layout` is what Megatron says about tensor parallelism."""
+        """Call `multiply` with rounded operands. `layout` holds Megatron's parallel options."""
         if self.enabled and self.blockwise:
             input, weight = round_blocks(input, 1), round_blocks(weight, BLOCK)
         elif self.enabled:
-            # Ranks that have a part of the sequence each agree on a scale, as Transformer Engine's do.
+            # As in Transformer Engine, sequence-parallel ranks agree on one scale.
             group = layout["tp_group"] if layout.get("sequence_parallel") else None
             input, weight = round_tensor(input, group), round_tensor(weight)
         return multiply(input=input, weight=weight, **layout)
 
 
 def emulate(model: GPTModel, recipe: str) -> None:
-    """Have all linear layers of `model`, which are plain torch ones, round what they multiply."""
+    """Make all linear layers of `model`, which must be plain PyTorch, round their operands."""
     model.fp8_emulation = emulation = Emulation(blockwise=recipe == "blockwise")
     for module in model.modules():
         if isinstance(module, ColumnParallelLinear | RowParallelLinear | GroupedLinear):
-            product = partial(emulation.product, module._forward_impl)
-            module._forward_impl = product  # type: ignore[method-assign]
+            matmul = partial(emulation.product, module._forward_impl)
+            module._forward_impl = matmul  # type: ignore[method-assign]
 
 
 @contextlib.contextmanager
 def without_fp8(model: GPTModel) -> Iterator[None]:
-    """Within it the model multiplies in the type of its weights."""
+    """Run the model's matmuls in the dtype of its weights within this context."""
     emulation: Emulation | None = getattr(model, "fp8_emulation", None)
     recipe, model.config.fp8 = model.config.fp8, None
     if emulation is not None:

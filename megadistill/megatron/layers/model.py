@@ -1,7 +1,7 @@
-"""The one place that constructs models, and fills them from Hugging Face weights.
+"""Construction of Megatron models, and loading of their Hugging Face weights.
 
-A model's last stage returns hidden states: log-probabilities come from the vocabulary head alone,
-which never holds a whole row of logits for every token.
+The last pipeline stage returns hidden states, not logits. Log-probs come from the chunked LM head
+(`megadistill.head`), which never materializes the logits of all tokens at once.
 """
 
 import importlib.util
@@ -36,7 +36,7 @@ ACTIVATIONS: Mapping[Activation, Callable[[Tensor], Tensor]] = {
 
 
 class OutputWeight(ColumnParallelLinear):  # type: ignore[misc]
-    """Holds the output layer's weight and passes hidden states through."""
+    """An output layer that holds the LM head's weight but passes hidden states through."""
 
     def forward(
         self,
@@ -44,35 +44,35 @@ class OutputWeight(ColumnParallelLinear):  # type: ignore[misc]
         weight: Tensor | None = None,
         runtime_gather_output: bool | None = None,
     ) -> tuple[Tensor, None]:
-        """The hidden states as they came, and no bias."""
+        """Return the hidden states unchanged, and no bias."""
         return hidden, None
 
 
 def uses_transformer_engine(precision: Precision, device: torch.device) -> bool:
-    """Whether layers are Transformer Engine's, with its fused kernels, or plain torch ones."""
+    """Return whether to use Transformer Engine's fused layers instead of plain PyTorch ones."""
     return device.type == "cuda" and precision not in EMULATED
 
 
 def check_precision(precision: Precision, device: torch.device) -> None:
-    """Raise `ValueError` if `precision` cannot be had on `device` with what is installed."""
+    """Raise `ValueError` if `device` and the installed packages do not support `precision`."""
     if device.type == "cuda" and not torch.cuda.is_available():
-        raise ValueError("device: found 'cuda', but torch sees no GPU here; use 'cpu' or 'auto'")
+        raise ValueError("device: found 'cuda', but torch sees no GPU here. Use 'cpu' or 'auto'.")
     if device.type == "cuda" and not importlib.util.find_spec("transformer_engine"):
         raise ValueError(
-            "device: found 'cuda', but Transformer Engine is not installed; "
-            "install the 'gpu' extra of megadistill"
+            "device: 'cuda' needs Transformer Engine, which is not installed. "
+            "Install megadistill's 'gpu' extra."
         )
     if precision in RECIPES and not uses_transformer_engine(precision, device):
         raise ValueError(
-            f"precision: found {precision!r}, which needs a GPU and Transformer Engine; "
-            "expected 'bf16', 'fp32' or 'fp8_emulated' on a CPU"
+            f"precision: {precision!r} needs a GPU and Transformer Engine. "
+            "Use 'bf16', 'fp32' or 'fp8_emulated' on a CPU."
         )
 
 
 def check_model(
     spec: ModelSpec, parallel: ParallelConfig, precision: Precision, device: torch.device
 ) -> None:
-    """Raise `ValueError` if the layout does not divide the model, or it cannot have `precision`."""
+    """Raise `ValueError` if the layout does not divide the model or `precision` is unsupported."""
     check_precision(precision, device)
     for problem in parallel_problems(spec, parallel, gpu=device.type == "cuda"):
         raise ValueError(problem)
@@ -82,10 +82,10 @@ def check_model(
 def build_model(
     spec: ModelSpec, parallel: ParallelConfig, precision: Precision, world: World
 ) -> GPTModel:
-    """This rank's part of the model, its parameters not yet filled.
+    """Build this rank's shard of the model, with uninitialized parameters.
 
-    Parameters are bf16, or fp32 with `precision: fp32`; fp8 keeps bf16 parameters and multiplies in
-    fp8. The last stage's output is `[1, T, hidden_size]` (T / tp with sequence parallelism).
+    Parameters are bf16, or fp32 with `precision: fp32`. FP8 keeps bf16 parameters and runs only the
+    matmuls in FP8. The last stage outputs `[1, T, hidden_size]` (T / tp with sequence parallelism).
     Raises `ValueError` as `check_model` does.
     """
     check_model(spec, parallel, precision, world.device)
@@ -106,24 +106,24 @@ def build_model(
         mark_experts(model)
     if world.is_last_stage:
         _return_hidden_states(model)
-    # Side by side; each layer takes its own.
-    own = [frequencies(rotary, spec.max_positions) for rotary in spec.rotaries]
-    model.rotary_pos_emb.inv_freq = torch.cat(own)
+    # Concatenate the frequencies of all rotary embeddings. Each layer selects its own.
+    inv_freqs = [frequencies(rotary, spec.max_positions) for rotary in spec.rotaries]
+    model.rotary_pos_emb.inv_freq = torch.cat(inv_freqs)
     if spec.norms != "before":
         add_output_norms(model, world.device)
     if spec.embedding_scale != 1 and world.is_first_stage:
-        model.embedding.register_forward_hook(partial(_scaled, spec.embedding_scale))
+        model.embedding.register_forward_hook(partial(_scale_embeddings, spec.embedding_scale))
     if precision in EMULATED:
         emulate(model, EMULATED[precision])
-    return model.to(world.device)  # Megatron leaves a mixture's gates on the host
+    return model.to(world.device)  # Megatron leaves an MoE's gates on the host.
 
 
 def transformer_config(
     spec: ModelSpec, parallel: ParallelConfig, precision: Precision, *, fused: bool
 ) -> TransformerConfig:
-    """Megatron's configuration of the model's shape, its layout and its arithmetic.
+    """Return Megatron's config for the model's architecture, layout and precision.
 
-    `fused` kernels are CUDA kernels, most of them Transformer Engine's.
+    `fused` enables fused CUDA kernels, most of which come from Transformer Engine.
     """
     dtype = torch.float32 if precision == "fp32" else torch.bfloat16
     return TransformerConfig(
@@ -136,14 +136,14 @@ def transformer_config(
         bf16=dtype == torch.bfloat16,
         fp8=FORMATS.get(precision),
         fp8_recipe=RECIPES.get(precision, "delayed"),
-        # Every parameter is read from a checkpoint, so nothing is drawn at random first. Switching
-        # initialisation off would also skip the marks by which Megatron tells shards from copies.
-        init_method=_leave,
-        output_layer_init_method=_leave,
-        embedding_init_method=_leave,
-        # Gradients stay sums: a sample's weights already hold its normaliser.
+        # Every parameter is loaded later, so random initialization would be wasted. Turning it off
+        # altogether would also skip the attributes that tell Megatron which tensors are sharded.
+        init_method=_skip_init,
+        output_layer_init_method=_skip_init,
+        embedding_init_method=_skip_init,
+        # Keep gradients as sums, because the token weights are already normalized.
         calculate_per_token_loss=True,
-        # FP8 copies of weights would stay on the device when their model leaves it.
+        # Cached FP8 copies of the weights would stay on the GPU when their model is offloaded.
         disable_parameter_transpose_cache=True,
         # Fused gradient accumulation would need apex.
         gradient_accumulation_fusion=False,
@@ -159,7 +159,7 @@ def transformer_config(
 def load_hf(
     model: GPTModel, spec: ModelSpec, model_dir: Path, parallel: ParallelConfig, world: World
 ) -> None:
-    """Fill this rank's parameters from the safetensors files of `model_dir`, one at a time."""
+    """Load this rank's parameters from the safetensors files in `model_dir`, one at a time."""
     missing = dict(model.named_parameters())
     shards = load_shard(
         spec,
@@ -179,21 +179,21 @@ def load_hf(
 
 
 def stage_layers(spec: ModelSpec, world: World) -> range:
-    """Global numbers of the layers that this pipeline stage holds."""
+    """Return the global indices of the layers on this pipeline stage."""
     per_stage = spec.num_layers // world.groups.pp.size()
     first = world.groups.pp.rank() * per_stage
     return range(first, first + per_stage)
 
 
 def own_experts(spec: ModelSpec, world: World) -> range:
-    """Global numbers of the experts that this rank holds of each layer; none of a dense model."""
-    each = spec.mixture.num_experts // world.groups.ep.size() if spec.mixture else 0
-    first = world.groups.ep.rank() * each
-    return range(first, first + each)
+    """Return the global indices of this rank's experts, which is empty for a dense model."""
+    per_rank = spec.mixture.num_experts // world.groups.ep.size() if spec.mixture else 0
+    first = world.groups.ep.rank() * per_rank
+    return range(first, first + per_rank)
 
 
 def output_weight(model: GPTModel) -> torch.nn.Parameter:
-    """The last stage's `[V / tp, hidden_size]` output projection, tied or not."""
+    """Return the last stage's LM head weight `[V / tp, hidden_size]`, whether or not it is tied."""
     tied = model.share_embeddings_and_output_weights
     weight: torch.nn.Parameter = (
         model.shared_embedding_or_output_weight() if tied else model.output_layer.weight
@@ -201,13 +201,15 @@ def output_weight(model: GPTModel) -> torch.nn.Parameter:
     return weight
 
 
-def _scaled(scale: float, _module: torch.nn.Module, _inputs: Any, embedded: Tensor) -> Tensor:
-    """Embeddings times `scale`, which transformers rounds to their type."""
+def _scale_embeddings(
+    scale: float, _module: torch.nn.Module, _inputs: Any, embedded: Tensor
+) -> Tensor:
+    """Multiply the embeddings by `scale`, rounded to their dtype as in transformers."""
     return embedded * torch.tensor(scale, dtype=embedded.dtype, device=embedded.device)
 
 
-def _leave(weight: Tensor) -> Tensor:
-    """Initialise a weight by leaving it as it is."""
+def _skip_init(weight: Tensor) -> Tensor:
+    """Leave the weight uninitialized."""
     return weight
 
 
@@ -235,7 +237,7 @@ def _shape(spec: ModelSpec) -> dict[str, Any]:
 
 
 def _positions(spec: ModelSpec) -> dict[str, Any]:
-    """Megatron's options, each with one entry a layer, for layers without rotation or with a window."""
+    """Return Megatron's per-layer options for layers without RoPE or with a sliding window."""
     options: dict[str, Any] = {}
     if any(layer.rotary is None for layer in spec.attention):
         options["no_rope_freq"] = [int(layer.rotary is None) for layer in spec.attention]
@@ -255,16 +257,16 @@ def _layout(parallel: ParallelConfig) -> dict[str, Any]:
         "context_parallel_size": parallel.cp,
         "sequence_parallel": parallel.sequence_parallel,
         "variable_seq_lengths": parallel.pp > 1,
-        # Variable lengths are refused with the default dispatcher, even without experts.
+        # The default dispatcher rejects variable sequence lengths, even for a dense model.
         "moe_token_dispatcher_type": "alltoall",
     }
 
 
-def _recompute(what: str, spec: ModelSpec) -> dict[str, Any]:
-    if what == "none":
+def _recompute(mode: str, spec: ModelSpec) -> dict[str, Any]:
+    if mode == "none":
         return {}
-    if what == "selective":
-        # Not Megatron's default, the attention's core: fused kernels keep nothing of it that could be saved.
+    if mode == "selective":
+        # Megatron's default, core attention, would save nothing: fused kernels store no scores.
         modules = ["mlp"] if spec.mixture is None else ["mlp", "moe"]
         return {"recompute_granularity": "selective", "recompute_modules": modules}
     return {
@@ -275,7 +277,7 @@ def _recompute(what: str, spec: ModelSpec) -> dict[str, Any]:
 
 
 def _return_hidden_states(model: GPTModel) -> None:
-    """Swap the output layer for one that holds the same weight and multiplies nothing."""
+    """Replace the output layer with one that holds the same weight but skips the matmul."""
     stock = model.output_layer
     output = OutputWeight(
         stock.input_size,
@@ -287,7 +289,7 @@ def _return_hidden_states(model: GPTModel) -> None:
         tp_group=stock.tp_group,
     )
     if stock.weight is not None:
-        # The same Parameter: it carries Megatron's marks for sharding, tying and gradient norms.
+        # Reuse the Parameter, which has Megatron's attributes for sharding, tying and grad norms.
         del output.weight
         output.weight = stock.weight
     model.output_layer = output

@@ -1,4 +1,4 @@
-"""Root-mean-square norms that Megatron has no module for, on a CPU and a GPU alike."""
+"""RMSNorm variants that Megatron lacks, for both CPUs and GPUs."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -17,21 +17,21 @@ from torch.nn import functional
 
 
 def normalised(x: Tensor, weight: Tensor, config: TransformerConfig) -> Tensor:
-    """`x` over the root mean square of its last dimension, times the weight or one more than it."""
+    """Apply RMSNorm to the last dimension, with `1 + weight` as the scale if zero-centered."""
     if config.layernorm_zero_centered_gamma:
-        # In fp32, since one and a small weight do not go together in bf16.
-        whole = functional.rms_norm(
+        # Use fp32, because adding a small weight to 1 loses too much precision in bf16.
+        normed = functional.rms_norm(
             x.float(), weight.shape, 1 + weight.float(), config.layernorm_epsilon
         )
-        return whole.to(x.dtype)
+        return normed.to(x.dtype)
     return functional.rms_norm(x, weight.shape, weight, config.layernorm_epsilon)
 
 
 class ShardedParameters:
-    """A module whose parameters a checkpoint finds."""
+    """A mixin that describes a module's parameters to Megatron's distributed checkpoints."""
 
     axes: Mapping[str, int] = {}
-    """Parameters that tensor-parallel ranks share, and the dimension in which they are cut."""
+    """The sharded dimension of each tensor-parallel parameter."""
     tp_group: Any
 
     def sharded_state_dict(
@@ -40,7 +40,7 @@ class ShardedParameters:
         sharded_offsets: tuple[tuple[int, int, int], ...] = (),
         metadata: dict[str, Any] | None = None,
     ) -> dict[str, Any]:
-        """The parameters as Megatron's checkpoints want them described."""
+        """Return the parameters as sharded tensors."""
         return make_sharded_tensors_for_checkpoint(  # type: ignore[no-any-return]
             self.state_dict(prefix="", keep_vars=True),  # type: ignore[attr-defined]
             prefix,
@@ -53,15 +53,16 @@ class ShardedParameters:
 
 class _Norm(ShardedParameters, torch.nn.Module):
     def __init__(self, size: int, config: TransformerConfig, group: Any, device: Any) -> None:
-        """A weight of `size` on this rank, one of `group`."""
+        """Create a local weight of `size` elements in the tensor-parallel `group`."""
         super().__init__()
-        self.config, self.tp_group = config, group
+        self.config = config
+        self.tp_group = group
         weight = torch.ones(size, dtype=config.params_dtype, device=device)
         self.weight = torch.nn.Parameter(weight)
 
 
 class OutputNorm(_Norm):
-    """Normalises, as a forward hook, what attention or a feed-forward block adds to the residual."""
+    """A forward hook that normalizes an attention or MLP output before the residual addition."""
 
     def __init__(self, config: TransformerConfig, group: Any, device: Any) -> None:
         super().__init__(config.hidden_size, config, group, device)
@@ -70,14 +71,14 @@ class OutputNorm(_Norm):
     def forward(
         self, block: torch.nn.Module, inputs: Any, outputs: tuple[Tensor, Tensor | None]
     ) -> tuple[Tensor, None]:
-        """The output `[S, B, hidden_size]`, and no bias, which would come too late."""
+        """Normalize the output `[S, B, hidden_size]`. A deferred bias would miss the norm."""
         output, bias = outputs
         assert bias is None
         return normalised(output, self.weight, self.config), None
 
 
 def add_output_norms(model: GPTModel, device: torch.device) -> None:
-    """Give both blocks of every layer of this pipeline stage an `output_norm`."""
+    """Add an `output_norm` to the attention and the MLP of every layer on this pipeline stage."""
     for layer in model.decoder.layers:
         for block in (layer.self_attention, layer.mlp):
             norm = OutputNorm(model.config, layer.tp_group, device)
@@ -86,23 +87,23 @@ def add_output_norms(model: GPTModel, device: torch.device) -> None:
 
 
 class JointNorm(_Norm):
-    """Norm over the channels of all heads at once, of which each tensor-parallel rank has its own."""
+    """An RMSNorm over the channels of all heads, which are sharded over tensor-parallel ranks."""
 
     axes: Mapping[str, int] = {"weight": 0}
 
     def __init__(self, size: int, config: TransformerConfig, group: Any, device: Any) -> None:
-        """`size`: channels of all heads."""
+        """Create the norm for `size` channels, counted over all heads and ranks."""
         super().__init__(size // group.size(), config, group, device)
         self.size = size
         set_tensor_model_parallel_attributes(self.weight, is_parallel=True, dim=0, stride=1)
 
     def forward(self, heads_SBHD: Tensor) -> Tensor:
-        """`[S, B, H, D]` to the same, H being this rank's heads."""
+        """Normalize `[S, B, H, D]`, where H is the number of heads on this rank."""
         x = heads_SBHD.flatten(-2).float()
         squares = reduce_from_tensor_model_parallel_region(
             x.square().sum(-1, keepdim=True), group=self.tp_group
         )
-        # The gradient of the sum comes from every rank's heads, too.
+        # Every rank's heads also contribute to the gradient of the sum.
         mean = copy_to_tensor_model_parallel_region(squares, group=self.tp_group) / self.size
         normed = self.weight * (x * torch.rsqrt(mean + self.config.layernorm_epsilon))
         return normed.to(heads_SBHD.dtype).view_as(heads_SBHD)

@@ -1,4 +1,4 @@
-"""Frequencies of rotary embeddings, and how they scale attention: fp32, in transformers' order."""
+"""RoPE frequencies and attention scales, in fp32 and with transformers' order of operations."""
 
 import math
 
@@ -15,7 +15,7 @@ from megadistill.convert.positions import (
 
 
 def frequencies(rotary: Rotary, longest: int) -> Tensor:
-    """fp32 `[dim / 2]` angles per position, for a run whose longest sequence has `longest` tokens."""
+    """Return the fp32 inverse frequencies `[dim / 2]` for sequences of up to `longest` tokens."""
     wavelengths = rotary.theta ** (torch.arange(0, rotary.dim, 2, dtype=torch.float32) / rotary.dim)
     match rotary.scaling:
         case None:
@@ -33,7 +33,7 @@ def frequencies(rotary: Rotary, longest: int) -> Tensor:
 
 
 def attention_scale(rotary: Rotary) -> float:
-    """What rotated queries and keys are multiplied by."""
+    """Return the factor that multiplies the rotated queries and keys."""
     scaling = rotary.scaling
     if not isinstance(scaling, YarnScaling | LongRopeScaling):
         return 1.0
@@ -54,7 +54,7 @@ def _mscale(factor: float, weight: float) -> float:
 
 
 def _llama3(inv_freq: Tensor, scaling: Llama3Scaling) -> Tensor:
-    """Low frequencies divided by `factor`, middle ones interpolated."""
+    """Apply Llama 3 scaling: divide low frequencies by `factor` and interpolate the middle ones."""
     original = scaling.original_max_position_embeddings
     longest = original / scaling.low_freq_factor
     shortest = original / scaling.high_freq_factor
@@ -69,10 +69,10 @@ def _llama3(inv_freq: Tensor, scaling: Llama3Scaling) -> Tensor:
 
 
 def _yarn(wavelengths: Tensor, rotary: Rotary, scaling: YarnScaling) -> Tensor:
-    """Frequencies that turn rarely within the original context are divided, by a ramp over channels."""
+    """Apply YaRN scaling: divide low frequencies by `factor`, with a linear ramp over channels."""
 
     def channel(turns: float) -> float:
-        """Where a frequency makes so many turns within the original context."""
+        """Return the channel that completes `turns` rotations within the original context."""
         context = scaling.original_max_position_embeddings
         return rotary.dim * math.log(context / (turns * 2 * math.pi)) / (2 * math.log(rotary.theta))
 
@@ -80,5 +80,5 @@ def _yarn(wavelengths: Tensor, rotary: Rotary, scaling: YarnScaling) -> Tensor:
     last = min(math.ceil(channel(scaling.beta_slow)), rotary.dim - 1)
     channels = torch.arange(rotary.dim // 2, dtype=torch.float32)
     ramp = ((channels - first) / (last - first or 0.001)).clamp(0, 1)
-    kept = 1 - ramp
-    return 1.0 / (scaling.factor * wavelengths) * (1 - kept) + 1.0 / wavelengths * kept
+    unscaled = 1 - ramp
+    return 1.0 / (scaling.factor * wavelengths) * (1 - unscaled) + 1.0 / wavelengths * unscaled

@@ -1,6 +1,6 @@
-"""Which experts take a token: counted on the way, and taken over from a record where there is one.
+"""MoE routing: counting the tokens that each expert gets, and replaying recorded routing.
 
-Shape legend: T tokens of a rank, L layers, E experts, K of them that take a token.
+Shape legend: T tokens of a rank, L layers, E experts, K experts per token.
 """
 
 import math
@@ -18,19 +18,19 @@ ChooseTopK = Callable[[Tensor, int], tuple[Tensor, Tensor]]
 
 
 class Choice:
-    """Stands between a router and its choice of experts, where Megatron has its `RouterReplay`.
+    """A hook on a router's top-K selection, used in place of Megatron's `RouterReplay`.
 
-    That one knows one micro-batch at a time; a pipeline stage has several on their way.
+    `RouterReplay` tracks one micro-batch at a time, but a pipeline stage has several in flight.
     """
 
     def __init__(self, num_experts: int, device: torch.device) -> None:
         self.tokens_E = torch.zeros(num_experts, dtype=torch.int64, device=device)
-        """That each expert got in training; what recomputation sends again counts once."""
+        """The number of training tokens per expert. Recomputed tokens count once."""
         self._recorded: deque[Tensor | None] = deque()
         self._recorded_again: deque[Tensor | None] = deque()
 
     def expect(self, recorded_TK: Tensor | None, *, recomputes: bool) -> None:
-        """Experts for the next micro-batch that enters the layer, -1 where the router chooses."""
+        """Queue the recorded experts for the next micro-batch. At -1, the router decides."""
         self._recorded.append(recorded_TK)
         if recomputes:
             self._recorded_again.append(recorded_TK)
@@ -43,11 +43,11 @@ class Choice:
         group_top_k: int | None,
         choose: ChooseTopK,
     ) -> tuple[Tensor, Tensor]:
-        """Scores and numbers of each token's experts, `[T, K]` each; Megatron's router calls it."""
+        """Return the scores and indices `[T, K]` of each token's experts, for Megatron's router."""
         scores_TK, experts_TK = choose(scores_TE, top_k)
-        # Recomputation is what has gradients; the pass before it has none.
-        is_again = torch.is_grad_enabled() and self._recorded_again
-        recorded_TK = (self._recorded_again if is_again else self._recorded).popleft()
+        # With activation checkpointing, only the recomputation has gradients enabled.
+        is_recomputation = torch.is_grad_enabled() and self._recorded_again
+        recorded_TK = (self._recorded_again if is_recomputation else self._recorded).popleft()
         if recorded_TK is not None:
             experts_TK = torch.where(recorded_TK < 0, experts_TK, recorded_TK)
             scores_TK = scores_TE.gather(1, experts_TK)
@@ -58,7 +58,7 @@ class Choice:
 
 
 def observe_routers(model: GPTModel, device: torch.device) -> dict[int, Choice]:
-    """Put a `Choice` into every router of this pipeline stage; by the layer's number in the model."""
+    """Install a `Choice` in every router on this stage, and return them by global layer index."""
     choices = {}
     for layer in model.decoder.layers:
         choice = Choice(layer.mlp.router.num_experts, device)
@@ -69,7 +69,7 @@ def observe_routers(model: GPTModel, device: torch.device) -> dict[int, Choice]:
 def replay_routing(
     model: torch.nn.Module, routing_TLK: Tensor | None, tp: dist.ProcessGroup
 ) -> None:
-    """Tell the routers of a model that has `Choice`s what is recorded of the next micro-batch."""
+    """Pass the next micro-batch's recorded routing to every router that has a `Choice`."""
     decoder = get_attr_wrapped_model(model, "decoder")
     if decoder.config.num_moe_experts is None:
         return
@@ -78,18 +78,18 @@ def replay_routing(
     recomputes = decoder.config.recompute_granularity is not None and torch.is_grad_enabled()
     for layer in decoder.layers:
         if (choice := layer.mlp.router.router_replay) is not None:
-            own_TK = None if routing_TLK is None else routing_TLK[:, layer.layer_number - 1]
-            choice.expect(own_TK, recomputes=recomputes)
+            recorded_TK = None if routing_TLK is None else routing_TLK[:, layer.layer_number - 1]
+            choice.expect(recorded_TK, recomputes=recomputes)
 
 
 def expert_load(choices: Mapping[int, Choice], num_layers: int) -> dict[str, float]:
-    """How evenly all ranks' tokens were shared out, for the step's metrics. Collective.
+    """Compute the step's expert load balance metrics over all ranks. Collective.
 
-    `experts/busiest`: the most tokens of an expert over the mean, in the layer where that is largest.
-    `experts/entropy`: of the shares, over that of equal ones; the mean of all layers.
+    - `experts/busiest`: the largest ratio of an expert's tokens to the mean, in any layer.
+    - `experts/entropy`: the load's entropy over that of a uniform load, averaged over layers.
     """
-    (some, *_) = choices.values()
-    tokens_LE = some.tokens_E.new_zeros(num_layers, len(some.tokens_E))
+    (any_choice, *_) = choices.values()
+    tokens_LE = any_choice.tokens_E.new_zeros(num_layers, len(any_choice.tokens_E))
     for layer, choice in choices.items():
         tokens_LE[layer] = choice.tokens_E
     dist.all_reduce(tokens_LE)

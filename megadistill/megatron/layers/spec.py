@@ -1,7 +1,7 @@
-"""The layer specification: plain torch modules, or Transformer Engine's, which need a GPU.
+"""The Megatron layer spec, with plain PyTorch modules or, on GPUs, Transformer Engine's.
 
-Both have Transformer Engine's parameter names (a linear layer owns the norm before it), so that
-one conversion table and one set of checkpoint keys serve both.
+Both use Transformer Engine's parameter names, in which a linear layer owns the norm before it. One
+conversion table and one set of checkpoint keys therefore serve both.
 """
 
 from collections.abc import Mapping
@@ -33,15 +33,15 @@ from megadistill.megatron.layers.norms import ShardedParameters, normalised
 from megadistill.megatron.layers.self_attention import SelfAttention
 
 HOPPER = (9, 0)
-"""The first compute capability on which cuDNN attends over packed sequences."""
+"""The lowest compute capability on which cuDNN attention supports packed sequences."""
 MAX_FUSED_HEAD_DIM = 256
 
 
 class RMSNorm(torch.nn.RMSNorm):
-    """Root-mean-square norm that may run on a sequence-parallel shard.
+    """An RMSNorm that supports sequence parallelism.
 
-    Megatron's torch norm refuses sequence parallelism; all that it takes is the mark by which
-    Megatron finds the gradients to sum over the tensor-parallel group.
+    Megatron's PyTorch norm rejects sequence parallelism, although all it needs is the attribute
+    that makes Megatron sum the weight's gradient over the tensor-parallel group.
     """
 
     def __init__(
@@ -53,14 +53,14 @@ class RMSNorm(torch.nn.RMSNorm):
         self.weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
 
     def forward(self, x: Tensor) -> Tensor:
-        """`x` normalised along its last dimension."""
+        """Normalize `x` along its last dimension."""
         return normalised(x, self.weight, self.config)
 
 
 class RMSNormColumnParallelLinear(ShardedParameters, ColumnParallelLinear):  # type: ignore[misc]
-    """Norm and column-parallel linear in one module: twin of TELayerNormColumnParallelLinear."""
+    """A norm and a linear layer: the PyTorch twin of `TELayerNormColumnParallelLinear`."""
 
-    axes: Mapping[str, int] = {"weight": 0, "bias": 0}  # the norm is the same on every rank
+    axes: Mapping[str, int] = {"weight": 0, "bias": 0}  # The norm's weight is replicated.
 
     def __init__(
         self, input_size: int, output_size: int, *, config: TransformerConfig, **linear: Any
@@ -73,10 +73,11 @@ class RMSNormColumnParallelLinear(ShardedParameters, ColumnParallelLinear):  # t
         self.layer_norm_weight.sequence_parallel = config.sequence_parallel  # type: ignore[attr-defined]
 
     def forward(self, x: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor | None]:
-        """Output and, if it is not added yet, the bias; arguments as in the parent.
+        """Normalize `x` and apply the linear layer; return the output and any deferred bias.
 
-        The norm sees plain rows: a batch dimension of one may have any stride, and with an unusual
-        one torch multiplies token by token where the weight is frozen, slower and rounded otherwise.
+        The input is flattened to 2D first, because a batch dimension of size one can have any
+        stride. With an unusual stride and a frozen weight, PyTorch multiplies token by token, which
+        is slower and rounds differently.
         """
         rows = x.reshape(-1, x.size(-1))
         normed = normalised(rows, self.layer_norm_weight, self.config)
@@ -89,7 +90,7 @@ class RMSNormColumnParallelLinear(ShardedParameters, ColumnParallelLinear):  # t
 def block_spec(
     spec: ModelSpec, config: TransformerConfig, *, transformer_engine: bool
 ) -> TransformerBlockSubmodules | ModuleSpec:
-    """What a decoder is made of: all layers of this stage and the final norm."""
+    """Return the spec of this stage's decoder: its layers and the final norm."""
     if transformer_engine:
         layer = get_gpt_layer_with_transformer_engine_spec(
             num_experts=config.num_moe_experts,
@@ -138,7 +139,7 @@ def _torch_layer(config: TransformerConfig) -> ModuleSpec:
         k_layernorm=head_norm,
     )
     dense = MLPSubmodules(linear_fc1=RMSNormColumnParallelLinear, linear_fc2=RowParallelLinear)
-    has_experts = config.num_moe_experts is not None  # then router and experts share one norm
+    has_experts = config.num_moe_experts is not None  # Router and experts then share one norm.
     return ModuleSpec(
         module=TransformerLayer,
         submodules=TransformerLayerSubmodules(
