@@ -1,9 +1,10 @@
-"""Resolves names in configurations: a path, `cache:NAME`, `packaged:NAME`, or `org/name` of the hub.
+"""Resolve the names of models and data in configs to local paths.
 
-What is of the hub lies in the Hugging Face cache ($HF_HOME), at a revision, which `org/name@REVISION` pins.
+A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hub repository
+`org/name`. Hub repositories are stored in the Hugging Face cache ($HF_HOME), and
+`org/name@REVISION` pins a revision.
 """
 
-import fcntl
 import hashlib
 import importlib.util
 import json
@@ -12,42 +13,48 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
 from megadistill import __version__
 from megadistill.config import cache_dir, resolve_path
+from megadistill.support.locks import held_lock
 
 Kind = Literal["model", "dataset", "data", "template"]
 PACKAGED = "packaged:"
 PACKAGE = "package:"
-"""`package:NAME/PATH`: a file that an installed Python package has."""
+"""The prefix of `package:NAME/PATH`, a file inside an installed Python package."""
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
-"""What the `peft` library's directories have."""
+"""The files of a PEFT adapter directory."""
 LFS_POINTER = b"version https://git-lfs"
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")
-_OF_HUB: Mapping[Kind, list[str] | None] = {
+_HUB_PATTERNS: Mapping[Kind, list[str] | None] = {
     "model": [
-        *("*.json", "*.safetensors", "*.txt", "*.model", "*.jinja"),
-        *("README.md", "LICEN[CS]E*", "NOTICE*"),
+        "*.json",
+        "*.safetensors",
+        "*.txt",
+        "*.model",
+        "*.jinja",
+        "README.md",
+        "LICEN[CS]E*",
+        "NOTICE*",
     ],
     "dataset": None,
 }
-"""Kinds that the hub has -> patterns of the files that are downloaded; None: all of them."""
+"""The files to download for each kind of Hub repository. None means all of them."""
 
 
 class NotCachedError(ValueError):
-    """Files of the Hub that are not in the cache and were not downloaded."""
+    """Hub files that are not in the cache and were not downloaded."""
 
     def __init__(self, message: str, reason: str = "") -> None:
         super().__init__(message)
         self.reason = reason
-        """Why the download failed, as a clause to append to a message; empty if none was tried."""
+        """Why the download failed, as a clause to append to a message. Empty if none was tried."""
 
 
 def check_content(file: Path, what: str) -> None:
-    """Raise `ValueError` for a file that stands for another, which Git LFS has not brought."""
+    """Raise `ValueError` if a file is a Git LFS pointer instead of the real content, `what`."""
     with file.open("rb") as stream:
         if stream.read(len(LFS_POINTER)) == LFS_POINTER:
             raise ValueError(
@@ -56,8 +63,11 @@ def check_content(file: Path, what: str) -> None:
 
 
 def read_text(file: Path, what: str) -> str:
-    """The text of a model's file, as the libraries read it. Raises `ValueError` for one that they refuse
-    or misread: a pointer of Git LFS, another encoding, a byte order mark."""
+    """Read a text file of a model.
+
+    Raises `ValueError` for files that the Hugging Face libraries reject or misread: a Git LFS
+    pointer, an encoding other than UTF-8, or a byte order mark.
+    """
     check_content(file, what)
     try:
         text = file.read_text(encoding="utf-8")
@@ -65,58 +75,59 @@ def read_text(file: Path, what: str) -> str:
         raise ValueError(f"{file}: not UTF-8: {error}; download it again") from None
     if text.startswith("\ufeff"):
         raise ValueError(
-            f"{file}: begins with a byte order mark, expected {what}; save it as UTF-8 without one"
+            f"{file}: starts with a byte order mark, expected {what}; save it as UTF-8 without one"
         )
     return text
 
 
 def read_settings(file: Path) -> dict[str, Any]:
-    """What a JSON file of a model holds; nothing where there is none. Raises `ValueError`."""
+    """Read a model's JSON file, or return {} if it is missing. Raises `ValueError` if invalid."""
     if not file.is_file():
         return {}
     text = read_text(file, "JSON")
     try:
-        found: Any = json.loads(text)
+        settings: Any = json.loads(text)
     except ValueError as error:
         raise ValueError(f"{file}: not valid JSON: {error}; download it again") from None
-    if not isinstance(found, dict):
-        raise ValueError(f"{file}: found {str(found)[:40]!r}, expected a JSON object of settings")
-    return found
+    if not isinstance(settings, dict):
+        excerpt = str(settings)[:40]
+        raise ValueError(f"{file}: found {excerpt!r}, expected a JSON object of settings")
+    return settings
 
 
 def in_package(name: str) -> Path | None:
-    """`PACKAGE/PATH`, where it lies; None when the package is not installed."""
+    """Return the location of `PACKAGE/PATH`, or None if the package is not installed."""
     package, _, rest = name.partition("/")
-    found = importlib.util.find_spec(package)
-    if found is None or not found.submodule_search_locations:
+    spec = importlib.util.find_spec(package)
+    if spec is None or not spec.submodule_search_locations:
         return None
-    return Path(found.submodule_search_locations[0]) / rest
+    return Path(spec.submodule_search_locations[0]) / rest
 
 
 _PACKAGED: Mapping[Kind, str] = {
     "data": "megadistill/data/sets/{}.jsonl",
     "template": "megadistill/inference/templates/{}.txt",
 }
-"""Kinds that come with this package -> where `packaged:NAME` lies."""
+"""The location of `packaged:NAME` for each kind of file that ships with megadistill."""
 
 
-def _known(kind: Kind) -> str:
-    """The names of what comes with this package."""
-    place = Path(__file__).parents[1] / _PACKAGED[kind]
-    return ", ".join(sorted(file.stem for file in place.parent.glob(f"*{place.suffix}")))
+def _packaged_names(kind: Kind) -> str:
+    """List the valid names of `packaged:NAME`, for an error message."""
+    pattern = Path(__file__).parents[1] / _PACKAGED[kind]
+    return ", ".join(sorted(file.stem for file in pattern.parent.glob(f"*{pattern.suffix}")))
 
 
 def local(kind: Kind, name: str) -> Path | None:
-    """The file or directory of this machine that is named; None for what only the hub may have."""
+    """Return the local file or directory that `name` refers to, or None if there is none."""
     if name.startswith(PACKAGED) and kind in _PACKAGED:
-        found = in_package(_PACKAGED[kind].format(name.removeprefix(PACKAGED)))
+        path = in_package(_PACKAGED[kind].format(name.removeprefix(PACKAGED)))
     elif name.startswith(PACKAGE):
-        found = in_package(name.removeprefix(PACKAGE))
+        path = in_package(name.removeprefix(PACKAGE))
     else:
-        found = Path(resolve_path(name))
-    if found is None or not (found.is_dir() if kind in _OF_HUB else found.exists()):
+        path = Path(resolve_path(name))
+    if path is None or not (path.is_dir() if kind in _HUB_PATTERNS else path.exists()):
         return None
-    return found
+    return path
 
 
 def resolve(
@@ -128,19 +139,19 @@ def resolve(
     files: list[str] | None = None,
     download: bool = True,
 ) -> Path:
-    """Where that lies which `name`, the value of the setting `key`, means; errors as in `locate`.
+    """Return the local path of `name`, the value of the config key `key`. See `locate`.
 
-    An adapter of the `peft` library means the model that it makes of its base, which is merged into the
-    cache when it is first asked for.
+    A PEFT adapter resolves to its base model with the adapter merged in. The merged model is
+    written to the cache on first use.
     """
-    found = locate(kind, name, key=key, revision=revision, files=files, download=download)
-    if kind != "model" or not (found / ADAPTER_CONFIG).is_file():
-        return found
-    return _merged_adapter(found, download=download)
+    path = locate(kind, name, key=key, revision=revision, files=files, download=download)
+    if kind != "model" or not (path / ADAPTER_CONFIG).is_file():
+        return path
+    return _merged_adapter(path, download=download)
 
 
 def base_of_adapter(directory: Path, *, download: bool = True) -> Path:
-    """The model that an adapter's directory names as its base. Raises `ValueError`."""
+    """Return the directory of an adapter's base model. Raises `ValueError`."""
     file = directory / ADAPTER_CONFIG
     settings = read_settings(file)
     name = settings.get("base_model_name_or_path")
@@ -151,47 +162,49 @@ def base_of_adapter(directory: Path, *, download: bool = True) -> Path:
 
 
 def _merged_adapter(directory: Path, *, download: bool) -> Path:
-    """The model in the cache, by the names, sizes and times of the files that it is made of."""
+    """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
     base = base_of_adapter(directory, download=download)
     files = [file for folder in (directory, base) for file in sorted(folder.glob("*.*"))]
-    marks = [(str(f.resolve()), f.stat().st_size, f.stat().st_mtime_ns) for f in files]
-    digest = hashlib.sha256(repr([__version__, marks]).encode()).hexdigest()[:16]
+    file_stats = [(str(f.resolve()), f.stat().st_size, f.stat().st_mtime_ns) for f in files]
+    digest = hashlib.sha256(repr([__version__, file_stats]).encode()).hexdigest()[:16]
     model = cache_dir() / "merged" / f"{directory.name}-{digest}"
     if model.is_dir():
         return model
     model.parent.mkdir(parents=True, exist_ok=True)
-    # All nodes of a job ask at once: the others wait for the first, whose files they would take for torn.
-    with model.with_name(f"{model.name}.lock").open("w") as lock:
-        with suppress(OSError):  # a file system without locks
-            fcntl.flock(lock, fcntl.LOCK_EX)
+    # All nodes of a job get here at once. The others must wait for the first, or they would treat
+    # its partly written files as the leftovers of a crash.
+    with held_lock(model.with_name(f"{model.name}.lock"), best_effort=True):
         if not model.is_dir():
-            # By a process of its own: who asks where a model lies need not load torch.
+            # Merge in a subprocess, so that the caller does not have to import torch.
             command = [sys.executable, "-m", "megadistill", "convert", "adapter"]
-            done = subprocess.run(
+            result = subprocess.run(
                 [*command, directory, model], capture_output=True, text=True, check=False
             )
-            if done.returncode and not model.is_dir():  # else another process was first
-                raise ValueError(done.stderr.strip().removeprefix("megadistill: "))
+            if result.returncode and not model.is_dir():  # another process may have made it
+                raise ValueError(result.stderr.strip().removeprefix("megadistill: "))
     return model
 
 
-def _patient_bar() -> type[Any]:
-    """The hub's, which its settings can turn off, shown only where there is something to wait for."""
+def _delayed_progress_bar() -> type[Any]:
+    """Return a subclass of the Hub's progress bar that appears only after one second.
+
+    The Hub's own settings can still turn it off.
+    """
     from huggingface_hub.utils.tqdm import tqdm  # noqa: PLC0415 - as in `_snapshot`
 
-    class PatientBar(tqdm):
-        def __init__(self, *words: Any, **settings: Any) -> None:
-            super().__init__(*words, **{"delay": 1.0, **settings})  # type: ignore[no-untyped-call]
+    class DelayedBar(tqdm):
+        def __init__(self, *args: Any, **kwargs: Any) -> None:
+            super().__init__(*args, **{"delay": 1.0, **kwargs})  # type: ignore[no-untyped-call]
 
-        def display(self, *words: Any, **settings: Any) -> None:
-            if time.time() > self.start_t + self.delay:  # a new description shows it, too
-                super().display(*words, **settings)
+        def display(self, *args: Any, **kwargs: Any) -> None:
+            if time.time() > self.start_t + self.delay:  # set_description ignores the delay
+                super().display(*args, **kwargs)
 
-    return PatientBar
+    return DelayedBar
 
 
 def split_hub_name(name: str) -> tuple[str, str | None]:
-    """`org/name@REVISION` as its repository and its revision."""
+    """Split `org/name@REVISION` into the repository and the revision, if any."""
     repository, _, revision = name.partition("@")
     return repository, revision or None
 
@@ -205,29 +218,30 @@ def locate(
     files: list[str] | None = None,
     download: bool = True,
 ) -> Path:
-    """Where the files lie that `name`, the value of the setting `key`, names.
+    """Return the local path of `name`, the value of the config key `key`, downloading if needed.
 
-    `revision` and `files` (patterns) say what of the hub's repository is meant. With
-    `HF_HUB_OFFLINE=1`, or without `download`, only the cache is asked. Raises `ValueError` saying what
-    was found and what to do.
+    `revision` and the patterns in `files` select what to take from a Hub repository. With
+    `HF_HUB_OFFLINE=1` or `download=False`, only the cache is searched. Raises `ValueError` with a
+    message that says what to do.
     """
     where = f"{key or kind}: found {name!r}"
     if not name:
         raise ValueError(f"{where}, expected a path or a name")
-    if (found := local(kind, name)) is not None:
+    if (local_path := local(kind, name)) is not None:
         if revision is not None:
             raise ValueError(f"{where}, a directory, and revision {revision!r}, expected none")
-        return found
+        return local_path
     if name.startswith(PACKAGED) and kind in _PACKAGED:
-        raise ValueError(f"{where}, expected packaged:NAME with one of {_known(kind)}")
+        names = _packaged_names(kind)
+        raise ValueError(f"{where}, expected packaged:NAME with one of {names}")
     path = Path(resolve_path(name))
     if path.is_file():
         raise ValueError(f"{where}, a file, expected a directory")
     repository, pinned = split_hub_name(name)
     revision = revision or pinned
-    if kind not in _OF_HUB or not HUB_NAME.fullmatch(repository):
-        meant = "" if path == Path(name) else f" ({path})"
-        raise ValueError(f"{where}{meant}, which does not exist")
+    if kind not in _HUB_PATTERNS or not HUB_NAME.fullmatch(repository):
+        expanded = "" if path == Path(name) else f" ({path})"
+        raise ValueError(f"{where}{expanded}, which does not exist")
     return _snapshot(kind, repository, revision, files, download=download, where=where)
 
 
@@ -240,7 +254,7 @@ def _snapshot(
     download: bool,
     where: str,
 ) -> Path:
-    """Return the repository's directory in the Hugging Face cache. `where` starts every error message."""
+    """Return the repository's directory in the Hugging Face cache. Errors start with `where`."""
     from huggingface_hub import snapshot_download  # noqa: PLC0415 - slow, rarely needed
     from huggingface_hub.errors import (  # noqa: PLC0415
         GatedRepoError,
@@ -255,37 +269,37 @@ def _snapshot(
                 repository,
                 repo_type="dataset" if kind == "dataset" else "model",
                 revision=revision,
-                allow_patterns=files or _OF_HUB[kind],
+                allow_patterns=files or _HUB_PATTERNS[kind],
                 local_files_only=not download,
-                tqdm_class=_patient_bar(),
+                tqdm_class=_delayed_progress_bar(),
             )
         )
     except GatedRepoError:
         raise ValueError(
-            f"{where}, which is gated; accept its terms on https://huggingface.co, then "
-            "`hf auth login`, then again"
+            f"{where}, which is gated. Accept its terms on https://huggingface.co, run "
+            "`hf auth login`, and try again."
         ) from None
     except RevisionNotFoundError:
         raise ValueError(f"{where}, which has no revision {revision!r} on the Hub") from None
     except RepositoryNotFoundError:
         raise ValueError(
-            f"{where}, which is neither a directory nor a {kind} on the Hub. Check the name, or run "
-            "`hf auth login` if the repository is private"
+            f"{where}, which is neither a directory nor a {kind} on the Hub. Check the name, or "
+            "run `hf auth login` if the repository is private."
         ) from None
     except (OSError, HfHubHTTPError) as error:  # LocalEntryNotFoundError is an OSError
         command = "hf download --repo-type dataset" if kind == "dataset" else "hf download"
         command += f" {repository} --revision {revision}" if revision else f" {repository}"
         cause = _download_failure(error)
-        reason = f", and not downloadable here ({cause})" if download else ""
+        reason = f", and could not be downloaded ({cause})" if download else ""
         raise NotCachedError(
             f"{where}, which is neither a directory nor in the Hugging Face cache{reason}; run "
-            f"`{command}` where there is a network, and share its HF_HOME",
+            f"`{command}` on a machine with network access that shares this HF_HOME",
             reason,
         ) from error
 
 
 def _download_failure(error: BaseException) -> str:
-    """Name what went wrong. The Hub client reports most failures as a missing cache entry."""
+    """Describe the root cause. The Hub client reports most failures as a missing cache entry."""
     while error.__cause__ is not None and not hasattr(error, "response"):
         error = error.__cause__
     if (response := getattr(error, "response", None)) is not None:

@@ -80,7 +80,7 @@ def test_a_model_has_no_more_probable_ids_than_ids(models: Path) -> None:
         for asked in (size, size + 1):
             settings = {part: {"kind": kind, "size": asked}}
             tree = tree_on(models, algorithm={"kind": "mopd", "branches": branches} | settings)
-            expected = f"algorithm.{part}.size: found {size + 1}, expected at most {size}, the ids"
+            expected = f"algorithm.{part}.size: found {size + 1}, expected at most {size},"
             assert [line.startswith(expected) for line in problems(tree)] == [True] * (asked > size)
 
 
@@ -185,16 +185,16 @@ POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1\n"
     [
         ("model.safetensors", None, "only safetensors weights are read"),
         ("model.safetensors", POINTER, "found a Git LFS pointer, expected weights"),
-        ("model.safetensors", "cut", "found no whole safetensors file"),
-        ("tokenizer.json", None, "found no tokenizer.json, expected the files of a tokenizer"),
+        ("model.safetensors", "cut", "not a complete safetensors file"),
+        ("tokenizer.json", None, "found no tokenizer.json"),
         ("tokenizer.json", POINTER, "found a Git LFS pointer, expected JSON"),
         ("tokenizer.json", '{"model": {', "tokenizer.json: not valid JSON: .*; download it again"),
-        ("tokenizer.json", "{}", "tokenizer.json: found no vocabulary, expected tokens with ids"),
+        ("tokenizer.json", "{}", "tokenizer.json: found no vocabulary"),
         ("tokenizer.json", "[1]", r"tokenizer.json: found '\[1\]', expected a JSON object"),
         ("chat_template.jinja", None, "has no chat template"),
         ("chat_template.jinja", " \n", "has no chat template"),
-        ("chat_template.jinja", "{% for m in %}", "its chat template is none: Expected an expr"),
-        ("tokenizer_config.json", None, "found no eos_token_id in config.json or generation_c"),
+        ("chat_template.jinja", "{% for m in %}", "chat template .*Expected an expr"),
+        ("tokenizer_config.json", None, "no eos_token_id"),
         ("config.json", "[]", r"config.json: found '\[\]', expected a JSON object of settings"),
         ("config.json", None, "no such file, expected a Hugging Face model directory"),
     ],
@@ -228,16 +228,14 @@ def test_chat_templates_of_older_and_of_training_files_are_templates(models: Pat
         json.dumps({"chat_template": named, "eos_token": "<|end|>"})
     )
     (line,) = problems(tree_on(models))
-    assert "its chat template is none" in line
+    assert "chat template is not valid" in line
 
 
 def test_tokenizers_are_compared_before_anything_is_loaded(models: Path) -> None:
     make_tokenizer(["a b"]).save_pretrained(models / "general")
     (line,) = problems(tree_on(models))
-    assert line == (
-        "teachers.general.path: 1 tokens have another id than in the student's tokenizer "
-        "(0 allowed), e.g. 'c' (7, unknown)"
-    )
+    assert line.startswith("teachers.general.path: 1 tokens ")
+    assert "'c' (7, unknown)" in line
     make_tokenizer(["a c b d"]).save_pretrained(models / "general")
     assert problems(tree_on(models)) == []
     write_model_config(models / "general", vocab_size=8)
@@ -296,7 +294,8 @@ def test_parallel_sizes_must_divide_the_model(models: Path) -> None:
 
 def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
     tree = tree_on(models, parallel={"dp": 2, "ep": 2})
-    assert problems(tree) == ["parallel.ep: found 2, expected 1: no model here has experts"]
+    (line,) = problems(tree)
+    assert line.startswith("parallel.ep: found 2, expected 1")
     write_model_config(
         models / "general",
         model_type="qwen3_moe",
@@ -324,19 +323,14 @@ def test_feed_forward_units_must_be_divisible(models: Path) -> None:
 def test_prompts_and_responses_must_fit_the_models(models: Path) -> None:
     write_model_config(models / "general", max_position_embeddings=79)
     (line,) = problems(tree_on(models))  # 64 prompt tokens and 16 of response
-    assert line.startswith(
-        "teachers.general: its context is 79 tokens, expected at least 80 (data.max_prompt_tokens + rollout.max_tokens)"
-    )
+    assert re.match(r"teachers\.general: \D*79\D*80 .*rollout\.max_tokens", line)
     write_model_config(models / "general", max_position_embeddings=80)
     assert not problems(tree_on(models))
 
 
 def test_prompts_and_responses_must_fit_the_engines(models: Path) -> None:
     (line,) = problems(tree_on(models, rollout={"max_tokens": 16, "max_model_len": 79}))
-    assert (
-        line
-        == "rollout.max_model_len: found 79, expected at least 80 (data.max_prompt_tokens + rollout.max_tokens)"
-    )
+    assert re.match(r"rollout\.max_model_len: \D*79\D*80 .*rollout\.max_tokens", line)
     assert not problems(tree_on(models, rollout={"max_tokens": 16, "max_model_len": 80}))
 
 
@@ -376,7 +370,7 @@ def test_disk_space_must_be_free_for_the_checkpoints_of_this_model(
     assert not problems(tree)
     free_space(monkeypatch, needed - 1)
     (line,) = problems(tree)
-    assert line.startswith(f"runs_dir: 0.0 GiB are free at {models}, expected 0.0 for")
+    assert line.startswith(f"runs_dir: 0.0 GiB are free at {models},")
 
 
 def test_what_a_run_has_on_disk_already_is_not_asked_for_again(

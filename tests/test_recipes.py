@@ -1,4 +1,4 @@
-"""Recipes are copied with what they need, and job scripts find their environment where they were copied to."""
+"""Recipes are copied with the files they need, and copied job scripts find their environment."""
 
 import os
 import subprocess
@@ -25,7 +25,7 @@ def test_every_recipe_says_what_it_is() -> None:
     assert {"configs/embedded/raft.yaml", "configs/clusters/_generic.yaml", "slurm/raft.sh"} <= {
         *found
     }
-    assert all(len(sentence) > 10 for sentence in found.values())
+    assert all(found.values())
 
 
 def test_the_list_shows_whole_names(capsys: pytest.CaptureFixture[str]) -> None:
@@ -73,7 +73,7 @@ def test_an_edited_file_is_not_overwritten(tmp_path: Path) -> None:
     recipes.copy("mopd/medical", tmp_path)
     edited = tmp_path / "configs/camopd/medical.yaml"
     edited.write_text("name: mine\n")
-    with pytest.raises(ValueError, match=r"camopd/medical\.yaml: found a file that differs"):
+    with pytest.raises(ValueError, match=r"camopd/medical\.yaml: .*differs"):
         recipes.copy("mopd/medical", tmp_path)
     assert edited.read_text() == "name: mine\n"
 
@@ -157,7 +157,8 @@ def test_a_job_script_without_an_environment_says_what_to_do(tmp_path: Path) -> 
     recipes.copy("slurm/raft", tmp_path)
     found = chosen(tmp_path, {"PATH": "/usr/bin:/bin"})
     assert found.returncode == 2
-    assert f"found no {tmp_path}/.venv/bin/python and no megadistill on the PATH" in found.stderr
+    assert f"{tmp_path}/.venv/bin/python" in found.stderr
+    assert "MEGADISTILL_PYTHON" in found.stderr
 
 
 def test_jobs_that_share_a_log_go_on_with_their_own_configurations(tmp_path: Path) -> None:
@@ -166,7 +167,8 @@ def test_jobs_that_share_a_log_go_on_with_their_own_configurations(tmp_path: Pat
     log.touch()
     make_command(tmp_path, "scontrol", f'echo "   StdOut={log}"')
     make_command(tmp_path, "python", 'echo "${@: -1}"')
-    shell = f"source {ROOT}/slurm/env.sh; python=python config=$1 overrides=(); keep_config; cat $config"
+    shell = f"source {ROOT}/slurm/env.sh; python=python config=$1 overrides=()"
+    shell += "; keep_config; cat $config"
 
     def kept(job: str, config: str, restarts: str) -> str:
         environment = {

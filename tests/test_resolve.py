@@ -26,7 +26,7 @@ def cached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_name_may_pin_a_revision(cached: Path) -> None:
     assert resolve("model", "org/name") == cached / FIRST
     assert resolve("model", f"org/name@{SECOND}") == cached / SECOND
-    with pytest.raises(ValueError, match="run `hf download org/name --revision v1` where"):
+    with pytest.raises(ValueError, match="run `hf download org/name --revision v1`"):
         resolve("model", "org/name@v1")
 
 

@@ -1,1 +1,1 @@
-"""What a run will need, before it is started, and a first configuration of one."""
+"""Estimate a run's memory and time before it starts, and generate a first config."""

@@ -1,4 +1,4 @@
-"""What GPUs, their links and this machine's cores can do: the constants that every estimate stands on."""
+"""The hardware constants behind every estimate: GPU specifications and measured CPU rates."""
 
 import os
 import time
@@ -17,49 +17,50 @@ HardwareName = Literal["h100", "h200", "cpu"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Hardware:
-    """A GPU, or a core of a CPU, and what connects it. Rates are bytes or operations a second."""
+    """A GPU or one CPU core, and its links. Rates are in bytes or FLOPs per second."""
 
     name: HardwareName
     memory: float
-    """Bytes of a GPU; of a CPU those of the whole machine."""
+    """Bytes per GPU or, for a CPU, of the whole machine."""
     flops: float
-    """Of dense products."""
+    """The dense matmul rate."""
     pass_share: float
-    """Of `flops`, what a whole pass through a model gets."""
+    """The fraction of `flops` that a full pass through a model achieves."""
     bandwidth: float
-    """Of its memory."""
+    """The memory bandwidth."""
     decode_share: float
-    """Of `bandwidth`, what decoding gets."""
+    """The fraction of `bandwidth` that decoding achieves."""
     decode_s: float
-    """Seconds of a decoding step beside that: scheduling, sampling, small kernels."""
+    """The fixed seconds per decoding step: scheduling, sampling and small kernels."""
     reduce_s: float
-    """Seconds of a small all-reduce between the GPUs of a node."""
+    """The latency of a small all-reduce within a node, in seconds."""
     node_link: float
-    """To another GPU of the node, one way."""
+    """The one-way bandwidth to another GPU in the same node."""
     network: float
-    """To another node, one way."""
+    """The one-way bandwidth to another node."""
     storage: float
-    """Of the shared file system, where it carries the new weights. Of a CPU however they come: its
-    engines' packing of them takes longer than their way."""
+    """The rate of weight sync through the shared file system. On a CPU it applies to every kind of
+    weight sync, because the engines take longer to repack the weights than to receive them.
+    """
     process_bytes: float
-    """What a trainer takes beside all that is counted: libraries, buffers, fragments."""
+    """A trainer's memory overhead in bytes: libraries, buffers and fragmentation."""
     cores: int = 0
-    """Of this machine; 0: it is a GPU."""
+    """The number of CPU cores of this machine, or 0 for a GPU."""
 
 
 H100 = Hardware(
     name="h100",
-    # NVIDIA's data sheet of the H100 SXM: 80 GB, 3.35 TB/s, 989 TFLOP/s dense bf16, NVLink 900 GB/s
-    # both ways; a DGX H100 has one 400 Gb/s port a GPU.
+    # NVIDIA's H100 SXM data sheet: 80 GB, 3.35 TB/s, 989 TFLOP/s dense bf16, and 900 GB/s of NVLink
+    # in both directions together. A DGX H100 has one 400 Gb/s port per GPU.
     memory=80e9,
     flops=989e12,
     bandwidth=3.35e12,
     node_link=450e9,
     network=50e9,
-    # Megatron-LM's README: 41 to 47 % of the peak for models of 2B to 462B on H100s. Short and packed
-    # sequences get less.
+    # Megatron-LM's README reports 41-47% MFU for models of 2B to 462B parameters on H100s. Short
+    # and packed sequences achieve less.
     pass_share=0.38,
-    # The rest is assumed, for no run of ours has measured it.
+    # The remaining values are assumptions that have not been measured.
     decode_share=0.65,
     decode_s=1e-3,
     reduce_s=2e-5,
@@ -72,13 +73,16 @@ GPUS: Mapping[str, Hardware] = {
     "h200": replace(H100, name="h200", memory=141e9, bandwidth=4.8e12),
 }
 TRIES = 15
-MOST_OPERATIONS = 8e10
-"""In a product that a core tries, about a second: of an 8B model 400 rows, 5 % slower than 1,600 are."""
+MAX_OPERATIONS = 8e10
+"""The maximum FLOPs of a timed matmul on a CPU, about one second on one core.
+
+For an 8B model that is 400 rows, whose rate is 5% lower than that of 1,600 rows.
+"""
 
 
 def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware:
-    """This machine, from a second of the model's own products and of copies, on all of its cores at once."""
-    import torch  # noqa: PLC0415 - only where a CPU is planned for
+    """Measure this machine on all cores, with memory copies and matmuls of the model's shapes."""
+    import torch  # noqa: PLC0415 - only needed to plan for a CPU
 
     cores = len(os.sched_getaffinity(0))
     torch.set_num_threads(cores)
@@ -90,7 +94,7 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
         memory=psutil.virtual_memory().total,
         flops=product_rate(spec, precision, tokens),
         bandwidth=bandwidth,
-        node_link=bandwidth / 12,  # gloo sums through the loopback device
+        node_link=bandwidth / 12,  # Gloo reduces through the loopback device
         network=1e9,
         cores=cores,
         decode_s=CPU_DECODE_S[precision != "fp32" and multiplies_bf16()],
@@ -106,10 +110,10 @@ def product_rate(
     gpu: bool = False,
     typical: Callable[[Sequence[float]], float] = min,
 ) -> float:
-    """Operations a second in a product of the model's own shapes, of one core or of this process's GPU.
+    """Measure the FLOP/s of one core, or of this process's GPU, on a matmul of the model's shapes.
 
-    On a CPU by the seconds that the process got of its cores, so that others do not count. `typical` picks one
-    of the tries.
+    On a CPU this uses process time, so other load on the machine does not affect it. `typical`
+    reduces the timings of several trials to one.
     """
     import torch  # noqa: PLC0415 - as above
 
@@ -118,8 +122,8 @@ def product_rate(
     dtype = torch.bfloat16 if half else torch.float32
     units = spec.ffn_size or (spec.mixture.ffn_size if spec.mixture else 0)
     if not gpu:
-        tokens = min(tokens, max(64, int(MOST_OPERATIONS / (4 * spec.hidden_size * units))))
-    # Ones: the trainers' random numbers stay where they are.
+        tokens = min(tokens, max(64, int(MAX_OPERATIONS / (4 * spec.hidden_size * units))))
+    # Use ones, so as not to advance the trainer's random number generator.
     hidden = torch.ones(tokens, spec.hidden_size, dtype=dtype, device=device)
     weight = torch.ones(spec.hidden_size, 2 * units, dtype=dtype, device=device)
 
@@ -139,13 +143,16 @@ CPU_SHARES = {
     "storage": 0.25e9,
     "process_bytes": 1.2e9,
 }
-"""Set by the embedded runs of docs/measurements/plan.md."""
+"""Fitted to CPU runs of SmolLM2-135M; see docs/benchmarks.md#planner-accuracy."""
 CPU_DECODE_S = {False: 6e-2, True: 1e-2}
-"""So is this, by whether products are in bf16: those read their weights while they multiply."""
+"""`decode_s` from the same runs, by whether matmuls use bf16.
+
+In bf16, reading the weights overlaps with multiplying.
+"""
 
 
 def _seconds(work: Callable[[], object], clock: Callable[[], float]) -> list[float]:
-    """Of a few tries; on a CPU summed over cores."""
+    """Time several trials. With process time as the clock, each is summed over all cores."""
     seconds = []
     for _ in range(TRIES):
         start = clock()

@@ -1,4 +1,4 @@
-"""`megadistill plan`: what a run takes, what does not fit, and which layout would be quicker."""
+"""`megadistill plan`: print a run's estimates, what does not fit, and a faster layout if any."""
 
 import statistics
 from collections.abc import Mapping
@@ -23,11 +23,11 @@ from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
 
 PHASES = ("rollout", "score", "train", "publish")
-"""Of a step, that runs measure, too."""
-USUAL_PROMPT = 256
-"""Tokens, where no data say."""
-SHORT = 1024
-"""A cap up to which responses are taken to reach it; of a larger one they take a quarter."""
+"""The phases of a step. Runs log each as `time/PHASE`; "publish" is weight sync."""
+DEFAULT_PROMPT_TOKENS = 256
+"""The assumed prompt length if the data is not available."""
+SHORT_RESPONSE_TOKENS = 1024
+"""Responses are assumed to reach a token limit up to this size, and a quarter of a larger one."""
 
 
 def make_job(
@@ -37,24 +37,25 @@ def make_job(
     prompt_tokens: float | None = None,
     response_tokens: float | None = None,
 ) -> Job:
-    """The run on `hardware`, by default H100s where it has GPUs, with sequences of these mean lengths, by
-    default those of the data and what the cap lets expect.
+    """Collect everything that the estimates need.
 
-    Of models only configurations are downloaded. Raises `ValueError` for models or a layout that cannot
-    be.
+    `hardware` defaults to H100s if the run has GPUs. The mean lengths default to those of the data
+    and to an assumption based on `rollout.max_tokens`. Only the models' configs are downloaded.
+    Raises `ValueError` for an invalid model or layout.
     """
     specs = {
         key: read_spec(resolve("model", path, key=f"{key}.path", files=["config.json"]))
         for key, path in model_paths(config).items()
     }
-    if found := setting_problems(config):
-        raise ValueError("; ".join(found))
+    if conflicts := setting_problems(config):
+        raise ValueError("; ".join(conflicts))
     gpus = gpus_per_node(config)
     if (hardware or "cpu") != "cpu" and not gpus:
         raise ValueError(
-            f"cluster.gpus_per_node: found 0 with --hardware {hardware}, expected some"
+            f"cluster.gpus_per_node: found 0, expected at least 1 with --hardware {hardware}"
         )
-    student, branches = specs.pop("student"), config.algorithm.all_branches().values()
+    student = specs.pop("student")
+    branches = config.algorithm.all_branches().values()
     if gpus and hardware != "cpu":
         machine = GPUS[hardware or "h100"]
     else:
@@ -66,110 +67,118 @@ def make_job(
         lengths=_lengths(config, prompt_tokens, response_tokens),
         hardware=machine,
         layout=layout(config, config.cluster.nodes, gpus if machine.name != "cpu" else 0),
-        # Those that hold the mass are fewer, but not by much: 0.7 of them 0.8 of it.
+        # Mass approximates the selected fraction: about 70% of the samples hold 80% of the mass.
         kept=statistics.fmean(branch.mass or 1.0 for branch in branches) if branches else 1.0,
     )
 
 
 def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -> None:
-    """Print the estimate, beside what `run` has measured if there is one, and what could be better."""
+    """Print the estimates, next to the measurements of `run` if given, and any suggestions."""
     console = Console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
     parts = trainer_memory(job)
-    memory = Table("a trainer's memory", "GiB")
+    memory = Table("memory per trainer rank", "GiB")
     for name, size in {**parts, "sum": sum(parts.values())}.items():
         memory.add_row(name, f"{size / GIB:.1f}")
     seconds = step_seconds(job)
     console.print(memory, _phases(seconds, _measured(run) if run else {}))
     console.print(_totals(job, sum(seconds.values()), price), soft_wrap=True)
-    wrong = problems(job)
-    for problem in wrong:
-        console.print(f"does not fit: {problem}", soft_wrap=True)
+    memory_problems = problems(job)
+    for problem in memory_problems:
+        console.print(f"Does not fit: {problem}", soft_wrap=True)
     best = quickest(job)
     if best is None:
-        console.print("no layout fits on these nodes: more cluster.nodes, or shorter responses")
+        console.print("No layout fits on these nodes. Increase cluster.nodes or shorten responses.")
     elif changes := differences(job, best):
         step_s = sum(step_seconds(best).values())
-        if wrong or step_s < 0.95 * sum(seconds.values()):
-            console.print(f"suggested, {step_s:.1f} s a step: {' '.join(changes)}", soft_wrap=True)
+        if memory_problems or step_s < 0.95 * sum(seconds.values()):
+            suggestion = f"Suggested overrides ({step_s:.1f} s per step): {' '.join(changes)}"
+            console.print(suggestion, soft_wrap=True)
 
 
 def _lengths(
     config: RunConfig, prompt_tokens: float | None, response_tokens: float | None
 ) -> Lengths:
-    algorithm, rollout = config.algorithm, config.rollout
+    algorithm = config.algorithm
+    rollout = config.rollout
     cap = rollout.max_tokens if rollout and algorithm.needs_rollouts else 0
     if cap and (response_tokens or 0) > cap:
         raise ValueError(
-            f"--response-tokens: found {response_tokens:.0f}, expected at most {cap} (rollout.max_tokens)"
+            f"--response-tokens: found {response_tokens:.0f}, expected at most {cap} "
+            "(rollout.max_tokens)"
         )
-    prompt, answer, prefix = _in_data(config)
+    prompt, answer, prefix = _lengths_in_data(config)
     return Lengths(
         prompt=prompt_tokens or prompt,
-        response=response_tokens or (cap if cap <= SHORT else max(SHORT, cap / 4)),
+        response=response_tokens
+        or (cap if cap <= SHORT_RESPONSE_TOKENS else max(SHORT_RESPONSE_TOKENS, cap / 4)),
         longest=cap,
         answer=answer,
         prefix=prefix,
     )
 
 
-def _in_data(config: RunConfig) -> tuple[float, float, int]:
-    """Mean tokens of prompts and of answers, and those that all prompts begin with, where data and tokenizer are
-    on this machine."""
+def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
+    """Return the mean prompt length, mean answer length and shared prefix length, in tokens.
+
+    Falls back on defaults if the data or the tokenizer is not on this machine.
+    """
     if data_problems(config):
-        return USUAL_PROMPT, USUAL_PROMPT, 0
+        return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
     try:
         tokenizer = load_tokenizer(resolve("model", config.student.path, download=False))
         names = set(config.algorithm.pools.values())
-        found = make_pools(config.data, tokenizer, config.seed, names).values()
+        pools = make_pools(config.data, tokenizer, config.seed, names).values()
     except (ValueError, OSError):
-        return USUAL_PROMPT, USUAL_PROMPT, 0
-    prompts = [prompt for pool in found for prompt in pool.train]
+        return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
+    prompts = [prompt for pool in pools for prompt in pool.train]
     answers = [len(answer_ids(prompt, tokenizer)) for prompt in prompts if prompt.answer]
     length = statistics.fmean(len(prompt.token_ids) for prompt in prompts)
-    places = zip(*(prompt.token_ids for prompt in prompts), strict=False)
-    prefix = list(takewhile(lambda ids: len(set(ids)) == 1, places))
+    positions = zip(*(prompt.token_ids for prompt in prompts), strict=False)
+    prefix = list(takewhile(lambda ids: len(set(ids)) == 1, positions))
     return length, statistics.fmean(answers or [0]), len(prefix)
 
 
 def _headline(job: Job) -> str:
-    lengths, cluster = job.lengths, job.config.cluster
+    lengths = job.lengths
+    cluster = job.config.cluster
     engines = job.config.rollout.engines if job.config.rollout else 0
-    place = f"{cluster.gpus_per_node} x {job.hardware.name}"
+    devices = f"{cluster.gpus_per_node} x {job.hardware.name}"
     if job.hardware.cores:
         rate = job.hardware.flops / 1e9
-        place = f"{job.hardware.cores} cores, {rate:.0f} GFLOP/s each as measured here"
-    taken = f"prompts of {lengths.prompt:.0f} tokens"
+        devices = f"{job.hardware.cores} cores (measured here at {rate:.0f} GFLOP/s each)"
+    assumed = f"prompts of {lengths.prompt:.0f} tokens"
     if job.config.algorithm.answered_pools:
-        taken += f", answers of {lengths.answer:.0f}"
+        assumed += f", answers of {lengths.answer:.0f}"
     if lengths.longest:
-        taken += f", responses of {lengths.response:.0f}, at most {lengths.longest:.0f}"
+        assumed += f", responses of {lengths.response:.0f}, at most {lengths.longest:.0f}"
     return (
-        f"{job.config.name}: {job.student.num_parameters / 1e9:.2f}B parameters on {cluster.nodes} "
-        f"node(s) of {place}; {job.layout.trainer_world} trainer(s), {engines} engine(s)\n"
-        f"taken: {taken} (--prompt-tokens, --response-tokens)"
+        f"{job.config.name}: {job.student.num_parameters / 1e9:.2f}B parameters on "
+        f"{cluster.nodes} node(s) of {devices}; {job.layout.trainer_world} trainer(s), "
+        f"{engines} engine(s)\n"
+        f"Assuming {assumed} (change with --prompt-tokens and --response-tokens)"
     )
 
 
 def _phases(seconds: Mapping[str, float], measured: Mapping[str, float]) -> Table:
-    """Phase by phase; of a run what it measured, and by how much the estimate of that is off."""
-    table = Table("phase of a step", "seconds", *(("measured", "error") if measured else ()))
+    """Build the table of estimated seconds per phase, with measurements and errors if available."""
+    table = Table("phase", "estimated s", *(("measured s", "error") if measured else ()))
     known = {**measured, "sum": sum(measured.values())}
     total = sum(seconds[name] for name in measured or seconds)
     for name, value in {**seconds, "sum": total}.items():
-        found = known.get(name, 0.0)
-        error = (f"{found:.2f}", f"{value / found - 1:+.0%}") if round(found, 2) else ()
+        actual = known.get(name, 0.0)
+        error = (f"{actual:.2f}", f"{value / actual - 1:+.0%}") if round(actual, 2) else ()
         table.add_row(name, f"{value:.2f}", *error)
     return table
 
 
 def _measured(run: RunDir) -> dict[str, float]:
-    """Median seconds of each phase over the steps after the first, which warms up."""
+    """Return the median seconds of each phase, excluding the first step as warmup."""
     return {name: _median(run, f"time/{name}") for name in PHASES}
 
 
 def response_tokens(run: RunDir, config: RunConfig) -> float | None:
-    """Mean length of the responses that a run has sampled; None before its second step."""
+    """Return the mean length of a run's sampled responses, or None before its second step."""
     return _median(run, "rollout/tokens") / (config.batch.size * config.batch.responses) or None
 
 
@@ -179,15 +188,17 @@ def _median(run: RunDir, key: str) -> float:
 
 
 def _totals(job: Job, step_s: float, price: float | None) -> str:
-    lengths, steps = job.lengths, job.config.steps
+    lengths = job.lengths
+    steps = job.config.steps
     tokens = job.sequences * (lengths.response or lengths.answer)
     gpus = 0 if job.hardware.cores else allocated_gpus(job.config)
     hours = steps * step_s / 3600
     text = (
-        f"a step takes {step_s:.1f} s, {tokens / step_s:,.0f} tokens/s; {steps} steps {hours:.1f} h"
+        f"A step takes {step_s:.1f} s ({tokens / step_s:,.0f} tokens/s). "
+        f"{steps} steps take {hours:.1f} h"
     )
     if gpus:
-        text += f", {gpus * hours:,.0f} GPU-hours"
+        text += f", or {gpus * hours:,.0f} GPU-hours"
     if gpus and price is not None:
-        text += f", {gpus * hours * price:,.0f} at {price:g} each"
-    return f"{text}; start-up and evaluations come on top"
+        text += f", and cost {gpus * hours * price:,.0f} at {price:g} per GPU-hour"
+    return f"{text}. Startup and evaluation are not included."

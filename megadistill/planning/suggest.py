@@ -1,4 +1,4 @@
-"""What of a run does not fit, and the quickest layout that does: every candidate is estimated."""
+"""Find what does not fit in memory, and search all candidate layouts for the fastest that does."""
 
 import json
 from collections.abc import Iterator
@@ -22,132 +22,144 @@ from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
 
 ADVICE = {
-    "activations": "parallel.recompute, less batch.micro_batch_tokens, or more parallel.cp",
-    "optimizer": "more trainers, which share it",
+    "activations": "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp.",
+    "optimizer": "Add trainer ranks, over which it is sharded.",
 }
-"""Largest part of a trainer's memory -> what makes it smaller."""
-MORE_PARTS = "more parallel.tp or parallel.pp"
+"""How to reduce a trainer's memory, by its largest part."""
+DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
 SIZES = (1, 2, 4, 8)
 RECOMPUTE: tuple[Literal["none", "selective", "full"], ...] = ("none", "selective", "full")
 MICRO_BATCHES = (32768, 8192, 2048)
 CONTEXT = 8192
-"""Tokens of a sequence for each rank of context parallelism, which shorter ones do not need."""
+"""The minimum sequence length per context-parallel rank. Shorter sequences are not split."""
 
 
 def problems(job: Job) -> list[str]:
-    """What does not fit, each with the settings that help."""
-    found = []
-    parts, hardware = trainer_memory(job), job.hardware
-    needed, room = sum(parts.values()), hardware.memory
+    """Describe everything that does not fit, each with the settings that would help."""
+    messages = []
+    parts = trainer_memory(job)
+    hardware = job.hardware
+    needed = sum(parts.values())
+    available = hardware.memory
     rollout = job.config.rollout
     if rollout is not None:
-        found += engine_problems(job.student, rollout.tp)
-        tokens, context = cache_tokens(job), job.lengths.prompt + job.lengths.longest
+        messages += engine_problems(job.student, rollout.tp)
+        tokens = cache_tokens(job)
+        context = job.lengths.prompt + job.lengths.longest
         if tokens < context:
-            found.append(
-                f"an engine's cache has room for {max(0, tokens):,.0f} tokens, one sequence takes "
-                f"{context:,.0f}: more rollout.tp or rollout.memory_fraction (CPU: kv_cache_gib)"
+            messages.append(
+                f"An engine's KV cache holds {max(0, tokens):,.0f} tokens, but one sequence needs "
+                f"{context:,.0f}. Raise rollout.tp or rollout.memory_fraction (on CPU, "
+                "rollout.kv_cache_gib)."
             )
-        if hardware.cores:  # all share the machine
+        if hardware.cores:  # all processes share the machine's memory
             engine = rollout.kv_cache_gib * GIB + hardware.process_bytes
             engine += job.student.num_parameters * job.weight_bytes
-            room -= rollout.engines * engine
-        elif rollout.placement == "colocated":  # they take turns
-            room -= ENGINE_BYTES
+            available -= rollout.engines * engine
+        elif rollout.placement == "colocated":  # trainers and engines take turns on each GPU
+            available -= ENGINE_BYTES
             held = sum(parts[name] for name in ("weights", "optimizer", "other"))
-            if held > (left := (1 - rollout.memory_fraction) * hardware.memory):
-                found.append(
-                    f"a trainer keeps {held / GIB:.1f} GiB while engines sample, which leave it "
-                    f"{left / GIB:.1f}: less rollout.memory_fraction"
+            if held > (remaining := (1 - rollout.memory_fraction) * hardware.memory):
+                messages.append(
+                    f"A trainer keeps {held / GIB:.1f} GiB while the engines sample, but they "
+                    f"leave only {remaining / GIB:.1f} GiB free. Lower rollout.memory_fraction."
                 )
     if hardware.cores:
-        room /= job.layout.trainer_world
-    if needed > room:
+        available /= job.layout.trainer_world
+    if needed > available:
         largest = max(parts, key=lambda part: parts[part])
-        found.append(
-            f"a trainer takes {needed / GIB:.1f} GiB of {room / GIB:.1f}, most of it {largest}: "
-            f"{ADVICE.get(largest, MORE_PARTS)}"
+        messages.append(
+            f"A trainer needs {needed / GIB:.1f} GiB but has {available / GIB:.1f} GiB, and the "
+            f"largest part is {largest}. {ADVICE.get(largest, DEFAULT_ADVICE)}"
         )
-    return found
+    return messages
 
 
 def quickest(job: Job) -> Job | None:
-    """The same run in the layout whose step is estimated to be shortest; None where none fits."""
-    fitting = (other for other in _others(job) if not problems(other))
+    """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
+    fitting = (other for other in _candidates(job) if not problems(other))
     return min(fitting, key=lambda other: sum(step_seconds(other).values()), default=None)
 
 
 def differences(job: Job, other: Job) -> list[str]:
-    """The settings that make one run the other, as overrides of the command line."""
-    old, new = (leaves(one.config.model_dump(mode="json")) for one in (job, other))
+    """Return the command-line overrides that turn `job` into `other`."""
+    old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
     return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
 
 
-def _others(job: Job) -> Iterator[Job]:
-    """Every layout worth a look; of equally quick ones the simplest comes first."""
+def _candidates(job: Job) -> Iterator[Job]:
+    """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
     nodes = job.config.cluster.nodes
     gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
     for placed in _placements(job.config, nodes * job.hardware.cores, gpus):
-        for parallel in _parallels(job):
+        for parallel in _parallel_configs(job):
             config = placed.model_copy(update={"parallel": parallel})
             specs = job.specs.values()
             if any([*parallel_problems(spec, parallel, gpu=gpus > 0)] for spec in specs):
                 continue
             try:
-                dealt = layout(config, nodes, gpus)
+                candidate_layout = layout(config, nodes, gpus)
             except ValueError:  # sizes that do not divide the GPUs
                 continue
             for tokens in MICRO_BATCHES:
                 batch = config.batch.model_copy(update={"micro_batch_tokens": tokens})
                 chosen = config.model_copy(update={"batch": batch})
                 if not any(chosen.contradictions()):
-                    yield replace(job, config=chosen, layout=dealt)
+                    yield replace(job, config=chosen, layout=candidate_layout)
 
 
 def _placements(config: RunConfig, cores: int, gpus: int) -> Iterator[RunConfig]:
-    """Where engines may be, and how many: some of the cores, of a node's GPUs, or of the nodes."""
-    rollout, nodes = config.rollout, config.cluster.nodes
+    """Yield configs that give the engines various shares of the cores, GPUs or nodes."""
+    rollout = config.rollout
+    nodes = config.cluster.nodes
     if rollout is None:
         yield config
         return
     if cores:
-        for engines in numbers(cores):
-            yield _with(config, engines=engines, threads=1)
+        for engines in process_counts(cores):
+            yield _with_rollout(config, engines=engines, threads=1)
         return
     for tp in (size for size in SIZES if size <= gpus):
         if rollout.placement == "colocated":
-            yield _with(config, engines=nodes * (gpus // tp), tp=tp)
+            yield _with_rollout(config, engines=nodes * (gpus // tp), tp=tp)
         elif nodes == 1:
-            for own in {gpus // 4, gpus // 2, 3 * gpus // 4} - {0}:
-                if own // tp:
-                    yield _with(config, engines=own // tp, tp=tp, placement="split")
+            for engine_gpus in {gpus // 4, gpus // 2, 3 * gpus // 4} - {0}:
+                if engine_gpus // tp:
+                    yield _with_rollout(config, engines=engine_gpus // tp, tp=tp, placement="split")
         else:
-            for own in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
-                placed = _with(config, engines=own * (gpus // tp), tp=tp, placement="dedicated")
-                cluster = placed.cluster.model_copy(update={"rollout_nodes": own})
+            for engine_nodes in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
+                placed = _with_rollout(
+                    config, engines=engine_nodes * (gpus // tp), tp=tp, placement="dedicated"
+                )
+                cluster = placed.cluster.model_copy(update={"rollout_nodes": engine_nodes})
                 yield placed.model_copy(update={"cluster": cluster})
 
 
-def _with(config: RunConfig, **changes: object) -> RunConfig:
+def _with_rollout(config: RunConfig, **changes: object) -> RunConfig:
     assert config.rollout is not None
     return config.model_copy(update={"rollout": config.rollout.model_copy(update=changes)})
 
 
-def numbers(cores: int) -> list[int]:
-    """Of processes on so many cores: small ones and eighths, since each is tried with each."""
+def process_counts(cores: int) -> list[int]:
+    """Return the process counts to try: a few small ones, and eighths of the cores.
+
+    The list is short because every trainer count is combined with every engine count.
+    """
     eighths = {cores * part // 8 for part in range(1, 9)}
     return sorted({size for size in SIZES if size <= cores} | eighths - {0})
 
 
-def _parallels(job: Job) -> Iterator[ParallelConfig]:
-    kept = job.config.parallel.model_dump(include={"threads", "keep_heap"})
+def _parallel_configs(job: Job) -> Iterator[ParallelConfig]:
+    unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
     if cores := job.hardware.cores * job.config.cluster.nodes:
-        yield from (ParallelConfig(**kept | {"dp": dp, "threads": 1}) for dp in numbers(cores))
+        yield from (
+            ParallelConfig(**unchanged | {"dp": dp, "threads": 1}) for dp in process_counts(cores)
+        )
         return
     longest = job.lengths.prompt + job.lengths.longest
     cps = [size for size in SIZES if size == 1 or size * CONTEXT <= longest]
     eps = SIZES if any(spec.mixture for spec in job.specs.values()) else (1,)
     for recompute, cp, pp, tp, ep in product(RECOMPUTE, cps, SIZES, SIZES, eps):
         yield ParallelConfig(
-            tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1, recompute=recompute, **kept
+            tp=tp, pp=pp, cp=cp, ep=ep, sequence_parallel=tp > 1, recompute=recompute, **unchanged
         )

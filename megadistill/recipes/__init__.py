@@ -1,7 +1,8 @@
-"""The configurations and job scripts that ship with the package: what there is, and copies of it.
+"""List and copy the configs and job scripts that ship with the package.
 
-`configs` and `slurm` of this folder are the repository's own folders, by a link in a checkout and as files
-in an installed package. A copy keeps their layout, so that what files say of one another holds there too.
+`configs` and `slurm` in this directory are the repository's own folders: symlinks in a checkout,
+and real files in an installed package. Copies keep the same layout, so relative references between
+the files stay valid.
 """
 
 import difflib
@@ -17,42 +18,42 @@ import yaml
 FOLDER = Path(__file__).parent
 _PATH = re.compile(r"[\w.][\w.-]*(?:/[\w.-]+)*")
 _SCHEMA = re.compile(r"^# yaml-language-server: \$schema=(\S+)$", re.MULTILINE)
-"""A line that tells editors where a file's schema is."""
+"""The comment that tells editors where a file's schema is."""
 
 
 def recipes() -> dict[str, str]:
-    """Path of each recipe below `FOLDER` -> its first sentence; files that only serve others are left out."""
-    found = sorted(
+    """Return the first sentence of each recipe by its path, skipping include-only files."""
+    paths = sorted(
         path
         for pattern in ("configs/*/[!_]*.yaml", "configs/clusters/*.yaml", "slurm/*.sh")
         for path in FOLDER.glob(pattern)
         if path.name != "env.sh"
     )
-    return {str(path.relative_to(FOLDER)): _first_sentence(path) for path in found}
+    return {str(path.relative_to(FOLDER)): _first_sentence(path) for path in paths}
 
 
 def copy(name: str, target: Path) -> list[Path]:
-    """Copy a recipe, or a folder of them, with all that it includes or names; returns the new files.
+    """Copy a recipe or a folder of recipes with every file it refers to, and return the copies.
 
-    Raises `ValueError` for an unknown name, and for a file that is there already and differs.
+    Raises `ValueError` if the name is unknown, or if a target file exists with different content.
     """
     wanted: dict[Path, None] = {}
-    waiting = list(_files(_find(name)))
-    while waiting:
-        if (path := waiting.pop()) not in wanted:
+    pending = list(_files(_find(name)))
+    while pending:
+        if (path := pending.pop()) not in wanted:
             wanted[path] = None
-            waiting += _needs(path)
+            pending += _dependencies(path)
     copies = {path: target / path.relative_to(FOLDER) for path in sorted(wanted)}
-    for path, made in copies.items():
-        if made.exists() and made.read_bytes() != path.read_bytes():
+    for path, destination in copies.items():
+        if destination.exists() and destination.read_bytes() != path.read_bytes():
             raise ValueError(
-                f"{made}: found a file that differs from the recipe, expected none; "
-                "move it, or name another directory"
+                f"{destination}: this file already exists and differs from the recipe. "
+                "Move it, or choose another directory."
             )
-    for path, made in copies.items():
-        if not made.exists():
-            made.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(path, made)
+    for path, destination in copies.items():
+        if not destination.exists():
+            destination.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, destination)
     return list(copies.values())
 
 
@@ -63,20 +64,20 @@ def _find(name: str) -> Path:
             if path.exists() and FOLDER in path.parents:
                 return path
     known = [*recipes()]
-    near = difflib.get_close_matches(name, known, n=3, cutoff=0.4)
+    similar = difflib.get_close_matches(name, known, n=3, cutoff=0.4)
     raise ValueError(
-        f"recipe: found {name!r}, expected a name that `megadistill recipes list` shows"
-        + (f", e.g. {', '.join(near)}" if near else "")
+        f"recipe: found {name!r}, expected a name from `megadistill recipes list`"
+        + (f", such as {', '.join(similar)}" if similar else "")
     )
 
 
 def _files(path: Path) -> Iterator[Path]:
-    """A file itself, or all files below a folder."""
+    """Yield the file itself, or every file under a directory."""
     return (file for file in path.rglob("*") if file.is_file()) if path.is_dir() else iter([path])
 
 
-def _needs(path: Path) -> Iterator[Path]:
-    """The files that a recipe includes (relative to itself) or names (relative to the working directory)."""
+def _dependencies(path: Path) -> Iterator[Path]:
+    """Yield the files that a recipe refers to, relative to itself or to the working directory."""
     text = path.read_text(encoding="utf-8")
     names: Iterable[str] = []
     if path.suffix == ".yaml":
@@ -86,14 +87,14 @@ def _needs(path: Path) -> Iterator[Path]:
         names = _PATH.findall(re.sub(r"\$\w+/", "", text))
     for name in names:
         for folder in (path.parent, FOLDER):
-            # Not resolved: links would lead out of the package.
-            named = Path(os.path.normpath(folder / name))
-            if FOLDER in named.parents and named not in path.parents and named.exists():
-                yield from _files(named)
+            # Do not resolve symlinks, which would lead out of the package.
+            candidate = Path(os.path.normpath(folder / name))
+            if FOLDER in candidate.parents and candidate not in path.parents and candidate.exists():
+                yield from _files(candidate)
 
 
 def _strings(tree: Any) -> Iterator[str]:
-    """Every text in a YAML tree (any: it is whatever the file holds)."""
+    """Yield every string value in parsed YAML."""
     if isinstance(tree, str):
         yield tree
     elif isinstance(tree, dict | list):
@@ -102,7 +103,7 @@ def _strings(tree: Any) -> Iterator[str]:
 
 
 def _first_sentence(path: Path) -> str:
-    """The beginning of the comment at the head of a file, up to its first full stop."""
+    """Return the first sentence of the comment at the top of a file."""
     lines = _SCHEMA.sub("", path.read_text(encoding="utf-8")).lstrip("\n").splitlines()
     comment: list[str] = []
     for line in lines[1:] if lines[0].startswith("#!") else lines:

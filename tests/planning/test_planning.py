@@ -1,6 +1,7 @@
 """Estimates against independent counts, layouts that can be had, and configurations that can be run."""
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,7 +30,7 @@ from megadistill.planning.estimate import (
 )
 from megadistill.planning.hardware import GPUS, product_rate
 from megadistill.planning.plan import _phases
-from megadistill.planning.suggest import differences, numbers, problems, quickest
+from megadistill.planning.suggest import differences, problems, process_counts, quickest
 from megadistill.planning.utilisation import Utilisation
 from megadistill.types import Sample, TokenSpan
 from tests.test_cli import run_cli
@@ -99,7 +100,7 @@ def test_memory_of_an_8b_model_is_what_is_known_of_it() -> None:
     assert static == pytest.approx(18 * 8.03e9, rel=1e-3)
     assert cache_tokens(alone) == pytest.approx((0.85 * 80e9 - 4e9 - 16.06e9) / 131072, rel=1e-3)
     (problem,) = problems(alone)
-    assert problem.startswith(f"a trainer takes {sum(parts.values()) / GIB:.1f} GiB of 74.5")
+    assert re.search(rf"trainer \D*{sum(parts.values()) / GIB:.1f} GiB\D*74\.5", problem)
     assert quickest(alone) is None
 
 
@@ -204,8 +205,8 @@ def test_a_layout_is_suggested_for_a_machine_of_many_cores() -> None:
     best = quickest(replace(asked, hardware=machine))
     assert best is not None
     assert best.config.parallel.keep_heap is False
-    assert numbers(256) == [1, 2, 4, 8, 32, 64, 96, 128, 160, 192, 224, 256]
-    assert numbers(6) == [1, 2, 3, 4, 5, 6]
+    assert process_counts(256) == [1, 2, 4, 8, 32, 64, 96, 128, 160, 192, 224, 256]
+    assert process_counts(6) == [1, 2, 3, 4, 5, 6]
 
 
 def test_more_gpus_make_a_step_shorter_until_the_longest_response_decides() -> None:
@@ -278,8 +279,8 @@ def test_a_new_configuration_can_be_run_as_it_is(
     assert tree["data"]["pools"]["domain"]["sources"][0]["answer"] == "answer"
     assert run_cli("plan", str(files / "mine.yaml")) == 0
     printed = capsys.readouterr().out
-    assert "a step takes" in printed
-    assert "does not fit" not in printed
+    assert "tokens/s" in printed
+    assert "does not fit" not in printed.lower()
 
 
 def test_a_file_of_any_name_with_some_answers_makes_a_run(
