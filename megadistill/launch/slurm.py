@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 NO_ACCOUNTING = recipes.FOLDER / "slurm" / "no_accounting"
 """The folder with the sacct replacement for clusters without accounting."""
-NOT_A_JOBS = (
+UNINHERITED_PREFIXES = (
     "SLURM_",
     "SLURMD_",
     "SRUN_",
@@ -175,7 +175,7 @@ def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
     removed = {
         name: os.environ.pop(name)
         for name in list(os.environ)
-        if name.startswith((*NOT_A_JOBS, *OUTPUT_SETTINGS)) and name not in preserved
+        if name.startswith((*UNINHERITED_PREFIXES, *OUTPUT_SETTINGS)) and name not in preserved
     }
     try:
         yield

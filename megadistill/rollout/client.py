@@ -19,7 +19,13 @@ from pydantic import ValidationError
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
-from megadistill.rollout.dealing import Hands, PromptQueue, by_load, in_turns, longest_first
+from megadistill.rollout.dealing import (
+    Assignments,
+    PromptQueue,
+    by_load,
+    longest_first,
+    round_robin,
+)
 from megadistill.rollout.protocol import Finished
 from megadistill.rollout.responses import go_on, not_begun
 from megadistill.rollout.store import response_lengths
@@ -35,7 +41,7 @@ IDLE_TIMEOUT_S = 300.0
 """Seconds without a heartbeat after which a generating engine counts as hung."""
 CONTROL_TIMEOUT_S = 900
 """Timeout for all requests other than generation, including weight sync."""
-CULPRIT_S = 5.0
+ERROR_REPORT_WAIT_S = 5.0
 """How long to wait, after the process group breaks, for an engine to report the cause."""
 POLL_S = 0.2
 
@@ -129,10 +135,10 @@ class EnginePool:
 
     def _dispatch(
         self, prompts: Sequence[Prompt | Rollout], requests: Sequence[wire.Request], step_size: int
-    ) -> tuple[Hands, PromptQueue]:
+    ) -> tuple[Assignments, PromptQueue]:
         """Return each engine's initial requests, and a queue of the rest for engines with room."""
         if self.config.dealing == "turns":
-            return in_turns(requests, len(self.engines)), PromptQueue()
+            return round_robin(requests, len(self.engines)), PromptQueue()
         known_lengths = list(self.lengths.values()) or [1]
         mean_length = sum(known_lengths) / len(known_lengths)
         lengths = [
@@ -204,7 +210,7 @@ class EnginePool:
         except RuntimeError as error:
             if not isinstance(error, EngineError):
                 for _ in self.engines:
-                    calls.look(CULPRIT_S)
+                    calls.look(ERROR_REPORT_WAIT_S)
             raise
 
     def _check_loaded(self, lines: Sequence[wire.Line | None], version: int, checksum: str) -> None:

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from megadistill.rollout import wire
 
-Hands = list[list[wire.Request]]
+Assignments = list[list[wire.Request]]
 """The initial requests of each engine."""
 
 
@@ -37,7 +37,7 @@ class PromptQueue:
         return wire.More(requests=taken, last=self.empty)
 
 
-def in_turns(requests: Sequence[wire.Request], num_engines: int) -> Hands:
+def round_robin(requests: Sequence[wire.Request], num_engines: int) -> Assignments:
     """Assign requests round robin: request i goes to engine i mod `num_engines`."""
     return [list(requests[index::num_engines]) for index in range(num_engines)]
 
@@ -49,12 +49,12 @@ def longest_first(lengths: Sequence[float], step_size: int) -> list[int]:
 
 def by_load(
     requests: Sequence[wire.Request], lengths: Sequence[float], num_engines: int, room: int
-) -> tuple[Hands, PromptQueue]:
+) -> tuple[Assignments, PromptQueue]:
     """Assign each request, in order, to the engine with the fewest expected tokens.
 
     No engine gets more than `room` requests. The rest are returned in a queue.
     """
-    assignments: Hands = [[] for _ in range(num_engines)]
+    assignments: Assignments = [[] for _ in range(num_engines)]
     loads = [0.0] * num_engines
     num_assigned = min(len(requests), room * num_engines)
     for request, length in zip(requests[:num_assigned], lengths, strict=False):

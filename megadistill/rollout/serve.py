@@ -26,7 +26,7 @@ from megadistill.rollout import wire
 REQUEST_TIMEOUT_S = 60
 """Seconds a client may take to send the body of its request."""
 
-LAST_ANSWER_S = 10
+SHUTDOWN_TIMEOUT_S = 10
 """Seconds that clients get to read their responses when the engine shuts down."""
 
 WAKE_EVERY_S = 0.5
@@ -106,7 +106,7 @@ class EngineServer:
                 access_log=False,  # The engine logs its own work.
                 server_header=False,
                 proxy_headers=False,
-                timeout_graceful_shutdown=LAST_ANSWER_S,
+                timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
             )
         )
         # Outside the main thread, uvicorn does not install signal handlers.

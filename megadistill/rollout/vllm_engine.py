@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 Reason = Literal["stop", "length", "cut"]
 
-NEVER = -100.0
+BANNED_LOGIT_BIAS = -100.0
 """The logit bias that bans a token; the lowest value that vLLM accepts."""
 POLL_S = 0.05
 """How long an engine waits for more requests before it checks whether the client disconnected."""
@@ -52,7 +52,7 @@ class VllmEngine:
         self.version = 0
         self.checksum: str | None = None
         self._adapter: LoRARequest | None = None
-        self._unfinished: dict[str, Begun] = {}
+        self._unfinished: dict[str, PartialOutput] = {}
         """Unfinished sequences, by vLLM request ID."""
         self._gpu = gpu
         self._colocated = config.rollout.placement == "colocated"
@@ -67,7 +67,9 @@ class VllmEngine:
         self._max_model_len: int = self._engine.model_config.max_model_len
         self._vocab_size: int = self._engine.model_config.get_vocab_size()
         unshared = range(num_shared_ids(config), self._vocab_size)
-        self._logit_bias: dict[int, float] | None = dict.fromkeys(unshared, NEVER) or None
+        self._logit_bias: dict[int, float] | None = (
+            dict.fromkeys(unshared, BANNED_LOGIT_BIAS) or None
+        )
         """A logit bias that bans token IDs missing from a teacher, which could not score them."""
 
     def generate(
@@ -213,7 +215,7 @@ class VllmEngine:
             name = str(request.id)
             params = self._sampling_params(request, body)
             self._engine.add_request(name, prompt, params, lora_request=self._adapter)
-            self._unfinished[name] = Begun()
+            self._unfinished[name] = PartialOutput()
 
     def _check_request(self, request: wire.Request) -> None:
         length = len(request.token_ids)
@@ -245,7 +247,11 @@ class VllmEngine:
         )
 
     def _sequence(
-        self, name: str, partial: "Begun", reason: Reason, routing: wire.Routing | None = None
+        self,
+        name: str,
+        partial: "PartialOutput",
+        reason: Reason,
+        routing: wire.Routing | None = None,
     ) -> wire.Sequence:
         return wire.Sequence(
             id=int(name),
@@ -258,7 +264,7 @@ class VllmEngine:
 
 
 @dataclass(frozen=True, slots=True)
-class Begun:
+class PartialOutput:
     """The tokens and log-probabilities that vLLM has produced so far for one sequence."""
 
     token_ids: list[int] = field(default_factory=list)

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import ProcessGroupGloo
 
-PIECE = 1 << 22
+CHUNK_NUMEL = 1 << 22
 """Elements exchanged at a time: few enough to be summed while they are still in the CPU cache."""
 
 
@@ -83,13 +83,13 @@ def reduce_scatter(
     parts = whole.chunk(size)
     assert op == dist.ReduceOp.SUM
     assert own.data_ptr() == parts[rank].data_ptr()
-    received = own.new_empty(min(PIECE, len(own)))
-    for start in range(0, len(own), PIECE):
-        total = own[start : start + PIECE]
+    received = own.new_empty(min(CHUNK_NUMEL, len(own)))
+    for start in range(0, len(own), CHUNK_NUMEL):
+        total = own[start : start + CHUNK_NUMEL]
         for hop in range(1, size):
             destination, source = (rank + hop) % size, (rank - hop) % size
             send_request = dist.isend(
-                parts[destination][start : start + PIECE], group=group, group_dst=destination
+                parts[destination][start : start + CHUNK_NUMEL], group=group, group_dst=destination
             )
             assert send_request is not None, "this rank must belong to the group"
             dist.recv(received[: len(total)], group=group, group_src=source)

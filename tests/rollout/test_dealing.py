@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from megadistill.rollout import wire
-from megadistill.rollout.dealing import PromptQueue, by_load, in_turns, longest_first
+from megadistill.rollout.dealing import PromptQueue, by_load, longest_first, round_robin
 
 
 def requests(count: int) -> list[wire.Request]:
@@ -24,7 +24,7 @@ def drawn(queue: PromptQueue) -> list[int]:
 
 
 def test_in_turns_every_engine_gets_every_nth() -> None:
-    assert ids(in_turns(requests(5), 2)) == [[0, 2, 4], [1, 3]]
+    assert ids(round_robin(requests(5), 2)) == [[0, 2, 4], [1, 3]]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from tests.megatron.worlds import run_world
 
 pytestmark = pytest.mark.multi
 
-SHARE = 3 * gloo.PIECE // 2
+SHARE = 3 * gloo.CHUNK_NUMEL // 2
 """Of each rank: a whole piece, and a part of one."""
 
 

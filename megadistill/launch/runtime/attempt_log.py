@@ -16,7 +16,7 @@ from megadistill.rundir import RunDir
 from megadistill.support.json_files import as_kind, read_json_lines
 
 LOST = "it was requeued, or its job was lost"
-KEPT_S = 3600.0
+RETENTION_S = 3600.0
 """How long an old attempt's heartbeat files are kept, since a node may still be reading them."""
 
 
@@ -64,10 +64,10 @@ def close_attempts(run: RunDir, attempt: int) -> None:
     for number in attempt_numbers(run):
         directory = attempt_directory(run, number)
         if number not in ended:
-            _append(run, left_by(run, number))
+            _append(run, reconstruct_attempt(run, number))
         # A node of a lost job may still be writing, so skip its short-lived temporary files.
         newest = max(file.stat().st_mtime for file in [directory, *directory.glob("*.json")])
-        if number < attempt - 1 and time.time() - newest > KEPT_S:
+        if number < attempt - 1 and time.time() - newest > RETENTION_S:
             shutil.rmtree(directory)
 
 
@@ -96,7 +96,7 @@ def error_text(failure: Failure) -> str:
     return f"{lost_node[0]}: {text}" if lost_node else text
 
 
-def left_by(run: RunDir, attempt: int) -> Attempt:
+def reconstruct_attempt(run: RunDir, attempt: int) -> Attempt:
     """Reconstruct how an attempt ended from node 0's outcome, or else from the last heartbeats."""
     heartbeats = Heartbeats(directory=attempt_directory(run, attempt), node=0)
     end = heartbeats.read_outcome()

@@ -11,7 +11,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Literal
 
-from megadistill.launch.runtime.attempt_log import Attempt, attempt_numbers, left_by, read_ended
+from megadistill.launch.runtime.attempt_log import (
+    Attempt,
+    attempt_numbers,
+    read_ended,
+    reconstruct_attempt,
+)
 from megadistill.launch.runtime.heartbeats import (
     AttemptOutcome,
     Heartbeats,
@@ -68,7 +73,7 @@ def read_attempts(run: RunDir) -> list[Attempt]:
     return [
         Attempt(attempt=number, status="under way", message="")
         if number in under_way
-        else ended.get(number) or left_by(run, number)
+        else ended.get(number) or reconstruct_attempt(run, number)
         for number in sorted(known)
     ]
 

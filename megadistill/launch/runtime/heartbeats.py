@@ -31,7 +31,7 @@ NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 cause, and node 0 still has to requeue the job.
 """
 
-LONGEST_LOOK_S = 5.0
+MAX_SILENCE_PER_POLL_S = 5.0
 """The most that one polling interval adds to another node's silence.
 
 When the file system hangs or the job is suspended, all nodes pause together, and the first to
@@ -118,7 +118,7 @@ class Heartbeats:
         last = self._seen.get(node)
         silent_s = 0.0
         if last is not None and last.beat == heartbeat.beat:
-            silent_s = last.silent_s + min(now - last.looked, LONGEST_LOOK_S)
+            silent_s = last.silent_s + min(now - last.looked, MAX_SILENCE_PER_POLL_S)
         self._seen[node] = Seen(beat=heartbeat.beat, silent_s=silent_s, looked=now)
         return heartbeat
 

@@ -25,7 +25,9 @@ OUTPUT_SETTINGS = (
 """Prefixes of the variables that change the default output of Slurm's commands. For example,
 SQUEUE_FORMAT or SQUEUE_STATES could hide jobs from us.
 """
-AWAY = re.compile(r"contact|timed out|Unexpected message|[Cc]onnect|Communication|Zero Bytes")
+CONTROLLER_UNREACHABLE = re.compile(
+    r"contact|timed out|Unexpected message|[Cc]onnect|Communication|Zero Bytes"
+)
 """Matches the errors that Slurm's commands print while the controller is unreachable."""
 REQUEUE_PATIENCE_S = 120.0
 REQUEUE_EVERY_S = 2.0
@@ -224,7 +226,7 @@ def _scontrol_with_retries(*arguments: str) -> str | None:
     deadline = time.monotonic() + REQUEUE_PATIENCE_S
     while True:
         problem = complaint_of("scontrol", *arguments)
-        if not problem or not AWAY.search(problem) or time.monotonic() > deadline:
+        if not problem or not CONTROLLER_UNREACHABLE.search(problem) or time.monotonic() > deadline:
             return problem
         time.sleep(REQUEUE_EVERY_S)
 

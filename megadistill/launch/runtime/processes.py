@@ -28,8 +28,8 @@ TAIL_LINES = 20
 TAIL_BYTES = 32768
 UNKILLABLE_S = 60.0
 MISTAKE = 2
-"""Exit code of a role that stopped on a user error. Its log ends with `SAYS` and the message."""
-SAYS = "megadistill: "
+"""Exit code of a role after a user error. Its log ends with `ERROR_PREFIX` and the message."""
+ERROR_PREFIX = "megadistill: "
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,7 +48,7 @@ class Exit:
 
     def mistake(self) -> str:
         """Return the role's error message if it stopped on a user error, or else ""."""
-        return self.tail().rpartition(SAYS)[2] if self.code == MISTAKE else ""
+        return self.tail().rpartition(ERROR_PREFIX)[2] if self.code == MISTAKE else ""
 
     def tail(self) -> str:
         """Return the last lines of the role's log."""
