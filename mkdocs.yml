@@ -23,53 +23,43 @@ markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
   - pymdownx.snippets: {check_paths: true}
+# docs/studies is a link to raw data; see results/README.md.
 exclude_docs: |
   examples/
-  studies/*/
+  /studies/
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
-  - Start here: index.md
-  - Installation: installation.md
-  - Status: status.md
-  - Guide:
-      - Concepts and glossary: concepts.md
+  - Getting started:
+      - Overview: index.md
+      - Installation: installation.md
       - Your own domain: own-domain.md
-      - Data formats: data.md
+      - Status: status.md
+      - Benchmarks: benchmarks.md
+  - Training:
+      - Configuration: configuration.md
       - Methods: methods.md
-      - Models: models.md
       - RAFT: raft.md
+      - Data: data.md
+      - Models: models.md
+  - Running:
+      - Slurm: slurm.md
+      - Checkpoints and resuming: resuming.md
+      - Performance: performance.md
+      - Scaling: scaling.md
+      - Troubleshooting: troubleshooting.md
+  - Measuring:
       - Evaluation: evaluation.md
       - Studies: studies.md
-  - Running:
-      - Slurm and sites: slurm.md
-      - Resuming: resuming.md
-      - Faults: faults.md
-      - Performance: performance.md
-      - Scaling, modelled: scaling.md
-      - Troubleshooting: troubleshooting.md
+  - Developing:
+      - Python API: api.md
+      - Extending: extending.md
+      - Architecture: architecture.md
+      - Compatibility: compatibility.md
   - Reference:
-      - Configuration: configuration.md
+      - Command line: reference/cli.md
       - Training runs: reference/run.md
       - Evaluations: reference/eval.md
       - Refinements: reference/refine.md
-      - Preparations: reference/prepare.md
+      - Data preparation: reference/prepare.md
       - Campaigns: reference/campaign.md
       - Studies: reference/study.md
-      - Python API: api.md
-      - Architecture: architecture.md
-  - Measurements:
-      - "CaMOPD's parts, in miniature": studies/miniature.md
-      - "Role-play, in miniature": studies/miniature_roleplay.md
-      - "Three teachers, in miniature": studies/miniature_three_teachers.md
-      - "Gradients, in miniature": studies/coherence.md
-      - "RAFT's parts, in miniature": studies/miniature_raft.md
-      - Quickstart: measurements/quickstart.md
-      - The small model's table: measurements/embedded_table.md
-      - RAFT against SFT: measurements/raft.md
-      - Refinement: measurements/refine.md
-      - Vocabulary head: measurements/head_cpu.md
-      - A machine tried, on a CPU: measurements/verify_cpu.md
-      - Emulated FP8: measurements/fp8.md
-      - Random faults: measurements/chaos.md
-      - Plans against runs: measurements/plan.md
-      - "A step against TRL's": measurements/step.md

@@ -1,68 +1,142 @@
-"""The documentation says what the program does: messages exist, files are valid, the site builds."""
+"""The manual is accurate: its commands, settings, files and messages exist, and the site builds."""
 
 import ast
 import re
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from megadistill.cli.application import check_words
 from megadistill.cli.check import problem_of
+from megadistill.config import KINDS, json_schema
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
+PAGES = [
+    *sorted(DOCS.glob("*.md")),
+    ROOT / "README.md",
+    ROOT / "configs/README.md",
+    ROOT / "results/README.md",
+    ROOT / "slurm/README.md",
+]
+# A source distribution has no results. The compatibility page lists old names on purpose.
+PAGES = [page for page in PAGES if page.exists() and page.name != "compatibility.md"]
+for_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
-def strings_of_the_program() -> str:
-    """Every piece of text in the package and its scripts, one after another."""
-    pieces = [
+def read(path):
+    return path.read_text(encoding="utf-8")
+
+
+def strings_in_the_source():
+    """Return every string in the package, and the text of the shell scripts."""
+    strings = [
         node.value
         for file in (ROOT / "megadistill").rglob("*.py")
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
+        for node in ast.walk(ast.parse(read(file)))
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     ]
     scripts = [*ROOT.glob("slurm/*.sh"), *ROOT.glob("tools/*.sh")]
-    return "\n".join([*pieces, *(file.read_text(encoding="utf-8") for file in scripts)])
+    return "\n".join([*strings, *map(read, scripts)])
 
 
-def test_every_message_of_the_troubleshooting_page_is_said_somewhere() -> None:
-    text = (DOCS / "troubleshooting.md").read_text(encoding="utf-8")
-    messages = re.findall(r"^### `(.+)`$", text, re.MULTILINE)
-    said = strings_of_the_program()
-    assert len(messages) > 20
-    assert [message for message in messages if message not in said] == []
-
-
-def test_the_files_of_the_walk_through_are_valid(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    text = (DOCS / "own-domain.md").read_text(encoding="utf-8")
-    files = re.findall(r'^```yaml title="(.+?)"\n(.+?)^```$', text, re.MULTILINE | re.DOTALL)
-    assert [name for name, _ in files] == [
-        *("specialist.yaml", "measure.yaml", "recover.yaml", "campaign.yaml")
+def has_key(schema, definitions, path):
+    """Return whether a JSON schema allows the nested keys in `path`."""
+    if not path:
+        return True
+    if "$ref" in schema:
+        return has_key(definitions[schema["$ref"].rpartition("/")[2]], definitions, path)
+    if options := schema.get("anyOf") or schema.get("oneOf"):
+        return any(has_key(option, definitions, path) for option in options)
+    children = [
+        schema.get("properties", {}).get(path[0], schema.get("additionalProperties")),
+        *schema.get("patternProperties", {}).values(),
     ]
-    for name, content in files:
+    return any(
+        isinstance(child, dict) and has_key(child, definitions, path[1:]) for child in children
+    )
+
+
+@pytest.fixture(scope="module")
+def schemas():
+    return [json_schema(model) for model in KINDS.values()]
+
+
+@for_each_page
+def test_the_settings_that_a_page_names_exist(page, schemas):
+    sections = {key for schema in schemas for key in schema["properties"]}
+    names = re.findall(r"`([a-z_]+(?:\.[a-z_0-9]+)+)[`:=]", read(page))
+    keys = [
+        name.split(".")
+        for name in names
+        if name.partition(".")[0] in sections and not re.search(r"\.(py|sh|yaml|jsonl?|md)$", name)
+    ]
+    unknown = [
+        ".".join(key)
+        for key in keys
+        if not any(has_key(schema, schema["$defs"], key) for schema in schemas)
+    ]
+    assert unknown == []
+
+
+@for_each_page
+def test_the_commands_that_a_page_shows_parse(page):
+    blocks = re.findall(r"^```bash\n(.+?)^```$", read(page), re.MULTILINE | re.DOTALL)
+    script = "".join(blocks).replace("\\\n", " ")
+    for arguments in re.findall(r"(?:^|&& )megadistill ([^&>\n]+)", script, re.MULTILINE):
+        check_words(arguments, shlex.split(arguments, comments=True))
+
+
+@for_each_page
+def test_the_repository_files_that_a_page_names_exist(page):
+    pattern = r"(?<![\w/])(?:configs|slurm|tools|tests|megadistill)/[a-z0-9_/]+\.(?:yaml|sh|py)\b"
+    created_by_the_reader = {"configs/clusters/_mysite.yaml", "slurm/site.sh"}
+    names = set(re.findall(pattern, read(page))) - created_by_the_reader
+    assert [name for name in names if not (ROOT / name).exists()] == []
+
+
+def test_the_architecture_page_names_existing_modules_and_every_package():
+    text = read(DOCS / "architecture.md")
+    names = re.findall(r"`([a-z_0-9/]+(?:\.py|/))`", text)
+    parent = ""
+    for indent, name in re.findall(r"^( {2}| {4})(\w+(?:\.py|/)) ", text, re.MULTILINE):
+        if len(indent) == 2:
+            parent = name
+        names.append(name if len(indent) == 2 else parent + name)
+    package = ROOT / "megadistill"
+    assert [name for name in names if not (package / name).exists()] == []
+    assert {f"{file.parent.name}/" for file in package.glob("*/__init__.py")} <= set(names)
+
+
+def test_the_messages_that_the_troubleshooting_page_quotes_are_in_the_source():
+    fragments = re.findall(r"“(.+?)”", " ".join(read(DOCS / "troubleshooting.md").split()))
+    source = strings_in_the_source()
+    assert fragments
+    assert [fragment for fragment in fragments if fragment not in source] == []
+
+
+@pytest.mark.parametrize("page", ["own-domain.md", "studies.md"])
+def test_the_example_configurations_are_valid(page, tmp_path, monkeypatch):
+    pattern = r'^```yaml title="(.+?)"\n(.+?)^```$'
+    files = dict(re.findall(pattern, read(DOCS / page), re.MULTILINE | re.DOTALL))
+    assert files
+    for name, content in files.items():
         (tmp_path / name).write_text(content)
+    (tmp_path / "configs").symlink_to(ROOT / "configs")
     monkeypatch.chdir(tmp_path)
-    assert [problem_of(name, with_models=False) for name, _ in files] == [None] * 4
+    assert {name: problem_of(name, with_models=False) for name in files} == dict.fromkeys(files)
 
 
 @pytest.mark.slow
-def test_the_site_builds_without_a_warning(tmp_path: Path) -> None:
+@pytest.mark.integration
+def test_the_site_builds_without_a_warning(tmp_path):
+    """A strict build also fails on a broken link or anchor."""
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
-    page = (tmp_path / "reference/run/index.html").read_text(encoding="utf-8")
-    assert "micro_batch_tokens" in page
-    assert "Most tokens packed into one micro-batch" in page
-
-
-def test_the_walks_name_files_that_exist_and_are_short() -> None:
-    text = (DOCS / "architecture.md").read_text(encoding="utf-8")
-    _, *walks = re.split(r"^## ", text, flags=re.MULTILINE)
-    assert len(walks) == 4
-    assert all(len(walk.splitlines()) < 25 for walk in walks)
-    names = re.findall(r"`([a-z_/]+(?:\.py|/))`", text)
-    assert len(names) > 30
-    assert [name for name in names if not (ROOT / "megadistill" / name).exists()] == []
+    assert "micro_batch_tokens" in read(tmp_path / "reference/run/index.html")
+    assert "--dry-run" in read(tmp_path / "reference/cli/index.html")
+    assert [file.name for file in (tmp_path / "studies").iterdir()] == ["index.html"]

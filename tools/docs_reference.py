@@ -1,82 +1,114 @@
-"""mkdocs hook: the configuration reference, one page a kind of file, made from the schema.
+"""An mkdocs hook that generates the command-line and configuration references.
 
-`mkdocs build` calls it; nothing that it makes is kept in the repository.
+The pages are built from the Typer application and the JSON schemas, and are not committed.
 """
 
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+import typer
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
+from megadistill.cli import app
+from megadistill.cli.help_pages import SECTIONS
 from megadistill.config import KINDS, json_schema
 
-Schema = Mapping[str, Any]  # JSON
+Schema = Mapping[str, Any]
 TITLES = {
     "run": "Training runs",
     "eval": "Evaluations",
     "refine": "Refinements",
-    "prepare": "Preparations",
+    "prepare": "Data preparation",
     "campaign": "Campaigns",
     "study": "Studies",
 }
+HELP_WIDTH = 100
+MAX_DEFAULT_LENGTH = 60
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the pages that are made here."""
-    for kind, model in KINDS.items():
-        text = "\n".join(page(TITLES[kind], json_schema(model)))
-        files.append(File.generated(config, f"reference/{kind}.md", content=text))
+    """Add the generated pages to the site."""
+    pages = {kind: config_page(TITLES[kind], json_schema(model)) for kind, model in KINDS.items()}
+    pages["cli"] = cli_page()
+    for name, lines in pages.items():
+        files.append(File.generated(config, f"reference/{name}.md", content="\n".join(lines)))
     return files
 
 
-def page(title: str, schema: Schema) -> Iterator[str]:
-    """The Markdown of one kind: the file itself, then each section that it can have."""
+def cli_page() -> Iterator[str]:
+    """Yield the help of every visible command as Markdown, grouped by task."""
+    root: Any = typer.main.get_command(app)  # Typer has no public names for its Click classes
+    context = root.context_class(root, info_name="megadistill", terminal_width=HELP_WIDTH)
+    yield "# Command line\n"
+    for heading, names in SECTIONS.items():
+        yield f"## {heading}\n"
+        for name in names:
+            yield from command_help(root.commands[name], name, context)
+
+
+def command_help(command: Any, name: str, parent: Any) -> Iterator[str]:
+    """Yield the help of a command, followed by that of its visible subcommands."""
+    context = command.context_class(command, info_name=name, parent=parent)
+    yield f"### {context.command_path}\n\n```text\n{command.get_help(context)}\n```\n"
+    for child_name, child in getattr(command, "commands", {}).items():
+        if not child.hidden:
+            yield from command_help(child, child_name, context)
+
+
+def config_page(title: str, schema: Schema) -> Iterator[str]:
+    """Yield the Markdown for one kind of file: its top-level keys, then each section."""
     yield f"# {title}\n\n{schema.get('description', '')}\n"
-    yield from fields(schema)
+    yield from key_table(schema)
     for name, definition in sorted(schema.get("$defs", {}).items()):
+        yield f"\n## {name}\n\n{definition.get('description', '')}\n"
         if "properties" in definition:
-            yield f"\n## {name}\n\n{definition.get('description', '')}\n"
-            yield from fields(definition)
+            yield from key_table(definition)
+        else:
+            yield f"Type: {describe_type(definition)}"
 
 
-def fields(schema: Schema) -> Iterator[str]:
-    """The table of an object's keys."""
-    yield "| key | type | default | meaning |\n| --- | --- | --- | --- |"
+def key_table(schema: Schema) -> Iterator[str]:
+    """Yield a table of an object's keys."""
+    yield "| Key | Type | Default | Meaning |\n| --- | --- | --- | --- |"
     required = schema.get("required", [])
     for key, value in schema.get("properties", {}).items():
-        default = "required" if key in required else code(value.get("default", "..."))
+        if key in required:
+            default = "required"
+        else:
+            default = format_value(value["default"]) if "default" in value else ""
         meaning = value.get("description", "").replace("\n", " ").replace("|", "\\|")
-        yield f"| `{key}` | {kind_of(value)} | {default} | {meaning} |"
+        yield f"| `{key}` | {describe_type(value)} | {default} | {meaning} |"
 
 
-def kind_of(value: Schema) -> str:
-    """The type of a key, linked to its section where it is one."""
+def describe_type(value: Schema) -> str:
+    """Return the type of a key, with a link if the type has its own section."""
     if "$ref" in value:
         name = value["$ref"].rpartition("/")[2]
         return f"[{name}](#{name.lower()})"
-    for many in ("anyOf", "oneOf", "allOf"):
-        if many in value:
-            return " or ".join(kind_of(one) for one in value[many])
+    for combinator in ("anyOf", "oneOf", "allOf"):
+        if combinator in value:
+            return " or ".join(describe_type(option) for option in value[combinator])
     if "const" in value:
-        return code(value["const"])
+        return format_value(value["const"])
     if "enum" in value:
-        return ", ".join(code(one) for one in value["enum"])
+        return ", ".join(format_value(option) for option in value["enum"])
     if value.get("type") == "array":
-        return f"list of {kind_of(value['items'])}" if "items" in value else "list"
-    if isinstance(inner := value.get("additionalProperties"), dict):
-        return f"mapping to {kind_of(inner)}"
-    return str(value.get("type", "any")) + bounds(value)
+        return f"list of {describe_type(value['items'])}" if "items" in value else "list"
+    for inner in (value.get("additionalProperties"), *value.get("patternProperties", {}).values()):
+        if isinstance(inner, dict):
+            return f"mapping to {describe_type(inner)}"
+    return str(value.get("type", "any")) + describe_bounds(value)
 
 
-def bounds(value: Schema) -> str:
-    """The limits of a number."""
+def describe_bounds(value: Schema) -> str:
+    """Return the bounds of a number."""
     signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
     return "".join(f" {sign} {value[key]}" for key, sign in signs.items() if key in value)
 
 
-def code(value: Any) -> str:  # any JSON value
-    """A value as YAML shows it, short."""
+def format_value(value: object) -> str:
+    """Return a JSON value as inline code, or an ellipsis if it is too long for a table."""
     text = json.dumps(value, ensure_ascii=False)
-    return f"`{text}`" if len(text) <= 60 else "..."
+    return f"`{text}`" if len(text) <= MAX_DEFAULT_LENGTH else "..."
