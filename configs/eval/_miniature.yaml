@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# What the evaluations of docs/studies share: the whole of IF-Eval, with answers of up to 512 tokens, on a CPU.
+# Shared settings for the IF-Eval results in docs/benchmarks.md: all prompts, with answers of up to
+# 512 tokens, on a CPU.
 device: cpu
 benchmarks:
   ifeval: {max_tokens: 512}

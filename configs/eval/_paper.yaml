@@ -1,8 +1,10 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# What the papers' evaluations share: a model a GPU, answers of up to 32K tokens, the verifier of CaMOPD
-# (Qwen2.5-14B-Instruct) served by the shard that scores. Benchmarks without `path` are packaged.
-# `path: hub` downloads a benchmark at a pinned revision; GPQA is gated, so accept its terms and log in first.
-# LiveCodeBench (2.5 GB) is skipped unless ./LiveCodeBench is a clone of github.com/LiveCodeBench/LiveCodeBench.
+# Shared settings for the papers' evaluations: one model per GPU, answers of up to 32K tokens, and
+# CaMOPD's verifier (Qwen2.5-14B-Instruct), which each scoring shard serves for itself.
+#
+# Benchmarks without `path` are packaged, and `path: hub` downloads a pinned revision. GPQA is
+# gated, so accept its terms and log in first. LiveCodeBench (2.5 GB) is skipped unless
+# ./LiveCodeBench is a clone of github.com/LiveCodeBench/LiveCodeBench.
 models:
   verifier:
     kind: serve

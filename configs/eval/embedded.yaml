@@ -1,13 +1,12 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# What the embedded runs did, on a CPU: the first items of IF-Eval with short answers, and the cheap signals
-# on held-out prompts.
+# Evaluates the CPU examples on held-out KL and NLL, and on the start of IF-Eval with short answers.
+# configs/campaign/embedded_table.yaml trains the models first.
 #
-#   megadistill eval configs/eval/embedded.yaml                  through the Slurm of slurm/local_cluster.sh
-#   megadistill eval configs/eval/embedded.yaml cluster=null     without Slurm
+#   megadistill eval run configs/eval/embedded.yaml                 on slurm/local_cluster.sh
+#   megadistill eval run configs/eval/embedded.yaml cluster=null    without Slurm
 #
-# configs/campaign/embedded_table.yaml makes the models first. The figures of the whole sets need
-# `limit: null`, more time, and the protocols' own caps. Medical multiple choice tells nothing of a model of
-# this size, which is at chance; a larger one is asked MedQA-USMLE: `medqa: {path: hub}`.
+# For full IF-Eval scores, remove `limit` and `max_tokens`. A model of this size is at chance on
+# medical multiple choice; for a larger one, add `medqa: {path: hub}`.
 include: ../embedded/_data.yaml
 name: eval_embedded
 device: cpu
@@ -24,7 +23,7 @@ systems:
 baseline: medical_sft
 benchmarks:
   ifeval: {limit: 64, max_tokens: 128}
-signals:
+heldout_metrics:
   kl_general: {kind: forward_kl, pool: general, teacher: instruct, max_tokens: 96}
   kl_medical: {kind: forward_kl, pool: medical, teacher: medical_sft, max_tokens: 96}
   nll_general: {kind: nll, pool: general, teacher: instruct, max_tokens: 96}

@@ -1,9 +1,11 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# CaMOPD's medical table: general benchmarks and the two medical ones, the domain teacher as baseline.
-# LiveBench is asked and judged by its own command, which runs programs outside of any sandbox:
-# external: {livebench: {checkout: ./LiveBench, python: ./LiveBench/.venv/bin/python}}, sandbox: none.
-# What it or LiveCodeBench's evaluator did elsewhere stands in the table, too, when it is named:
-# recorded: {camopd: {livebench: FILE, livecodebench_v5: FILE}}.
+# CaMOPD's medical table: general and medical benchmarks, with the domain teacher as the baseline.
+#
+# To add LiveBench, which runs generated programs without a sandbox:
+#   external: {livebench: {checkout: ./LiveBench, python: ./LiveBench/.venv/bin/python}}
+#   sandbox: none
+# To import results from the official evaluators instead:
+#   recorded: {camopd: {livebench: FILE, livecodebench_v5: FILE}}
 include: _paper.yaml
 name: eval_medical
 systems:

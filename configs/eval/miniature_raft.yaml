@@ -1,5 +1,6 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# Students of docs/studies/miniature_raft.md, which has the command that makes them.
+# IF-Eval for the students of configs/studies/miniature_raft.yaml. docs/benchmarks.md#if-eval shows
+# how to train them.
 include: _miniature.yaml
 name: eval_miniature_raft
 systems:

@@ -1,8 +1,7 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# RAFT's table: three judges decide by majority whether answers to the domain's test questions are
-# right (D-Acc) and to MS-Bench's acceptable; IF-Eval by its checker. The model before training is the
-# baseline. Your own test questions: JSONL with question and answer. MS-Bench is on ModelScope; see
-# docs/evaluation.md.
+# RAFT's table, with the model before training as the baseline. Three judges vote on D-Acc and
+# MS-Bench. D-Acc reads your own test questions, as JSONL with `question` and `answer`. See
+# docs/evaluation.md for how to get MS-Bench.
 name: eval_raft
 systems:
   llama-3.2-3b: &small
@@ -15,7 +14,7 @@ models:
     kind: endpoint
     base_url: http://localhost:8000/v1
     model: openai/gpt-oss-120b
-    extra_body: {reasoning_effort: low}  # a verdict must fit into the tokens of one
+    extra_body: {reasoning_effort: low}  # the verdict must fit the judge's token limit
   deepseek-v3.2: {<<: *judge, base_url: "http://localhost:8001/v1", model: deepseek-ai/DeepSeek-V3.2, extra_body: {}}
   qwen3-32b: {<<: *judge, base_url: "http://localhost:8002/v1", model: Qwen/Qwen3-32B, extra_body: {chat_template_kwargs: {enable_thinking: false}}}
 benchmarks:

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# The students of configs/campaign/raft_medical.yaml and the model that they start from, without a judge:
-# likelihood of held-out answers, KL to that model on held-out general prompts, and IF-Eval. With three judges
-# behind endpoints raft.yaml asks for the paper's table.
+# Evaluates the students of configs/campaign/raft_medical.yaml and their base model without a judge:
+# NLL of held-out answers, KL to the base model on general prompts, and IF-Eval. For the paper's
+# table, which needs three judges, see raft.yaml.
 name: raft_medical_eval
 systems:
   base: &small
@@ -16,11 +16,11 @@ systems:
   raft_2: {<<: *small, path: ./runs/raft_medical_raft_2/export}
 benchmarks:
   ifeval: {max_tokens: 4096}
-signals:
+heldout_metrics:
   kl_general: {kind: forward_kl, pool: general, teacher: base, prompts: 32, max_tokens: 512}
   nll_refined: {kind: nll, pool: refined}
   nll_original: {kind: nll, pool: original}
-data: # as the runs have it
+data: # must match the training runs
   max_prompt_tokens: 2048
   heldout_fraction: 0.05
   pools:

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# CaMOPD's role-play table: general benchmarks and CoSER's scenes, the domain teacher as baseline. The
-# 72B model is world, director and judge of the scenes: a shard serves it beside the system on 5 GPUs.
+# CaMOPD's role-play table: general benchmarks and CoSER, with the domain teacher as the baseline.
+# The 72B model simulates the environment, picks the next speaker and judges the scenes. A shard
+# serves it next to the evaluated model, which takes 5 GPUs in all.
 include: _paper.yaml
 name: eval_roleplay
 systems:

@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../schemas/study.json
-# A study with `figures` keeps no weights. Named after the file of a small one, this trains its seed 0 again, on one core in
-# fp32, and keeps the students for benchmarks, as runs/students/STUDY/runs/CELL-kept-s0/export. Weights are merged anew: delete
-# runs/merged_* where the study itself has left them.
+# A study with a results directory deletes its weights. Merge this file over a CPU study to retrain
+# seed 0, on one core in fp32, and keep the students for benchmarking. They are written to
+# runs/students/STUDY/runs/CELL-kept-s0/export. Delete any runs/merged_* directory that the study
+# left behind first, because the merge runs again.
 runs_dir: runs/students
-figures: null
+results_dir: null
 seeds: [0]
 factors:
   weights:

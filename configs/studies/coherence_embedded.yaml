@@ -1,15 +1,15 @@
 # yaml-language-server: $schema=../schemas/study.json
-# CaMOPD's section 4.4 on SmolLM2-135M: how coherent the gradients of each branch are, whether selection gains more than
-# its size explains, and whether the branches oppose each other; within the eight steps in which the gap falls.
-# 32 samples a branch, one seed.
-# embedded/_real_prompts.yaml says how to get the prompts.
+# Gradient probes on SmolLM2-135M, as in Section 4.4 of the CaMOPD paper: does selection make
+# gradients more coherent, and do the branches conflict? It uses one seed, 32 samples per branch,
+# and the first eight steps, during which the gap falls. Fetch the prompts first, as described in
+# configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/coherence_embedded.yaml --local --minutes 110
 include: ../clusters/_local.yaml
 name: coherence_embedded
 before:
-  model: {verb: prepare-model, resources: {exclusive: false, memory_gib: 6}}
-  specialist: {verb: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
+  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  specialist: {command: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
 methods:
   vanilla: [configs/mopd/medical.yaml]
   camopd: [configs/camopd/medical.yaml]
@@ -27,4 +27,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-figures: results/studies/coherence
+results_dir: results/studies/coherence

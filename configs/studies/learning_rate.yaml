@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Learning rate by method: a comparison at one rate favours the method whose rate it is. Of each method the best
-# rate is shown apart.
+# Each method at four learning rates, because a single rate favors the method it was tuned for. The
+# report also compares the methods at their best rates.
 name: learning_rate
 methods:
   vanilla: [configs/mopd/medical.yaml]

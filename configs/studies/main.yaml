@@ -1,13 +1,15 @@
 # yaml-language-server: $schema=../schemas/study.json
-# The main comparison: vanilla MOPD, what each of CaMOPD's parts adds, and published baselines, on the paper's
-# medical run, whose models and prompts must be there. main_embedded.yaml is the same on a CPU.
+# The main comparison on the paper's medical run: vanilla MOPD, CaMOPD and its ablations, and
+# published baselines. The models and prompts must be in place. main_embedded.yaml is the CPU
+# version.
 #
-#   megadistill study configs/studies/main.yaml configs/clusters/_mysite.yaml      your site's profile
+#   megadistill study configs/studies/main.yaml configs/clusters/_mysite.yaml
 #
-# `merged` is no training: the mean of the two teachers, measured after a step too small for any weight.
+# `merged` is the average of the two teachers. It takes one step that is too small to change a
+# weight, only so that it is measured like the other methods.
 name: main
 before:
-  merge: {verb: convert, args: [merge, Qwen/Qwen3-8B, Intelligent-Internet/II-Medical-8B, ./runs/merged_medical]}
+  merge: {command: convert, args: [merge, Qwen/Qwen3-8B, Intelligent-Internet/II-Medical-8B, ./runs/merged_medical]}
 methods:
   vanilla: [configs/mopd/medical.yaml]
   camopd: [configs/camopd/medical.yaml]

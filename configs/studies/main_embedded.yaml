@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
-# main.yaml on SmolLM2-135M, for real, in parts of at most two hours, each of which may be on another machine
-# if the figures are brought along:
+# main.yaml on a CPU, with SmolLM2-135M. Repeat the command until all runs are finished. To continue
+# on another machine, copy the results directory there.
 #
 #   megadistill study configs/studies/main_embedded.yaml --local --minutes 110
 include: [main.yaml, _embedded.yaml]
@@ -11,4 +11,4 @@ before:
     needs: [specialist]
 methods:
   merged: [configs/mopd/medical.yaml, student.path=./runs/merged_medical_embedded, steps=1, optimizer.lr=1.0e-12]
-figures: ./runs/figures/main_embedded
+results_dir: ./runs/figures/main_embedded

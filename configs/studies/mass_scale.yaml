@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
-# rho, the share of the gap mass that is selected, by r_g, the factor on the general branch's loss. Nothing is clipped, because a
-# clipped step of one branch is the same with any r_g.
+# The fraction of gap mass that is selected (rho) against the general branch's loss scale (r_g).
+# Gradient clipping is off, because it would cancel r_g.
 name: mass_scale
 methods:
   camopd: [configs/camopd/medical.yaml, optimizer.clip_grad=0]

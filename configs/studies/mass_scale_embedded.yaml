@@ -1,5 +1,7 @@
 # yaml-language-server: $schema=../schemas/study.json
-# rho by r_g on SmolLM2-135M. megadistill study configs/studies/mass_scale_embedded.yaml --local --minutes 110
+# mass_scale.yaml on a CPU, with SmolLM2-135M.
+#
+#   megadistill study configs/studies/mass_scale_embedded.yaml --local --minutes 110
 include: [mass_scale.yaml, _embedded.yaml]
 name: mass_scale_embedded
-figures: ./runs/figures/mass_scale_embedded
+results_dir: ./runs/figures/mass_scale_embedded

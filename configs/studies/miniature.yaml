@@ -1,7 +1,8 @@
 # yaml-language-server: $schema=../schemas/study.json
-# The main comparison as docs/studies reports it: SmolLM2-135M on published prompts, five seeds. Of the published
-# baselines GKD alone, which came out ahead of all in a first seed of ten methods. Some ten minutes a run on two
-# cores, so in parts; a run that has its figures is not repeated. embedded/_real_prompts.yaml says how to get the prompts.
+# The six-method comparison in docs/benchmarks.md: SmolLM2-135M on published prompts, with five
+# seeds. GKD is the only published baseline, because it beat the others in a pilot with one seed. A
+# run takes about ten minutes on two cores, and runs with stored results are skipped. Fetch the
+# prompts first, as described in configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature.yaml --local --minutes 110
 include: main_embedded.yaml
@@ -21,4 +22,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: results/studies/miniature
+results_dir: results/studies/miniature

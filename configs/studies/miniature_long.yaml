@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Where the curves of miniature.yaml end: vanilla MOPD and CaMOPD for 32 steps in place of 16, measured on the way.
-# embedded/_real_prompts.yaml says how to get the prompts.
+# Vanilla MOPD and CaMOPD as in miniature.yaml, but for 32 steps instead of 16. Fetch the prompts
+# first, as described in configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature_long.yaml --local --minutes 110
 include: _embedded.yaml
@@ -20,4 +20,4 @@ args:
   - checkpoint.keep=1
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: results/studies/miniature_long
+results_dir: results/studies/miniature_long

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Where the curves of miniature_raft.yaml end: plain SFT and the whole of RAFT for 48 steps in place of 18.
+# Plain SFT and full RAFT as in miniature_raft.yaml, but for 48 steps instead of 18.
 #
 #   megadistill study configs/studies/miniature_raft_long.yaml --local --minutes 110
 include: miniature_raft.yaml
@@ -13,4 +13,4 @@ args:
   - checkpoint.every=24
   - checkpoint.export=false
 without: [{method: sft, answers: refined}, {method: raft, answers: original}]
-figures: results/studies/miniature_raft_long
+results_dir: results/studies/miniature_raft_long

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Is miniature.yaml's one learning rate fair to both? Vanilla MOPD and CaMOPD at half of it, at it, and at twice it.
-# embedded/_real_prompts.yaml says how to get the prompts.
+# Vanilla MOPD and CaMOPD as in miniature.yaml, at half, once and twice its learning rate. Fetch the
+# prompts first, as described in configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature_rates.yaml --local --minutes 110
 include: _embedded.yaml
@@ -24,4 +24,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: results/studies/miniature_rates
+results_dir: results/studies/miniature_rates

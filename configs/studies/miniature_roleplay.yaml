@@ -1,13 +1,13 @@
 # yaml-language-server: $schema=../schemas/study.json
-# miniature.yaml's question in the second domain: CaMOPD against vanilla MOPD.
-# embedded/_real_prompts.yaml and _roleplay_prompts.yaml say how to get the prompts.
+# Vanilla MOPD and CaMOPD as in miniature.yaml, but with a role-play specialist. Fetch the prompts
+# first, as described in configs/embedded/_real_prompts.yaml and _roleplay_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature_roleplay.yaml --local --minutes 110
 include: ../clusters/_local.yaml
 name: miniature_roleplay
 before:
-  model: {verb: prepare-model, resources: {exclusive: false, memory_gib: 6}}
-  specialist: {verb: train, config: configs/embedded/sft_roleplay.yaml, needs: [model]}
+  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  specialist: {command: train, config: configs/embedded/sft_roleplay.yaml, needs: [model]}
 methods:
   vanilla: [configs/mopd/medical.yaml, algorithm.branches.domain.pool=roleplay]
   camopd: [configs/camopd/roleplay.yaml]
@@ -22,4 +22,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0, 1, 2, 3, 4]
-figures: results/studies/miniature_roleplay
+results_dir: results/studies/miniature_roleplay

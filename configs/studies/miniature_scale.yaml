@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Does r_g, the factor on the general branch's loss, recover more? CaMOPD as in miniature.yaml, but with gradients that
-# are not clipped: a clipped step of one branch is the same with any r_g.
+# CaMOPD as in miniature.yaml, with the general branch's loss scaled by 1 or 2. Gradient clipping is
+# off, because it would cancel the scale. Fetch the prompts first, as described in
+# configs/embedded/_real_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature_scale.yaml --local --minutes 110
 include: _embedded.yaml
@@ -19,4 +20,4 @@ args:
   - checkpoint.every=16
   - checkpoint.export=false
 seeds: [0, 1, 2, 3, 4]
-figures: results/studies/miniature_scale
+results_dir: results/studies/miniature_scale

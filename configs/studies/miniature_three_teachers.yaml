@@ -1,17 +1,17 @@
 # yaml-language-server: $schema=../schemas/study.json
-# A general model and two specialists at once. The student begins as the mean of the specialists, and shall recover
-# general ability and keep both domains, with branches mixed in every step or one after another.
-# embedded/_real_prompts.yaml and _roleplay_prompts.yaml say how to get the prompts.
+# One general teacher and two specialists, with mixed or alternating steps. The student starts as
+# the average of the specialists. Fetch the prompts first, as described in
+# configs/embedded/_real_prompts.yaml and _roleplay_prompts.yaml.
 #
 #   megadistill study configs/studies/miniature_three_teachers.yaml --local --minutes 110
 include: ../clusters/_local.yaml
 name: miniature_three_teachers
 before:
-  model: {verb: prepare-model, resources: {exclusive: false, memory_gib: 6}}
-  medical: {verb: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
-  roleplay: {verb: train, config: configs/embedded/sft_roleplay.yaml, needs: [model]}
+  model: {command: prepare-model, resources: {exclusive: false, memory_gib: 6}}
+  medical: {command: train, config: configs/embedded/sft_medical.yaml, needs: [model]}
+  roleplay: {command: train, config: configs/embedded/sft_roleplay.yaml, needs: [model]}
   merge:
-    verb: convert
+    command: convert
     args: [merge, "cache:smollm2-135m-medical", "cache:smollm2-135m-roleplay", ./runs/merged_specialists]
     needs: [medical, roleplay]
 methods:
@@ -33,4 +33,4 @@ args:
   - checkpoint.export=false
 concurrency: 1
 seeds: [0]
-figures: results/studies/miniature_three_teachers
+results_dir: results/studies/miniature_three_teachers

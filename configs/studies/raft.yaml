@@ -1,8 +1,9 @@
 # yaml-language-server: $schema=../schemas/study.json
-# RAFT's ablation: objective x balance of the two losses, where there are two, x data. 32 cells over one refinement.
+# RAFT's ablation grid: objective, loss balance and training data. All 32 cells share one
+# refinement.
 name: raft
 before:
-  refine: {verb: refine, config: configs/refine/raft_medical.yaml, resources: {gpus_per_node: 0, time_minutes: 120, exclusive: false, memory_gib: 8}}
+  refine: {command: refine, config: configs/refine/raft_medical.yaml, resources: {gpus_per_node: 0, time_minutes: 120, exclusive: false, memory_gib: 8}}
 methods:
   raft: [configs/raft/llama32_3b.yaml]
 factors:

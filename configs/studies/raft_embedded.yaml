@@ -1,5 +1,7 @@
 # yaml-language-server: $schema=../schemas/study.json
-# RAFT's ablation on SmolLM2-135M. megadistill study configs/studies/raft_embedded.yaml --local --minutes 110
+# raft.yaml on a CPU, with SmolLM2-135M.
+#
+#   megadistill study configs/studies/raft_embedded.yaml --local --minutes 110
 include: [raft.yaml, _raft_embedded.yaml]
 name: raft_embedded_study
 factors:
@@ -13,4 +15,4 @@ without:
   - {objective: acopd, balance: "0.1"}
   - {objective: acopd, balance: "1"}
   - {data: fused}
-figures: ./runs/figures/raft_embedded
+results_dir: ./runs/figures/raft_embedded

@@ -1,9 +1,10 @@
 # yaml-language-server: $schema=../schemas/study.json
-# RAFT's settings, one at a time against its defaults: temperature T (1.5), ids K (512), decay beta (0.9) of the
-# moving averages, and the filter's tau (0.8), of which 0 keeps every rewrite and 1 none.
+# RAFT's hyperparameters, varied one at a time from their defaults: the temperature T (1.5), top K
+# (512), the moving averages' decay beta (0.9) and the filter threshold tau (0.8). A tau of 0 keeps
+# every rewrite, and a tau of 1 keeps none.
 name: raft_settings
 before:
-  refine: {verb: refine, config: configs/refine/raft_medical.yaml, resources: {gpus_per_node: 0, time_minutes: 120, exclusive: false, memory_gib: 8}}
+  refine: {command: refine, config: configs/refine/raft_medical.yaml, resources: {gpus_per_node: 0, time_minutes: 120, exclusive: false, memory_gib: 8}}
 methods:
   raft: [configs/raft/llama32_3b.yaml, configs/raft/_data_filtered.yaml]
 factors:

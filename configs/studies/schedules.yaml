@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/study.json
-# General steps to one domain step: fixed, and as the branches' gradients ask for.
+# The number of general steps per domain step: fixed, or adapted to the conflict between gradients.
 name: schedules
 methods:
   3-to-1: [configs/camopd/medical.yaml]

@@ -1,6 +1,7 @@
 # yaml-language-server: $schema=../schemas/study.json
-# 2 x 2: is it the selection by gap mass, or the factor r_g on the general branch? CaMOPD's ablation leaves open
-# which r_g its "without selection" had. Nothing is clipped, because a clipped step of one branch is the same with any r_g.
+# Selection on or off, against the general branch's loss scale (r_g). The CaMOPD paper does not say
+# which r_g its "without selection" ablation used. Gradient clipping is off, because it would cancel
+# r_g.
 name: selection_scale
 methods:
   camopd: [configs/camopd/medical.yaml, optimizer.clip_grad=0]
