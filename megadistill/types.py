@@ -1,8 +1,8 @@
-"""The nouns of the project: what flows between prompts, engines, scorer and trainer.
+"""The data types that pass between prompt pools, rollout engines, scoring and training.
 
-Shape legend: N prompt+response tokens, R response tokens, T packed tokens, W weighted rows, S those
-of them with one teacher, K ids, D hidden size, V vocabulary rows of a rank, L layers, E experts that
-take a token.
+Shape suffixes: N prompt and response tokens, R response tokens, T packed tokens, W rows that enter
+the loss, S a subset of those rows, K token ids, M per-token constants, D hidden size, V vocabulary
+rows of one rank, L layers, E experts per token.
 """
 
 from __future__ import annotations
@@ -24,19 +24,21 @@ Int32Array = npt.NDArray[np.int32]
 Int64Array = npt.NDArray[np.int64]
 FloatArray = npt.NDArray[np.float32]
 Routing = npt.NDArray[np.uint16]
-"""`[N, L, E]`, the numbers of the experts to which each layer of a mixture sends each token."""
+"""`[N, L, E]`: the experts to which each MoE layer routes each token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Prompt:
-    """A prompt as the student reads it: rendered by its chat template and tokenized."""
+    """A prompt, rendered with the student's chat template and tokenized."""
 
     id: str
     pool: str
     messages: tuple[Message, ...]
     token_ids: tuple[int, ...]
     answer: str | None = None
-    """Reference answer; used by SFT only, never part of `messages` or `token_ids`."""
+    """The reference answer, used by SFT, RAFT and the held-out NLL. It is never part of `messages`
+    or `token_ids`.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,21 +47,21 @@ class Rollout:
 
     prompt: Prompt
     response_ids_R: Int32Array
-    """Sampled ids, the end-of-sequence token included when it was sampled."""
+    """The sampled token ids, including the end-of-sequence token if it was sampled."""
     logprobs_R: FloatArray
-    """log mu: log-probabilities of the sampled ids in the rollout engine."""
+    """log mu: the rollout engine's log-probs of the sampled tokens."""
     policy_version: int
-    """The weights version that the engine reported while it sampled."""
+    """The version of the weights that the engine reported while sampling."""
     finish_reason: Literal["stop", "length", "cut"]
-    """`cut`: it is not finished, and goes on in a later step."""
+    """`cut` marks a partial rollout, which is continued in a later step."""
     versions_R: Int32Array | None = None
-    """The version that sampled each token, where `policy_version` sampled only the last ones."""
+    """The weights version of each token, if `policy_version` sampled only the last ones."""
     routing_NLE: Routing | None = None
-    """How the engine routed what it read, all tokens but the last; None: it did not say."""
+    """The engine's MoE routing of every token but the last, or None if it was not recorded."""
 
     @property
     def span(self) -> TokenSpan:
-        """Prompt and response as the student wrote them; every model scores these same ids."""
+        """The prompt and the response as one sequence. Every model scores these same token ids."""
         prompt_ids = np.asarray(self.prompt.token_ids, dtype=np.int32)
         return TokenSpan(
             token_ids_N=np.concatenate([prompt_ids, self.response_ids_R]),
@@ -70,230 +72,240 @@ class Rollout:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenSpan:
-    """What a model reads, and which tail of it is scored: the last `num_scored` tokens."""
+    """A model's input sequence, of which the last `num_scored` tokens are scored."""
 
     token_ids_N: Int32Array
     num_scored: int
     routing_NLE: Routing | None = None
-    """What the student's routers take over for its first tokens; None: they choose."""
+    """MoE routing for the student to replay on the leading tokens, or None to route normally."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopK:
-    """K ids at each of R scored tokens, and how probable a model finds them.
+    """K token ids at each of R scored positions, with their log-probs.
 
-    Mostly a model's K most probable ids; in a `Sample` the log-probabilities are the teacher's.
+    These are usually a model's K most probable tokens. In a `Sample`, the log-probs are the
+    teacher's.
     """
 
     ids_RK: Int32Array
     logprobs_RK: FloatArray
-    """Over the full vocabulary, at the temperature that was asked for."""
+    """Normalized over the full vocabulary, at the requested temperature."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ScoreRequest:
-    """What is asked of a model at every scored token beside the token's log-probability."""
+    """The quantities to compute at each scored token, in addition to its log-prob."""
 
     entropy: bool = False
-    """Of its distribution, in nats."""
+    """Whether to return the entropy of the distribution, in nats."""
     top_k: int = 0
-    """How many of its most probable ids."""
+    """Number of most probable tokens to return."""
     temperature: float = 1.0
-    """Of the most probable ids and of the log-probabilities at given ids. The scored token's own
-    log-probability and the entropy are those of the model as it samples, at 1."""
+    """Temperature for the top-K and for log-probs at given ids. The scored token's own log-prob and
+    the entropy always use temperature 1.
+    """
     hidden: bool = False
-    """The hidden state that predicts the token. D numbers a token travel to every rank and wait in
-    its host memory: for batches of short responses."""
+    """Whether to return the hidden state that predicts each token. This sends D values per token to
+    every rank's host memory, so it suits batches of short responses.
+    """
     keeps_graph: bool = False
-    """Keep the graph of the student's forward for the step that follows, which goes backward alone."""
+    """Whether to keep the student's autograd graph, so that the next step runs only backward."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenScores:
-    """What a model says about the scored tokens of one span; None for what nobody asked for."""
+    """One model's results for the scored tokens of one span. Unrequested fields are None."""
 
     logprobs_R: FloatArray
     entropy_R: FloatArray | None = None
     top_k: TopK | None = None
-    """Descending; column 0 is the arg-max."""
+    """In descending order, so column 0 is the argmax."""
     at_ids_RK: FloatArray | None = None
-    """Log-probabilities of the ids that were asked about."""
+    """Log-probs at the requested token ids."""
     hidden_RD: torch.Tensor | None = None
-    """On the CPU, in the model's type."""
+    """On the CPU, in the model's dtype."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scored:
-    """A rollout with what the training engine says of its response tokens."""
+    """A rollout with the student's and the teacher's scores of its response tokens."""
 
     rollout: Rollout
     branch: str
     student: TokenScores
-    """Until the step has told them, the rollout engine's log-probabilities, where nothing else was asked."""
+    """Without a scoring pass, this holds the rollout engine's log-probs until the step has run."""
     teacher: TokenScores
-    """Of what the teacher reads, which may differ in the prompt."""
+    """Scores of the teacher's input, whose prompt may differ from the student's."""
     reference_logprobs_R: FloatArray | None = None
-    """log pi_ref of a third model, for advantages that are measured from it."""
+    """log pi_ref under the reference model, if the advantage uses one."""
     expected_gap_R: FloatArray | None = None
-    """-KL(student || teacher) of each token's distribution, for advantages with a baseline."""
+    """-KL(student || teacher) at each token, if the advantage uses a baseline."""
     overlap_R: FloatArray | None = None
-    """sum_v min(student, teacher) of each token's distributions: how probably the teacher accepts a draw
-    of the student."""
+    """sum_v min(student, teacher) at each token: the probability that the teacher accepts a token
+    sampled from the student.
+    """
 
     @property
     def gap_R(self) -> FloatArray:  # noqa: N802 - R is a shape
-        """Delta of CaMOPD section 3: log pi_T - log pi_theta, fp32."""
+        """The gap Delta = log pi_T - log pi_theta of CaMOPD section 3, in fp32."""
         return self.teacher.logprobs_R - self.student.logprobs_R
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sample:
-    """A training sequence; the loss is -sum of weights x log pi(token) over its scored tail, plus
-    the sum of divergence weights x divergence from a teacher.
+    """A training sequence with per-token weights on its scored tokens.
 
-    A weight already holds mask, advantage, coefficient and normaliser, so losses only sum.
+    Its loss is -sum_t weights_t log pi(y_t) + sum_t divergence_weights_t D_t, where D is a
+    divergence from a teacher. The weights already include mask, advantage, scale and normalizer, so
+    losses only sum.
     """
 
     span: TokenSpan
     weights_R: FloatArray
     known_RM: FloatArray | None = None
-    """Where the step's own forward tells the student's log-probabilities: the M numbers a token from
-    which the loss then makes its weight, in place of `weights_R`."""
+    """Per-token constants from which the loss computes its own weights, in place of `weights_R`,
+    using the student's log-probs from the training forward pass.
+    """
     branch: str | None = None
-    """Under whose name the sums of the loss are reported, too."""
+    """The branch under whose name the loss's metrics are also reported."""
     divergence_weights_R: FloatArray | None = None
-    """Of the divergence at each scored token; absent: 0. A token of weight 0 costs nothing."""
+    """Divergence weight of each scored token; None means 0. Tokens of weight 0 are skipped."""
     top_k: TopK | None = None
-    """The support of a divergence over K ids, with the teacher's log-probabilities there."""
+    """The token ids of a top-K divergence, with the teacher's log-probs."""
     teacher: str | None = None
-    """Whose `hidden_RD` these are."""
+    """Name of the teacher that produced `hidden_RD`."""
     hidden_RD: torch.Tensor | None = None
-    """The teacher's hidden states at the scored tokens, for divergences over all ids."""
+    """The teacher's hidden states at the scored tokens, for full-vocabulary divergences."""
 
     @property
     def counts(self) -> bool:
-        """Whether any token may have a weight: else there is nothing to learn."""
-        taught_R = self.divergence_weights_R
+        """Whether any token may have a nonzero weight."""
+        divergence_R = self.divergence_weights_R
         return (
             self.known_RM is not None
             or bool(self.weights_R.any())
-            or (taught_R is not None and bool(taught_R.any()))
+            or (divergence_R is not None and bool(divergence_R.any()))
         )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TeacherRows:
-    """The rows of a micro-batch where one teacher's whole distribution is compared."""
+    """The rows of a micro-batch that are compared with one teacher's full distribution."""
 
     rows_S: torch.Tensor
-    """Which of the W rows."""
+    """Indices into the W rows."""
     hidden_SD: torch.Tensor
     weight_VD: torch.Tensor | None = None
-    """This rank's rows of the teacher's output projection; the engine puts it here."""
+    """This rank's shard of the teacher's LM head weight, filled in by the engine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MicroBatch:
-    """Several sequences packed without padding between them, as one rank sees them."""
+    """One rank's view of several sequences, packed without padding between them."""
 
     token_ids_T: torch.Tensor
     position_ids_T: torch.Tensor
     cu_seqlens: torch.Tensor
-    """int32 [sequences + 1], sequence borders in A, the tokens of all sequences: T, unless they share prefixes."""
+    """int32 `[sequences + 1]`: sequence boundaries among A, the tokens of all sequences. A equals T
+    unless the sequences share prefixes.
+    """
     computed_T: torch.Tensor | None = None
-    """Where they do, the place in A of each token that is computed."""
+    """With shared prefixes, the position in A of each token that is computed."""
     copies_A: torch.Tensor | None = None
-    """And the place in T that stands for each of A."""
+    """With shared prefixes, the position in T that computes each token of A."""
     rows_W: torch.Tensor
     """Positions whose hidden state predicts a scored token."""
     targets_W: torch.Tensor
     """The scored tokens' ids."""
     weights_W: torch.Tensor
-    """fp32; zeros when only scoring."""
+    """fp32 token weights; all zero when only scoring."""
     known_WM: torch.Tensor | None = None
-    """fp32, from which the loss makes weights of its own. None where samples have their weights."""
+    """fp32 `Sample.known_RM` of all rows, or None if the samples have fixed weights."""
     divergence_weights_W: torch.Tensor | None = None
-    """fp32, 0 in the rows of samples without. None where no sample has any."""
+    """fp32; 0 for samples without divergence weights, and None if no sample has them."""
     teachers: Mapping[str, TeacherRows] = field(default_factory=dict)
-    """By name; only rows whose divergence weight is not 0."""
+    """Each teacher's rows by its name. Rows with divergence weight 0 are omitted."""
     sample_ids: tuple[int, ...]
     """Index of each packed sequence in the list that was packed."""
     rows_per_sample: tuple[int, ...] = ()
-    """How many rows each packed sequence contributed, in order."""
+    """Number of rows that each packed sequence contributes, in order."""
     branches: Mapping[str, torch.Tensor] = field(default_factory=dict)
-    """Name -> bool `[W]`, the rows of its samples."""
+    """Branch name -> bool `[W]` mask of its rows."""
     top_ids_WK: torch.Tensor | None = None
-    """Ids of a divergence's support; -1 in the rows of samples without. None where none has any."""
+    """Token ids of a top-K divergence; -1 for samples without them, and None if none has any."""
     top_logprobs_WK: torch.Tensor | None = None
-    """The teacher's, fp32; 0 in the rows of samples without."""
+    """The teacher's fp32 log-probs at those ids; 0 for samples without them."""
     routing_TLE: torch.Tensor | None = None
-    """Experts of each token by layer; -1 where the router chooses. None where it chooses all."""
+    """Experts to replay per token and layer; -1 lets the router choose. None replays nothing."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepResult:
-    """What one optimizer step reports."""
+    """The outcome of one optimizer step."""
 
     loss: float
     grad_norm: float
     """Global gradient norm before clipping."""
     learning_rate: float
     num_tokens: int
-    """Tokens that went through forward and backward, over all ranks."""
+    """Tokens that went through the forward and backward passes, summed over all ranks."""
     metrics: Mapping[str, float] = field(default_factory=dict)
     logprobs: Sequence[FloatArray] = ()
-    """The student's, `[R]` of each sample, as the forward found them; nothing where no loss tells them."""
+    """The student's log-probs `[R]` of each sample from the training forward pass. Empty if the
+    loss does not report them.
+    """
     experts: Mapping[str, float] = field(default_factory=dict)
-    """How evenly a mixture's experts were used."""
+    """Load-balance metrics of an MoE model's experts."""
     taken: bool = True
-    """Whether it changed the weights."""
+    """Whether the weights were updated. False for a skipped step."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Switch:
-    """A frozen model's way to the device."""
+    """One transfer of an offloaded teacher to the device."""
 
     model: str
     num_bytes: int
-    """Of this rank's part."""
+    """Size of this rank's shard."""
     seconds: float
-    """That the copy took."""
+    """Duration of the copy."""
     waited_s: float
-    """That somebody waited for it: less where the model was fetched ahead."""
+    """Seconds spent waiting for the copy, which prefetching reduces."""
 
 
 Value = TypeVar("Value")
 
 
 class Scorer(Protocol):
-    """Models by name that score texts; every method is collective."""
+    """Scores token sequences with models identified by name. Every method is collective."""
 
     def score(self, model: str, spans: Sequence[TokenSpan]) -> list[FloatArray]:
-        """Log-probabilities of each span's scored tail, on every rank."""
+        """Return the log-probs of each span's scored tokens, on every rank."""
 
     def divergences(
         self, student: str, teacher: str, spans: Sequence[TokenSpan]
     ) -> tuple[FloatArray, FloatArray]:
-        """Per span the mean KL(teacher || student) and KL(student || teacher), on every rank."""
+        """Return each span's mean KL(teacher || student) and KL(student || teacher)."""
 
 
 class TrainingEngine(Scorer, Protocol):
-    """What a run needs of student and teachers beside optimizer steps; `megatron.Engine` is the real one."""
+    """The engine's interface apart from optimizer steps. `megatron.Engine` implements it."""
 
     scores_fp8: bool
-    """Whether there are models whose precision is FP8, and they also score in it, not in bf16."""
+    """Whether any model has FP8 precision and also scores in FP8 rather than bf16."""
 
     @property
     def is_writer(self) -> bool:
-        """Whether this rank writes files: rank 0."""
+        """Whether this is rank 0, which writes the run's files."""
 
     @property
     def rank(self) -> int:
-        """This process's number."""
+        """This process's rank among the trainers."""
 
     @property
     def size(self) -> int:
-        """How many there are."""
+        """The number of trainer processes."""
 
     def read(
         self,
@@ -302,20 +314,22 @@ class TrainingEngine(Scorer, Protocol):
         request: ScoreRequest,
         ids: Sequence[Int32Array] | None = None,
     ) -> list[TokenScores]:
-        """All that `request` asks for at each span's scored tail, and the log-probabilities of its
-        `ids` `[R, K]`, on every rank."""
+        """Return on every rank each span's `request` results and log-probs at `ids` `[R, K]`."""
 
     def token_divergences(
         self, student: str, teacher: str, spans: Sequence[TokenSpan]
     ) -> list[FloatArray]:
-        """Of each scored token KL(teacher || student), KL(student || teacher) and sum_v min(student,
-        teacher): `[R, 3]` for each span."""
+        """Compare the two models' full distributions at each scored token.
+
+        Returns `[R, 3]` per span: KL(teacher || student), KL(student || teacher) and sum_v
+        min(student, teacher).
+        """
 
     def prefetch(self, model: str) -> None:
-        """Begin to fetch a teacher that is scored next; nothing to do where all stay in memory."""
+        """Start copying an offloaded teacher to the device. Does nothing without offloading."""
 
     def switches(self) -> list[Switch]:
-        """The teachers that came to this rank's device since the last call."""
+        """Return the teacher transfers to this rank's device since the last call."""
 
     def save(
         self,
@@ -323,23 +337,23 @@ class TrainingEngine(Scorer, Protocol):
         extra: Mapping[str, Any],
         complete: Callable[[Mapping[str, str]], None],
     ) -> None:
-        """Begin to write weights, optimizer, random states, and rank 0's `extra` (JSON).
+        """Start saving the weights, optimizer state, RNG states and rank 0's JSON `extra`.
 
-        When all of it is in `directory`, `complete` is called once, maybe by another process, with the
-        CRC-32 of the large files.
+        Once everything is in `directory`, `complete` is called once with the CRC-32 of the large
+        files, possibly in another process.
         """
 
     def await_save(self, *, wait: bool) -> None:
-        """Raise `OSError` if what `save` began has failed; with `wait` once it has ended."""
+        """Raise `OSError` if the pending save has failed. With `wait`, first let it end."""
 
     def load(self, directory: Path) -> dict[str, Any]:
-        """The reverse, in this or another parallel layout; returns `extra`."""
+        """Restore a checkpoint saved in any parallel layout, and return its `extra`."""
 
     def barrier(self) -> None:
         """Wait for every rank."""
 
     def broadcast(self, value: Value) -> Value:
-        """Rank 0's value on every rank."""
+        """Return rank 0's value on every rank."""
 
     def join(self, values: Sequence[Value]) -> list[Value]:
-        """The values of all ranks, on every rank."""
+        """Return the concatenated values of all ranks, on every rank."""

@@ -1,6 +1,6 @@
-"""Do the gradients of a set of samples pull together? Diagnostics of CaMOPD section 4.4.
+"""Gradient coherence and interference, the diagnostics of CaMOPD section 4.4.
 
-Shape legend: N samples, P parameters.
+Shape suffixes: N samples, P parameters.
 """
 
 import math
@@ -14,18 +14,18 @@ Array = npt.NDArray[np.float32] | npt.NDArray[np.float64]
 
 
 def coherence(gradients_NP: Array) -> float:
-    """Coh(A) = |sum_i g_i| / sum_i |g_i|: 1 when all agree, 1/sqrt(N) when they are orthogonal.
+    """Compute Coh(A) = |sum_i g_i| / sum_i |g_i|.
 
-    Zero gradients only: 0.
+    It is 1 for parallel gradients, about 1/sqrt(N) for orthogonal ones, and 0 if all are zero.
     """
     total = float(np.linalg.norm(gradients_NP, axis=1).sum())
     return float(np.linalg.norm(gradients_NP.sum(axis=0))) / total if total else 0.0
 
 
 def coherence_gain(gradients_NP: Array, selected: Sequence[int]) -> float:
-    """GCG in percent: how much more coherent the selected samples are than all of them.
+    """Compute the gradient coherence gain (GCG) of the selected samples over all, in percent.
 
-    It grows with fewer samples alone: report `size_matched_gain` beside it.
+    Any smaller subset tends to be more coherent, so report `size_matched_gain` alongside it.
     """
     full = coherence(gradients_NP)
     return 100 * (coherence(gradients_NP[list(selected)]) - full) / full
@@ -34,7 +34,7 @@ def coherence_gain(gradients_NP: Array, selected: Sequence[int]) -> float:
 def size_matched_gain(
     gradients_NP: Array, selected: Sequence[int], *, num_subsets: int = 20, seed: int = 0
 ) -> float:
-    """GCG against the mean coherence of random subsets of the same size, in percent."""
+    """Compute the GCG over random subsets of the same size, in percent."""
     generator = np.random.default_rng(seed)
     count = len(selected)
     subsets = (
@@ -45,42 +45,42 @@ def size_matched_gain(
 
 
 def branch_coherence(gradients_NP: Array, selected: Sequence[int]) -> dict[str, float]:
-    """Metrics of a branch's samples, all and selected; no gains where every gradient is 0."""
-    found = {
+    """Compute one branch's coherence metrics. The gains are omitted if every gradient is zero."""
+    metrics = {
         "samples": float(len(gradients_NP)),
         "coherence": coherence(gradients_NP),
         "selected_coherence": coherence(gradients_NP[list(selected)]),
         "selected_fraction": len(selected) / len(gradients_NP),
         "norm": float(np.linalg.norm(gradients_NP.mean(axis=0))),
     }
-    if found["coherence"]:
-        found["gain_percent"] = coherence_gain(gradients_NP, selected)
-        found["size_matched_gain_percent"] = size_matched_gain(gradients_NP, selected)
-    return found
+    if metrics["coherence"]:
+        metrics["gain_percent"] = coherence_gain(gradients_NP, selected)
+        metrics["size_matched_gain_percent"] = size_matched_gain(gradients_NP, selected)
+    return metrics
 
 
 def interference(first_P: Array, second_P: Array) -> tuple[float, float]:
-    """Dot product and cosine of two branches' gradients at the same parameters (Fig. 1)."""
+    """Return the dot product and the cosine similarity of two branches' gradients (Fig. 1)."""
     dot = float(first_P @ second_P)
     norms = float(np.linalg.norm(first_P) * np.linalg.norm(second_P))
     return dot, dot / norms if norms else float("nan")
 
 
 def dot_error(first_NP: Array, second_NP: Array) -> float:
-    """Standard error of two branches' dot product, from two samples of each or more.
+    """Estimate the standard error of two branches' dot product. Each needs two or more samples.
 
-    Up to sqrt(2) too large where the samples' noise hides both means.
+    The estimate is up to sqrt(2) too large when sampling noise dominates both mean gradients.
     """
     by_sample = first_NP @ second_NP.mean(axis=0), second_NP @ first_NP.mean(axis=0)
     return math.hypot(*(np.std(products, ddof=1) / len(products) ** 0.5 for products in by_sample))
 
 
 def agreement(gradients: Mapping[str, Array]) -> dict[str, float]:
-    """Dot product and cosine of every pair of branches, as metrics; no cosine where a gradient is 0."""
-    found: dict[str, float] = {}
+    """Return the dot product of each pair of branches, and the cosine where it is defined."""
+    metrics: dict[str, float] = {}
     for first, second in combinations(gradients, 2):
         dot, cosine = interference(gradients[first], gradients[second])
-        found[f"probe/{first}_{second}_dot"] = dot
+        metrics[f"probe/{first}_{second}_dot"] = dot
         if not np.isnan(cosine):
-            found[f"probe/{first}_{second}_cosine"] = cosine
-    return found
+            metrics[f"probe/{first}_{second}_cosine"] = cosine
+    return metrics

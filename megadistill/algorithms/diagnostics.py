@@ -110,7 +110,7 @@ def token_means(sums: Mapping[str, float]) -> dict[str, float]:
 
 
 def rollout_metrics(group: Sequence[Scored]) -> dict[str, float]:
-    """Compute metrics of a group of rollouts. They are token means unless the name says otherwise."""
+    """Compute a group's rollout metrics, which are token means unless the name says otherwise."""
     gap = np.concatenate([item.gap_R for item in group]).astype(np.float64)
     student = np.concatenate([item.student.logprobs_R for item in group])
     rollout = np.concatenate([item.rollout.logprobs_R for item in group])

@@ -1,6 +1,6 @@
-"""From token gaps to weights: scores, gap-mass selection, importance weights and advantages.
+"""Functions of the token gaps: scores, gap-mass selection, importance weights and advantages.
 
-Shape legend: N samples, R response tokens. Formulas: CaMOPD, arXiv:2605.27115.
+Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: N samples, R response tokens.
 """
 
 import math
@@ -13,24 +13,25 @@ from megadistill.config.distillation import AdvantageConfig, ImportanceConfig
 from megadistill.types import FloatArray
 
 MASS_TOLERANCE = 1e-9
-"""Relative slack of the prefix sum, so that ten equal scores at rho = 0.8 keep eight."""
+"""Relative tolerance of the prefix sum, so that rho = 0.8 keeps eight of ten equal scores."""
 
 
 def mean_absolute_gap(gap_R: FloatArray) -> float:
-    """s_g of Eq. (6): (1/T) sum |Delta_t|, summed in float64."""
+    """Compute s_g of Eq. (6), (1/T) sum |Delta_t|, in float64."""
     return float(np.abs(gap_R.astype(np.float64)).mean())
 
 
 def mean_positive_gap(gap_R: FloatArray) -> float:
-    """s_d of Eq. (7): (1/T) sum max(Delta_t, 0), summed in float64."""
+    """Compute s_d of Eq. (7), (1/T) sum max(Delta_t, 0), in float64."""
     return float(np.maximum(gap_R.astype(np.float64), 0).mean())
 
 
 def select_by_mass(scores_N: Sequence[float], mass: float) -> list[int]:
-    """Eq. (8): indices of the fewest largest scores that hold `mass` of their sum.
+    """Return the indices of the fewest top scores that cover the fraction `mass` of the sum, Eq.
+    (8).
 
-    Ties go to the lower index; the result is in descending order of score. All scores zero keeps
-    everything: there is no mass to choose by, and the gradient is zero anyway.
+    The result is in descending order of score, and ties go to the lower index. If all scores are
+    zero, every index is returned, because there is no mass to select by.
     """
     scores = np.asarray(scores_N, dtype=np.float64)
     total = scores.sum()
@@ -44,13 +45,18 @@ def select_by_mass(scores_N: Sequence[float], mass: float) -> list[int]:
 def importance_weights(
     student_logprobs_R: FloatArray, rollout_logprobs_R: FloatArray, config: ImportanceConfig
 ) -> tuple[FloatArray, FloatArray]:
-    """Weight of each token for a rollout engine that samples from mu, not pi; and what is counted.
+    """Compute importance weights for tokens that were sampled from mu instead of pi.
 
-    float32, both [R]. With rho_t = pi / mu of the token, frozen, and the bounds [low, high]:
-    `mask`, `icepop`: rho_t inside, else 0 (MiMo-V2-Flash Eq. 7-8); `truncate`: min(max(rho_t, low),
-    high) (TIS); `mis`: as `mask`, 0 everywhere where any rho_t < veto; `sequence`: rho_t everywhere, or
-    0 where the geometric mean of all rho_t is outside; `none`: 1. The second array is 1 where a token
-    belongs to the average's length: everywhere, but with `mis` only inside the bounds.
+    With the frozen ratio rho_t = pi / mu and the bounds [low, high], a token's weight is:
+
+    - `mask`, `icepop`: rho_t within the bounds, else 0 (MiMo-V2-Flash Eq. 7-8).
+    - `truncate`: rho_t clipped to the bounds (TIS).
+    - `mis`: as `mask`, but 0 for the whole response if any rho_t < veto.
+    - `sequence`: rho_t, or 0 for the whole response if the geometric mean is out of bounds.
+    - `none`: 1.
+
+    Returns the weights and a mask of the tokens that count toward the response length, both float32
+    `[R]`. The mask is all ones, except that `mis` excludes the tokens that it drops.
     """
     difference = student_logprobs_R.astype(np.float64) - rollout_logprobs_R.astype(np.float64)
     ratio_R: npt.NDArray[np.float64] = np.exp(np.clip(difference, -60, 60))
@@ -77,14 +83,16 @@ def advantage(
     reference_gap_R: FloatArray | None = None,
     expected_gap_R: FloatArray | None = None,
 ) -> FloatArray:
-    """A_t of a token from its gap Delta = log pi_T - log pi_student; float32 [R].
+    """Compute the float32 advantages A_t from the gaps Delta = log pi_T - log pi_student.
 
-    With a reference A = lambda log(pi_T / pi_ref) - log(pi_student / pi_ref), which is
-    lambda Delta + (1 - lambda) (log pi_ref - log pi_student) (G-OPD, arXiv:2602.12125);
-    `reference_gap_R` is log pi_ref - log pi_student. Without one A = lambda Delta. With `future` what the
-    token leads to is added, the mean A of all later ones (MiniLLM, arXiv:2306.08543, section 2.2). A
-    baseline subtracts the token's expected gap, -KL(student || teacher) (vOPD, arXiv:2605.07865). A floor
-    bounds the result below at log(lambda / (1 - lambda)) (Relaxed OPD, arXiv:2603.11137).
+    The options apply in this order:
+
+    - Without a reference, A = lambda Delta. With one, A = lambda log(pi_T / pi_ref) -
+      log(pi_student / pi_ref), which equals lambda Delta + (1 - lambda) `reference_gap_R`, where
+      `reference_gap_R` is log pi_ref - log pi_student (G-OPD, arXiv:2602.12125).
+    - `future` adds the mean A of all later tokens (MiniLLM, arXiv:2306.08543, section 2.2).
+    - A baseline subtracts the expected gap, -KL(student || teacher) (vOPD, arXiv:2605.07865).
+    - A floor f clips A from below at log(f / (1 - f)) (Relaxed OPD, arXiv:2603.11137).
     """
     shaped_R = gap_R
     if config.scale != 1:
@@ -101,7 +109,7 @@ def advantage(
 
 
 def mean_of_later(values_R: FloatArray) -> FloatArray:
-    """Of each token the mean over those behind it, summed in float64; 0 for the last."""
+    """Compute each token's mean over all later tokens, in float64. The last token gets 0."""
     sums_R = values_R[::-1].cumsum(dtype=np.float64)[::-1] - values_R
     counts_R = np.arange(len(values_R))[::-1]
     means_R: FloatArray = (sums_R * (counts_R > 0) / np.maximum(counts_R, 1)).astype(np.float32)
@@ -109,5 +117,5 @@ def mean_of_later(values_R: FloatArray) -> FloatArray:
 
 
 def log_odds(probability: float) -> float:
-    """log(lambda / (1 - lambda)), Relaxed OPD's bound below the advantage."""
+    """Return log(p / (1 - p)), which is Relaxed OPD's lower bound on the advantage."""
     return math.log(probability / (1 - probability))

@@ -277,7 +277,7 @@ class Mopd:
         return schedule.config.prompts
 
     def compare(self, gradients: Mapping[str, FloatArray]) -> dict[str, float]:
-        """Update the counteraction schedule from the branches' gradients, and return its metrics."""
+        """Update the counteraction schedule from the branches' gradients; return its metrics."""
         assert isinstance(self.schedule, Counteraction)
         return self.schedule.learn(self.steps_taken, gradients)
 

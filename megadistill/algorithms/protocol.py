@@ -37,7 +37,7 @@ class ScoringPlan:
     """The quantities that an algorithm needs at each response token, in addition to log-probs."""
 
     student: ScoreRequest | None = field(default_factory=ScoreRequest)
-    """None skips the student's scoring pass; the training forward pass then supplies its log-probs."""
+    """None skips the student's scoring pass; its log-probs then come from the training pass."""
     teacher: ScoreRequest = field(default_factory=ScoreRequest)
     at_student_ids: bool = False
     """Whether teachers also score the student's top-K token ids."""

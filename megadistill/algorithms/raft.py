@@ -1,6 +1,6 @@
-"""RAFT, stage 2: learn refined answers, and to answer alone as the teacher does with the answer.
+"""RAFT, stage 2: SFT on refined answers, plus distillation from a teacher that sees the answer.
 
-Formulas: RAFT, arXiv:2606.00147. Shape legend: R response tokens.
+Equation numbers refer to RAFT, arXiv:2606.00147. Shape suffixes: R response tokens.
 """
 
 from collections.abc import Mapping, Sequence
@@ -25,7 +25,7 @@ from megadistill.types import Prompt, Rollout, Sample, Scored, ScoreRequest, Ste
 BRANCH = "domain"
 
 TEACHER_WORDS = 64
-"""Tokens, at most, that the teacher reads around question and answer."""
+"""Upper bound on the template tokens around the question and answer in the teacher's prompt."""
 
 TINY = 1e-8
 """Keeps lambda finite, Eq. (12)."""
@@ -33,14 +33,14 @@ TINY = 1e-8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moments:
-    """Moving averages of both losses, Eq. (11), from zero."""
+    """Exponential moving averages of both losses, Eq. (11), initialized at zero."""
 
     sft: float = 0.0
     kl: float = 0.0
     steps: int = 0
 
     def after(self, sft: float, kl: float, beta: float) -> "Moments":
-        """m = beta m + (1 - beta) L, of both."""
+        """Return the averages after one update, m = beta m + (1 - beta) L."""
         return Moments(
             sft=beta * self.sft + (1 - beta) * sft,
             kl=beta * self.kl + (1 - beta) * kl,
@@ -48,14 +48,14 @@ class Moments:
         )
 
     def ratio(self, beta: float) -> float:
-        """lambda of Eq. (12): the quotient of the bias-corrected averages."""
+        """Return lambda of Eq. (12), the ratio of the bias-corrected averages."""
         correction = 1 - beta**self.steps
         return (self.sft / correction) / (self.kl / correction + TINY)
 
 
 @dataclass
 class Raft:
-    """SFT on the refined answers plus answer-conditioned distillation on the student's own."""
+    """SFT on refined answers, plus answer-conditioned distillation on the student's responses."""
 
     config: RaftConfig
     data: DataConfig
@@ -63,9 +63,9 @@ class Raft:
     tokenizer: PreTrainedTokenizerBase
     moments: Moments = field(default_factory=Moments)
     balance: float = 0.0
-    """lambda of the last step."""
+    """The value of lambda in the latest step."""
     scores_student: bool = False
-    """Whether the student's log-probabilities, which are for the metrics alone, are asked for."""
+    """Whether the student has a scoring pass. Its log-probs are used only for metrics."""
 
     @property
     def branches(self) -> Mapping[str, BranchConfig]:
@@ -73,32 +73,34 @@ class Raft:
 
     @property
     def scoring(self) -> ScoringPlan:
-        """Eq. (9): the teacher's K most probable ids, at the temperature of Eq. (8)."""
+        """The teacher's top K tokens, Eq. (9), at the temperature of Eq. (8)."""
         config = self.config
         teacher = ScoreRequest(top_k=config.top_k, temperature=config.temperature)
         return ScoringPlan(student=ScoreRequest() if self.scores_student else None, teacher=teacher)
 
     def draws(self, step: int) -> Mapping[str, int]:
-        """One branch, always."""
+        """Draw the whole batch from the single branch."""
         return {BRANCH: self.batch_size}
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """Eq. (7): the response behind a prompt that holds the answer, as `context` says."""
+        """Put each response after a prompt with the reference answer that `context` selects, Eq.
+        (7).
+        """
         prompts = [rollout.prompt for rollout in rollouts]
-        givers = _next_prompts(prompts) if self.config.context == "other" else prompts
+        answer_sources = _next_prompts(prompts) if self.config.context == "other" else prompts
         return [
             TokenSpan(
                 token_ids_N=np.asarray(
-                    [*self._teacher_prompt(rollout.prompt, giver), *rollout.response_ids_R],
+                    [*self._teacher_prompt(rollout.prompt, answer_source), *rollout.response_ids_R],
                     dtype=np.int32,
                 ),
                 num_scored=len(rollout.response_ids_R),
             )
-            for rollout, giver in zip(rollouts, givers, strict=True)
+            for rollout, answer_source in zip(rollouts, answer_sources, strict=True)
         ]
 
     def select(self, scored: Sequence[Scored]) -> Selection:
-        """Every response, with weight 1 / (N L_i) a token as in Eq. (10), and every answer."""
+        """Keep every response, with token weights 1 / (N L_i) of Eq. (10), and add the answers."""
         samples = [self._response(item, len(scored)) for item in scored]
         if self.config.sft:
             samples += [
@@ -114,7 +116,11 @@ class Raft:
         )
 
     def loss(self, measure: Measure) -> Loss:
-        """Eq. (12). `exact` needs both losses before the step; `lagged` takes the averages so far."""
+        """Return the loss of Eq. (12).
+
+        `lambda_mode: exact` measures both losses before the step. `lagged` uses the existing
+        averages, and measures only at the first step.
+        """
         config = self.config
         loss = partial(
             answer_conditioned, temperature=config.temperature, tail_bucket=config.tail_bucket
@@ -124,17 +130,18 @@ class Raft:
         else:
             moments = self.moments
             if config.lambda_mode == "exact" or moments.steps == 0:
-                found = measure(partial(loss, balance=0.0))
-                moments = moments.after(found["raft/sft"], found["divergence/loss"], config.beta)
+                sums = measure(partial(loss, balance=0.0))
+                moments = moments.after(sums["raft/sft"], sums["divergence/loss"], config.beta)
             self.balance = min(moments.ratio(config.beta), config.lambda_max)
         return partial(loss, balance=self.balance)
 
     def observe(self, result: StepResult) -> dict[str, float]:
-        """Feed both losses to the averages."""
+        """Update the moving averages with the step's two losses, and return metrics to log."""
         if not result.taken:
             return {}
         sums = result.metrics
-        sft, kl = sums.get("raft/sft", 0.0), sums["divergence/loss"]
+        sft = sums.get("raft/sft", 0.0)
+        kl = sums["divergence/loss"]
         rows = sums["divergence/rows"]
         self.moments = self.moments.after(sft, kl, self.config.beta)
         logged = {
@@ -150,7 +157,7 @@ class Raft:
         )
 
     def state(self) -> dict[str, float]:
-        """The averages; `make` takes them back."""
+        """Return the moving averages; `make` restores them."""
         return {"sft": self.moments.sft, "kl": self.moments.kl, "steps": self.moments.steps}
 
     def _response(self, scored: Scored, num_samples: int) -> Sample:
@@ -162,14 +169,14 @@ class Raft:
             top_k=scored.teacher.top_k,
         )
 
-    def _teacher_prompt(self, prompt: Prompt, giver: Prompt) -> Sequence[int]:
-        """Appendix H: the answer as background knowledge before the question."""
+    def _teacher_prompt(self, prompt: Prompt, answer_source: Prompt) -> Sequence[int]:
+        """Build the teacher's prompt, with the answer as background knowledge (Appendix H)."""
         if self.config.context == "none":
             return prompt.token_ids
-        answer_ids(giver, self.tokenizer)  # refuses a record without an answer
+        answer_ids(answer_source, self.tokenizer)  # Raises if the record has no answer.
         *earlier, last = prompt.messages
         text = (
-            f"Background reference knowledge: {giver.answer}\n"
+            f"Background reference knowledge: {answer_source.answer}\n"
             f"Answer the question based on the reference knowledge: {last['content']}"
         )
         if self.config.teacher_prompt_style == "raw":
@@ -179,7 +186,7 @@ class Raft:
 
 
 def _next_prompts(prompts: Sequence[Prompt]) -> list[Prompt]:
-    """For each the one behind it, where several responses to a prompt count as one."""
+    """Map each prompt to the next distinct one in the batch, wrapping around at the end."""
     distinct = {prompt.id: prompt for prompt in prompts}
     first, *others = distinct.values()
     after = dict(zip(distinct, [*others, first], strict=True))
@@ -187,9 +194,9 @@ def _next_prompts(prompts: Sequence[Prompt]) -> list[Prompt]:
 
 
 def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, float]) -> Raft:
-    """With the moving averages that `state` holds."""
+    """Construct the algorithm for `kind: raft` and restore its moving averages from `state`."""
     assert isinstance(config.algorithm, RaftConfig)
     moments = Moments(**state)  # type: ignore[arg-type]
-    made = Raft(config.algorithm, config.data, config.batch.size, tokenizer, moments)
-    made.scores_student = scores_student(config)
-    return made
+    algorithm = Raft(config.algorithm, config.data, config.batch.size, tokenizer, moments)
+    algorithm.scores_student = scores_student(config)
+    return algorithm

@@ -1,7 +1,7 @@
-"""Which branches a step draws prompts for, how many, and how much a branch's loss weighs.
+"""Branch schedules: how many prompts each branch draws at a step, and the weight of its loss.
 
-A schedule that learns does so in `observe`, and keeps it in `state`, so that a run that is resumed draws what
-it would have drawn.
+An adaptive schedule updates itself in `observe` and saves its state through `state`, so a resumed
+run draws the same prompts as an uninterrupted one.
 """
 
 import math
@@ -25,40 +25,40 @@ from megadistill.config.schema import RunConfig
 from megadistill.types import FloatArray
 
 State = Mapping[str, Any]
-"""What a schedule has learnt (any: JSON)."""
+"""A schedule's checkpointed state, as JSON values."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What a step saw of one branch; means over its tokens."""
+    """The mean token gaps of one branch in one step."""
 
     gap: float
-    """Teacher minus student: about -KL(student || teacher)."""
+    """Teacher minus student log-prob, which estimates -KL(student || teacher)."""
     gap_absolute: float
 
 
 class BranchSchedule(Protocol):
-    """The order of branches; as it stands here one that learns nothing."""
+    """A branch schedule. The default methods are those of a fixed, stateless one."""
 
     def draws(self, step: int) -> Mapping[str, int]:
-        """Branch -> number of prompts at `step` (from 0); active branches only."""
+        """Return the number of prompts that each active branch draws at `step`, counted from 0."""
 
     def factor(self, branch: str) -> float:
-        """How much the branch's loss weighs now, beside its `scale`."""
+        """Return the current factor on the branch's loss, which multiplies its `scale`."""
         return 1.0
 
     def observe(self, step: int, readings: Mapping[str, Reading]) -> dict[str, float]:
-        """Learn from a step, of which one that was left out has no readings; returns what is worth logging."""
+        """Update the schedule and return metrics to log. A skipped step has no readings."""
         return {}
 
     def state(self) -> dict[str, Any]:
-        """What was learnt."""
+        """Return the state to save in a checkpoint."""
         return {}
 
 
 @dataclass
 class Cycle(BranchSchedule):
-    """The same draws over and over: CaMOPD Eq. (5), and mixed batches as a cycle of one step."""
+    """A repeating sequence of draws, as in CaMOPD Eq. (5). A fixed mix is a cycle of length 1."""
 
     period: Sequence[Mapping[str, int]]
 
@@ -68,11 +68,11 @@ class Cycle(BranchSchedule):
 
 @dataclass
 class GapFollowing(Cycle):
-    """Open-MOPD (arXiv:2608.19098): a branch weighs more the larger its gap, (m / mean of m)^alpha."""
+    """Open-MOPD (arXiv:2608.19098): a branch with gap m has the loss factor (m / mean m)^alpha."""
 
     config: GapSchedule
     gaps: dict[str, float] = field(default_factory=dict)
-    """Moving average of mean |gap|, of every branch that was seen."""
+    """Moving average of the mean |gap| of each branch observed so far."""
 
     def factor(self, branch: str) -> float:
         if branch not in self.gaps:
@@ -92,7 +92,7 @@ class GapFollowing(Cycle):
 
 
 def gap_factor(gap: float, reference: float, config: GapSchedule) -> float:
-    """(gap / reference)^alpha within the bounds; 1 where there is no gap anywhere."""
+    """Return (gap / reference)^alpha, clipped to the bounds, or 1 if all gaps are zero."""
     if not reference:
         return 1.0
     ratio = gap / reference
@@ -103,18 +103,18 @@ def gap_factor(gap: float, reference: float, config: GapSchedule) -> float:
 
 @dataclass
 class VelocityFollowing(BranchSchedule):
-    """D3-MOPD (arXiv:2608.24987): shares follow what is left of a gap times how fast it closes."""
+    """D3-MOPD (arXiv:2608.24987): shares follow each remaining gap times its rate of decrease."""
 
     config: VelocitySchedule
     batch_size: int
     seed: int
     delay: int
-    """Steps whose prompts are drawn before a step is over: new shares wait for the one after."""
+    """Number of steps whose prompts are drawn ahead of time. New shares start after them."""
     shares: dict[str, float]
-    """Branch -> share of the batch now."""
+    """Each branch's current share of the batch."""
     next_shares: dict[str, float]
     next_from: int = 0
-    """Step from which `next_shares` hold."""
+    """The step at which `next_shares` takes effect."""
     branches: dict[str, "GapHistory"] = field(default_factory=dict)
 
     def draws(self, step: int) -> Mapping[str, int]:
@@ -146,29 +146,29 @@ class VelocityFollowing(BranchSchedule):
         }
 
     def _new_shares(self) -> dict[str, float]:
-        """Equal until every branch has a history."""
+        """Compute new shares. They stay equal until every branch has a velocity."""
         histories = [self.branches.get(name) for name in self.shares]
         scores = [h.remaining[-1] * h.velocity() for h in histories if h and len(h.remaining) > 1]
         if len(scores) < len(histories):
             return dict.fromkeys(self.shares, 1 / len(self.shares))
-        found = shares_of(scores, self.config.temperature, self.config.floor)
-        return dict(zip(self.shares, found, strict=True))
+        shares = shares_of(scores, self.config.temperature, self.config.floor)
+        return dict(zip(self.shares, shares, strict=True))
 
 
 @dataclass
 class GapHistory:
-    """What is left of one branch's gap, relative to its first observations."""
+    """The history of one branch's gap, relative to its first observations."""
 
     count: int = 0
     first: float = 0.0
     """Sum of the first observations."""
     average: float = 0.0
-    """Moving average."""
+    """Moving average of the gap."""
     remaining: list[float] = field(default_factory=list)
-    """Remaining gap at the end of each window, the newest last."""
+    """The relative gap at the end of each recent window, oldest first."""
 
     def add(self, gap: float, config: VelocitySchedule) -> None:
-        """One step's gap."""
+        """Record one step's gap."""
         if self.count < config.first:
             self.first += gap
         rate = 1 / config.smoothing
@@ -176,57 +176,57 @@ class GapHistory:
         self.count += 1
 
     def remember(self, config: VelocitySchedule) -> None:
-        """End a window; nothing before there are observations enough to divide by."""
+        """Close a window, unless there are still too few observations to normalize by."""
         if self.count >= config.first:
             start = max(self.first / config.first, config.least_first)
             self.remaining = [*self.remaining, self.average / start][-config.windows - 1 :]
 
     def velocity(self) -> float:
-        """Decrease a window, over the windows that are remembered; never below 0."""
+        """Return the mean decrease per window over the recorded windows, at least 0."""
         return max((self.remaining[0] - self.remaining[-1]) / (len(self.remaining) - 1), 0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """Some recovering steps, and one of every preserving branch."""
+    """A run of recovery steps, followed by one step of each preserving branch."""
 
     first: int
-    """Its first step."""
+    """Number of the block's first step."""
     repeats: int
-    """Recovering steps."""
+    """Number of recovery steps."""
     recovered: int = 0
-    """Recovering steps before it, which decide whose turn it is."""
+    """Number of recovery steps in earlier blocks, which determines the next recovering branch."""
 
 
 @dataclass
 class Counteraction(BranchSchedule):
-    """n_g recovering steps, then one of every preserving branch; n_g follows their counteraction."""
+    """Blocks of n_g recovery steps, where n_g grows with the conflict between the gradients."""
 
     config: CounteractionSchedule
     recovering: Sequence[str]
     preserving: Sequence[str]
     batch_size: int
     delay: int
-    """Steps whose prompts are drawn before a step is over: their block keeps its length."""
+    """Number of steps whose prompts are drawn ahead of time. Their block keeps its length."""
     block: Block
-    """Of a step that was drawn; from there the steps before the next measurement follow."""
+    """The last block whose length was fixed at the latest measurement."""
     repeats: int
-    """n_g of every block after that."""
+    """n_g of all later blocks."""
 
     def draws(self, step: int) -> Mapping[str, int]:
         block = self._block_of(step)
-        place = step - block.first
-        if place < block.repeats:
-            name = self.recovering[(block.recovered + place) % len(self.recovering)]
+        offset = step - block.first
+        if offset < block.repeats:
+            name = self.recovering[(block.recovered + offset) % len(self.recovering)]
         else:
-            name = self.preserving[place - block.repeats]
+            name = self.preserving[offset - block.repeats]
         return {name: self.batch_size}
 
     def observe(self, step: int, readings: Mapping[str, Reading]) -> dict[str, float]:
         return {"schedule/repeats": self._block_of(step).repeats}
 
     def learn(self, steps_taken: int, gradients: Mapping[str, FloatArray]) -> dict[str, float]:
-        """Take n_g from the branches' gradients after so many steps."""
+        """Set n_g from the branches' gradients, measured after `steps_taken` steps."""
         recover, preserve = (
             np.mean([gradients[name] for name in names], axis=0)
             for names in (self.recovering, self.preserving)
@@ -248,7 +248,7 @@ class Counteraction(BranchSchedule):
 
 
 def repeats_for(cosine: float, repeats: int) -> int:
-    """n_g = clip(round(repeats (1 - cosine)), 1, 2 repeats)."""
+    """Return n_g = clip(round(repeats (1 - cosine)), 1, 2 repeats)."""
     return min(max(round(repeats * (1 - cosine)), 1), 2 * repeats)
 
 
@@ -260,21 +260,23 @@ def counteraction(
     delay: int,
     state: State,
 ) -> Counteraction:
-    """With what `state` says was learnt."""
+    """Construct the counteraction schedule and restore its `state`."""
     start = {"first": 0, "repeats": config.repeats, "recovered": 0, "next_repeats": config.repeats}
-    known = {name: int(value) for name, value in (start | dict(state)).items()}
-    repeats = known.pop("next_repeats")
+    values = {name: int(value) for name, value in (start | dict(state)).items()}
+    repeats = values.pop("next_repeats")
     recovering, preserving = (
         [name for name, branch in branches.items() if branch.role == role]
         for role in ("recover", "preserve")
     )
-    return Counteraction(config, recovering, preserving, batch_size, delay, Block(**known), repeats)
+    return Counteraction(
+        config, recovering, preserving, batch_size, delay, Block(**values), repeats
+    )
 
 
 def make_schedule(
     algorithm: MopdConfig | CamopdConfig, config: RunConfig, state: State
 ) -> BranchSchedule:
-    """The order that `algorithm.schedule` names."""
+    """Construct the schedule of `algorithm.schedule` and restore its `state`."""
     size = config.batch.size
     if isinstance(algorithm, CamopdConfig):
         counts = algorithm.schedule
@@ -306,17 +308,20 @@ def velocity_following(
     delay: int,
     state: State,
 ) -> VelocityFollowing:
-    """With what `state` says was learnt."""
-    given = config.first_shares(branches)
-    learnt = {"shares": given, "next_shares": given, **state}
-    histories = {name: GapHistory(**own) for name, own in learnt.pop("branches", {}).items()}
-    return VelocityFollowing(config, batch_size, seed, delay, **learnt, branches=histories)
+    """Construct the velocity schedule and restore its `state`."""
+    initial = config.first_shares(branches)
+    restored = {"shares": initial, "next_shares": initial, **state}
+    histories = {
+        name: GapHistory(**history) for name, history in restored.pop("branches", {}).items()
+    }
+    return VelocityFollowing(config, batch_size, seed, delay, **restored, branches=histories)
 
 
 def shares_of(scores: Sequence[float], temperature: float, floor: float) -> list[float]:
-    """Soft-max of scores over their largest, each at least `floor`, adding up to 1 (D3-MOPD).
+    """Turn scores into shares: a softmax of score / max score, floored and renormalized (D3-MOPD).
 
-    Equal where no score is above 0: a sampled gap may be below, and then nothing of it remains.
+    The shares are equal if no score is positive, which can happen because the gaps are sampled
+    estimates.
     """
     largest = max(scores)
     raised = [

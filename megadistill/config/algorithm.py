@@ -1,4 +1,4 @@
-"""The `algorithm` section: whom the student learns from, and how."""
+"""The `algorithm` section: the training method, and the pools and teachers that it uses."""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Annotated, ClassVar, Literal
@@ -26,93 +26,98 @@ from megadistill.config.fields import Config, Fraction, Name, PositiveFloat, Pos
 
 
 class ScheduleConfig(Config):
-    """CaMOPD Eq. (5): `general` steps of the general branch, then `domain` of the domain one."""
+    """CaMOPD's alternating schedule, Eq. (5)."""
 
     general: PositiveInt = 3
+    """Number of consecutive steps of the general branch."""
     domain: PositiveInt = 1
+    """Number of steps of the domain branch that follow them."""
 
 
 class SelectiveBranchConfig(Config):
-    """One of CaMOPD's two branches; its role is given by its name."""
+    """One of CaMOPD's two branches. The general branch recovers and the domain branch preserves."""
 
     pool: str
     """Name of the prompt pool in `data.pools`."""
     teacher: str
     """Name of the teacher in `teachers`."""
     mass: Fraction = 0.8
-    """rho_b of Eq. (8): the share of gap mass that the kept samples must hold."""
+    """Fraction of the branch's total gap score that the selected samples must cover; rho_b in Eq.
+    (8).
+    """
     scale: PositiveFloat = 1.0
-    """r_b of Eq. (9): factor on the advantage."""
+    """Factor on the branch's advantages; r_b in Eq. (9)."""
 
 
 class BaseAlgorithmConfig(Config):
-    """What a run asks of its algorithm, whichever it is."""
+    """The properties of an algorithm that the rest of a run depends on."""
 
     decisions: ClassVar[str]
-    """Module of `megadistill.algorithms` whose `make` carries the configuration out."""
+    """The module of `megadistill.algorithms` whose `make` function constructs the algorithm."""
     needs_rollouts: ClassVar[bool] = True
-    """Whether it trains on the student's own responses."""
+    """Whether the algorithm trains on the student's own responses."""
     branch_key: ClassVar[str] = "{}"
-    """Where a branch of this name stands below `algorithm`."""
+    """Format string for a branch's config key, relative to `algorithm`."""
 
     def all_branches(self) -> Mapping[str, BranchConfig]:
-        """Name in metrics -> pool, teacher and more of each branch."""
+        """Return each branch's settings, by the name that it has in the metrics."""
         return {}
 
     @property
     def pools(self) -> dict[str, str]:
-        """Key below `algorithm` -> the prompt pool it names."""
+        """The prompt pools in use, by their config key relative to `algorithm`."""
         return {self.branch_key.format(n) + ".pool": b.pool for n, b in self.all_branches().items()}
 
     @property
     def teachers(self) -> dict[str, str]:
-        """Key below `algorithm` -> the teacher it names."""
+        """The teachers in use, by their config key relative to `algorithm`."""
         branches = self.all_branches().items()
         return {self.branch_key.format(name) + ".teacher": b.teacher for name, b in branches}
 
     def misfits(self, prompts: int, responses: int) -> Iterator[str]:
-        """What steps of so many prompts, with so many responses each, have against the settings."""
+        """Yield conflicts with the batch size and the number of responses per prompt."""
         if responses > 1 and not self.needs_rollouts:
             yield (
-                f"batch.responses: found {responses}, expected 1: sft trains on the "
+                f"batch.responses: found {responses}, expected 1, because sft trains on the "
                 "reference answers and samples no responses"
             )
 
     @property
     def scores_student(self) -> bool:
-        """Whether the student reads its responses in a pass of its own, before the step."""
+        """Whether the student scores its responses in a separate forward pass before the step."""
         return False
 
     @property
     def goes_by_steps(self) -> bool:
-        """Whether what a step does depends on how many the run has."""
+        """Whether the algorithm's behavior depends on the run's total number of steps."""
         return False
 
     @property
     def longest_answered(self) -> int | None:
-        """Most tokens of a prompt with its answer; None where answers are not trained on."""
+        """The maximum tokens of a prompt plus its answer, or None if answers are not trained on."""
         return None
 
     @property
     def answers_in_context(self) -> int:
-        """Answers, each as long as that at most, that a teacher reads before a response."""
+        """The number of maximum-length answers that the teacher's prompt needs room for."""
         return 0
 
     @property
     def answered_pools(self) -> Collection[str]:
-        """Pools of which every prompt that is trained on must have an answer."""
+        """The pools in which every training prompt must have an answer."""
         return () if self.longest_answered is None else self.pools.values()
 
 
 class SftConfig(BaseAlgorithmConfig):
-    """Supervised fine-tuning on the answers of one pool."""
+    """Supervised fine-tuning on the reference answers of one pool."""
 
     kind: Literal["sft"] = "sft"
     pool: str
-    """Name of the pool in `data.pools`; its records must have answers."""
+    """Name of the pool in `data.pools`. Its records must have answers."""
     max_tokens: PositiveInt = 8192
-    """Longest prompt and answer together, at most what the context holds; records beyond are dropped
-    and counted."""
+    """Maximum tokens of a prompt plus its answer, capped at the model's context length. Longer
+    records are dropped and counted.
+    """
 
     decisions = "sft"
     needs_rollouts = False
@@ -127,42 +132,46 @@ class SftConfig(BaseAlgorithmConfig):
 
 
 SAMPLED = ("sampled", "entropy_aware", "custom")
-"""Losses with a part on the sampled tokens, which has advantages and importance weights."""
+"""The losses that act on the sampled tokens, and so use advantages and importance weights."""
 
 
 class DistillationConfig(BaseAlgorithmConfig):
-    """What MOPD and CaMOPD decide beside branches and schedule."""
+    """The settings that MOPD and CaMOPD share."""
 
     loss: LossConfig = Field(default_factory=SampledLoss)
+    """The distillation loss. The default is the policy gradient on the sampled tokens."""
     tokens: Tokens = Field(default_factory=AllTokens)
-    """Which tokens of a response count, and how much."""
+    """The token rule, which masks or down-weights tokens of a response."""
     advantage: AdvantageConfig = Field(default_factory=AdvantageConfig)
+    """How a token's advantage is computed from its gap."""
     importance: ImportanceConfig = Field(default_factory=ImportanceConfig)
+    """The off-policy correction for differences between the rollout engine and the trainer."""
     normalise: Literal["sequence", "token", "share"] = "sequence"
-    """`sequence`: mean over a response's tokens, then over a branch's kept responses, branches summed
-    (CaMOPD Eq. 2 and 3); `token`: mean over all kept tokens of the step; `share`: that, with each
-    branch's part of the loss tokens brought to its part of the prompts (Open-MOPD)."""
+    """How the loss is averaged. `sequence` averages over each response's tokens, then over each
+    branch's selected responses, and sums the branches (CaMOPD Eq. 2 and 3). `token` averages over
+    all selected tokens of the step. `share` is like `token`, but reweights the branches so that
+    each one's share of the tokens equals its share of the prompts (Open-MOPD)."""
     selection: Literal["scored", "rollout", "kept_graph"] = "scored"
-    """Which log-probabilities tell the gaps by which a `mass` of samples is kept: `scored` the student's,
-    from a pass of its own; `rollout` the rollout engine's, which are there already and a little off;
-    `kept_graph` the student's, from the forward that the kept samples then go back through, for which
-    the activations of a whole batch must fit."""
+    """Where the student log-probs for selection by `mass` come from. `scored` runs a separate
+    forward pass. `rollout` uses the rollout engine's log-probs, which are free but slightly off.
+    `kept_graph` is deprecated but still works: it reuses the scoring pass for the backward pass, so
+    the activations of a whole batch must fit in memory."""
 
     decisions = "mopd"
 
     @property
     def mixes_branches(self) -> bool:
-        """Whether a step has prompts of several branches."""
+        """Whether one step has prompts from several branches."""
         return False
 
     @property
     def selects(self) -> bool:
-        """Whether some samples are left out, by their gaps."""
+        """Whether the algorithm trains on only a selection of the samples."""
         return any(branch.mass is not None for branch in self.all_branches().values())
 
     @property
     def scores_student(self) -> bool:
-        """Where samples are selected by it, or a weight needs more than the token's log-probability."""
+        """Whether selection or the token weights need the student's scores before the step."""
         return (self.selects and self.selection != "rollout") or self._needs_student_scores
 
     @property
@@ -171,6 +180,7 @@ class DistillationConfig(BaseAlgorithmConfig):
 
     @property
     def _needs_student_scores(self) -> bool:
+        """Whether a token's weight depends on more than the student's log-prob of that token."""
         return (
             self.loss.kind not in SAMPLED
             or (isinstance(self.loss, DivergenceLoss) and self.loss.importance)
@@ -183,81 +193,84 @@ class DistillationConfig(BaseAlgorithmConfig):
     @property
     def teachers(self) -> dict[str, str]:
         reference = self.advantage.reference
-        named = {} if reference is None else {"advantage.reference": reference}
-        return super().teachers | named
+        extra = {} if reference is None else {"advantage.reference": reference}
+        return super().teachers | extra
 
     def contradictions(self) -> Iterator[str]:
         advantage = self.advantage
-        shaped = advantage.model_dump(exclude_defaults=True)
-        if shaped and self.loss.kind not in SAMPLED:
+        changed = advantage.model_dump(exclude_defaults=True)
+        if changed and self.loss.kind not in SAMPLED:
             yield (
-                f"advantage: found {', '.join(shaped)} with loss.kind {self.loss.kind}, expected "
-                "nothing: a divergence of whole distributions has no advantage"
+                f"advantage: found {', '.join(changed)} with loss.kind {self.loss.kind}, which "
+                "uses no advantages. Remove these settings, or use a loss on sampled tokens."
             )
         if isinstance(self.tokens, EntropyTokens) and self.tokens.explore and not advantage.floor:
-            yield "tokens.explore: needs advantage.floor, from which a token counts"
+            yield "tokens.explore: needs advantage.floor, below which tokens are masked"
         if self.normalise == "share" and not self.mixes_branches:
-            yield "normalise: found share where a step has one branch alone, expected token"
+            yield "normalise: found share, but each step has only one branch. Use token instead."
         if self.selection != "scored" and not self.selects:
-            yield f"selection: found {self.selection}, expected scored: every sample is kept"
+            yield (
+                f"selection: found {self.selection}, but no branch has a `mass`, so every sample "
+                "is kept. Use scored instead."
+            )
         elif self.selection == "rollout" and self._needs_student_scores:
             yield (
-                "selection: found rollout, expected another: loss, tokens, importance or advantage "
-                "needs more of the student than a token's log-probability"
+                "selection: found rollout, but the student needs a scoring pass anyway because of "
+                "loss, tokens, importance, advantage or a custom algorithm. Use scored instead."
             )
         yield from self._unused_importance()
 
     def _unused_importance(self) -> Iterator[str]:
         changed = self.importance.model_dump(exclude_defaults=True)
-        corrects = self.importance.kind != "none"
-        weighs = isinstance(self.loss, DivergenceLoss) and self.loss.importance
-        if changed and corrects and not weighs and self.loss.kind not in SAMPLED:
+        is_enabled = self.importance.kind != "none"
+        weighs_divergence = isinstance(self.loss, DivergenceLoss) and self.loss.importance
+        if changed and is_enabled and not weighs_divergence and self.loss.kind not in SAMPLED:
             yield (
-                f"importance: found {', '.join(changed)} with loss.kind {self.loss.kind}, expected "
-                "nothing, or loss.importance: true"
+                f"importance: found {', '.join(changed)} with loss.kind {self.loss.kind}, which "
+                "ignores importance weights. Remove these settings, or set loss.importance: true."
             )
-        if weighs and not corrects:
+        if weighs_divergence and not is_enabled:
             yield "loss.importance: found true with importance.kind none, expected another kind"
 
 
 class MopdConfig(DistillationConfig):
-    """Multi-teacher on-policy distillation: any number of branches, by any schedule and loss.
+    """Multi-teacher on-policy distillation with any number of branches, schedule and loss.
 
-    The defaults are vanilla MOPD, Eq. (2)-(3): every step mixes all branches, nothing is selected.
+    The defaults are vanilla MOPD (CaMOPD Eq. 2 and 3): every step mixes all branches and trains on
+    every sample.
     """
 
     kind: Literal["mopd"] = "mopd"
     branches: dict[Name, BranchConfig] = Field(min_length=1)
-    """Named branches: any number, and a teacher may serve several."""
+    """The branches by name. Several branches may share a teacher."""
     schedule: Schedule = Field(default_factory=MixedSchedule)
+    """Which branches each step draws prompts from, and how many."""
 
     branch_key = "branches.{}"
 
     @model_validator(mode="before")
     @classmethod
     def _two_branches(cls, tree: object) -> object:
-        """The spelling of 0.1: `general`, `domain` and `general_share` instead of branches and shares."""
+        """Translate version 0.1's `general`, `domain` and `general_share` to `branches`."""
         roles = {"general": "recover", "domain": "preserve"}
         if not isinstance(tree, dict) or not tree.keys() & {*roles, "general_share"}:
             return tree
         tree = dict(tree)
         if "branches" in tree:
             old = next(key for key in (*roles, "general_share") if key in tree)
-            raise ValueError(
-                f"{old}: found it beside `branches`, expected one of the two spellings"
-            )
+            raise ValueError(f"{old}: cannot be combined with `branches`. Use `branches` only.")
         for name in roles.keys() & tree.keys():
             if not isinstance(tree[name], dict):
                 raise ValueError(f"{name}: found {tree[name]!r}, expected a mapping of settings")
-            if more := sorted(map(str, tree[name].keys() - {"pool", "teacher"})):
+            if extra := sorted(map(str, tree[name].keys() - {"pool", "teacher"})):
                 raise ValueError(
-                    f"{name}.{more[0]}: expected pool and teacher alone; a branch that selects or "
-                    f"scales stands in `branches.{name}`"
+                    f"{name}.{extra[0]}: only pool and teacher are allowed here. For other "
+                    f"settings, move the branch to `branches.{name}`."
                 )
         share = tree.pop("general_share", 0.5)
         if type(share) not in (int, float) or not 0 < share <= 1:
             raise ValueError(
-                f"general_share: found {share!r}, expected a number above 0, at most 1"
+                f"general_share: found {share!r}, expected a number above 0 and at most 1"
             )
         branches = {n: {"role": role, **tree.pop(n)} for n, role in roles.items() if n in tree}
         if share == 1.0:
@@ -273,40 +286,45 @@ class MopdConfig(DistillationConfig):
         return isinstance(self.schedule, SharesSchedule) and len(self.branches) > 1
 
     def misfits(self, prompts: int, responses: int) -> Iterator[str]:
-        schedule, counts = self.schedule, dict.fromkeys(self.branches, prompts)
+        schedule = self.schedule
+        counts = dict.fromkeys(self.branches, prompts)
         if self.mixes_branches and prompts < len(self.branches):
             yield (
-                f"batch.size: found {prompts}, expected at least {len(self.branches)}: every step "
-                "mixes so many branches"
+                f"batch.size: found {prompts}, expected at least {len(self.branches)}, because "
+                "every step needs a prompt from each branch"
             )
         elif isinstance(schedule, MixedSchedule | GapSchedule):
-            counts = apportion(prompts, shares := schedule.first_shares(list(self.branches)))
+            shares = schedule.first_shares(list(self.branches))
+            counts = apportion(prompts, shares)
             if idle := sorted(self.branches.keys() - counts):
                 yield (
                     f"algorithm.schedule.shares: found {shares}, which gives {idle} none of the "
-                    f"batch.size = {prompts} prompts of a step, expected at least one for every branch"
+                    f"batch.size = {prompts} prompts of a step. Raise the share or the batch size."
                 )
         for name, branch in self.branches.items():
             if branch.mass not in (None, 1.0) and counts.get(name) == responses == 1:
                 yield (
-                    f"algorithm.branches.{name}.mass: found {branch.mass} for the one response that a "
-                    "step has of the branch, expected several to select from, or no mass"
+                    f"algorithm.branches.{name}.mass: found {branch.mass}, but a step has only one "
+                    "response of this branch to select from. Raise the batch size, or remove mass."
                 )
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
         drawn = self.schedule.branches(list(self.branches))
         if unknown := sorted(drawn - self.branches.keys()):
-            yield f"schedule: found {unknown}, expected names of branches, {sorted(self.branches)}"
+            yield f"schedule: found {unknown}, expected branch names from {sorted(self.branches)}"
         if idle := sorted(self.branches.keys() - drawn):
-            yield f"schedule: no step draws {idle}; expected every branch in it, or no such branch"
+            yield f"schedule: no step draws {idle}. Add each branch to the schedule, or remove it."
         if self.schedule.kind in ("gap", "velocity") and len(self.branches) == 1:
-            yield f"schedule: found {self.schedule.kind} with one branch, expected several, or mixed"
+            yield (
+                f"schedule: found {self.schedule.kind} with one branch. It needs several; add "
+                "another branch, or use kind mixed."
+            )
         roles = {branch.role for branch in self.branches.values()}
         if self.schedule.kind == "counteraction" and len(roles) == 1:
             yield (
-                f"schedule: found counteraction with the role {roles.pop()} of every branch, expected "
-                "at least one branch with role recover and one with preserve"
+                f"schedule: found counteraction, but every branch has the role {roles.pop()}. It "
+                "needs at least one branch with role recover and one with role preserve."
             )
 
 
@@ -315,8 +333,11 @@ class CamopdConfig(DistillationConfig):
 
     kind: Literal["camopd"] = "camopd"
     general: SelectiveBranchConfig
+    """The branch that recovers general ability."""
     domain: SelectiveBranchConfig
+    """The branch that preserves the domain skill."""
     schedule: ScheduleConfig = Field(default_factory=ScheduleConfig)
+    """How the two branches alternate."""
 
     def all_branches(self) -> Mapping[str, BranchConfig]:
         return {
@@ -330,33 +351,38 @@ class RaftConfig(BaseAlgorithmConfig):
 
     kind: Literal["raft"] = "raft"
     pool: str
-    """Name of the pool in `data.pools`; its records must have answers, the refined ones."""
+    """Name of the pool in `data.pools`. Its records must have answers, normally refined ones."""
     teacher: str
-    """Name of the teacher in `teachers`: the original model, frozen."""
+    """Name of the teacher in `teachers`, which is a frozen copy of the original model."""
     max_tokens: PositiveInt = 8192
-    """Longest prompt and answer together, at most what the context holds beside a response; records
-    beyond are dropped and counted."""
+    """Maximum tokens of a prompt plus its answer, capped so that a response still fits in the
+    context. Longer records are dropped and counted."""
     sft: bool = True
-    """Whether the answers themselves are trained on, too."""
+    """Whether to train on the reference answers as well as on the distillation loss."""
     context: Literal["answer", "none", "other"] = "answer"
-    """What the teacher sees beside the question: its answer, nothing, or another one's (a probe)."""
+    """What the teacher sees with the question: its reference answer, nothing, or another
+    question's answer (an ablation)."""
     teacher_prompt_style: Literal["chat", "raw"] = "chat"
-    """Whether the teacher's prompt goes through the chat template."""
+    """Whether the teacher's prompt is rendered with the chat template or used as raw text."""
     temperature: PositiveFloat = 1.5
+    """Softmax temperature of both distributions in the distillation loss."""
     top_k: PositiveInt = 512
-    """Ids of the teacher's distribution that both sides are renormalised on."""
+    """Number of the teacher's most probable tokens over which both distributions are
+    renormalized."""
     tail_bucket: bool = False
-    """Instead of renormalising, count all other ids as one event, as SDPO does."""
+    """Put all other tokens in one extra bucket instead of renormalizing, as SDPO does."""
     balance: Literal["ema", "fixed"] = "ema"
-    """How lambda, the weight of the distillation loss, comes about."""
+    """How lambda, the weight of the distillation loss, is set: from moving averages of the two
+    losses, or to `weight`."""
     weight: PositiveFloat = 1.0
-    """lambda, where `balance` is fixed."""
+    """The value of lambda with `balance: fixed`."""
     beta: Annotated[float, Field(ge=0, lt=1)] = 0.9
     """Decay of the moving averages of both losses."""
     lambda_mode: Literal["exact", "lagged"] = "lagged"
-    """`exact` includes this step's losses, for one more forward pass."""
+    """`lagged` computes lambda from earlier steps. `exact` includes the current step's losses, at
+    the cost of one more forward pass."""
     lambda_max: PositiveFloat = 100.0
-    """Bound on lambda, which grows without one as the distillation loss goes to 0."""
+    """Upper bound on lambda, which would otherwise diverge as the distillation loss goes to 0."""
 
     decisions = "raft"
 
@@ -381,9 +407,9 @@ class RaftConfig(BaseAlgorithmConfig):
 
     def contradictions(self) -> Iterator[str]:
         if not self.sft and self.balance == "ema":
-            yield "balance: found ema with sft: false, expected fixed: one loss alone"
+            yield "balance: found ema with sft: false, which leaves only one loss. Use fixed."
         if self.balance == "ema" and self.weight != 1.0:
-            yield f"weight: found {self.weight} with balance ema, expected balance fixed"
+            yield f"weight: found {self.weight}, but balance ema ignores it. Set balance: fixed."
 
 
 class CustomMopdConfig(CustomConfig, MopdConfig):  # type: ignore[misc]

@@ -12,19 +12,20 @@ from megadistill.config.rows import Location, RowConfig
 
 
 class SourceConfig(Config):
-    """Where prompts come from."""
+    """Base class of prompt sources."""
 
     @property
     def location(self) -> Location | None:
-        """What is read, as `resolve` takes it; None for what is made."""
+        """The files or dataset to read, or None if the prompts are generated."""
         return None
 
 
 class PackagedSource(SourceConfig):
-    """A set that ships with megadistill: authored medical questions or general prompts."""
+    """A small prompt set that ships with megadistill. The sets are model-written and unreviewed."""
 
     kind: Literal["packaged"] = "packaged"
     name: Literal["medical", "general"]
+    """`medical` has multiple-choice questions with answers; `general` has prompts only."""
 
     @property
     def location(self) -> Location:
@@ -33,36 +34,40 @@ class PackagedSource(SourceConfig):
 
 
 class ReasoningGymSource(SourceConfig):
-    """Procedural reasoning tasks of the `reasoning-gym` package."""
+    """Procedurally generated tasks from the `reasoning-gym` package."""
 
     kind: Literal["reasoning_gym"] = "reasoning_gym"
     tasks: list[str] = Field(default_factory=list)
-    """Task names; empty: every task the package has."""
+    """Task names. If empty, all of the package's tasks are used."""
     size: PositiveInt = 1000
-    """Number of prompts, divided evenly over the tasks."""
+    """Number of prompts, divided evenly among the tasks."""
     seed: int = 0
+    """Random seed of the task generators."""
 
 
 class RowsSource(SourceConfig):
-    """Which fields of a row hold what."""
+    """Base class of the sources that read rows, with the names of the rows' fields."""
 
     prompt: str = "prompt"
-    """Field with the user's text, or with chat turns (`role` and `content`, or `from` and `value`)."""
+    """Field with the user's text, or with chat turns (`role`/`content` or `from`/`value`)."""
     answer: str | None = None
-    """Field with the reference answer; absent: the last turn of a chat, if the assistant's."""
+    """Field with the reference answer. If unset, a chat's final assistant turn is the answer."""
     options: str | None = None
-    """Field with answer options (a mapping letter -> text, a list, or lines `A. ...`)."""
+    """Field with multiple-choice options: a mapping from letter to text, a list, or lines such as
+    `A. text`.
+    """
     row: RowConfig | None = None
-    """Reads rows as `megadistill prepare` does, instead of by `prompt`, `answer` and `options`."""
+    """A row format as in `megadistill prepare`. It replaces `prompt`, `answer` and `options`."""
     where: dict[str, str] = Field(default_factory=dict)
-    """Field -> text it must have: only such rows are read, so that one file whose rows name their teacher
-    feeds a pool for each."""
+    """Read only the rows whose fields have these values. For example, one file with a `teacher`
+    field can feed one pool per teacher.
+    """
     limit: PositiveInt | None = None
-    """Use only the first `limit` of these records."""
+    """Use only the first `limit` matching rows."""
 
 
 class FileSource(RowsSource):
-    """Prompts from a user's files: .jsonl, .json, .parquet or .csv, text also as .gz or .zst."""
+    """Prompts from .jsonl, .json, .parquet or .csv files. Text formats may be .gz or .zst."""
 
     kind: Literal["file"] = "file"
     path: str
@@ -74,17 +79,19 @@ class FileSource(RowsSource):
 
 
 class DatasetSource(RowsSource):
-    """Prompts from a data set as the `datasets` library reads it."""
+    """Prompts from a dataset, loaded with the `datasets` library."""
 
     kind: Literal["dataset"] = "dataset"
     path: str
-    """`org/name` on the Hugging Face hub, a directory of data files, or one of `save_to_disk`."""
+    """`org/name` on the Hugging Face Hub, a directory of data files, or the output of
+    `save_to_disk`.
+    """
     subset: str | None = None
-    """Which of its configurations, where it has several."""
+    """The dataset's configuration name, if it has several."""
     split: str = "train"
-    """Name of a split, not a slice: `limit` takes the first rows."""
+    """Name of a split. Slices are not supported; use `limit` instead."""
     revision: str | None = None
-    """Branch, tag or commit on the hub; name a commit where runs shall be repeatable."""
+    """Branch, tag or commit on the Hub. Pin a commit to make runs reproducible."""
 
     @property
     def location(self) -> Location:
@@ -93,13 +100,13 @@ class DatasetSource(RowsSource):
     def contradictions(self) -> Iterator[str]:
         if "[" in self.split or "+" in self.split:
             yield (
-                f"split: found {self.split!r}, expected the name of one split; `limit` takes the "
-                "first rows"
+                f"split: found {self.split!r}, expected the name of one split. Use `limit` to take "
+                "the first rows."
             )
 
 
 class CustomSource(RowsSource, CustomConfig):
-    """Prompts from your own function, which yields one dict per row, the same ones on every call."""
+    """Prompts from your own deterministic function, which yields one dict per row."""
 
     checker = "megadistill.data.sources:load_source"
 
@@ -111,29 +118,39 @@ Source = Annotated[
 
 
 class PoolConfig(Config):
-    """One pool of prompts and how its records become chat messages."""
+    """A pool of prompts, and how its records become chat messages."""
 
     sources: list[Source]
-    """Concatenated in this order."""
+    """The pool's sources, concatenated in this order."""
     template: Literal["plain", "medical"] = "plain"
-    """`medical` wraps the question in CaMOPD's medical prompt (Fig. 7)."""
+    """`plain` uses each prompt as it is. `medical` wraps it in CaMOPD's medical prompt (Fig. 7)."""
 
 
 class DataConfig(Config):
-    """All prompt pools, and what their prompts have in common."""
+    """The prompt pools, and the settings that apply to all of them."""
 
     pools: dict[str, PoolConfig]
-    """Named prompt pools."""
+    """The prompt pools by name."""
     max_prompt_tokens: PositiveInt = 4096
-    """Longer prompts lose their oldest turns; what still does not fit is dropped and counted."""
+    """Maximum prompt length in tokens. A longer chat loses its oldest turns; a prompt that still
+    does not fit is dropped and counted.
+    """
     heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.1
-    """Share of each pool, chosen by a hash of the id, that is never trained on."""
+    """Fraction of each pool that is held out from training, chosen by a hash of the record id."""
     enable_thinking: bool | None = None
-    """Passed to the chat template where it knows the switch; absent: the template's default."""
+    """Passed to chat templates that support a thinking mode. If unset, the template's default
+    applies.
+    """
     date: datetime.date | None = None
-    """What chat templates take for today, `2026-11-29`; absent: the day on which the run began."""
+    """The date that chat templates see as today, as YYYY-MM-DD. If unset, it is the day on which
+    the run started.
+    """
     accept_changes: bool = False
-    """Resume although files, tokenizer or chat template give other prompts than when the run began."""
+    """Allow resuming even if the files, the tokenizer or the chat template now produce different
+    prompts.
+    """
     unusable: NaturalInt = 0
-    """Records of a pool that may be left out, and are counted, because the chat template refuses them
-    or the tokenizer can read a part of their text only as a control token; one more is an error."""
+    """Maximum number of unusable records per pool to skip before raising an error. A record is
+    unusable if the chat template rejects it, or if part of its text can only be tokenized as a
+    control token.
+    """

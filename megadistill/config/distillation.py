@@ -1,4 +1,7 @@
-"""What an on-policy distillation decides: branches, their order, the loss, and which tokens count."""
+"""The parts of on-policy distillation: branches, schedules, losses, token rules and advantages.
+
+A token's gap is the teacher's log-prob minus the student's. Equation numbers refer to CaMOPD.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,29 +17,32 @@ Decay = Annotated[float, Field(ge=0, lt=1)]
 
 
 class BranchConfig(Config):
-    """Where prompts come from, and who scores the answers."""
+    """A prompt pool, paired with the teacher that scores the student's responses to it."""
 
     pool: str
     """Name of the prompt pool in `data.pools`."""
     teacher: str
-    """Name of the teacher in `teachers`; several branches may share one."""
+    """Name of the teacher in `teachers`. Several branches may share one."""
     role: Literal["recover", "preserve"] = "recover"
-    """How samples are scored: `recover` by |gap|, wherever the models differ (CaMOPD Eq. 6), `preserve`
-    by the gap where it is positive, what the teacher prefers (Eq. 7)."""
+    """How responses are scored for selection. `recover` uses the mean absolute gap, so any
+    disagreement counts (CaMOPD Eq. 6). `preserve` uses the mean positive gap, so only tokens that
+    the teacher prefers count (Eq. 7).
+    """
     mass: Fraction | None = None
-    """rho_b of Eq. (8): the share of the branch's summed scores that the kept samples must hold;
-    absent: all are kept."""
+    """Fraction of the branch's total score that the selected samples must cover; rho_b in Eq. (8).
+    If unset, every sample is kept.
+    """
     scale: PositiveFloat = 1.0
-    """r_b of Eq. (9): factor on the branch's loss."""
+    """Factor on the branch's loss; r_b in Eq. (9)."""
 
 
 def apportion(total: int, shares: Mapping[str, float]) -> dict[str, int]:
-    """Whole numbers in proportion to `shares`, by the largest remainder; names with 0 are left out.
+    """Divide `total` in proportion to `shares` by the largest remainder method, omitting zeros.
 
-    A half goes where it makes an even number, as with `round`.
+    Ties are rounded to an even number, as `round` does.
     """
-    whole = sum(shares.values())
-    exact = [round(total * share / whole, 9) for share in shares.values()]  # 0.7 * 5 is 3.5
+    share_sum = sum(shares.values())
+    exact = [round(total * share / share_sum, 9) for share in shares.values()]  # 0.7 * 5 is 3.5
     counts = [math.floor(value) for value in exact]
 
     def rank(index: int) -> tuple[float, int, int]:
@@ -49,30 +55,30 @@ def apportion(total: int, shares: Mapping[str, float]) -> dict[str, int]:
 
 
 class CycleSchedule(Config):
-    """One branch a step, in this order, over and over."""
+    """Train on one branch per step, in a repeating order."""
 
     kind: Literal["cycle"] = "cycle"
     order: list[str] = Field(min_length=1)
-    """Names of branches; a name may stand several times."""
+    """Branch names, one per step. A name may appear more than once."""
 
     def branches(self, all_branches: Sequence[str]) -> set[str]:
-        """Those that some step draws."""
+        """Return the names of the branches that are ever drawn."""
         return set(self.order)
 
 
 class SharesSchedule(Config):
-    """Every step mixes branches."""
+    """Base class of the schedules that mix all branches in every step."""
 
     shares: dict[str, Annotated[float, Field(ge=0)]] | None = None
-    """Branch -> its part of the batch, in any unit; absent: equal parts."""
+    """Each branch's relative share of the batch. If unset, the shares are equal."""
 
     def branches(self, all_branches: Sequence[str]) -> set[str]:
-        """Those that some step draws."""
+        """Return the names of the branches that are ever drawn."""
         shares = dict.fromkeys(all_branches, 1.0) if self.shares is None else self.shares
         return {name for name, share in shares.items() if share}
 
     def first_shares(self, branches: Sequence[str]) -> dict[str, float]:
-        """Shares that add up to 1, in the order of the branches; equal where none are given."""
+        """Return the initial shares, normalized to sum to 1, in the order of `branches`."""
         given = {
             name: 1.0 if self.shares is None else self.shares.get(name, 0.0) for name in branches
         }
@@ -80,27 +86,28 @@ class SharesSchedule(Config):
 
     def contradictions(self) -> Iterator[str]:
         if self.shares is not None and not any(self.shares.values()):
-            yield f"shares: found {self.shares}, expected one above 0"
+            yield f"shares: found {self.shares}, expected at least one share above 0"
 
 
 class MixedSchedule(SharesSchedule):
-    """Every step mixes branches by fixed shares."""
+    """Mix all branches in every step, with fixed shares."""
 
     kind: Literal["mixed"] = "mixed"
 
 
 class GapSchedule(SharesSchedule):
-    """Fixed shares, and a branch's loss weighs more the larger its gap is (Open-MOPD)."""
+    """Mix branches with fixed shares, and give more loss weight to larger gaps (Open-MOPD)."""
 
     kind: Literal["gap"] = "gap"
     alpha: float = 1.0
-    """The factor is (mean |gap| of the branch / mean over branches)^alpha; below 0 it would push the
-    branches apart, which blew up in the authors' run."""
+    """A branch's loss factor is (its mean |gap| / the mean over branches)^alpha. A negative value
+    drives the branches apart, which diverged in the authors' run."""
     low: PositiveFloat = 0.05
+    """Lower bound of the loss factor."""
     high: PositiveFloat = 20.0
-    """Bounds of the factor."""
+    """Upper bound of the loss factor."""
     decay: Decay = 0.9
-    """Of the moving average of a branch's mean |gap|."""
+    """Decay of the moving average of each branch's mean |gap|."""
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
@@ -109,43 +116,49 @@ class GapSchedule(SharesSchedule):
 
 
 class VelocitySchedule(SharesSchedule):
-    """Shares follow remaining gap x velocity (D3-MOPD, arXiv:2608.24987)."""
+    """Set each branch's share from its remaining gap times the gap's rate of decrease.
+
+    This is D3-MOPD, arXiv:2608.24987.
+    """
 
     kind: Literal["velocity"] = "velocity"
     every: PositiveInt = 10
-    """Steps between new shares, also the window over which velocity is measured."""
+    """Steps between updates of the shares, and the window over which velocity is measured."""
     first: PositiveInt = 5
-    """Observations of a branch whose mean its gap is divided by."""
+    """Number of initial observations whose mean is used to normalize a branch's gap."""
     least_first: PositiveFloat = 0.15
-    """Bound below that mean."""
+    """Lower bound on that initial mean, in nats."""
     smoothing: PositiveInt = 10
-    """Steps of the moving average of a branch's gap."""
+    """Span of the moving average of a branch's gap, in steps."""
     windows: PositiveInt = 3
-    """Most windows that velocity is averaged over."""
+    """Maximum number of windows over which velocity is averaged."""
     temperature: PositiveFloat = 0.5
+    """Temperature of the softmax that turns the branches' scores into shares."""
     floor: Annotated[float, Field(ge=0, lt=1)] = 0.10
-    """Smallest share of a branch."""
+    """Minimum share of a branch."""
     jitter: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Shares of a step are varied at random by so much of themselves, at most."""
+    """Maximum relative random perturbation of each step's shares."""
 
 
 class CounteractionSchedule(Config):
-    """Steps of the recovering branches, in turn, then one of every preserving branch, over and over.
+    """Alternate several recovery steps with one step of each preserving branch.
 
-    The more their gradients counteract, the more steps recover.
+    The recovering branches take turns. The more the two roles' gradients conflict, the more
+    recovery steps there are.
     """
 
     kind: Literal["counteraction"] = "counteraction"
     repeats: PositiveInt = 3
-    """Recovering steps in a row where the gradients are orthogonal; repeats x (1 - cosine), rounded,
-    elsewhere, 1 at least and twice `repeats` at most."""
+    """Number of consecutive recovery steps when the gradients are orthogonal. In general it is
+    round(repeats x (1 - cosine)), between 1 and 2 x `repeats`.
+    """
     every: PositiveInt = 20
-    """Steps between measurements of the cosine."""
+    """Steps between measurements of the gradients' cosine similarity."""
     prompts: PositiveInt = 16
-    """Prompts of each branch that it is measured on, always the same."""
+    """Number of prompts per branch used for that measurement. They are the same every time."""
 
     def branches(self, all_branches: Sequence[str]) -> set[str]:
-        """Those that some step draws."""
+        """Return the names of the branches that are ever drawn."""
         return set(all_branches)
 
 
@@ -162,55 +175,60 @@ class SampledLoss(Config):
 
 
 class DivergenceLoss(Config):
-    """A divergence of whole distributions at each token of the response."""
+    """Base class of the losses that compare the two distributions at each response token."""
 
     temperature: PositiveFloat = 1.0
-    """Of both distributions."""
+    """Softmax temperature of both distributions."""
     importance: bool = False
-    """Whether a token's divergence is weighted by its importance weight, too."""
+    """Whether to multiply each token's divergence by its importance weight."""
 
 
 class FullVocabularyLoss(DivergenceLoss):
-    """KL(teacher || student), as soft targets, or KL(student || teacher), over every id."""
+    """KL divergence over the full vocabulary.
+
+    `forward_kl` is KL(teacher || student), or soft targets; `reverse_kl` is KL(student || teacher).
+    """
 
     kind: Literal["forward_kl", "reverse_kl"]
 
 
 class JsdLoss(DivergenceLoss):
-    """GKD's generalised Jensen-Shannon divergence (arXiv:2306.13649) over every id."""
+    """GKD's generalized Jensen-Shannon divergence over the full vocabulary (arXiv:2306.13649)."""
 
     kind: Literal["jsd"] = "jsd"
     beta: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """0 is the forward, 1 the reverse KL."""
+    """Interpolation between the forward KL (0) and the reverse KL (1)."""
 
 
 class TopKLoss(DivergenceLoss):
-    """KL on the K most probable ids of one side."""
+    """KL divergence restricted to the K most probable tokens of the teacher or the student."""
 
     kind: Literal["top_k"] = "top_k"
+    """The number of tokens, K."""
     size: PositiveInt = 32
     side: Literal["teacher", "student"] = "teacher"
-    """Whose most probable ids."""
+    """The model whose top K tokens are used."""
     direction: Literal["forward", "reverse"] = "reverse"
-    """KL(teacher || student), or KL(student || teacher)."""
+    """`forward` is KL(teacher || student), and `reverse` is KL(student || teacher)."""
     tail: bool = False
-    """Count all other ids as one event, instead of renormalising on the K ids."""
+    """Put all other tokens in one extra bucket instead of renormalizing over the top K."""
 
     def contradictions(self) -> Iterator[str]:
         if self.size == 1 and not self.tail:
             yield (
-                "size: found 1 without tail, expected at least 2, or tail: true: renormalised on one "
-                "id both sides are certain of it, and nothing is learnt"
+                "size: found 1 without tail. Renormalized over one token, the divergence is always "
+                "0. Use a size of at least 2, or set tail: true."
             )
 
 
 class EntropyAwareLoss(DivergenceLoss):
-    """Sampled tokens, and where the teacher is unsure forward KL on its top K (arXiv:2603.07079)."""
+    """Policy gradient, plus top-K forward KL where the teacher is uncertain (arXiv:2603.07079)."""
 
     kind: Literal["entropy_aware"] = "entropy_aware"
     size: PositiveInt = 16
+    """Number of the teacher's most probable tokens in the forward KL."""
     above: PositiveFloat = 0.8
-    """Entropy of the teacher, in nats, from which it counts as unsure."""
+    """Teacher entropy in nats above which the forward KL is added."""
 
 
 class CustomLoss(CustomConfig):
@@ -226,49 +244,57 @@ LossConfig = Annotated[
 
 
 class AllTokens(Config):
-    """Every token of the response."""
+    """Train on every token of the response."""
 
     kind: Literal["all"] = "all"
 
 
 class EntropyTokens(Config):
-    """Where the student is least sure (Relaxed OPD, arXiv:2603.11137)."""
+    """Train on the student's highest-entropy tokens (Relaxed OPD, arXiv:2603.11137)."""
 
     kind: Literal["entropy"] = "entropy"
     share: Probability = 0.2
-    """Share of the branch's tokens, those of the largest entropy of the student."""
+    """Fraction of the branch's tokens to train on."""
     explore: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """For this first part of the run: tokens whose gap is not below the floor of the advantage."""
+    """Initial fraction of the run that instead trains on every token whose gap is at or above the
+    floor set by `advantage.floor`.
+    """
     shorten: bool = False
-    """Divide by the number of tokens that count, instead of by the length of the response."""
+    """Normalize by the number of selected tokens instead of by the response length."""
 
 
 class AcceptedTokens(Config):
-    """Where the teacher accepts what the student proposes (SelecTKD, arXiv:2510.24021)."""
+    """Down-weight tokens where the teacher rejects the student's proposal.
+
+    This is SelecTKD, arXiv:2510.24021.
+    """
 
     kind: Literal["accepted"] = "accepted"
     rule: Literal["greedy", "sampled"] = "greedy"
-    """`greedy` (Top-k): the student's most probable id is among the teacher's K; `sampled` (Spec-k): of K
-    draws of the student one passes, each with probability min(1, teacher / student)."""
+    """The acceptance test. `greedy` (Top-k) accepts if the student's most probable token is in the
+    teacher's top K. `sampled` (Spec-k) accepts if any of K student samples passes, each with
+    probability min(1, teacher / student).
+    """
     size: PositiveInt = 5
-    """K."""
+    """The K of the acceptance test."""
     weight: Annotated[float, Field(ge=0, le=1)] = 0.01
-    """Of tokens that are not accepted."""
+    """Weight of a rejected token. Accepted tokens have weight 1."""
 
 
 class PrefixTokens(Config):
-    """The first tokens only (Fast OPD, arXiv:2602.15260)."""
+    """Train only on the first tokens of each response (Fast OPD, arXiv:2602.15260)."""
 
     kind: Literal["prefix"] = "prefix"
     tokens: PositiveInt = 2048
+    """Number of leading tokens to train on."""
 
 
 class TeacherEntropyTokens(Config):
-    """Where the teacher's entropy is large."""
+    """Train on the tokens where the teacher's entropy is high."""
 
     kind: Literal["teacher_entropy"] = "teacher_entropy"
     above: PositiveFloat = 0.8
-    """In nats."""
+    """Entropy threshold in nats."""
 
 
 Tokens = Annotated[
@@ -278,20 +304,26 @@ Tokens = Annotated[
 
 
 class AdvantageConfig(Config):
-    """From the gap to the advantage of a token; only for losses on sampled tokens."""
+    """How a token's advantage is computed from its gap. Only losses on sampled tokens use it."""
 
     floor: Probability | None = None
-    """lambda of Relaxed OPD: no advantage below log(lambda / (1 - lambda))."""
+    """Clip advantages from below at log(floor / (1 - floor)); lambda in Relaxed OPD."""
     reference: str | None = None
-    """A teacher by name, pi_ref of G-OPD (arXiv:2602.12125): the advantage is
-    scale x log(pi_T / pi_ref) - log(pi_student / pi_ref). Absent: scale x the gap."""
+    """Name of the teacher to use as pi_ref of G-OPD (arXiv:2602.12125). The advantage is then scale
+    x log(pi_T / pi_ref) - log(pi_student / pi_ref). If unset, it is scale x the gap.
+    """
     scale: PositiveFloat = 1.0
-    """lambda of G-OPD; above 1 it extrapolates beyond the teacher."""
+    """Factor on the teacher's term; lambda in G-OPD. With a reference, values above 1 extrapolate
+    beyond the teacher.
+    """
     baseline: bool = False
-    """Subtract the expected gap, -KL(student || teacher), of each token (vOPD, arXiv:2605.07865)."""
+    """Subtract each token's expected gap, -KL(student || teacher), as a baseline (vOPD,
+    arXiv:2605.07865).
+    """
     future: bool = False
-    """Add the mean advantage of all later tokens, for a token also decides what follows (MiniLLM,
-    arXiv:2306.08543)."""
+    """Add the mean advantage of all later tokens, to credit a token for what follows it (MiniLLM,
+    arXiv:2306.08543).
+    """
 
 
 BOUNDS: Mapping[str, tuple[float, float]] = {
@@ -302,35 +334,38 @@ BOUNDS: Mapping[str, tuple[float, float]] = {
     "sequence": (0.999, 1.002),
     "none": (0.0, math.inf),
 }
-"""Kind of importance weight -> its default bounds; docs/methods.md has their sources."""
+"""The default bounds of the probability ratio for each kind of importance weight."""
 
 
 class ImportanceConfig(Config):
-    """Correction for rollouts whose engine samples a little differently than the trainer scores."""
+    """Importance weights, which correct for sampling from the rollout engine instead of the
+    trainer.
+    """
 
     kind: Literal["mask", "truncate", "icepop", "mis", "sequence", "none"] = "mask"
-    """What happens to a token whose probability ratio, trainer over rollout engine, leaves the bounds:
-    `mask` and `icepop` drop it and leave the average's length, `mis` shortens that, too, `truncate`
-    bounds the ratio, `sequence` drops the whole response by its geometric mean, `none` corrects
-    nothing."""
+    """What to do with a token whose probability ratio (trainer / rollout engine) is out of bounds.
+    `mask` and `icepop` give it weight 0 but still count it in the response length. `mis` also
+    removes it from the length. `truncate` clips the ratio. `sequence` drops a whole response if the
+    geometric mean of its ratios is out of bounds. `none` disables the correction."""
     low: Annotated[float, Field(ge=0)] | None = None
+    """Lower bound of the ratio. The default is 0.5, or 0.999 for `sequence` and 0 for
+    `truncate`."""
     high: PositiveFloat | None = None
-    """Bounds of the ratio; absent: 0.5 and 2, but for `icepop` 0.5 and 5, for `sequence` 0.999 and
-    1.002; `truncate` has no lower one."""
+    """Upper bound of the ratio. The default is 2, or 5 for `icepop` and 1.002 for `sequence`."""
     veto: Decay = 1e-4
-    """`mis` drops a response with a token whose ratio is below."""
+    """With `mis`, drop the whole response if any token's ratio is below this value."""
 
     @property
     def bounds(self) -> tuple[float, float]:
-        """What holds."""
+        """The effective (low, high) bounds."""
         low, high = BOUNDS[self.kind]
         return low if self.low is None else self.low, high if self.high is None else self.high
 
     def contradictions(self) -> Iterator[str]:
         low, high = self.bounds
         if self.kind == "none" and (self.low, self.high) != (None, None):
-            yield f"low, high: found {low} and {high} with kind none, expected no bounds"
+            yield f"low, high: found {low} and {high} with kind none, which takes no bounds"
         if self.kind != "mis" and self.veto != ImportanceConfig.model_fields["veto"].default:
-            yield f"veto: found {self.veto} with kind {self.kind}, expected it with mis alone"
+            yield f"veto: found {self.veto} with kind {self.kind}, but only kind mis uses it"
         if self.kind != "none" and not low < 1 < high:
-            yield f"low, high: found {low} and {high}, expected bounds around 1"
+            yield f"low, high: found {low} and {high}, expected low < 1 < high"

@@ -1,4 +1,4 @@
-"""The configuration of `megadistill eval`: which systems answer which benchmarks, and who judges."""
+"""The config of `megadistill eval`: the systems to evaluate, the benchmarks and the judges."""
 
 from collections.abc import Iterator
 from typing import Annotated, Literal
@@ -15,7 +15,7 @@ Sandbox = Annotated[
     Literal["bubblewrap", "none"],
     BeforeValidator(lambda word: "bubblewrap" if word == "namespaces" else word),
 ]
-"""`namespaces` is an older word for bubblewrap."""
+"""The sandbox for model-written programs. `namespaces` is an older name for `bubblewrap`."""
 
 
 class CustomBenchmark(CustomConfig):
@@ -29,39 +29,47 @@ BenchmarkKind = str | CustomBenchmark
 
 
 class BenchmarkConfig(Config):
-    """One benchmark; what is absent is as its protocol says."""
+    """One benchmark. Sampling settings that are unset follow the benchmark's own protocol."""
 
     path: str = "packaged"
-    """Its items: a .jsonl, .json, .parquet or .csv file, or a directory of them. `hub` downloads the
-    published files at a pinned revision; `packaged` is the file in a Python package that has it."""
+    """The benchmark's items: a .jsonl, .json, .parquet or .csv file, or a directory of them. `hub`
+    downloads the published files at a pinned revision. `packaged` uses the copy in an installed
+    Python package."""
     kind: str | None = None
-    """Its protocol's name; absent: the key in `benchmarks`."""
+    """Name of a built-in benchmark, or `custom`. The default is this entry's key in
+    `benchmarks`."""
     # These two keys are dumped only when set, so that the hashes of older configs do not change.
     import_path: ImportPath | None = Field(default=None, exclude_if=lambda path: path is None)
-    """With `kind: custom`, a `Benchmark` or a function that returns one, as `package.module:name`."""
+    """With `kind: custom`, a `Benchmark` or a function that returns one, as
+    `package.module:name`."""
     kwargs: Kwargs = Field(default_factory=dict, exclude_if=lambda kwargs: not kwargs)
     """With `kind: custom`, keyword arguments for that function."""
     limit: PositiveInt | None = None
-    """Use only the first items."""
+    """Use only the first `limit` items."""
     samples: PositiveInt | None = None
-    """Answers to each item."""
+    """Number of answers to sample per item."""
     temperature: Temperature | None = None
+    """Sampling temperature; 0 is greedy decoding."""
     top_p: Fraction | None = None
+    """Nucleus sampling threshold."""
     top_k: NaturalInt | None = None
+    """Sample from the K most probable tokens; 0 disables the limit."""
     repetition_penalty: Annotated[float, Field(gt=0)] | None = None
+    """Penalty on repeated tokens; 1 disables it."""
     max_tokens: PositiveInt | None = None
-    """Cap on the tokens of one answer."""
+    """Maximum tokens per answer."""
     judge: str | list[str] | None = None
-    """Name in `models` of the model that judges or verifies; an odd number of them where each
-    decides right or wrong (d_acc, ms_bench, gpqa_diamond, hmmt25), and the majority counts."""
+    """Name in `models` of the judge or verifier. Benchmarks with right-or-wrong verdicts (d_acc,
+    ms_bench, gpqa_diamond, hmmt25) also accept an odd number of judges, and take a majority
+    vote."""
     checkout: str | None = None
-    """Directory with the benchmark's own code, for those that need it (livecodebench_v5, _v6)."""
+    """Directory with the benchmark's own code, which livecodebench_v5 and livecodebench_v6 need."""
     optional: bool = False
-    """Skip it, with a warning, when its files or its checkout are missing."""
+    """Skip the benchmark with a warning if its files or its checkout are missing."""
 
     @property
     def judges(self) -> list[str]:
-        """Those of `judge`."""
+        """The value of `judge` as a list."""
         if self.judge is None:
             return []
         return [self.judge] if isinstance(self.judge, str) else self.judge
@@ -83,79 +91,87 @@ class BenchmarkConfig(Config):
                 yield "import_path: missing; kind custom needs one, as package.module:name"
         elif self.import_path is not None or self.kwargs:
             key = "kwargs" if self.import_path is None else "import_path"
-            yield f"{key}: only a custom benchmark takes this key. Add `kind: custom`, or remove it."
+            yield f"{key}: only a custom benchmark takes this key. Add `kind: custom` or remove it."
         if isinstance(self.judge, list) and (
             len(self.judge) % 2 == 0 or len(set(self.judge)) < len(self.judge)
         ):
-            yield f"judge: found {self.judge}, expected an odd number, each once"
+            yield f"judge: found {self.judge}, expected an odd number of distinct judges"
 
 
 class SignalConfig(Config):
-    """A cheap signal: one number for each held-out text, from the training engine, in nats a token.
+    """A held-out metric: a KL divergence or a negative log-likelihood, in nats per token.
 
-    Only of systems that the shards serve: those are directories that the engine can read.
+    The training engine computes it, so it applies only to systems of kind `serve`, whose weights
+    are local.
     """
 
     kind: Literal["forward_kl", "reverse_kl", "nll"]
-    """KL(teacher || system) or KL(system || teacher) over the vocabulary; -log p of the text."""
+    """`forward_kl` is KL(teacher || system) and `reverse_kl` is KL(system || teacher), both over
+    the full vocabulary. `nll` is the negative log-likelihood of the text.
+    """
     pool: str
-    """Pool of `data` whose held-out prompts begin the texts."""
+    """Name of the pool in `data.pools` whose held-out prompts are used."""
     teacher: str | None = None
-    """Name in `systems` or `models` of the one that wrote the texts, and whom a KL compares with;
-    absent (`nll` only): the texts are the pool's own answers."""
+    """Name in `systems` or `models` of the model that writes the responses, and that a KL is
+    measured against. For `nll` it may be unset, to use the pool's reference answers.
+    """
     prompts: PositiveInt = 64
-    """Most texts."""
+    """Maximum number of prompts."""
     max_tokens: PositiveInt = 128
-    """Cap on the tokens of a text; what is longer is cut."""
+    """Maximum tokens per response. Longer ones are truncated."""
 
     def contradictions(self) -> Iterator[str]:
         if self.teacher is None and self.kind != "nll":
-            yield f"teacher: missing, {self.kind} needs one"
+            yield f"teacher: missing, but kind {self.kind} needs one"
 
 
 class ExternalConfig(Config):
-    """A benchmark that its own command runs, judgments included."""
+    """A benchmark that is run and judged by its own command."""
 
     checkout: str
-    """Directory with its code; each system works on a copy."""
+    """Directory with the benchmark's code. Each system runs in its own copy."""
     python: str
-    """Interpreter that has what it needs."""
+    """Python interpreter that has the benchmark's dependencies."""
     max_tokens: PositiveInt = 32768
-    """Cap on the tokens of one answer."""
+    """Maximum tokens per answer."""
     options: list[str] = Field(default_factory=list)
-    """Further words for its command."""
+    """Extra arguments for the benchmark's command."""
 
 
 class EvaluateConfig(StagedConfig):
-    """One evaluation; `megadistill eval` takes exactly this."""
+    """The config of one evaluation, as read by `megadistill eval`."""
 
     systems: dict[Name, ChatModelConfig]
-    """The models that answer, by the name they have in tables. `serve` runs vLLM in the shard;
-    `extra_body.chat_template_kwargs.enable_thinking` sets their thinking mode."""
+    """The models to evaluate, by their name in the tables. `kind: serve` runs vLLM in the shard.
+    `extra_body.chat_template_kwargs.enable_thinking` sets a model's thinking mode."""
     benchmarks: dict[Name, BenchmarkConfig]
+    """The benchmarks by name."""
     signals: dict[Name, SignalConfig] = Field(default_factory=dict)
-    """Held-out divergences and likelihoods, columns of the same tables."""
+    """Held-out KL divergences and likelihoods, which become columns of the same tables."""
     data: DataConfig | None = None
-    """Pools of `signals`; as in the runs that are compared, so that what is held out is the same."""
+    """The pools of the held-out metrics. Use the same settings as in training, so that the same
+    prompts are held out."""
     recorded: dict[Name, dict[Name, str]] = Field(default_factory=dict)
-    """System -> benchmark -> file of the benchmark's own evaluator: livebench (judgments),
-    livecodebench_v5, livecodebench_v6 (*_eval_all.json); under any other name a log of inspect-ai
-    (.eval or .json, `FILE#SCORER`) or of lm-eval (samples_*.jsonl, `FILE#METRIC`)."""
+    """Results to import from other evaluators, as system -> benchmark -> file. livebench takes its
+    judgments, and livecodebench_v5 and livecodebench_v6 take `*_eval_all.json`. Any other name
+    takes an inspect-ai log (.eval or .json, `FILE#SCORER`) or an lm-eval log (`samples_*.jsonl`,
+    `FILE#METRIC`)."""
     external: dict[Literal["livebench"], ExternalConfig] = Field(default_factory=dict)
-    """Benchmarks that their own commands run here. LiveBench's runs programs that models wrote
-    outside of any sandbox, so it wants `sandbox: none`."""
+    """Benchmarks to run with their own commands. LiveBench runs model-written programs without a
+    sandbox, so it requires `sandbox: none`."""
     models: dict[str, ChatModelConfig] = Field(default_factory=dict)
-    """Judges and verifiers, by name."""
+    """Judges and verifiers by name."""
     sandbox: Sandbox = "bubblewrap"
-    """Where programs that models wrote run; `none`: with your rights, which is dangerous."""
+    """The sandbox for model-written programs. `none` runs them with your permissions, which is
+    dangerous."""
     confidence: Annotated[float, Field(gt=0.5, lt=1)] = 0.95
-    """Of the intervals; significance is marked at 1 - confidence."""
+    """Level of the confidence intervals. The significance level is 1 - confidence."""
     baseline: str | None = None
-    """System that the others are tested against; absent: the first."""
+    """The system that the others are tested against. The default is the first one."""
 
     def contradictions(self) -> Iterator[str]:
-        for name, chosen in self.benchmarks.items():
-            for judge in chosen.judges:
+        for name, settings in self.benchmarks.items():
+            for judge in settings.judges:
                 if judge not in self.models:
                     known = sorted(self.models)
                     yield f"benchmarks.{name}.judge: found {judge!r}, expected one of {known}"
@@ -167,7 +183,10 @@ class EvaluateConfig(StagedConfig):
         ):
             yield "systems and benchmarks: expected at least one of each"
         if self.external and self.sandbox != "none":
-            yield "sandbox: found bubblewrap, but `external` runs programs without: none"
+            yield (
+                "sandbox: found bubblewrap, but `external` benchmarks run programs without a "
+                "sandbox. Set `sandbox: none` to allow that."
+            )
         yield from self._signal_problems()
         if self.baseline is not None and self.baseline not in self.systems:
             yield f"baseline: found {self.baseline!r}, expected one of `systems`"
@@ -180,12 +199,14 @@ class EvaluateConfig(StagedConfig):
             if isinstance(model, ServedConfig)
         }
         if self.signals and not any(isinstance(s, ServedConfig) for s in self.systems.values()):
-            yield "signals: found no system of kind serve, expected one"
+            yield "signals: held-out metrics need at least one system of kind serve"
         for name, signal in self.signals.items():
             if signal.pool not in pools:
                 yield f"signals.{name}.pool: found {signal.pool!r}, expected one of {pools}"
             if signal.teacher is not None and signal.teacher not in local:
-                found, known = signal.teacher, sorted(local)
-                yield f"signals.{name}.teacher: found {found!r}, expected one of {known}"
+                yield (
+                    f"signals.{name}.teacher: found {signal.teacher!r}, expected one of "
+                    f"{sorted(local)}"
+                )
             if name in self.benchmarks:
-                yield f"signals.{name}: a benchmark has the same name"
+                yield f"signals.{name}: a benchmark has the same name. Rename one of them."

@@ -1,4 +1,4 @@
-"""Read a pool's records from packaged sets, generated tasks, files, datasets or custom functions."""
+"""Read a pool's records from packaged sets, generated tasks, files, datasets or user code."""
 
 import json
 from collections import deque
@@ -24,7 +24,7 @@ from megadistill.support.hashing import content_hash, fingerprint, hash_of
 from megadistill.support.imports import explained_imports
 
 COMPOSITE = "composite"
-"""The reasoning-gym task that mixes other tasks. It needs its own config, so it is not a default."""
+"""The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
 NUM_REPEATED = 100
 """Records of a custom source that are read twice, to check that it is deterministic."""
 
@@ -40,8 +40,8 @@ def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
             for record in _READERS[type(source)](source):
                 if record.id in seen:
                     raise ValueError(
-                        f"{key}: two records have the id {record.id!r}. Make the ids unique, or set "
-                        "`row: {format: auto}` to identify records by file and row."
+                        f"{key}: two records have the id {record.id!r}. Make the ids unique, or "
+                        "set `row: {format: auto}` to identify records by file and row."
                     )
                 seen.add(record.id)
                 is_medical = config.template == "medical"
@@ -118,7 +118,7 @@ def _read_dataset(source: DatasetSource) -> Iterator[Record]:
 
 
 def _read_custom(source: CustomSource) -> Iterator[Record]:
-    # Every trainer rank calls the function, and again after each restart. All must get the same rows.
+    # Every trainer rank calls the function at every start, and all must get the same rows.
     expected = list(islice(_to_records(source, _custom_rows(source)), NUM_REPEATED))
     records = _to_records(source, _custom_rows(source))
     if list(islice(records, NUM_REPEATED)) != expected:

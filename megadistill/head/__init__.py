@@ -1,4 +1,4 @@
-"""The fused vocabulary head: log-probs, statistics and loss gradients without `[T, V]` logits."""
+"""The fused LM head: log-probs, statistics and gradients without materializing `[T, V]` logits."""
 
 from megadistill.head.backend import Divergence
 from megadistill.head.divergence import divergences, weighted_divergence

@@ -1,7 +1,7 @@
-"""Backends: what a sweep does to a chunk of logits between its matrix products.
+"""The backend interface: the elementwise passes over a chunk of logits between the matmuls.
 
-The products are the vendor's (MKL, oneDNN, cuBLAS) in every backend; a backend is the passes over
-the [C, V] chunk, the only ones whose cost grows with T V and that a library does not have.
+Every backend leaves the matmuls to the vendor library (MKL, oneDNN or cuBLAS). It implements the
+passes over the [C, V] chunk, which are the only O(T V) work that no library provides.
 """
 
 from dataclasses import dataclass
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Divergence:
-    """Which divergence of student S and teacher T; `overlap`, sum_v min(S, T), has no gradient."""
+    """A divergence between student S and teacher T. `overlap`, sum_v min(S, T), has no gradient."""
 
     name: Literal["forward_kl", "reverse_kl", "jsd", "overlap"]
     beta: float = 0.5
-    """Weight of the teacher in the mixture M of the JSD, beta KL(T || M) + (1 - beta) KL(S || M)."""
+    """The teacher's weight in the JSD's mixture M: beta KL(T || M) + (1 - beta) KL(S || M)."""
 
     def __post_init__(self) -> None:
         if self.name == "jsd" and not 0.0 < self.beta < 1.0:
@@ -36,26 +36,29 @@ class Divergence:
 
 
 class Backend(Protocol):
-    """Logits are fp32 (fp64 for an fp64 head); tiles have the type of the head's weight."""
+    """Operations on logits, which are fp32 (fp64 for an fp64 head), and on gradient tiles.
+
+    A tile is the gradient with respect to one chunk of logits, in the dtype of the head's weight.
+    """
 
     def make_tile(self, logits_CV: Tensor, dtype: torch.dtype) -> Tensor:
-        """Memory for a gradient tile, which may be the logits' own."""
+        """Return memory for a gradient tile, which may alias the logits."""
 
     def statistics(self, logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
-        """This shard's statistics; the logits stay as they are."""
+        """Compute the softmax statistics of this shard without modifying the logits."""
 
     def soften(
         self, logits_CV: Tensor, tile_CV: Tensor, head: VocabularyHead
     ) -> tuple[RowStatistics, Tensor]:
-        """Statistics over the head's ranks, and the soft-max in the tile up to the returned row factors.
+        """Write the softmax to the tile, up to a factor per row. This overwrites the logits.
 
-        The logits are lost.
+        Returns the statistics over all of the head's ranks, and the row factors.
         """
 
     def softmax_tile(
         self, logits_CV: Tensor, tile_CV: Tensor, total: RowStatistics, scale_C: Tensor
     ) -> None:
-        """Write `scale * softmax` to the tile, the statistics being known; the logits are lost."""
+        """Write `scale * softmax` to the tile from known statistics. This overwrites the logits."""
 
     def divergence(
         self,
@@ -64,14 +67,15 @@ class Backend(Protocol):
         tile_CV: Tensor | None,
         head: VocabularyHead,
     ) -> Tensor:
-        """Divergence of each row of student and teacher logits.
+        """Compute each row's divergence from the student's and the teacher's logits.
 
-        With a tile its gradient on the student's logits goes there, and both logits are lost.
+        If a tile is given, the gradient with respect to the student's logits is written to it, and
+        both logits may be overwritten.
         """
 
 
 def backend_of(head: VocabularyHead) -> Backend:
-    """The backend that the head names, or the best for its device."""
+    """Return the head's backend, resolving `auto` from its device."""
     name = head.backend
     if name == "auto":
         name = "triton" if head.weight_VD.is_cuda and find_spec("triton") else "torch"

@@ -1,4 +1,4 @@
-"""Checks of the head's arguments, each with one clear error."""
+"""Argument validation for the LM head's functions."""
 
 import torch
 from torch import Tensor
@@ -7,7 +7,7 @@ from megadistill.head.vocabulary import VocabularyHead
 
 
 def check_hidden(head: VocabularyHead, hidden_TD: Tensor, temperature: float) -> None:
-    """Require `[T, D]` rows in the head's own type, and a positive temperature."""
+    """Require `[T, D]` hidden states in the head's dtype, and a positive temperature."""
     hidden_size = head.weight_VD.shape[1]
     if hidden_TD.dim() != 2 or hidden_TD.shape[1] != hidden_size:
         raise ValueError(
@@ -23,7 +23,7 @@ def check_hidden(head: VocabularyHead, hidden_TD: Tensor, temperature: float) ->
 
 
 def check_ids(head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor) -> None:
-    """Require int64 ids, one row of them per hidden row, inside the vocabulary."""
+    """Require int64 `[T, K]` token ids that are within the vocabulary."""
     num_tokens = hidden_TD.shape[0]
     if ids_TK.dim() != 2 or ids_TK.shape[0] != num_tokens:
         raise ValueError(f"ids_TK must be [{num_tokens}, K], found {tuple(ids_TK.shape)}")
@@ -39,7 +39,7 @@ def check_ids(head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor) -> None:
 
 
 def check_targets(head: VocabularyHead, hidden_TD: Tensor, targets_T: Tensor) -> None:
-    """Require one int64 id per hidden row, inside the vocabulary."""
+    """Require one int64 token id per row, within the vocabulary."""
     if targets_T.shape != hidden_TD.shape[:1]:
         raise ValueError(
             f"targets_T must be [{hidden_TD.shape[0]}], found {tuple(targets_T.shape)}"
@@ -48,7 +48,7 @@ def check_targets(head: VocabularyHead, hidden_TD: Tensor, targets_T: Tensor) ->
 
 
 def check_weights(hidden_TD: Tensor, weights_T: Tensor) -> None:
-    """Require one frozen float weight per hidden row."""
+    """Require one floating-point weight per row, without gradient."""
     if weights_T.shape != hidden_TD.shape[:1] or not weights_T.is_floating_point():
         raise ValueError(
             f"weights_T must be float [{hidden_TD.shape[0]}], "
@@ -70,7 +70,7 @@ def check_pair(
     teacher: VocabularyHead,
     teacher_hidden_TD: Tensor,
 ) -> None:
-    """Require two heads over the same vocabulary and ranks, and as many rows for both."""
+    """Require two heads with the same vocabulary, group size and number of rows."""
     if student_hidden_TD.shape[0] != teacher_hidden_TD.shape[0]:
         raise ValueError(
             f"student and teacher must have the same rows, found {student_hidden_TD.shape[0]} "

@@ -1,14 +1,15 @@
-"""Full-vocabulary divergences between two heads, as values and as one-pass differentiable sums.
+"""Full-vocabulary divergences between two LM heads, as values or as one-pass differentiable sums.
 
-Student and teacher arrive as (head, hidden): both distributions of a chunk are made, compared and
-dropped, so a teacher ships hidden states and never logits. With S the student's and T the teacher's
-probabilities, each divergence has the gradient S (g - sum S g) on the student's logits, for
+Student and teacher are each given as a head and hidden states. Both distributions are computed one
+chunk at a time and discarded, so a teacher never has to send logits. With the student's
+probabilities S and the teacher's T, the gradient of each divergence with respect to the student's
+logits is S (g - sum S g), where
 
     forward KL(T || S)                                 S g = -T
     reverse KL(S || T)                                 S g = S log(S / T)
     JSD = b KL(T || M) + (1-b) KL(S || M)              S g = (1-b) S log(S / M)
 
-where M = b T + (1-b) S. A row's gradient depends on that row alone: it is made in the same sweep.
+and M = b T + (1-b) S. A row's gradient depends only on that row, so the same sweep computes it.
 """
 
 from dataclasses import dataclass
@@ -33,14 +34,14 @@ OVERLAP = Divergence(name="overlap")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Divergences:
-    """Per row, in nats, equal on every rank, without gradient."""
+    """Per-row values, in nats for the KLs. They are equal on every rank and have no gradient."""
 
     forward_kl_T: Tensor
     """KL(teacher || student)."""
     reverse_kl_T: Tensor
     """KL(student || teacher)."""
     overlap_T: Tensor
-    """sum_v min(student, teacher), which is 1 less their total variation distance."""
+    """sum_v min(student, teacher), which is 1 minus the total variation distance."""
 
 
 @torch.no_grad()
@@ -52,9 +53,10 @@ def divergences(
     *,
     temperature: float = 1.0,
 ) -> Divergences:
-    """Both KL divergences and the overlap of every row, over the full vocabulary; no gradient.
+    """Compute both KL divergences and the overlap of every row, without gradient.
 
-    The heads may differ in hidden size, type and padding, not in vocabulary and group.
+    The heads must share the vocabulary and the group, but may differ in hidden size, dtype and
+    padding.
     """
     pair = _Pair.checked(
         student_head, student_hidden_TD, teacher_head, teacher_hidden_TD, temperature
@@ -62,7 +64,8 @@ def divergences(
     values_T3 = student_hidden_TD.new_empty(
         student_hidden_TD.shape[0], 3, dtype=student_head.compute_dtype
     )
-    backend, buffers = backend_of(student_head), pair.buffers()
+    backend = backend_of(student_head)
+    buffers = pair.buffers()
     for rows in pair.rows():
         logits = pair.project(rows, buffers)
         for column, kind in enumerate((FORWARD_KL, REVERSE_KL, OVERLAP)):
@@ -71,7 +74,7 @@ def divergences(
     return Divergences(forward_kl_T=forward_T, reverse_kl_T=reverse_T, overlap_T=overlap_T)
 
 
-def weighted_divergence(  # noqa: PLR0913 - two heads with their rows, and how they are compared
+def weighted_divergence(  # noqa: PLR0913 - two heads, their inputs, and the comparison
     student_head: VocabularyHead,
     student_hidden_TD: Tensor,
     teacher_head: VocabularyHead,
@@ -81,7 +84,7 @@ def weighted_divergence(  # noqa: PLR0913 - two heads with their rows, and how t
     *,
     temperature: float = 1.0,
 ) -> tuple[Tensor, Tensor]:
-    """`sum_t weights_t D(teacher, student)_t` with gradient for the student, and its rows."""
+    """Return `sum_t weights_t D_t`, differentiable for the student, and the per-row values D_t."""
     pair = _Pair.checked(
         student_head, student_hidden_TD, teacher_head, teacher_hidden_TD, temperature
     )
@@ -94,7 +97,7 @@ def weighted_divergence(  # noqa: PLR0913 - two heads with their rows, and how t
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Pair:
-    """Two heads cut alike, their rows, and the one temperature of both."""
+    """Two identically sharded heads, their hidden states, and their common temperature."""
 
     student: VocabularyHead
     student_hidden_TD: Tensor
@@ -123,11 +126,11 @@ class _Pair:
         )
 
     def rows(self) -> list[slice]:
-        """The chunks of one sweep."""
+        """Return the chunks of one sweep."""
         return self.student.chunks(self.student_hidden_TD.shape[0], num_heads=2)
 
     def buffers(self) -> tuple[Tensor, Tensor]:
-        """Memory for one chunk of logits of each head, over this rank's ids."""
+        """Allocate one chunk of logits for each head, over this rank's token ids."""
         shape = self.rows()[0].stop, self.student.num_true_rows
         return (
             logits_buffer(self.student_hidden_TD, *shape, self.student.compute_dtype),
@@ -135,9 +138,10 @@ class _Pair:
         )
 
     def project(self, rows: slice, buffers: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
-        """Logits of student and teacher, in the buffers."""
+        """Write the student's and the teacher's logits to the buffers, and return them."""
         student_CV, teacher_CV = (buffer[: rows.stop - rows.start] for buffer in buffers)
-        student_CD, teacher_CD = self.student_hidden_TD[rows].detach(), self.teacher_hidden_TD[rows]
+        student_CD = self.student_hidden_TD[rows].detach()
+        teacher_CD = self.teacher_hidden_TD[rows]
         return (
             project(student_CD, self.student.true_weight, self.temperature, student_CV),
             project(teacher_CD, self.teacher.true_weight, self.temperature, teacher_CV),
@@ -147,7 +151,7 @@ class _Pair:
 class _WeightedDivergence(torch.autograd.Function):
     @staticmethod
     def forward(  # noqa: PLR0913 - autograd passes every input by position
-        ctx: Any,  # torch types no context
+        ctx: Any,  # torch has no public type for the context
         hidden_TD: Tensor,
         weight_VD: Tensor,
         pair: _Pair,
@@ -170,9 +174,11 @@ class _WeightedDivergence(torch.autograd.Function):
 
 
 def _sweep(pair: _Pair, weights_T: Tensor, kind: Divergence, sums: GradientSums) -> Tensor:
-    """Visit all rows once: the divergence of each, and the gradients added to `sums`."""
-    head, backend = pair.student, backend_of(pair.student)
-    values_T, buffers = torch.empty_like(weights_T), pair.buffers()
+    """Return each row's divergence, and accumulate the gradients in `sums`."""
+    head = pair.student
+    backend = backend_of(head)
+    values_T = torch.empty_like(weights_T)
+    buffers = pair.buffers()
     tiles = backend.make_tile(buffers[0], tile_dtype(head.weight_VD)) if sums.wanted else None
     for rows in pair.rows():
         logits = pair.project(rows, buffers)

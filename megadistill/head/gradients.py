@@ -1,9 +1,10 @@
-"""Gradient sums of a sweep, and how backward hands them out."""
+"""Accumulate a sweep's gradients, and return them to autograd or to Megatron's `main_grad`."""
 
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.head.projection import add_weight_gradient, hidden_gradient
@@ -12,19 +13,20 @@ from megadistill.head.vocabulary import VocabularyHead
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GradientSums:
-    """Hidden gradient in hidden's type, weight gradient in fp32; None where nobody asked."""
+    """The hidden gradient (in the hidden dtype) and the fp32 weight gradient, if needed."""
 
     hidden_TD: Tensor | None
     weight_VD: Tensor | None
-    """A sum of its own, or Megatron's main_grad."""
+    """A separate accumulator, or Megatron's `main_grad`."""
 
     @classmethod
     def start(
         cls, ctx: Any, head: VocabularyHead, hidden_TD: Tensor, *, wanted: bool = True
     ) -> "GradientSums":
-        """Allocate the sums of one sweep, as far as autograd asks for them.
+        """Allocate the gradients that autograd needs.
 
-        Hidden states and weight are the first inputs of the function that `ctx` belongs to.
+        The hidden states and the weight must be the first two inputs of the function that owns
+        `ctx`.
         """
         for_hidden, for_weight = (wanted and needed for needed in ctx.needs_input_grad[:2])
         weight_VD = None
@@ -38,7 +40,7 @@ class GradientSums:
 
     @property
     def wanted(self) -> bool:
-        """Whether any gradient was asked for."""
+        """Whether any gradient is needed."""
         return self.hidden_TD is not None or self.weight_VD is not None
 
     def add(
@@ -49,9 +51,10 @@ class GradientSums:
         tile_CV: Tensor,
         scale_C: Tensor | None = None,
     ) -> None:
-        """Take the gradient `scale * tile` on one chunk's logits to hidden and weight.
+        """Backpropagate one chunk's logit gradient, `scale * tile`, to the hidden states and
+        weight.
 
-        The row factor goes on the small operands, never on the tile.
+        The row factors are applied to the small operands, to avoid another pass over the tile.
         """
         hidden_CD = hidden_TD[rows]
         if self.hidden_TD is not None:
@@ -62,15 +65,15 @@ class GradientSums:
                 hidden_CD = (hidden_CD * scale_C[:, None]).to(tile_CV.dtype)
             add_weight_gradient(self.weight_VD[: head.num_true_rows], tile_CV, hidden_CD)
 
-    def keep(self, ctx: Any, head: VocabularyHead) -> None:  # torch types no context
-        """Save for backward: autograd drops what it saved right after, plain attributes later."""
-        own = None if head.accumulate_into_main_grad else self.weight_VD
-        ctx.save_for_backward(self.hidden_TD, own)
+    def keep(self, ctx: Any, head: VocabularyHead) -> None:
+        """Save the gradients with `save_for_backward`, which frees them right after backward."""
+        weight_VD = None if head.accumulate_into_main_grad else self.weight_VD
+        ctx.save_for_backward(self.hidden_TD, weight_VD)
         ctx.head = head
 
     @classmethod
     def kept(cls, ctx: Any, upstream: Tensor) -> "GradientSums":
-        """The sums that `keep` saved, times the upstream gradient."""
+        """Return the gradients that `keep` saved, multiplied by the upstream gradient."""
         hidden_TD, weight_VD = ctx.saved_tensors
         if bool(upstream == 1.0):
             if ctx.needs_input_grad[1] and weight_VD is None:
@@ -78,8 +81,8 @@ class GradientSums:
             return cls(hidden_TD=hidden_TD, weight_VD=weight_VD)
         if ctx.head.accumulate_into_main_grad:
             raise ValueError(
-                f"main_grad already holds the gradient of this sum, but backward came with the "
-                f"factor {float(upstream)}; put factors into the row weights"
+                "main_grad already holds the gradient of this sum, but backward got the upstream "
+                f"gradient {float(upstream)}. Put such factors in the row weights instead."
             )
         if hidden_TD is not None:
             hidden_TD = hidden_TD * upstream.to(hidden_TD.dtype)
@@ -88,8 +91,11 @@ class GradientSums:
         return cls(hidden_TD=hidden_TD, weight_VD=weight_VD)
 
     def hand_out(self, head: VocabularyHead) -> tuple[Tensor | None, Tensor | None]:
-        """Both gradients as autograd wants them; the hidden one is this rank's part of the sum."""
-        hidden_TD, weight_VD = self.hidden_TD, self.weight_VD
+        """Return both gradients for autograd. By default, the hidden one is a partial sum."""
+        hidden_TD = self.hidden_TD
+        weight_VD = self.weight_VD
+        if hidden_TD is not None and head.reduce_hidden_gradient and head.group is not None:
+            dist.all_reduce(hidden_TD, group=head.group)
         if weight_VD is None:
             return hidden_TD, None
         if head.accumulate_into_main_grad:
@@ -98,7 +104,7 @@ class GradientSums:
 
 
 def main_grad(head: VocabularyHead) -> Tensor | None:
-    """Megatron's gradient buffer of the weight, where the head is to use it."""
+    """Return Megatron's gradient buffer for the weight, or None if the head does not use it."""
     if not head.accumulate_into_main_grad:
         return None
     buffer_VD: Tensor = head.weight_VD.main_grad  # type: ignore[attr-defined]
@@ -108,11 +114,11 @@ def main_grad(head: VocabularyHead) -> Tensor | None:
 
 
 def announce_main_grad(weight_VD: Tensor) -> Tensor | None:
-    """Tell Megatron's data parallelism that main_grad already holds this gradient.
+    """Tell Megatron's DDP that `main_grad` already holds this gradient, and return a placeholder.
 
-    Its hook runs only if some gradient arrives, and ignores the value when the parameter's
-    `grad_added_to_main_grad` is set; `zero_out_wgrad` (tied embeddings) asks for zeros because
-    that hook then adds the value all the same. A bare parameter with a main_grad needs neither.
+    Megatron's hook runs only if autograd delivers a gradient, and ignores its value when
+    `grad_added_to_main_grad` is set. With `zero_out_wgrad` (tied embeddings) the hook adds the
+    value anyway, so it must be zeros. A parameter outside DDP needs no placeholder.
     """
     attributes = vars(weight_VD)
     if "grad_added_to_main_grad" not in attributes:

@@ -1,7 +1,7 @@
-"""Two-pass log-probs: differentiable for any upstream gradient.
+"""Two-pass log-probs, which are differentiable for any upstream gradient.
 
-The forward pass keeps two numbers per row; backward makes each chunk's logits again. That is a
-fourth product: use `weighted_nll` or a divergence where the loss is one.
+Forward keeps two numbers per row, and backward recomputes each chunk's logits. That costs a fourth
+matmul, so prefer `weighted_nll` or `weighted_divergence` when they can express the loss.
 """
 
 from typing import Any
@@ -22,7 +22,7 @@ from megadistill.head.vocabulary import VocabularyHead
 def logprobs(
     head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor, *, temperature: float = 1.0
 ) -> Tensor:
-    """Log-probabilities `[T, K]` at global ids, with gradient; ids of a row may repeat."""
+    """Compute differentiable log-probs `[T, K]` at global token ids, which may repeat in a row."""
     check_hidden(head, hidden_TD, temperature)
     check_ids(head, hidden_TD, ids_TK)
     logprobs_TK: Tensor = _Logprobs.apply(  # type: ignore[no-untyped-call]
@@ -34,7 +34,7 @@ def logprobs(
 class _Logprobs(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any,  # torch types no context
+        ctx: Any,  # torch has no public type for the context
         hidden_TD: Tensor,
         weight_VD: Tensor,
         head: VocabularyHead,
@@ -44,7 +44,9 @@ class _Logprobs(torch.autograd.Function):
         sweep = sweep_statistics(head, hidden_TD, ids_TK, temperature=temperature)
         logprobs_TK = sweep.total.logprobs(sweep.picked_TK)
         ctx.save_for_backward(hidden_TD, ids_TK, logprobs_TK)
-        ctx.head, ctx.total, ctx.temperature = head, sweep.total, temperature
+        ctx.head = head
+        ctx.total = sweep.total
+        ctx.temperature = temperature
         return logprobs_TK
 
     @staticmethod
@@ -56,7 +58,7 @@ class _Logprobs(torch.autograd.Function):
 
 
 def _sweep(ctx: Any, slopes_TK: Tensor, sums: GradientSums) -> None:
-    """Make the logits again and add `onehot @ slopes - sum(slopes) softmax` of every row to sums."""
+    """Recompute the logits, and accumulate `onehot @ slopes - sum(slopes) softmax` in `sums`."""
     head: VocabularyHead = ctx.head
     total: RowStatistics = ctx.total
     hidden_TD, ids_TK, logprobs_TK = ctx.saved_tensors
@@ -66,7 +68,8 @@ def _sweep(ctx: Any, slopes_TK: Tensor, sums: GradientSums) -> None:
     tiles = backend.make_tile(logits, tile_dtype(head.weight_VD))
     slope_T = slopes_TK.sum(-1)
     for rows in chunks:
-        z_CV, tile_CV = logits[: rows.stop - rows.start], tiles[: rows.stop - rows.start]
+        z_CV = logits[: rows.stop - rows.start]
+        tile_CV = tiles[: rows.stop - rows.start]
         project(hidden_TD[rows], head.true_weight, ctx.temperature, z_CV)
         backend.softmax_tile(z_CV, tile_CV, total.rows(rows), -slope_T[rows])
         entries_CK = _entries(ids_TK[rows], slopes_TK[rows], logprobs_TK[rows])
@@ -75,9 +78,10 @@ def _sweep(ctx: Any, slopes_TK: Tensor, sums: GradientSums) -> None:
 
 
 def _entries(ids_CK: Tensor, slopes_CK: Tensor, logprobs_CK: Tensor) -> Tensor:
-    """The gradient on the logits at the ids: own - p (own + others) = -own expm1(log p) - p others.
+    """Compute the logits' gradient at the ids: own - p (own + others).
 
-    Own is the id's slope, summed over its repeats in the row; nothing cancels where p is close to one.
+    `own` is the id's slope, summed over its repeats in the row. The equivalent form -own expm1(log
+    p) - p others avoids cancellation when p is close to 1.
     """
     own_CK = _summed_over_repeats(ids_CK, slopes_CK)
     others_CK = slopes_CK.sum(-1, keepdim=True) - own_CK
@@ -85,7 +89,7 @@ def _entries(ids_CK: Tensor, slopes_CK: Tensor, logprobs_CK: Tensor) -> Tensor:
 
 
 def _summed_over_repeats(ids_CK: Tensor, slopes_CK: Tensor) -> Tensor:
-    """For every id of a row the sum of the slopes at that id, by sorting the row."""
+    """For each id of a row, sum the slopes of all its occurrences, using a sort."""
     sorted_CK, order_CK = ids_CK.sort(-1)
     runs_CK = (sorted_CK.diff(prepend=sorted_CK[:, :1]) != 0).cumsum(-1)
     sums_CK = torch.zeros_like(slopes_CK)

@@ -1,8 +1,9 @@
-"""One-pass weighted negative log-likelihood: policy gradient and cross-entropy in one function.
+"""One-pass weighted negative log-likelihood, which serves both policy gradient and cross-entropy.
 
-With frozen row weights a row's gradient on its logits, w (softmax - onehot) / temperature, is known
-as soon as the row's statistics are. Both gradients are therefore made in the forward sweep, while
-the tile of probabilities exists: three products in all, where recomputing in backward needs four.
+With frozen row weights, the gradient with respect to a row's logits is w (softmax - onehot) /
+temperature, which is known as soon as the row's statistics are. Both gradients are therefore
+computed in the forward sweep, while the tile of probabilities exists. That takes three matmuls
+instead of the four needed to recompute the logits in backward.
 """
 
 from collections.abc import Callable
@@ -22,12 +23,12 @@ from megadistill.head.score import sweep_statistics
 from megadistill.head.vocabulary import VocabularyHead
 
 WeighRows = Callable[[slice, Tensor], Tensor]
-"""`(rows, their log-probabilities) -> their weights`, equal on every rank, without gradient."""
+"""`(rows, their log-probs) -> their weights`. The result must be equal on every rank."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NllStatistics:
-    """What the sweep saw, per row, equal on every rank, without gradient."""
+    """Per-row statistics of the sweep. They are equal on every rank and have no gradient."""
 
     logprobs_T: Tensor
     """Log-probability of each row's target."""
@@ -43,11 +44,12 @@ def weighted_nll(
     *,
     temperature: float = 1.0,
 ) -> tuple[Tensor, NllStatistics]:
-    """`-sum_t weights_t log softmax(hidden_t @ weight.T / temperature)[targets_t]`, and statistics.
+    """Compute `-sum_t weights_t log softmax(hidden_t @ weight.T / temperature)[targets_t]`.
 
-    The sum has gradients with respect to `hidden_TD` and `head.weight_VD`. Weights are frozen:
-    they hold everything that multiplies a token's term (mask, advantage, normaliser). A function makes
-    them as soon as the sweep knows what the rows' targets are worth.
+    Returns the sum, which is differentiable with respect to `hidden_TD` and `head.weight_VD`, and
+    per-row statistics. The weights are constants that include mask, advantage and normalizer. If
+    `weights_T` is a function, it is called for each chunk with the log-probs of the chunk's
+    targets.
     """
     check_hidden(head, hidden_TD, temperature)
     check_targets(head, hidden_TD, targets_T)
@@ -64,7 +66,7 @@ def weighted_nll(
 class _WeightedNll(torch.autograd.Function):
     @staticmethod
     def forward(  # noqa: PLR0913 - autograd passes every input by position
-        ctx: Any,  # torch types no context
+        ctx: Any,  # torch has no public type for the context
         hidden_TD: Tensor,
         weight_VD: Tensor,
         head: VocabularyHead,
@@ -104,7 +106,7 @@ def _sweep(
     temperature: float,
     sums: GradientSums,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Visit all rows once: weights, log-probs and entropy, and the gradients added to `sums`."""
+    """Return each row's weight, log-prob and entropy, and accumulate the gradients in `sums`."""
     backend = backend_of(head)
     weights_T, logprobs_T, entropy_T = hidden_TD.new_empty(
         3, hidden_TD.shape[0], dtype=head.compute_dtype
@@ -113,7 +115,8 @@ def _sweep(
     logits = logits_buffer(hidden_TD, chunks[0].stop, head.num_true_rows, head.compute_dtype)
     tiles = backend.make_tile(logits, tile_dtype(head.weight_VD))
     for rows in chunks:
-        z_CV, tile_CV = logits[: rows.stop - rows.start], tiles[: rows.stop - rows.start]
+        z_CV = logits[: rows.stop - rows.start]
+        tile_CV = tiles[: rows.stop - rows.start]
         targets_C1 = targets_T[rows, None]
         project(hidden_TD[rows], head.true_weight, temperature, z_CV)
         picked_C1 = sum_ranks(pick(head, z_CV, targets_C1), head.group)
@@ -121,7 +124,7 @@ def _sweep(
         logprobs_T[rows] = total.logprobs(picked_C1).squeeze(1)
         entropy_T[rows] = total.entropy
         weights_T[rows] = weigh(rows, logprobs_T[rows])
-        # The target's entry, p - 1 = expm1(log p), is exact where p is close to one.
+        # The target's entry is p - 1. expm1(log p) keeps it accurate when p is close to 1.
         place(head, tile_CV, targets_C1, (logprobs_T[rows].expm1() / factor_C)[:, None])
         sums.add(head, hidden_TD, rows, tile_CV, factor_C * weights_T[rows] / temperature)
     return weights_T, logprobs_T, entropy_T

@@ -1,7 +1,7 @@
-"""Row statistics of sharded logits: soft-max normaliser, entropy, chosen and largest logits.
+"""Row statistics of vocabulary-sharded logits: softmax normalizer, entropy, gather and top-K.
 
-A row's normaliser is kept as the pair (maximum, log of the sum of exp(z - maximum)): log-probs
-`(z - maximum) - log_sum` then lose nothing when logits are huge, as `z - logsumexp` would.
+A row's normalizer is kept as the pair (maximum, log sum exp(z - maximum)). Log-probs computed as
+`(z - maximum) - log_sum` stay accurate for huge logits, whereas `z - logsumexp` would not.
 """
 
 from dataclasses import dataclass
@@ -13,13 +13,13 @@ from torch.distributed import ProcessGroup
 
 from megadistill.head.vocabulary import VocabularyHead
 
-# Top-K looks at the maxima of groups of this many logits first.
+# Top-K first searches the maxima of groups of this many logits.
 TOP_K_GROUP = 128
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RowStatistics:
-    """What one row's soft-max needs, per row; on one rank's shard or over the whole vocabulary."""
+    """Per-row softmax statistics, over one rank's shard or over the whole vocabulary."""
 
     maximum_C: Tensor
     sum_exp_C: Tensor
@@ -29,26 +29,26 @@ class RowStatistics:
 
     @property
     def log_sum(self) -> Tensor:
-        """Logarithm of the sum: log-probabilities are (z - maximum) - log_sum."""
+        """The log of `sum_exp_C`. Log-probs are (z - maximum) - log_sum."""
         return self.sum_exp_C.log()
 
     def rows(self, rows: slice) -> "RowStatistics":
-        """The statistics of some rows, without the entropy sum."""
+        """Return the statistics of a slice of rows, without the entropy sum."""
         return RowStatistics(maximum_C=self.maximum_C[rows], sum_exp_C=self.sum_exp_C[rows])
 
     def logprobs(self, logits_CK: Tensor) -> Tensor:
-        """Log-probabilities of some logits of each row."""
+        """Convert logits `[C, K]` to log-probs."""
         return logits_CK - self.maximum_C[:, None] - self.log_sum[:, None]
 
     @property
     def entropy(self) -> Tensor:
-        """Entropy of the soft-max, in nats."""
+        """The entropy of the softmax, in nats."""
         assert self.sum_shifted_C is not None
         return self.log_sum - self.sum_shifted_C / self.sum_exp_C
 
 
 def join(parts: list[RowStatistics]) -> RowStatistics:
-    """One set of statistics from those of consecutive rows."""
+    """Concatenate the statistics of consecutive rows."""
     shifted = [part.sum_shifted_C for part in parts if part.sum_shifted_C is not None]
     return RowStatistics(
         maximum_C=torch.cat([part.maximum_C for part in parts]),
@@ -58,14 +58,14 @@ def join(parts: list[RowStatistics]) -> RowStatistics:
 
 
 def gather_ranks(rows: Tensor, group: ProcessGroup) -> Tensor:
-    """Stack one small tensor of every rank in front, in rank order."""
+    """All-gather a small tensor, stacking the ranks along a new first dimension."""
     parts = [torch.empty_like(rows) for _ in range(dist.get_world_size(group))]
     dist.all_gather(parts, rows.contiguous(), group=group)
     return torch.stack(parts)
 
 
 def sum_ranks(rows: Tensor, group: ProcessGroup | None) -> Tensor:
-    """Sum over ranks, in place; nothing to do without a group."""
+    """All-reduce in place. Does nothing without a group."""
     if group is not None:
         dist.all_reduce(rows, group=group)
     return rows
@@ -90,9 +90,9 @@ def combine(local: RowStatistics, group: ProcessGroup | None) -> RowStatistics:
 
 
 def locate(head: VocabularyHead, ids_CK: Tensor) -> tuple[Tensor, Tensor]:
-    """Columns of global ids in this rank's tile, and which of them this rank owns.
+    """Map global token ids to columns of this rank's tile, with a mask of the ids that it owns.
 
-    Ids of other ranks get column 0, so that the pair can index any non-empty tile.
+    Other ranks' ids get column 0, so the result can index any non-empty tile.
     """
     columns_CK = ids_CK - head.offset
     owned_CK = (columns_CK >= 0) & (columns_CK < head.num_true_rows)
@@ -100,7 +100,7 @@ def locate(head: VocabularyHead, ids_CK: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def pick(head: VocabularyHead, logits_CV: Tensor, ids_CK: Tensor) -> Tensor:
-    """Logits at global ids, zero where another rank owns the id: sum over ranks to complete."""
+    """Gather logits at global token ids, with 0 for other ranks' ids. Sum the result over ranks."""
     if logits_CV.shape[1] == 0:
         return logits_CV.new_zeros(ids_CK.shape)
     columns_CK, owned_CK = locate(head, ids_CK)
@@ -108,17 +108,19 @@ def pick(head: VocabularyHead, logits_CV: Tensor, ids_CK: Tensor) -> Tensor:
 
 
 def place(head: VocabularyHead, tile_CV: Tensor, ids_CK: Tensor, entries_CK: Tensor) -> None:
-    """Overwrite the tile at the global ids that this rank owns; repeated ids repeat their entry."""
+    """Overwrite the tile at the ids that this rank owns. Repeated ids must have equal entries."""
     columns_CK, owned_CK = locate(head, ids_CK)
-    rows_N, places_N = owned_CK.nonzero(as_tuple=True)
-    tile_CV[rows_N, columns_CK[rows_N, places_N]] = entries_CK[rows_N, places_N].to(tile_CV.dtype)
+    rows_N, positions_N = owned_CK.nonzero(as_tuple=True)
+    tile_CV[rows_N, columns_CK[rows_N, positions_N]] = entries_CK[rows_N, positions_N].to(
+        tile_CV.dtype
+    )
 
 
 def largest(logits_CV: Tensor, k: int) -> tuple[Tensor, Tensor]:
-    """The exactly largest logits and their columns, descending.
+    """Return the exact top-K logits and their columns, in descending order.
 
-    The largest K lie in the K groups with the largest maxima, or ties with others that do, and in
-    the columns that fill no group: one read of all logits, then a search among K groups.
+    Up to ties, the top K are in the K groups with the largest maxima, or in the leftover columns.
+    So one read of all logits is followed by a search in only K groups.
     """
     num_groups, rest = divmod(logits_CV.shape[1], TOP_K_GROUP)
     if num_groups <= k:
@@ -127,14 +129,14 @@ def largest(logits_CV: Tensor, k: int) -> tuple[Tensor, Tensor]:
     num_grouped = num_groups * TOP_K_GROUP
     grouped_CGN = logits_CV[:, :num_grouped].view(-1, num_groups, TOP_K_GROUP)
     groups_CK = grouped_CGN.amax(-1).topk(k, -1, sorted=False).indices
-    # An index of whole groups, expanded: one of single columns would be larger than the logits.
+    # Gather whole groups with an expanded index; a per-column one would outweigh the logits.
     chosen_CN = grouped_CGN.gather(1, groups_CK[:, :, None].expand(-1, -1, TOP_K_GROUP)).flatten(1)
     if rest:
         chosen_CN = torch.cat((chosen_CN, logits_CV[:, num_grouped:]), -1)
-    values_CK, places_CK = chosen_CN.topk(k, -1)
-    starts_CK = groups_CK.gather(1, (places_CK // TOP_K_GROUP).clamp(max=k - 1)) * TOP_K_GROUP
-    behind_CK = places_CK - k * TOP_K_GROUP  # from zero on in the columns that fill no group
+    values_CK, positions_CK = chosen_CN.topk(k, -1)
+    starts_CK = groups_CK.gather(1, (positions_CK // TOP_K_GROUP).clamp(max=k - 1)) * TOP_K_GROUP
+    behind_CK = positions_CK - k * TOP_K_GROUP  # Non-negative in the leftover columns.
     columns_CK = torch.where(
-        behind_CK < 0, starts_CK + places_CK % TOP_K_GROUP, behind_CK + num_grouped
+        behind_CK < 0, starts_CK + positions_CK % TOP_K_GROUP, behind_CK + num_grouped
     )
     return values_CK, columns_CK

@@ -1,4 +1,4 @@
-"""Scoring without gradient: log-probs at ids, entropy, top-K."""
+"""Scoring without gradient: log-probs at given token ids, entropy and top-K."""
 
 from dataclasses import dataclass
 
@@ -22,14 +22,16 @@ from megadistill.head.vocabulary import VocabularyHead
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HeadScores:
-    """What a head says about each row, in fp32 and equal on every rank; nothing has a gradient."""
+    """Per-row results of scoring. They are fp32, equal on every rank, and have no gradient."""
 
     logprobs_TK: Tensor
-    """Log-probabilities at the ids that were asked for."""
+    """Log-probs at the requested token ids."""
+    logsumexp_T: Tensor
+    """Log-sum-exp of the logits divided by the temperature."""
     entropy_T: Tensor | None
-    """In nats; None unless asked for."""
+    """Entropy in nats, or None if it was not requested."""
     top_ids_TK: Tensor | None
-    """Most probable ids, descending (ties in any order); column 0 is the arg-max."""
+    """The most probable ids in descending order, with ties in any order."""
     top_logprobs_TK: Tensor | None
 
 
@@ -43,9 +45,10 @@ def score(
     top_k: int = 0,
     with_entropy: bool = False,
 ) -> HeadScores:
-    """Log-probabilities of `softmax(hidden @ weight.T / temperature)` at `ids_TK`, and more.
+    """Compute `log_softmax(hidden @ weight.T / temperature)` at `ids_TK`, with entropy and top-K.
 
-    One product and one pass; over a group one exchange of 3 + K (+ 2 top_k) numbers per row.
+    This takes one matmul and one pass. Tensor-parallel ranks exchange 3 + K + 2 top_k numbers per
+    row.
     """
     check_hidden(head, hidden_TD, temperature)
     check_ids(head, hidden_TD, ids_TK)
@@ -60,6 +63,7 @@ def score(
         top_logprobs_TK = total.logprobs(top_logits_TK)
     return HeadScores(
         logprobs_TK=total.logprobs(sweep.picked_TK),
+        logsumexp_T=total.maximum_C + total.log_sum,
         entropy_T=total.entropy if with_entropy else None,
         top_ids_TK=top_ids_TK,
         top_logprobs_TK=top_logprobs_TK,
@@ -68,12 +72,12 @@ def score(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sweep:
-    """One pass over all rows: statistics over all ranks, logits at the ids, this rank's top-K."""
+    """A forward sweep's result: global statistics, logits at the ids, and this rank's top-K."""
 
     total: RowStatistics
     picked_TK: Tensor
     top: tuple[Tensor, Tensor] | None
-    """Logits and global ids of the largest min(K, rows of this shard) logits."""
+    """The values and global token ids of this shard's largest min(K, shard size) logits."""
 
 
 def sweep_statistics(
@@ -85,9 +89,10 @@ def sweep_statistics(
     top_k: int = 0,
     with_entropy: bool = False,
 ) -> Sweep:
-    """Run the forward sweep that scoring and the two-pass log-probs share; checks nothing."""
+    """Run the forward sweep shared by scoring and two-pass log-probs, without argument checks."""
     hidden_TD = hidden_TD.detach()
-    backend, weight_VD = backend_of(head), head.true_weight
+    backend = backend_of(head)
+    weight_VD = head.true_weight
     chunks = head.chunks(hidden_TD.shape[0])
     logits = logits_buffer(hidden_TD, chunks[0].stop, weight_VD.shape[0], head.compute_dtype)
     parts: list[RowStatistics] = []
@@ -111,14 +116,14 @@ def sweep_statistics(
 def _merge_top(
     head: VocabularyHead, values_TK: Tensor, ids_TK: Tensor, top_k: int
 ) -> tuple[Tensor, Tensor]:
-    """Exact global top-K from every rank's own."""
+    """Merge every rank's top-K into the exact global top-K."""
     if head.group is None:
         return values_TK, ids_TK
-    # Ranks may own fewer than K true rows: fill up with logits that never win.
+    # A rank may own fewer than K real rows, so pad with logits that are never selected.
     missing = top_k - values_TK.shape[1]
     values_TK = torch.nn.functional.pad(values_TK, (0, missing), value=-torch.inf)
     ids_TK = torch.nn.functional.pad(ids_TK, (0, missing), value=-1)
     all_values_TK = torch.cat(list(gather_ranks(values_TK, head.group)), -1)
     all_ids_TK = torch.cat(list(gather_ranks(ids_TK, head.group)), -1)
-    top_TK, places_TK = all_values_TK.topk(top_k, -1)
-    return top_TK, all_ids_TK.gather(1, places_TK)
+    top_TK, positions_TK = all_values_TK.topk(top_k, -1)
+    return top_TK, all_ids_TK.gather(1, positions_TK)

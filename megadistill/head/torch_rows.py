@@ -1,6 +1,6 @@
-"""The torch backend: every pass over a block of rows that stays in the CPU's cache.
+"""The PyTorch backend, which runs all passes on one cache-sized block of rows at a time.
 
-Ranks exchange their few numbers block by block, so that a block is read from memory once.
+Ranks exchange their statistics block by block, so that each block is read from memory only once.
 """
 
 from collections.abc import Callable
@@ -16,12 +16,12 @@ from megadistill.head.vocabulary import VocabularyHead
 
 
 def make_tile(logits_CV: Tensor, dtype: torch.dtype) -> Tensor:
-    """The logits' own memory, or a copy as narrow as the head."""
+    """Reuse the logits' memory if the dtype matches, or else allocate a new tile."""
     return logits_CV if dtype == logits_CV.dtype else torch.empty_like(logits_CV, dtype=dtype)
 
 
 def statistics(logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
-    """This shard's statistics; exponentials exist for one block."""
+    """Compute this shard's statistics, holding the exponentials of one block at a time."""
     blocks = row_blocks(logits_CV)
     scratch = _Scratch(logits_CV, blocks)
     parts = []
@@ -34,10 +34,11 @@ def statistics(logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
 def soften(
     logits_CV: Tensor, tile_CV: Tensor, head: VocabularyHead
 ) -> tuple[RowStatistics, Tensor]:
-    """Leave exp(z - maximum) in the tile.
+    """Write exp(z - maximum) to the tile, and return the statistics and the row factors.
 
-    On one rank the factor 1 / sum stays outside, which saves a pass. On several ranks a shard may
-    hold almost none of a row's mass and its factor may underflow: then it goes into the tile.
+    On one rank, the factor 1 / sum is returned instead of applied, which saves a pass. With several
+    ranks, a shard may hold almost none of a row's mass and its factor may underflow, so it is
+    applied to the tile.
     """
     group = head.group
     blocks = row_blocks(logits_CV, least_columns=head.weight_VD.shape[0])
@@ -59,7 +60,7 @@ def soften(
 
 
 def softmax_tile(logits_CV: Tensor, tile_CV: Tensor, total: RowStatistics, scale_C: Tensor) -> None:
-    """Soft-max from known statistics."""
+    """Write the scaled softmax to the tile from known statistics."""
     factor_C1 = (scale_C / total.sum_exp_C)[:, None]
     for block in row_blocks(logits_CV):
         exps = logits_CV[block].sub_(total.maximum_C[block, None]).exp_()
@@ -71,7 +72,7 @@ def softmax_tile(logits_CV: Tensor, tile_CV: Tensor, total: RowStatistics, scale
 def divergence(
     kind: Divergence, logits: tuple[Tensor, Tensor], tile_CV: Tensor | None, head: VocabularyHead
 ) -> Tensor:
-    """Values of all rows, and `slope - probability * sum of slopes` in the tile."""
+    """Return each row's divergence, and write `slope - probability * sum(slope)` to the tile."""
     student_CV, teacher_CV = logits
     group = head.group
     values = []
@@ -107,7 +108,7 @@ def _jsd_terms(
 ) -> tuple[Tensor, Tensor]:
     teacher_probs_BV = teacher_BV.exp()
     mixture_BV = torch.lerp(probs_BV, teacher_probs_BV, beta)
-    # Where both probabilities underflow their terms are zero, if only the logarithm is finite.
+    # Keep the log finite, so that the terms are zero where both probabilities underflow.
     mixture_BV.clamp_(min=torch.finfo(mixture_BV.dtype).tiny).log_()
     slope_BV = student_BV.sub_(mixture_BV).mul_(probs_BV).mul_(1.0 - beta)
     teacher_kl_B = teacher_BV.sub_(mixture_BV).mul_(teacher_probs_BV).sum(-1)
@@ -128,7 +129,7 @@ _TERMS: dict[str, _Terms] = {
     "jsd": _jsd_terms,
     "overlap": _overlap_terms,
 }
-"""(log S, log T, S, beta) to this rank's share of the value, and S g; log S and log T are lost."""
+"""`(log S, log T, S, beta) -> (this rank's partial value, S g)`. May overwrite log S and log T."""
 
 
 def _log_softmax(logits_BV: Tensor, group: ProcessGroup | None) -> Tensor:
@@ -139,13 +140,13 @@ def _log_softmax(logits_BV: Tensor, group: ProcessGroup | None) -> Tensor:
 
 
 class _Scratch:
-    """Two blocks of working memory, used again and again."""
+    """Two reusable blocks of scratch memory."""
 
     def __init__(self, logits_CV: Tensor, blocks: list[slice]) -> None:
         self._pair = logits_CV.new_empty(2, blocks[0].stop, logits_CV.shape[1])
 
     def blocks(self, block: slice) -> tuple[Tensor, Tensor]:
-        """Both, as long as a block of rows."""
+        """Return both buffers, trimmed to the length of `block`."""
         x, exps = self._pair[:, : block.stop - block.start]
         return x, exps
 
@@ -153,10 +154,10 @@ class _Scratch:
 def _exponentiate(
     logits_BV: Tensor, x_BV: Tensor, exps_BV: Tensor, *, with_entropy: bool
 ) -> RowStatistics:
-    """Write exp(z - maximum) to `exps`, which may be the logits, and return the statistics."""
+    """Write exp(z - maximum) to `exps_BV`, which may alias the logits; return the statistics."""
     if logits_BV.shape[1] == 0:
-        # Nothing but padding here. A finite maximum far below any logit keeps the combination of
-        # ranks free of inf - inf.
+        # This shard holds only padding. A finite maximum far below any logit avoids inf - inf when
+        # the ranks' statistics are combined.
         zeros_B = logits_BV.new_zeros(logits_BV.shape[0])
         lowest = torch.finfo(logits_BV.dtype).min / 4
         return RowStatistics(maximum_C=zeros_B + lowest, sum_exp_C=zeros_B, sum_shifted_C=zeros_B)

@@ -1,12 +1,12 @@
-"""Triton kernels over chunks of logits: one program for each row, which it reads in blocks.
+"""Triton kernels over chunks of logits. Each program handles one row, which it reads in blocks.
 
-Everything is computed in the type of the logits. A tile may lie in the memory of the logits it is
-made from, if narrower then with a row's entries packed to the front: a program writes entries
-[j, j + BLOCK) only after it has read the logits of the same columns, and a later block is never
-under an earlier tile entry. Within a block the barrier keeps the warps in that order.
+All arithmetic uses the logits' dtype. A tile may alias the logits that it is computed from; a
+narrower tile is packed at the front of each row. This is safe because a program writes entries [j,
+j + BLOCK) only after reading the logits of those columns, and never overwrites a later block.
+Within a block, a barrier keeps the warps in that order.
 """
 
-# Kernel arguments are pointers, strides and compile-time numbers that no Python type describes.
+# Kernel arguments are pointers, strides and compile-time constants, which have no Python types.
 # mypy: disable-error-code="no-untyped-def, untyped-decorator"
 # ruff: noqa: PLR0913
 
@@ -31,9 +31,10 @@ def statistics_kernel(
     WITH_ENTROPY: tl.constexpr,
     BLOCK: tl.constexpr,
 ):
-    """Online soft-max: one read of the row gives its maximum, sum and entropy sum.
+    """Compute a row's maximum, sum and entropy sum in one read, with an online softmax.
 
-    Lanes keep their own sums under the row's running maximum, so that a block costs one reduction.
+    Each lane keeps its own sums relative to the row's running maximum, so a block needs only one
+    reduction.
     """
     row = tl.program_id(0).to(tl.int64)
     logits_ptr += row * logits_stride
@@ -87,7 +88,7 @@ def softmax_kernel(
 
 @triton.jit
 def _terms(student, teacher, KIND: tl.constexpr, BETA: tl.constexpr):
-    """Value, S g and S from log-probabilities, as in `divergence.py`."""
+    """Compute the value, S g and S from log-probs, as defined in `divergence.py`."""
     probs = tl.exp(student)
     teacher_probs = tl.exp(teacher)
     if KIND == FORWARD_KL:
@@ -121,7 +122,7 @@ def divergence_values_kernel(
     BETA: tl.constexpr,
     BLOCK: tl.constexpr,
 ):
-    """Each row's value and sum of S g, over this rank's columns."""
+    """Compute each row's divergence and sum of S g over this rank's columns."""
     row = tl.program_id(0).to(tl.int64)
     student_ptr += row * student_stride
     teacher_ptr += row * teacher_stride
@@ -161,7 +162,7 @@ def divergence_tile_kernel(
     BETA: tl.constexpr,
     BLOCK: tl.constexpr,
 ):
-    """Write `S g - S sum(S g)`, the sum being known over all ranks."""
+    """Write `S g - S sum(S g)`, given the sum over all ranks."""
     row = tl.program_id(0).to(tl.int64)
     student_ptr += row * student_stride
     teacher_ptr += row * teacher_stride

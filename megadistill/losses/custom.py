@@ -79,8 +79,8 @@ def check_loss(custom: CustomConfig) -> None:
     if not torch.allclose(whole, pieces, rtol=1e-4, atol=1e-6, equal_nan=True):
         raise ExtensionError(
             f"import_path: {custom.import_path} gives a token a different loss depending on the "
-            "other tokens in the call. It must be elementwise and deterministic; compute statistics "
-            "of a response or a batch in a custom algorithm's `advantages`."
+            "other tokens in the call. It must be elementwise and deterministic. Compute "
+            "statistics of a response or a batch in a custom algorithm's `advantages`."
         )
 
 
@@ -141,7 +141,7 @@ def _differentiate(
         for metric, values_C in metrics.items():
             if "/" in str(metric):  # A slash separates the branch from the metric in the logs.
                 raise ExtensionError(
-                    f"import_path: the metric {metric!r} of {name} must have a name without a slash."
+                    f"import_path: the metric {metric!r} of {name} must not contain a slash."
                 )
             _require_per_token(values_C, logprobs_C, f"the metric {metric!r} of {name}")
         if not losses_C.requires_grad:

@@ -1,6 +1,6 @@
-"""Divergences over all ids: the teacher ships hidden states, never logits.
+"""Full-vocabulary divergences, computed from the teacher's hidden states instead of its logits.
 
-Shape suffixes: W weighted rows, S those of one teacher, D hidden size.
+Shape suffixes: W weighted rows, S the rows of one teacher, D hidden size.
 """
 
 from dataclasses import replace
@@ -25,39 +25,47 @@ def full_vocabulary(
     beta: float = 0.5,
     temperature: float = 1.0,
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """`sum_t c_t T^2 D(q_t, p_t)` of teacher q and student p at temperature T, in its teachers' rows.
+    """Compute `sum_t c_t T^2 D(q_t, p_t)` for the teacher q and the student p at temperature T.
 
-    `forward_kl` is KL(q || p), soft-target distillation (Hinton et al., arXiv:1503.02531).
-    `reverse_kl` is KL(p || q), the exact expectation that the policy gradient samples (MiniLLM,
-    arXiv:2306.08543, one token at a time on student sequences). `jsd` is GKD's (arXiv:2306.13649)
-    Eq. (1), beta KL(q || m) + (1 - beta) KL(p || m) with m = beta q + (1 - beta) p; it vanishes at
-    beta = 0 and 1, which mean the forward and the reverse KL. c_t holds the normaliser and, where
-    wanted, an importance weight; with T^2 gradients keep their size at any temperature.
+    - `forward_kl` is KL(q || p), or soft-target distillation (Hinton et al., arXiv:1503.02531).
+    - `reverse_kl` is KL(p || q), the exact per-token expectation that the policy gradient samples
+      (MiniLLM, arXiv:2306.08543).
+    - `jsd` is Eq. (1) of GKD (arXiv:2306.13649): beta KL(q || m) + (1 - beta) KL(p || m), with
+      m = beta q + (1 - beta) p. That vanishes at beta = 0 and 1, which instead select the forward
+      and the reverse KL.
+
+    c_t holds the normalizer and, optionally, an importance weight. The factor T^2 keeps the
+    gradient's scale independent of the temperature.
     """
     if not batch.teachers:
         total = nothing(head, hidden_WD, batch)
         return total, dict.fromkeys((LOSS, NATS, ROWS), total.detach())
     assert batch.divergence_weights_W is not None
-    losses, values = [], []
+    losses = []
+    values = []
     for teacher in batch.teachers.values():
         assert teacher.weight_VD is not None
-        own = replace(head, weight_VD=teacher.weight_VD, accumulate_into_main_grad=False)
+        teacher_head = replace(head, weight_VD=teacher.weight_VD, accumulate_into_main_grad=False)
         loss, values_S = weighted_divergence(
-            *(head, hidden_WD.index_select(0, teacher.rows_S), own, teacher.hidden_SD),
-            # Factors belong in the weights: the head makes gradients before it knows any other.
+            head,
+            hidden_WD.index_select(0, teacher.rows_S),
+            teacher_head,
+            teacher.hidden_SD,
+            # Factors must go in the weights, because the head computes gradients during forward.
             temperature**2 * batch.divergence_weights_W[teacher.rows_S],
             _kind(divergence, beta),
             temperature=temperature,
         )
         losses.append(loss)
         values.append(values_S)
-    total, nats_S = torch.stack(losses).sum(), torch.cat(values)
-    places_S = torch.cat([teacher.rows_S for teacher in batch.teachers.values()])
-    named = sums_of({NATS: nats_S, ROWS: torch.ones_like(nats_S)}, batch, places_S)
-    return total, {LOSS: total.detach(), **named}
+    total = torch.stack(losses).sum()
+    nats_S = torch.cat(values)
+    rows_S = torch.cat([teacher.rows_S for teacher in batch.teachers.values()])
+    sums = sums_of({NATS: nats_S, ROWS: torch.ones_like(nats_S)}, batch, rows_S)
+    return total, {LOSS: total.detach(), **sums}
 
 
 def _kind(name: Kind, beta: float) -> Divergence:
-    """The limits of the JSD are the two KL divergences."""
+    """Build the head's `Divergence`, mapping the JSD at beta = 0 and 1 to the two KLs."""
     limits: dict[float, Kind] = {0.0: "forward_kl", 1.0: "reverse_kl"}
     return Divergence(name=limits.get(beta, name) if name == "jsd" else name, beta=beta)

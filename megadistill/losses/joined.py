@@ -1,9 +1,8 @@
-"""Sums of a loss on the sampled tokens and a divergence from a teacher.
+"""Losses that add a divergence from a teacher to a loss on the sampled tokens.
 
 Shape suffixes: W weighted rows, D hidden size.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import torch
@@ -11,11 +10,10 @@ from torch import Tensor
 
 from megadistill.head import VocabularyHead, score
 from megadistill.losses.divergence_rows import LOGPROBS, counting_rows
+from megadistill.losses.protocol import Loss
 from megadistill.losses.sampled import Weigh, policy_gradient
 from megadistill.losses.top_k import top_k
 from megadistill.types import MicroBatch
-
-Divergence = Callable[[VocabularyHead, Tensor, MicroBatch], tuple[Tensor, dict[str, Tensor]]]
 
 
 def policy_gradient_and(
@@ -23,17 +21,17 @@ def policy_gradient_and(
     hidden_WD: Tensor,
     batch: MicroBatch,
     *,
-    divergence: Divergence,
+    divergence: Loss,
     weigh: Weigh | None = None,
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """Policy gradient on every row plus the divergence on the rows that have a weight for it.
+    """Compute the policy gradient loss on every row, plus `divergence` on the rows that weight it.
 
-    Entropy-aware OPD (arXiv:2603.07079) adds a forward KL on the teacher's top 16 where the teacher
-    is unsure.
+    Entropy-aware OPD (arXiv:2603.07079) uses this to add a forward KL over the teacher's top 16
+    tokens where the teacher is uncertain.
     """
-    sampled, named = policy_gradient(head, hidden_WD, batch, weigh=weigh)
-    compared, more = divergence(head, hidden_WD, batch)
-    return sampled + compared, named | more
+    sampled_loss, sampled_sums = policy_gradient(head, hidden_WD, batch, weigh=weigh)
+    divergence_loss, divergence_sums = divergence(head, hidden_WD, batch)
+    return sampled_loss + divergence_loss, {**sampled_sums, **divergence_sums}
 
 
 def answer_conditioned(
@@ -45,28 +43,30 @@ def answer_conditioned(
     temperature: float,
     tail_bucket: bool = False,
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """`L_SFT + lambda L_KL`, RAFT (arXiv:2606.00147) Eq. (10) and (12); `balance` is lambda.
+    """Compute `L_SFT + lambda L_KL`, RAFT (arXiv:2606.00147) Eq. (10) and (12).
 
-    Rows with a divergence weight are tokens of the student's own responses and enter L_KL, the
-    others are answer tokens and enter L_SFT. The metrics hold both losses, so `raft/sft` and
-    `divergence/loss` do not depend on `balance`. Told are the log-probabilities of the responses' tokens,
-    0 for the answers'.
+    Rows with a divergence weight are response tokens and enter L_KL; the others are answer tokens
+    and enter L_SFT. `balance` is lambda, and the metrics `raft/sft` and `divergence/loss` do not
+    depend on it. The metrics also hold the log-probs of the response tokens, with 0 for answer
+    tokens.
     """
     loss = hidden_WD.new_zeros((), dtype=torch.float32)
-    told_W = torch.zeros_like(batch.weights_W)
-    metrics = {LOGPROBS: told_W}
-    taught_W = counting_rows(batch)
-    if not taught_W.all():
+    logprobs_W = torch.zeros_like(batch.weights_W)
+    metrics = {LOGPROBS: logprobs_W}
+    is_response_W = counting_rows(batch)
+    if not is_response_W.all():
         answers = replace(
-            batch, targets_W=batch.targets_W[~taught_W], weights_W=batch.weights_W[~taught_W]
+            batch,
+            targets_W=batch.targets_W[~is_response_W],
+            weights_W=batch.weights_W[~is_response_W],
         )
-        sft, named = policy_gradient(head, hidden_WD[~taught_W], answers)
+        sft, sft_sums = policy_gradient(head, hidden_WD[~is_response_W], answers)
         loss = loss + sft
-        metrics |= {"raft/sft": sft.detach(), **named}
-    if taught_W.any():
-        kl, more = top_k(head, hidden_WD, batch, tail=tail_bucket, temperature=temperature)
+        metrics |= {"raft/sft": sft.detach(), **sft_sums}
+    if is_response_W.any():
+        kl, kl_sums = top_k(head, hidden_WD, batch, tail=tail_bucket, temperature=temperature)
         loss = loss + balance * kl
-        metrics |= more
-        found = score(head, hidden_WD[taught_W], batch.targets_W[taught_W, None])
-        told_W[taught_W] = found.logprobs_TK[:, 0].to(told_W)
+        metrics |= kl_sums
+        scores = score(head, hidden_WD[is_response_W], batch.targets_W[is_response_W, None])
+        logprobs_W[is_response_W] = scores.logprobs_TK[:, 0].to(logprobs_W)
     return loss, metrics

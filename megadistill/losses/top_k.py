@@ -1,6 +1,6 @@
-"""A divergence over K ids a row, the teacher's most probable ones or the student's.
+"""KL divergence restricted to the teacher's or the student's K most probable tokens.
 
-Shape suffixes: S rows that count, D hidden size, K ids.
+Shape suffixes: W weighted rows, S rows with a divergence weight, D hidden size, K token ids.
 """
 
 from typing import Literal
@@ -12,8 +12,9 @@ from megadistill.head import VocabularyHead, logprobs
 from megadistill.losses.divergence_rows import LOSS, NATS, ROWS, counting_rows, nothing, sums_of
 from megadistill.types import MicroBatch
 
-STUDENT_MASS, TEACHER_MASS = "divergence/student_mass_sum", "divergence/teacher_mass_sum"
-"""Probability inside the K ids; without a tail, what the student has outside is not penalised."""
+# Probability mass inside the K tokens. Without a tail bucket, mass outside them is not penalized.
+STUDENT_MASS = "divergence/student_mass_sum"
+TEACHER_MASS = "divergence/teacher_mass_sum"
 
 
 def top_k(
@@ -25,13 +26,15 @@ def top_k(
     tail: bool = False,
     temperature: float = 1.0,
 ) -> tuple[Tensor, dict[str, Tensor]]:
-    """`sum_t c_t T^2 KL(q~_t || p~_t)`, or in reverse, on each row's K ids.
+    """Compute `sum_t c_t T^2 KL(q~_t || p~_t)`, or its reverse, over each row's K tokens.
 
-    q and p are teacher and student at temperature T, q~ and p~ both renormalised on the ids: RAFT
-    (arXiv:2606.00147) Eq. (8)-(10) with the teacher's top-K, Fu et al. (arXiv:2603.25562) in
-    reverse, Li et al. (arXiv:2604.13016) with the student's. With `tail` (SDPO, arXiv:2601.20802)
-    nothing is renormalised: all other ids are one further event instead. The batch has the ids and
-    the teacher's log-probabilities there; c_t is its divergence weight.
+    q and p are the teacher and the student at temperature T, and q~ and p~ are renormalized over
+    the K tokens. RAFT (arXiv:2606.00147) Eq. (8)-(10) uses the teacher's top K, Fu et al.
+    (arXiv:2603.25562) reverse the direction, and Li et al. (arXiv:2604.13016) use the student's top
+    K. With `tail` (SDPO, arXiv:2601.20802), all other tokens form one extra bucket and nothing is
+    renormalized.
+
+    The batch supplies the token ids, the teacher's log-probs and the divergence weights c_t.
     """
     counting_W = counting_rows(batch)
     if not counting_W.any():
@@ -44,7 +47,7 @@ def top_k(
     student_SK = logprobs(
         head, hidden_WD[counting_W], batch.top_ids_WK[counting_W], temperature=temperature
     )
-    complete = _with_tail if tail else _renormalised
+    complete = _with_tail if tail else _renormalized
     left, right = complete(teacher_SK), complete(student_SK)
     if direction == "reverse":
         left, right = right, left
@@ -60,12 +63,12 @@ def top_k(
     return total, {LOSS: total.detach(), **sums_of(values, batch, counting_W)}
 
 
-def _renormalised(logprobs_SK: Tensor) -> Tensor:
+def _renormalized(logprobs_SK: Tensor) -> Tensor:
     return torch.log_softmax(logprobs_SK, -1)
 
 
 def _with_tail(logprobs_SK: Tensor) -> Tensor:
-    """Append log(1 - mass inside), kept finite where rounding leaves no mass outside."""
+    """Append log(1 - mass of the K tokens), clamped to stay finite when that mass rounds to 1."""
     inside_S1 = torch.logsumexp(logprobs_SK, -1, keepdim=True)
     inside_S1 = inside_S1.clamp(max=-torch.finfo(logprobs_SK.dtype).eps)
     return torch.cat((logprobs_SK, torch.log(-torch.expm1(inside_S1))), -1)

@@ -24,7 +24,7 @@ _FIND_MODULE = "import importlib.util, sys; sys.exit(not importlib.util.find_spe
 
 
 class ExtensionError(ValueError):
-    """A custom object that cannot be loaded or that failed. The message starts with a config key."""
+    """A custom object failed to load or to run. The message starts with a config key."""
 
 
 def import_object(import_path: str) -> Any:
@@ -171,7 +171,7 @@ def _search_working_directory(module_name: str) -> None:
 
 
 def _check_workers_find(import_path: str, job_path: str | None) -> None:
-    """Raise `ExtensionError` if this process found the module in a place that workers will not search.
+    """Raise `ExtensionError` if the module is in a place that only this process searches.
 
     Workers do not inherit a script's directory or changes to `sys.path`, and
     `cluster.environment.PYTHONPATH` (`job_path`) replaces the shell's value in a Slurm job.

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms import make_algorithm
-from megadistill.algorithms.protocol import Loss
 from megadistill.algorithms.raft import TEACHER_WORDS, Moments, Raft
 from megadistill.config import ConfigError
+from megadistill.losses import Loss
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores, TopK
 from tests.tiny import Tree, float32, make_config, make_rollout, make_tokenizer, raft_tree
 
@@ -155,7 +155,7 @@ def test_distillation_alone_trains_on_no_answer() -> None:
 
 
 def test_distillation_alone_has_nothing_to_balance() -> None:
-    with pytest.raises(ConfigError, match=r"balance: found ema with sft: false, expected fixed"):
+    with pytest.raises(ConfigError, match=r"balance: found ema .*sft: false"):
         make_raft(sft=False)
 
 

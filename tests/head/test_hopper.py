@@ -24,10 +24,10 @@ def print_assembly(name: str) -> None:
     from triton.compiler import ASTSource
 
     from megadistill.head import triton_kernels
-    from megadistill.head.triton_rows import MOST_COLUMNS, NUM_WARPS
+    from megadistill.head.triton_rows import MAX_COLUMNS, NUM_WARPS
 
     kernel = getattr(triton_kernels, f"{name}_kernel")
-    constants = {"BLOCK": MOST_COLUMNS} | CONSTANTS
+    constants = {"BLOCK": MAX_COLUMNS} | CONSTANTS
     signature = {
         argument: "constexpr"
         if argument in constants

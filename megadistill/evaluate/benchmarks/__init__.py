@@ -34,7 +34,7 @@ MEASURED = {
     "nll": "heldout:NLL",
     "recorded": "recorded:RECORDED",
 }
-"""Held-out metrics (`signals`) and imported results (`recorded`), which tables treat as benchmarks."""
+"""Held-out metrics and imported results (`recorded`), which tables treat as benchmarks."""
 
 
 def get_benchmark(name: BenchmarkKind) -> Benchmark:
