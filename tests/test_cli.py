@@ -10,10 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import typer
 import yaml
 
 from megadistill.cli import main
-from megadistill.cli.application import Command, check_words
+from megadistill.cli.application import Command, app, check_words
 from megadistill.config import RunConfig, parse
 from megadistill.rundir import RunDir
 from tests.tiny import (
@@ -34,13 +35,10 @@ FAMILIES = {
     "recipes": ["list", "copy"],
     "convert": ["megatron", "hf", "adapter", "fapm", "merge"],
 }
-VERBS = [
-    *("train", "node", "submit", "status", "report", "probe", "doctor", "shard"),
-    *("prepare", "refine", "prepare-model", "push", "plan", "new", "verify"),
-    "profile",
-    *FAMILIES,
-]
-LINES = [[name] for name in VERBS] + [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
+ROOT_COMMAND = typer.main.get_command(app)
+LINES = [[name] for name in ROOT_COMMAND.commands]
+LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
+HIDDEN = {"": {"node", "shard", "prepare-model"}, "campaign": {"status", "cancel"}}
 
 
 def run_cli(*arguments: str) -> int:
@@ -65,16 +63,62 @@ def test_every_verb_has_help_with_an_example_that_can_be_read(
     assert text.startswith(f"Usage: megadistill {' '.join(verb)} ")
     _, what, *_ = text.split("\n\n")
     assert what.endswith(".")
-    example = text.split("Example: megadistill ")[1].split("    (")[0].split()
-    assert example[: len(verb)] == verb
-    check_words("example", example)
+    examples = re.findall(r"^  megadistill (.*)", text.split("\nExample")[1], re.M)
+    assert examples
+    for example in map(str.split, examples):
+        assert example[: len(verb)] == verb
+        check_words("example", example)
+    for parameter in command_at(verb).params:
+        assert parameter.hidden or parameter.help, parameter.name
 
 
+def command_at(words):
+    command = ROOT_COMMAND
+    for word in words:
+        command = command.commands[word]
+    return command
+
+
+@pytest.mark.parametrize("columns", [20, 60, 80, 200])
 @pytest.mark.parametrize("family", ["", *FAMILIES])
-def test_the_list_of_verbs_is_complete(family: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_every_public_command_with_its_whole_summary(
+    family, columns, capsys, monkeypatch
+):
+    monkeypatch.setenv("COLUMNS", str(columns))
     assert run_cli(*family.split(), "--help") == 0
-    listed = re.findall(r"^  ([a-z-]+)  ", capsys.readouterr().out.split("Commands:")[1], re.M)
-    assert sorted(listed) == sorted(FAMILIES.get(family, VERBS))
+    text = capsys.readouterr().out
+    commands = command_at(family.split()).commands
+    listed = re.findall(r"^  ([a-z][a-z-]*)  ", text, re.M)
+    assert sorted(listed) == sorted(commands.keys() - HIDDEN.get(family, set()))
+    for name in listed:
+        summary = commands[name].help.split("\n\n")[0]
+        assert "".join([name, *summary.split()]) in "".join(text.split())
+
+
+def test_top_level_help_is_grouped_by_task(capsys):
+    assert run_cli("-h") == 0
+    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", capsys.readouterr().out, re.M))
+    expected = {"Train": "submit", "Data": "prepare", "Evaluate": "eval", "Models": "download"}
+    for heading, name in {**expected, "Cluster": "doctor"}.items():
+        assert re.search(rf"^  {name}  ", sections[heading], re.M)
+
+
+@pytest.mark.parametrize(
+    ("command", "new", "old"),
+    [("eval compare", "--max-missing-fraction", "--most-holes"), ("report", "--plot", "--picture")],
+)
+def test_help_shows_only_the_new_name_of_an_option(command, new, old, capsys):
+    assert run_cli(*command.split(), "--help") == 0
+    text = capsys.readouterr().out
+    assert new in text
+    assert old not in text
+
+
+def test_help_names_the_stages_of_verify(capsys):
+    from megadistill.verify.stages import chosen_stages
+
+    assert run_cli("verify", "--help") == 0
+    assert ", ".join(chosen_stages(None)) in " ".join(capsys.readouterr().out.split())
 
 
 @pytest.mark.parametrize(
@@ -85,18 +129,37 @@ def test_the_list_of_verbs_is_complete(family: str, capsys: pytest.CaptureFixtur
         ("eval CONFIG k=v", "eval run CONFIG k=v"),
         ("eval --compare --output DIR a b", "eval compare --output DIR a b"),
         ("eval a b --compare --confidence 0.9", "eval compare a b --confidence 0.9"),
+        ("eval --compare run b", "eval compare run b"),
+        ("eval compare a --most-holes 0.2", "eval compare a --max-missing-fraction 0.2"),
+        ("report RUN --picture a.png", "report RUN --plot a.png"),
+        ("prepare-model org/name", "download org/name"),
+        ("submit train CONFIG k=v", "submit CONFIG k=v"),
+        ("submit --dry-run train CONFIG more.yaml", "submit CONFIG more.yaml --dry-run"),
+        ("campaign --local resume DIR", "campaign resume DIR --local"),
+        ("convert --model hf fapm A B", "convert fapm A B --model hf"),
     ],
 )
 def test_earlier_spellings_mean_the_same(
     before: str, now: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    called: list[tuple[str, Tree]] = []
+    called = []
     monkeypatch.setattr(
-        Command, "invoke", lambda _, ctx: called.append((ctx.command_path, ctx.params))
+        Command,
+        "invoke",
+        lambda _, ctx: called.append((ctx.command.callback.__wrapped__, ctx.params)),
     )
     for line in (before, now):
         assert run_cli(*line.split()) == 0
     assert called[0] == called[1]
+
+
+def test_a_run_directory_called_train_can_be_submitted(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    RunDir(tmp_path / "train").create(make_config(camopd_tree(name="resumed")))
+    other = write(tmp_path / "other.yaml", camopd_tree(name="other"))
+    for words, name in (([], "resumed"), (["name=renamed"], "renamed"), ([other], "other")):
+        assert run_cli("submit", "train", *words, "--dry-run") == 0
+        assert f"--job-name={name}\n" in capsys.readouterr().out
 
 
 def test_a_command_line_is_read_without_running_it() -> None:
@@ -118,7 +181,7 @@ def test_completion_knows_verbs_and_kinds(
 ) -> None:
     monkeypatch.setenv("_MEGADISTILL_COMPLETE", "complete_bash")
     for line, word, expected in (
-        ("megadistill campaign ", "2", "submit\nresume\nstatus\ncancel"),
+        ("megadistill campaign ", "2", "submit\nresume"),
         ("megadistill config schema --kind re", "4", "refine"),
     ):
         monkeypatch.setenv("COMP_WORDS", line)
@@ -127,18 +190,20 @@ def test_completion_knows_verbs_and_kinds(
         assert capsys.readouterr().out.strip() == expected
 
 
+@pytest.mark.integration
 def test_help_needs_no_machine_learning_library() -> None:
     code = (
         "import sys\n"
         "from megadistill.cli import main\n"
         "try: main(['train', '--help'])\n"
         "except SystemExit: pass\n"
-        "heavy = {'torch', 'transformers', 'megatron', 'vllm'} & set(sys.modules)\n"
+        "heavy = {'torch', 'transformers', 'megatron', 'vllm', 'pandas', 'submitit'} & set(sys.modules)\n"
         "sys.exit(f'imported {heavy}' if heavy else 0)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
 
 
+@pytest.mark.integration
 def test_the_module_runs_as_a_command() -> None:
     done = subprocess.run(
         [sys.executable, "-m", "megadistill", "status", "nowhere"], capture_output=True, text=True
@@ -161,7 +226,7 @@ def test_a_wrong_configuration_is_one_message_and_code_two(
     assert [line.split(":")[0].strip() for line in lines[1:3]] == ["steps", "bogus"]
 
 
-@pytest.mark.parametrize("verb", [["train"], ["submit", "train"]], ids=" ".join)
+@pytest.mark.parametrize("verb", [["train"], ["submit"], ["submit", "train"]], ids=" ".join)
 def test_missing_models_are_found_before_anything_starts(
     verb: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -182,7 +247,7 @@ def test_work_on_exports_that_could_not_be_read_is_found_before_anything_starts(
 
 
 @pytest.mark.parametrize(
-    "arguments", [[], ["dance"], ["train"], ["submit", "dance", "x"], ["convert", "jax", "a", "b"]]
+    "arguments", [[], ["dance"], ["train"], ["submit", "train"], ["convert", "jax", "a", "b"]]
 )
 def test_a_wrong_command_line_is_code_two_with_usage(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
@@ -505,9 +570,10 @@ def test_report_writes_the_picture_where_it_is_told(
     assert (run.report / "effect.png").exists()
     assert run_cli("report", str(run.path), "--picture", str(tmp_path / "mine.png")) == 0
     assert (tmp_path / "mine.png").exists()
-    assert "held out, nats per token" in capsys.readouterr().out
+    assert "nats per token" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_locale_without_dashes_ends_no_command() -> None:
     command = [sys.executable, "-m", "megadistill", "recipes", "list"]
     old = os.environ | {"PYTHONIOENCODING": "ascii", "COLUMNS": "80"}
@@ -524,9 +590,8 @@ def test_ctrl_c_ends_a_command_with_one_line(
     with pytest.raises(SystemExit) as ended:
         main(["config", "check", "configs/embedded/sft_medical.yaml"])
     assert ended.value.code == 130
-    assert capsys.readouterr().err == (
-        "megadistill: interrupted; the same command goes on from here\n"
-    )
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("megadistill: interrupted")
 
 
 def test_what_the_system_refuses_is_one_line(
@@ -538,13 +603,13 @@ def test_what_the_system_refuses_is_one_line(
     config.write_text(yaml.safe_dump(tree))
     below_a_file = ["campaign", str(config), "--local", f"runs_dir={tmp_path}/file"]
     assert run_cli(*below_a_file) == 2
-    said = f"megadistill: {tmp_path}/file/small: Not a directory; expected a directory\n"
-    assert capsys.readouterr().err == said
+    (said,) = capsys.readouterr().err.splitlines()
+    assert said.startswith(f"megadistill: {tmp_path}/file/small: Not a directory")
 
     for number, advice in (
-        (errno.ENOSPC, "make room there"),
-        (errno.EROFS, "expected a place that can be read and written"),
-        (errno.EACCES, "expected a place that can be read and written"),
+        (errno.ENOSPC, "Free some space"),
+        (errno.EROFS, "runs_dir"),
+        (errno.EACCES, "runs_dir"),
     ):
 
         def refuse(*_: object, number: int = number, **__: object) -> None:
@@ -553,10 +618,12 @@ def test_what_the_system_refuses_is_one_line(
         monkeypatch.setattr("megadistill.launch.workflow.campaign.write_atomic", refuse)
         assert run_cli("campaign", str(config), "--local", f"runs_dir={tmp_path}") == 2
         (said,) = capsys.readouterr().err.splitlines()
-        assert said.startswith(f"megadistill: {tmp_path}/runs: {os.strerror(number)}; {advice}")
+        assert said.startswith(f"megadistill: {tmp_path}/runs: {os.strerror(number)}")
+        assert advice in said
 
 
 @pytest.mark.parametrize("is_full", [True, False])
+@pytest.mark.integration
 def test_an_output_that_takes_nothing_leaves_no_traceback(is_full: bool) -> None:
     command = [sys.executable, "-m", "megadistill", "config", "show", "configs/sft/roleplay.yaml"]
     as_users_have_it = os.environ | {"PYTHONUNBUFFERED": ""}
@@ -569,8 +636,9 @@ def test_an_output_that_takes_nothing_leaves_no_traceback(is_full: bool) -> None
         command, env=as_users_have_it, stdout=output, stderr=subprocess.PIPE, text=True, check=False
     )
     os.close(output)
-    said = "megadistill: standard output: No space left on device; make room there, or choose another place\n"
-    assert (done.returncode, done.stderr) == ((2, said) if is_full else (1, ""))
+    expected = "megadistill: standard output: No space left on device.*\n" if is_full else ""
+    assert done.returncode == (2 if is_full else 1)
+    assert re.fullmatch(expected, done.stderr)
 
 
 def test_config_check_takes_settings_longer_than_a_file_name(

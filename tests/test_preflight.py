@@ -166,7 +166,7 @@ def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
     assert absent.startswith("data.pools.general.sources[0].path: found 'org/name', which is")
     assert "hf download --repo-type dataset org/name" in absent
     assert invalid.startswith("data.pools.general.sources[2].path: found './gone', which does not")
-    assert unreadable.startswith("data.pools.general.sources[3].path: found")
+    assert re.match(r"data\.pools\.general\.sources\[3\]\.path: .*here\.txt", unreadable)
     assert "expected one of .jsonl, .json, .parquet, .csv" in unreadable
 
 
@@ -459,7 +459,7 @@ def test_a_template_that_ends_turns_otherwise_than_the_tokenizer_is_told(
     for name in ("general", "domain"):
         tokenizer.save_pretrained(models / name)
     common_tokenizer(config)
-    assert "ends a turn with '<|end|>', the tokenizer's end token is '<|system|>'" in caplog.text
+    assert re.search(r"student\.path: .*'<\|end\|>'.*'<\|system\|>'", caplog.text)
 
 
 def test_a_teacher_that_ends_its_turns_otherwise_is_refused(models: Path) -> None:
@@ -482,7 +482,7 @@ def test_a_teacher_that_pads_otherwise_is_told(
     setattr(other, kind, "<|system|>")
     other.save_pretrained(models / "general")
     common_tokenizer(config)
-    assert f"teachers.general: its {kind} is '<|system|>', the student's None" in caplog.text
+    assert f"teachers.general: its {kind} is '<|system|>', the student's is None" in caplog.text
 
 
 def with_added(*tokens: str) -> PreTrainedTokenizerFast:
@@ -531,7 +531,7 @@ def test_probabilities_over_all_ids_that_add_up_to_one_pass(models: Path) -> Non
 @pytest.mark.parametrize("padding", [0.1, 0.25])  # the least, and not the least likely
 def test_padding_that_takes_probability_is_refused(models: Path, padding: float) -> None:
     share = 1 - padding
-    with pytest.raises(RuntimeError, match=r"student: .* padding takes part"):
+    with pytest.raises(RuntimeError, match=r"student: padded vocabulary rows"):
         vocabulary_check(models, np.log([0.5 * share, 0.3 * share, 0.2 * share, padding]).tolist())
 
 
@@ -602,7 +602,7 @@ def test_models_of_two_precisions_are_not_compared(
     tree["teachers"]["domain"] = tree["teachers"]["domain"] | {"precision": "fp8_current"}
     with caplog.at_level(logging.INFO):
         assert equal_start(make_config(tree), [0.5, 0.5]) == []
-    assert "not checked, student in bf16 and teacher in fp8_current" in caplog.text
+    assert "student is in bf16 and the teacher in fp8_current" in caplog.text
 
 
 LIMITS = ChecksConfig(max_mean_log_ratio=0.02, max_masked_fraction=0.005)
@@ -622,7 +622,7 @@ def test_a_first_batch_within_the_limits_passes() -> None:
 )
 @pytest.mark.parametrize("value", [0.021, math.nan, math.inf])
 def test_a_first_batch_beyond_a_limit_is_refused(quantity: str, key: str, value: float) -> None:
-    with pytest.raises(RuntimeError, match=rf"branch 'general': {quantity} is .* checks\.{key}"):
+    with pytest.raises(RuntimeError, match=rf"branch 'general'. {quantity} is .* checks\.{key}"):
         check_first_batch(GOOD | {f"general/{quantity}": value}, LIMITS)
 
 

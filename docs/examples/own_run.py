@@ -1,24 +1,22 @@
-"""A run from Python: configure, see what would be submitted, train here, read what it did.
+"""Train on this machine from Python, then read the run's metrics.
 
-python docs/examples/own_run.py CONFIG [KEY=VALUE ...]
+Usage: python docs/examples/own_run.py CONFIG [KEY=VALUE ...]
 """
 
-import json
 import sys
 
-from megadistill.launch import run_here, submit
+import megadistill
 
-config, overrides = sys.argv[1], sys.argv[2:]
+config = megadistill.load(megadistill.RunConfig, sys.argv[1], sys.argv[2:])
 
-# Prints the job script and who would run what where; nothing is submitted.
-planned = submit(config, overrides, dry_run=True)
+# Print the sbatch script and the process layout without submitting anything.
+megadistill.submit(config, dry_run=True)
 
-# The same run on this machine. On a cluster: submit(config, overrides), then planned.run_dir.
-if code := run_here(config, overrides):
-    sys.exit(code)
+# Train here. On a cluster, use megadistill.submit(config).run.wait() instead.
+if exit_code := megadistill.run_here(config):
+    sys.exit(exit_code)
 
-for line in (planned.run_dir / "metrics.jsonl").read_text().splitlines():
-    step = json.loads(line)
-    if "loss" in step:
-        print(f"step {step['step']}: {step['branch']}, loss {step['loss']:.4f}")
-print("the student:", planned.run_dir / "export")
+run = megadistill.Run.of(config)
+for row in run.metrics().dropna(subset="loss").itertuples():
+    print(f"step {row.step}: {row.branch}, loss {row.loss:.4f}")
+print("The trained student is in", run.export_dir)

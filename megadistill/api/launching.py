@@ -13,7 +13,6 @@ from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.layout import describe, layout
 from megadistill.launch.runtime.attempts import queue_state
-from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import local_context
 from megadistill.launch.slurm import batch_executor, wait_for
@@ -129,14 +128,10 @@ def run_here(
     context = local_context()
     if check:
         check_run(config, overrides, context)
-    if not isinstance(config, RunConfig):
-        return run_node(os.fspath(config), overrides, context=context)
-    # A node reads its config from a file, so save the object in the run directory first.
-    config, run = load_run(config, overrides)
-    check_run_roots(config, run.path)
-    if not run.has_done(config):
-        create_run(run, config)
-    return run_node(run.path, context=context)
+    if isinstance(config, RunConfig):
+        resolved, _ = load_run(config, overrides)
+        return run_node(resolved, context=context)
+    return run_node(os.fspath(config), overrides, context=context)
 
 
 def _only_source(**arguments: ConfigSource | None) -> ConfigSource:

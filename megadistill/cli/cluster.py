@@ -20,7 +20,7 @@ def doctor(
         str, Option(metavar="DIR", help="A directory that all nodes should be able to see.")
     ] = "runs",
 ) -> int:
-    """Check the cluster's setup from a login node (run this first).
+    """Check the installation and Slurm's setup from a login node.
 
     This checks package versions and Slurm's settings and limits, and then inspects the compute
     nodes in a small test job. It exits with code 1 if a problem would keep runs from starting.

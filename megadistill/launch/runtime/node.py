@@ -37,7 +37,6 @@ from megadistill.launch.runtime.network import (
 )
 from megadistill.launch.runtime.node_context import (
     NodeContext,
-    local_context,
     rendezvous_port,
     requeue,
     slurm_context,
@@ -56,7 +55,7 @@ EXPORTS_WAIT_S = 60.0
 
 
 def run_node(
-    source: str | Path,
+    source: RunConfig | str | Path,
     overrides: Sequence[str] = (),
     *,
     context: NodeContext,
@@ -65,8 +64,8 @@ def run_node(
 ) -> int:
     """Run this node's part of a training run until it ends.
 
-    `source` is a config file or a run directory, and `command` builds each role's command line.
-    Call this from the main thread only, because it installs signal handlers.
+    `source` is a config, a YAML file or a run directory, and `command` builds each role's command
+    line. Call this from the main thread only, because it installs signal handlers.
 
     Returns 0 if the run is done, 75 if it was stopped and can be resumed (under Slurm it has then
     been requeued), or 1 if a role failed. Raises `ValueError` if the config cannot run here.
@@ -151,24 +150,22 @@ def answer_done(run: RunDir, context: NodeContext) -> int:
     return DONE
 
 
-def run_here(source: str | Path, overrides: Sequence[str] = ()) -> int:
-    """Run every role on this machine, without Slurm, as `megadistill train` does."""
-    return run_node(source, overrides, context=local_context())
-
-
 def run_under_slurm(source: str | Path, overrides: Sequence[str] = ()) -> int:
     """Run this node's part of a job started by `srun`, as `megadistill node` does."""
     return run_node(source, overrides, context=slurm_context())
 
 
-def open_run(source: str | Path, overrides: Sequence[str]) -> tuple[RunConfig, RunDir]:
-    """Return the config and the run directory for a YAML file or an existing run directory."""
-    path = Path(source)
-    if path.is_dir():
-        run = RunDir(path.absolute())
+def open_run(source: RunConfig | str | Path, overrides: Sequence[str]) -> tuple[RunConfig, RunDir]:
+    """Return the config and the run directory for a config, a YAML file or a run directory."""
+    if isinstance(source, RunConfig):
+        assert not overrides, "the caller applies overrides to a config object"
+        config = source
+        run = RunDir.of(config)
+    elif Path(source).is_dir():
+        run = RunDir(Path(source).absolute())
         config = load(RunConfig, run.config_file, overrides)
     else:
-        config = load(RunConfig, path, overrides)
+        config = load(RunConfig, Path(source), overrides)
         run = RunDir.of(config)
     check_run_roots(config, run.path)
     return config, run
