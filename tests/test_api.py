@@ -147,6 +147,9 @@ def test_overrides_apply_to_a_config_object(config, overrides):
 def test_an_invalid_copy_of_a_config_is_rejected(config):
     with pytest.raises(ConfigError, match="steps: found -1"):
         submit(config.model_copy(update={"steps": -1}), dry_run=True)
+    misspelled = config.batch.model_copy(update={"sise": 4})
+    with pytest.raises(ConfigError, match=r"batch\.sise: "):
+        submit(config.model_copy(update={"batch": misspelled}), dry_run=True)
 
 
 def test_the_keywords_of_earlier_releases_work(run_dir):

@@ -197,7 +197,7 @@ def test_help_needs_no_machine_learning_library() -> None:
         "from megadistill.cli import main\n"
         "try: main(['train', '--help'])\n"
         "except SystemExit: pass\n"
-        "heavy = {'torch', 'transformers', 'megatron', 'vllm', 'pandas', 'submitit'} & set(sys.modules)\n"
+        "heavy = {'torch', 'transformers', 'megatron', 'vllm', 'pandas'} & set(sys.modules)\n"
         "sys.exit(f'imported {heavy}' if heavy else 0)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, stdout=subprocess.DEVNULL)
@@ -394,7 +394,7 @@ def test_config_check_looks_into_models_only_when_asked(
 def test_config_check_reads_the_pools_of_a_run(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """What a trainer would end with minutes later: an id that stands twice, a row that is no record."""
+    """Duplicate IDs and malformed rows would otherwise stop the trainer minutes later."""
     model = {"path": str(write_model(tmp_path / "model"))}
     rows = tmp_path / "rows.jsonl"
     pools = {

@@ -102,6 +102,7 @@ def chosen(folder: Path, environment: dict[str, str]) -> subprocess.CompletedPro
     )
 
 
+@pytest.mark.integration
 def test_a_copied_job_script_takes_python_from_the_environment_that_is_active(
     tmp_path: Path,
 ) -> None:
@@ -124,6 +125,7 @@ def test_a_copied_job_script_takes_python_from_the_environment_that_is_active(
     assert named.stdout.startswith("/usr/bin/env ")
 
 
+@pytest.mark.integration
 def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_path: Path) -> None:
     recipes.copy("slurm/camopd_medical", tmp_path / "mine")
     script = tmp_path / "mine/slurm/camopd_medical.sh"
@@ -153,6 +155,7 @@ def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_pat
     assert done.stdout.strip().endswith(words)
 
 
+@pytest.mark.integration
 def test_a_job_script_without_an_environment_says_what_to_do(tmp_path: Path) -> None:
     recipes.copy("slurm/raft", tmp_path)
     found = chosen(tmp_path, {"PATH": "/usr/bin:/bin"})
@@ -161,6 +164,7 @@ def test_a_job_script_without_an_environment_says_what_to_do(tmp_path: Path) -> 
     assert "MEGADISTILL_PYTHON" in found.stderr
 
 
+@pytest.mark.integration
 def test_jobs_that_share_a_log_go_on_with_their_own_configurations(tmp_path: Path) -> None:
     log = tmp_path / "jane.doe" / "train"
     log.parent.mkdir()

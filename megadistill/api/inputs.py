@@ -2,12 +2,13 @@
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from pydantic_core import to_jsonable_python
 
-from megadistill.config import RunConfig, load, parse
+from megadistill.config import ConfigError, RunConfig, load, parse
+from megadistill.config.fields import Config
 from megadistill.config.loading import apply_overrides
 from megadistill.rundir import RunDir
 
@@ -21,7 +22,10 @@ def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig
     """Return the validated config with its overrides, and its run directory. Nothing is written."""
     changes = override_strings(overrides)
     if isinstance(source, RunConfig):
-        # Validate it again even without overrides, because `model_copy` accepts any value.
+        # Validate it again even without overrides, because `model_copy` accepts anything.
+        if unknown := list(_unknown_keys(source)):
+            hint = "unknown field, set by `model_copy`. Check the name, or pass it in `overrides`."
+            raise ConfigError.listing(source_name(source), [f"{key}: {hint}" for key in unknown])
         tree = source.model_dump(mode="json", warnings=False)
         config = parse(RunConfig, apply_overrides(tree, changes), source_name(source))
     elif not isinstance(source, str | os.PathLike):
@@ -32,6 +36,19 @@ def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig
     else:
         config = load(RunConfig, os.fspath(source), changes)
     return config, RunDir.of(config)
+
+
+def _unknown_keys(value: object, prefix: str = "") -> Iterator[str]:
+    """Yield the attributes of a config that are not fields, which `model_dump` would drop."""
+    if isinstance(value, Config):
+        unknown = value.model_fields_set - type(value).model_fields.keys()
+        yield from (f"{prefix}{name}" for name in sorted(unknown))
+    if isinstance(value, Config | Mapping):
+        for name, child in dict(value).items():
+            yield from _unknown_keys(child, f"{prefix}{name}.")
+    elif isinstance(value, list | tuple):
+        for index, child in enumerate(value):
+            yield from _unknown_keys(child, f"{prefix}{index}.")
 
 
 def override_strings(overrides: Overrides) -> list[str]:

@@ -82,6 +82,7 @@ def test_what_cannot_be_submitted_is_refused_by_name(tmp_path: Path) -> None:
         submit(config, ["cluster.nodes=2", "cluster.rollout_nodes=2"], dry_run=True)
 
 
+@pytest.mark.integration
 def test_launch_imports_without_torch() -> None:
     code = "import sys, megadistill.launch; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
@@ -104,6 +105,7 @@ def make_command(directory: Path, name: str, body: str) -> None:
     (directory / name).chmod(0o755)
 
 
+@pytest.mark.integration
 def test_a_users_output_settings_hide_no_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -141,6 +143,7 @@ def test_a_job_inherits_no_word_that_would_win_over_its_script(
     assert all(os.environ[name] == value for name, value in hostile.items())
 
 
+@pytest.mark.integration
 def test_the_stand_in_for_sacct_is_used_only_where_sacct_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ def test_the_stand_in_for_sacct_is_used_only_where_sacct_fails(
     assert os.environ["PATH"] == f"{slurm.NO_ACCOUNTING}:{path}"
 
 
+@pytest.mark.integration
 def test_the_stand_in_answers_what_submitit_asks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +189,7 @@ def test_a_queued_run_is_submitted_from_its_own_directory(tmp_path: Path) -> Non
     assert submit(run.path, dry_run=True).run_dir == run.path
 
 
+@pytest.mark.integration
 def test_where_there_is_no_cluster_the_queue_is_one_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -200,6 +205,7 @@ def test_where_there_is_no_cluster_the_queue_is_one_message(
 REFUSED = "sbatch: error: invalid partition specified: nowhere"
 
 
+@pytest.mark.integration
 def test_what_slurm_refuses_is_its_own_line_and_leaves_no_run(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -216,6 +222,7 @@ def test_what_slurm_refuses_is_its_own_line_and_leaves_no_run(
     assert begun.config_file.exists()  # it was there before
 
 
+@pytest.mark.integration
 def test_without_slurm_a_submission_is_refused_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +236,7 @@ CONFIG = "SLURM_VERSION           = 23.11.4\\nMaxArraySize            = {size}\\
 
 
 @pytest.mark.parametrize(("size", "room"), [(1001, 1000), (5, 4), (0, 1)])
+@pytest.mark.integration
 def test_how_many_tasks_an_array_may_have_is_asked_of_the_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, room: int
 ) -> None:
@@ -237,6 +245,7 @@ def test_how_many_tasks_an_array_may_have_is_asked_of_the_cluster(
     assert slurm.array_room(None) == room
 
 
+@pytest.mark.integration
 def test_where_the_cluster_does_not_say_an_array_has_what_slurm_takes_by_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +254,7 @@ def test_where_the_cluster_does_not_say_an_array_has_what_slurm_takes_by_default
     assert slurm.array_room(None) == 1000
 
 
+@pytest.mark.integration
 def test_a_queue_that_does_not_answer_is_said_at_once_and_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

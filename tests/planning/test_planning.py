@@ -1,4 +1,4 @@
-"""Estimates against independent counts, layouts that can be had, and configurations that can be run."""
+"""Estimates match independent counts, suggested layouts fit, and generated configs are valid."""
 
 import json
 import re
@@ -82,7 +82,7 @@ def test_operations_of_a_pass_are_those_that_torch_counts() -> None:
 
 
 def test_a_token_passes_only_the_experts_that_are_chosen() -> None:
-    """Qwen3-30B-A3B: 30.5 billion parameters, of which a token passes 3.3 with the input embedding."""
+    """Qwen3-30B-A3B has 30.5B parameters, of which 3.3B are active, with the input embedding."""
     shape = LLAMA_8B | {"model_type": "qwen3_moe", "num_hidden_layers": 48, "hidden_size": 2048}
     shape |= {"num_key_value_heads": 4, "vocab_size": 151936, "num_experts": 128}
     shape |= {"num_experts_per_tok": 8, "moe_intermediate_size": 768, "head_dim": 128}
@@ -198,7 +198,7 @@ def test_keys_that_are_there_twice_take_room_twice() -> None:
 
 
 def test_a_layout_is_suggested_for_a_machine_of_many_cores() -> None:
-    """Each number of trainers is tried with each of engines; what says nothing of the layout stays."""
+    """Every trainer count is tried with every engine count, and other settings are kept."""
     engine: Tree = {"kv_cache_gib": 8, "max_tokens": 8192, "placement": "split"}
     asked = job(1, 2, parallel={"keep_heap": False}, rollout=engine)
     machine = replace(GPUS["h100"], name="cpu", cores=256, memory=1e13)
@@ -326,7 +326,9 @@ def test_products_of_a_mixture_without_a_shared_expert_have_a_rate() -> None:
 def test_instructions_keep_their_input(
     files: Path, capsys: pytest.CaptureFixture[str], given: str
 ) -> None:
-    """Where the first has none, too, and in a file of any name: YAML joins no pairs of JSON's escapes."""
+    """Also if the first row has none, and if the file's name is outside the Basic Multilingual
+    Plane.
+    """
     rows = [{"instruction": f"a {n}", given: "b", "output": "c"} for n in range(9)]
     rows.insert(0, {"instruction": "a", "output": "c"})
     (files / "😀.jsonl").write_text("\n".join(map(json.dumps, rows)))
