@@ -15,6 +15,7 @@ from megadistill.convert.mapping import Entry, check_names, entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
 from megadistill.convert.weight_files import check_weights
 from megadistill.resolve import resolve
+from megadistill.rundir import check_checkpoint
 from megadistill.support.atomic import atomic_directory, remove_torn
 
 HF_DIR = "hf"
@@ -61,6 +62,7 @@ def megatron_to_hf(
     in files of at most `max_shard_bytes`. Raises `ValueError` if the checkpoint does not match the
     config or `dst` exists.
     """
+    check_checkpoint(Path(src))
     if model is None and not (Path(src) / HF_DIR).is_dir():
         raise ValueError(
             f"{src}: has no {HF_DIR}/ directory with a config.json. Specify the Hugging Face model "

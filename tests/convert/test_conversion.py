@@ -8,8 +8,10 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from megadistill.compat.formats import FormatError
 from megadistill.convert.checkpoint import CheckpointReader
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
+from megadistill.rundir import WHOLE
 from tests.convert.conftest import assert_same, read_all
 
 TOOLS = Path(__file__).parents[2] / "tools"
@@ -118,6 +120,14 @@ def test_a_checkpoint_without_configuration_needs_a_model(
     shutil.rmtree(checkpoint / "hf")
     with pytest.raises(ValueError, match=r"hf/ .*config\.json"):
         megatron_to_hf(checkpoint, tmp_path / "hf")
+
+
+def test_a_checkpoint_of_a_newer_format_is_refused(models: dict[str, Path], tmp_path: Path) -> None:
+    checkpoint = hf_to_megatron(models["llama-tied"], tmp_path / "megatron")
+    (checkpoint / WHOLE).write_text('{"format": 99}')
+    with pytest.raises(FormatError, match=r"megatron: .*\b99\b"):
+        megatron_to_hf(checkpoint, tmp_path / "hf")
+    assert not (tmp_path / "hf").exists()
 
 
 def test_a_checkpoint_of_another_model_is_refused(models: dict[str, Path], tmp_path: Path) -> None:
