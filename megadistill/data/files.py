@@ -302,7 +302,10 @@ def _limited_lines(stream: TextIO, longest: Longest) -> Iterator[str]:
 def _row_of_cells(cells: dict[Any, Any]) -> dict[str, Any] | BadRowError:
     """Drop blank cells after the last column. Any other extra cell makes the row bad."""
     if any(cell.strip() for cell in cells.pop(None, ())):
-        why = "has more cells than the header; quote any cell that contains a comma"
+        why = (
+            f"has more cells than the header, {list(cells)}; separate cells with commas, and quote "
+            "any cell that contains one"
+        )
         return BadRowError("too_many_cells", why)
     return cells
 

@@ -240,7 +240,9 @@ def _from_auto(values: Values, fields: RowConfig) -> Parts:
         return _from_pairs(values, fields)
     if has(fields.instruction, fields.output):
         return _from_instruction(values, fields)
-    raise _missing(values, fields.question)
+    if has(fields.question):
+        raise _missing(values, fields.answer)
+    raise _missing(values, fields.output if has(fields.instruction) else fields.question)
 
 
 def _from_messages(values: Values, fields: RowConfig) -> Parts:
@@ -380,6 +382,8 @@ def _is_absent(value: Any) -> bool:
 
 
 def _missing(values: Values, name: str) -> BadRowError:
+    if name in values:
+        return BadRowError("missing_fields", f"has no value in {name!r}")
     return BadRowError(
         "missing_fields", f"has no field {name!r}; its fields are {sorted(map(str, values))}"
     )

@@ -91,6 +91,14 @@ def test_half_a_character_is_named(tmp_path: Path) -> None:
     assert error.value.reason == "not_unicode"
 
 
+def test_a_table_with_another_separator_is_refused_with_its_header(tmp_path: Path) -> None:
+    file = tmp_path / "rows.csv"
+    file.write_text("prompt;answer\na;b, c\n")
+    (row,) = read_rows(file)
+    with pytest.raises(BadRowError, match=r"rows\.csv: row 1 .*\['prompt;answer'\]"):
+        _ = row.values
+
+
 def test_cells_behind_the_last_column_may_be_blank(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text("prompt,answer\na,b,\nc,d,e\n")

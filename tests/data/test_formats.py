@@ -248,3 +248,19 @@ def test_a_pool_reads_every_format_that_prepare_knows() -> None:
 @pytest.mark.parametrize("name", [None, "", " ", float("nan"), ["x"]])
 def test_a_row_without_a_name_is_named_by_its_file_and_number(name: Any) -> None:
     assert record_of({"id": name, "messages": "x"}, POOL).id == "rows-7"
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"question": "Why?"}, "no field 'answer'"),
+        ({"instruction": "Explain."}, "no field 'output'"),
+        ({"question": "Why?", "answer": None}, "no value in 'answer'"),
+        ({"question": None, "answer": "Because."}, "no value in 'question'"),
+        ({"text": "Why?"}, "no field 'question'"),
+    ],
+)
+def test_an_incomplete_row_is_refused_with_the_field_that_it_lacks(values, expected):
+    with pytest.raises(BadRowError, match=expected) as error:
+        record_of(values, REFINE)
+    assert error.value.reason == "missing_fields"
