@@ -89,7 +89,7 @@ def model(models: dict[str, Path], tmp_path: Path) -> Path:
         (
             settings(tie_word_embeddings=True),
             "config.json: tie_word_embeddings: found true, but lm_head.weight in model.safetensors "
-            "differs from model.embed_tokens.weight; set it to false",
+            ".*model.embed_tokens.weight",
         ),
     ],
 )

@@ -74,7 +74,7 @@ def test_marks_that_nobody_can_read_are_named_and_kept(world: World) -> None:
 def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: World) -> None:
     before = world.file.stat().st_size
     world.write(["word39", *WORDS[:38]])
-    with pytest.raises(ValueError, match="prompts") as e:
+    with pytest.raises(ValueError, match=r"data\.accept_changes=true") as e:
         world.start()
     lines = str(e.value).splitlines()
     after = world.file.stat().st_size
@@ -116,7 +116,7 @@ def test_other_prompts_are_accepted_by_a_word_that_is_kept(
     world.write(WORDS[1:39])
     with caplog.at_level(logging.WARNING):
         world.start(accept_changes=True)
-    assert "goes on with other prompts" in caplog.text
+    assert "data.accept_changes: " in caplog.text
     (event,) = world.events()
     assert event["what"] == "data changed"
     assert {"data.pools.general", "data.pools.medical"} <= event.keys()
