@@ -28,6 +28,7 @@ from typing import Any
 
 from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number, write_format
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
+from megadistill.config.algorithm import DistillationConfig
 from megadistill.support.atomic import move_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
 
@@ -404,7 +405,16 @@ def damaged_files(directory: Path, part: int = 0, num_parts: int = 1) -> list[st
 
 def changed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
     """Return dotted key -> `old -> new` for every setting that differs."""
-    return changed_values(*(leaves(config.model_dump(mode="json")) for config in (old, new)))
+    return changed_values(_effective_settings(old), _effective_settings(new))
+
+
+def _effective_settings(config: RunConfig) -> dict[str, Any]:
+    settings = leaves(config.model_dump(mode="json"))
+    # Version 0.1 stored the default bounds as numbers, whereas later versions store None.
+    if isinstance(config.algorithm, DistillationConfig):
+        low, high = config.algorithm.importance.bounds
+        settings |= {"algorithm.importance.low": low, "algorithm.importance.high": high}
+    return settings
 
 
 def changed_values(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:

@@ -107,6 +107,15 @@ def test_creating_a_run_again_changes_nothing(run: RunDir) -> None:
     assert steps(run) == [3]
 
 
+def test_only_the_effective_importance_bounds_are_compared(run: RunDir) -> None:
+    tree = camopd_tree()
+    tree["algorithm"]["importance"] = {"low": 0.5, "high": 2.0}
+    run.create(make_config(tree))
+    tree["algorithm"]["importance"]["high"] = 3.0
+    with pytest.raises(ValueError, match=r"algorithm\.importance\.high: 2\.0 -> 3\.0"):
+        run.create(make_config(tree))
+
+
 def test_other_settings_are_refused_and_named(run: RunDir) -> None:
     tree = camopd_tree(seed=7, optimizer={"lr": 1e-3})
     tree["algorithm"]["general"]["mass"] = 0.6
@@ -262,9 +271,9 @@ def test_progress_is_empty_before_the_first_step(run: RunDir) -> None:
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("{nope", "found no JSON"),
+        ("{nope", "not valid JSON"),
         ("[1]", r"found '\[1\]'"),
-        ("", "found no JSON"),
+        ("", "not valid JSON"),
         ('{"step": "three"}', "step: found 'three': Input should be a valid integer"),
         ('{"step": 3, "steps": null}', "steps: found 'None'"),
     ],

@@ -8,7 +8,6 @@ the one computed in the old way from its current arguments, inputs and dependenc
 from __future__ import annotations
 
 import json
-import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,6 +38,7 @@ _DEFAULT_CLUSTER: dict[str, Any] = {
     "max_attempts": 20,
     "modules": [],
     "environment": {},
+    "setup": [],
     "scratch": None,
     "container": None,
 }
@@ -98,12 +98,12 @@ def stage_records(root: Path) -> tuple[StageRecord, ...]:
 
 def _copy_done_file(old: Path, new: Path, shard: Any) -> None:
     from megadistill.launch.workflow.shards import ShardFolder
+    from megadistill.support.atomic import write_atomic
 
     source, target = ShardFolder(old), ShardFolder(new)
     if source.done_file.exists() and not target.done_file.exists():
         target.create(shard)
-        shutil.copyfile(source.done_file, partial := target.done_file.with_suffix(".tmp"))
-        partial.replace(target.done_file)
+        write_atomic(target.done_file, source.done_file.read_text())
 
 
 def _old_digests(campaign: Campaign) -> dict[str, str]:
@@ -122,7 +122,8 @@ def _old_digests(campaign: Campaign) -> dict[str, str]:
 
 def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
     from megadistill.config import read_tree
-    from megadistill.launch.workflow.run_stage import computed
+    from megadistill.launch.workflow.run_stage import PLACES
+    from megadistill.rundir import MAY_CHANGE, changed_settings
     from megadistill.support.hashing import content_hash
 
     def digest_with(settings: Any) -> str:
@@ -132,8 +133,11 @@ def _old_digest(plan: StagePlan, needs: list[str]) -> str | None:
 
     # The stored files are read as YAML 1.1, which is how 0.1 wrote and hashed them.
     if plan.is_gang:
-        _, run = plan.open_run()
-        if not run.config_file.exists() or computed(run.load_config()) != plan.settings:
+        config, run = plan.open_run()
+        if not run.config_file.exists():
+            return None
+        changed = changed_settings(run.load_config(), config)
+        if not all(f"{key}.".startswith(MAY_CHANGE + PLACES) for key in changed):
             return None
         settings = yaml.safe_load(run.config_file.read_text("utf-8"))
         return digest_with(settings | {"cluster": _DEFAULT_CLUSTER})
