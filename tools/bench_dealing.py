@@ -1,9 +1,9 @@
-"""What a step waits for when engines take prompts in turns, from a queue, or leave the longest for later.
+"""Compare step times with round-robin dispatch, queue dispatch and partial rollouts.
 
     python tools/bench_dealing.py configs/embedded/mopd_medical.yaml rollout.max_tokens=256 steps=4
 
-Runs `megadistill train` on this machine once for each way and prints a Markdown table: seconds a step, in
-the mean of all but the first.
+Runs `megadistill train` locally once per mode, and prints a Markdown table of the mean seconds per
+step, excluding the first step.
 """
 
 import argparse
@@ -33,7 +33,7 @@ COLUMNS = {
 
 
 def main() -> None:
-    """One run a way."""
+    """Run each mode once and print the table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("config")
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE")
@@ -49,7 +49,7 @@ def main() -> None:
 
 
 def steps(config: str, overrides: Sequence[str]) -> list[float]:
-    """The columns' means over a run."""
+    """Train, and return the mean of each column over the run."""
     command = [sys.executable, "-m", "megadistill", "train", config, *overrides]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     rows = read_metrics(RunDir.of(load(RunConfig, config, overrides)).metrics_file)

@@ -1,7 +1,8 @@
-"""Measure what FP8 scores do to a student and its teacher: `python tools/bench_fp8.py STUDENT TEACHER`.
+"""Measure FP8 scoring error: `python tools/bench_fp8.py STUDENT TEACHER`.
 
-The student answers packaged general prompts (transformers, temperature 1); both models score the answers in
-fp32, bf16 and emulated FP8, through the training engine. Prints tables in Markdown.
+The student answers the packaged general prompts with transformers at temperature 1. Both models
+then score the answers with the training engine in fp32, bf16 and emulated FP8. Prints Markdown
+tables.
 """
 
 import argparse
@@ -31,7 +32,7 @@ PRECISIONS: tuple[Precision, ...] = ("fp32", "bf16", "fp8_emulated", "fp8_emulat
 
 
 def main() -> None:
-    """Sample, score, print."""
+    """Sample and score the answers, and print the errors."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("student")
     parser.add_argument("teacher")
@@ -57,7 +58,7 @@ def main() -> None:
 
 
 def sample(model: Path, num_prompts: int, num_tokens: int) -> list[TokenSpan]:
-    """The model's own answers of at most `num_tokens` tokens, which are scored."""
+    """Sample answers of at most `num_tokens` tokens from the model."""
     tokenizer = load_tokenizer(str(model))
     records = list(read_pool(PoolConfig(sources=[PackagedSource(name="general")])))
     texts = [
@@ -83,7 +84,7 @@ def sample(model: Path, num_prompts: int, num_tokens: int) -> list[TokenSpan]:
 
 
 def report(scores: dict[str, list[FloatArray]], seconds: dict[str, float]) -> None:
-    """Log-probabilities against fp32, gaps against bf16."""
+    """Print the error of log-probabilities relative to fp32, and of gaps relative to bf16."""
     exact = np.concatenate(scores["student fp32"])
     print(f"{len(exact)} tokens\n\n| student in | mean error of log p | 99 % below | CPU-seconds |")
     print("| --- | --- | --- | --- |")
@@ -106,7 +107,7 @@ def report(scores: dict[str, list[FloatArray]], seconds: dict[str, float]) -> No
 def gaps_of(
     scores: dict[str, list[FloatArray]], student: Precision, teacher: Precision
 ) -> Sequence[FloatArray]:
-    """log p of the teacher less that of the student, of every answer."""
+    """Compute the teacher's minus the student's log-probabilities for each answer."""
     pairs = zip(scores[f"teacher {teacher}"], scores[f"student {student}"], strict=True)
     return [taught - own for taught, own in pairs]
 

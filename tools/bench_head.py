@@ -1,9 +1,9 @@
-"""Measure the vocabulary head against bare matrix products and its rivals, in one run.
+"""Benchmark the fused LM head against bare matmuls and other implementations.
 
-`python tools/bench_head.py` writes JSON, a table and a plot to docs/measurements/, of the GPU where
-there is one. Every row runs once a round, all rows in turn, so that a busy machine disturbs them
-alike. CPU ratios are of CPU seconds (the least over rounds), which other processes disturb less than
-the clock; GPU ratios are of the clock. Set OMP_WAIT_POLICY=passive where processes share the cores.
+`python tools/bench_head.py` uses a GPU if there is one, and writes JSON, a table and a plot to
+results/measurements/. The implementations are interleaved in every round, so that load affects them
+equally. CPU ratios use the minimum CPU time over the rounds, and GPU ratios use wall time. Set
+OMP_WAIT_POLICY=passive if other processes share the cores.
 """
 
 import argparse
@@ -28,13 +28,13 @@ from matplotlib import pyplot
 from megadistill.verify.timing import clocks, on_gpu, peak_extra_mb
 from tools.bench_head_rows import PRODUCTS, RIVALS, Problem, communication
 
-OUTPUT = Path(__file__).resolve().parents[1] / "docs" / "measurements"
+OUTPUT = Path(__file__).resolve().parents[1] / "results" / "measurements"
 FOUR = (PRODUCTS[0], *PRODUCTS)
 TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
-# The sizes of the goals: tokens, hidden, vocabulary.
+# The problem sizes: tokens, hidden size, vocabulary.
 SIZES = {"cpu": (1024, 576, 49152), "cuda": (32768, 4096, 151936)}
 RUNS = {"cpu": ("fp32", "bf16"), "cuda": ("bf16",)}
-# Growth, at another size: time should be linear in both, extra memory flat in T.
+# Sizes for the scaling test. Time should be linear in T and V, and extra memory constant in T.
 GROWTH: dict[str, dict[str, Any]] = {
     "cpu": {"hidden": 128, "T": (1024, 2048, 4096, 8192, 16384), "V": (8192, 16384, 32768, 65536, 131072)},
     "cuda": {"hidden": 1024, "T": (4096, 8192, 16384, 32768, 65536), "V": (18992, 37984, 75968, 151936, 303872)},
@@ -44,13 +44,13 @@ GROWTH_AT = {"cpu": (1024, 32768), "cuda": (8192, 151936)}
 
 @dataclass(frozen=True, slots=True)
 class Goal:
-    """A row's cost in bare products, or how many times as long a rival takes."""
+    """A target ratio: a row's time relative to bare matmuls, or a speedup over another row."""
 
     name: str
     parts: tuple[str, ...]
     base: tuple[str, ...]
     limits: dict[str, float]
-    """By "device type"."""
+    """The target for each combination of device and dtype."""
     faster: bool = False
 
 
@@ -76,24 +76,24 @@ GOALS = (
 
 @dataclass(slots=True)
 class Row:
-    """What one implementation took, over the rounds."""
+    """The measurements of one implementation over all rounds."""
 
     cpu_s: list[float]
     wall_s: list[float]
     peak_extra_mb: float | None = None
     missing: str | None = None
-    """Why there are no numbers."""
+    """The reason why it could not be measured."""
 
 
 def extra_mb(work: Callable[[], object]) -> float | None:
-    """How much further memory rises while `work` runs; None where nobody can say."""
+    """Measure the peak extra memory of `work`, or return None if that is not possible."""
     if on_gpu():
         return peak_extra_mb(work)
     gc.collect()
     if sys.platform != "linux":
         work()
         return None
-    ctypes.CDLL(None).malloc_trim(0)  # freed memory that malloc kept would hide new memory
+    ctypes.CDLL(None).malloc_trim(0)  # Memory that malloc holds on to would hide new allocations.
     before = resident_mb("VmRSS")
     Path("/proc/self/clear_refs").write_text("5")  # resets the maximum
     work()
@@ -101,20 +101,20 @@ def extra_mb(work: Callable[[], object]) -> float | None:
 
 
 def resident_mb(field: str) -> float:
-    """`VmRSS` now or `VmHWM`, its maximum."""
+    """Read `VmRSS` (current) or `VmHWM` (peak) of this process, in MB."""
     lines = Path("/proc/self/status").read_text().splitlines()
     return int(next(line for line in lines if line.startswith(field)).split()[1]) / 1024
 
 
 def timed(function: Callable[[], object], row: Row) -> None:
-    """Run once and note both clocks."""
+    """Run the function once, and record its CPU time and wall time."""
     cpu, wall = clocks(function)
     row.cpu_s.append(cpu)
     row.wall_s.append(wall)
 
 
 def measure(problem: Problem, rounds: int, only: tuple[str, ...] = ()) -> dict[str, Row]:
-    """Memory of each implementation first, then rounds of all of them, and of bare products."""
+    """Measure each implementation's memory, then time all of them and the bare matmuls."""
     functions = problem.implementations()
     if only:
         functions = {name: functions[name] for name in only}
@@ -134,7 +134,7 @@ def measure(problem: Problem, rounds: int, only: tuple[str, ...] = ()) -> dict[s
             rows[name].missing = f"{type(error).__name__}: {error}".splitlines()[0][:60]
             del functions[name]
     if not only:
-        # The products need [T, V] twice; they come after the memory has been measured.
+        # The bare matmuls allocate two [T, V] tensors, so they run after memory is measured.
         problem.clear()
         functions |= problem.products()
         rows |= {name: Row([], []) for name in PRODUCTS}
@@ -146,7 +146,7 @@ def measure(problem: Problem, rounds: int, only: tuple[str, ...] = ()) -> dict[s
 
 
 def ratios(rows: dict[str, Row], kind: str) -> list[dict[str, object]]:
-    """Every goal by the time that decides, and by the clock."""
+    """Compute each target's ratio, by the deciding clock and by wall time."""
     decides = "wall_s" if on_gpu() else "cpu_s"
     found: list[dict[str, object]] = []
     for goal in GOALS:
@@ -167,7 +167,7 @@ def ratios(rows: dict[str, Row], kind: str) -> list[dict[str, object]]:
 
 
 def memory_goal(rows: dict[str, Row], kind: str) -> list[dict[str, object]]:
-    """Peak memory of the one pass beside main_grad: against naive, or in GB."""
+    """Compare the one-pass head's peak memory, excluding main_grad, with its target."""
     own, dense = rows["one-pass"].peak_extra_mb, rows["naive"].peak_extra_mb
     if own is None:
         return []
@@ -181,7 +181,7 @@ def memory_goal(rows: dict[str, Row], kind: str) -> list[dict[str, object]]:
 
 
 def growth(device: str, rounds: int) -> dict[str, list[dict[str, float | None]]]:
-    """Policy gradient at five sizes each of T and V."""
+    """Measure the policy gradient at five values each of T and V."""
     found: dict[str, list[dict[str, float | None]]] = {"T": [], "V": []}
     tokens_at, vocabulary_at = GROWTH_AT[device]
     sizes = [("T", size, vocabulary_at) for size in GROWTH[device]["T"]]
@@ -198,7 +198,7 @@ def growth(device: str, rounds: int) -> dict[str, list[dict[str, float | None]]]
 
 
 def table(report: dict[str, Any]) -> str:
-    """The ratios, then the raw rows, as Markdown."""
+    """Format the ratios and the raw measurements as Markdown."""
     lines = [
         f"# Vocabulary head, {report['machine']}",
         "",
@@ -237,7 +237,7 @@ def table(report: dict[str, Any]) -> str:
 
 
 def plot(report: dict[str, Any], path: Path) -> None:
-    """Ratios against their limits, and how time and memory grow with T and V."""
+    """Plot the ratios against their targets, and time and memory against T and V."""
     figure, (left, middle, right) = pyplot.subplots(1, 3, figsize=(15, 4.5), layout="constrained")
     shown = [r for r in report["ratios"] if r["limit"]]
     labels = [f"{r['name']} ({r['kind']})" for r in shown]
@@ -259,7 +259,7 @@ def plot(report: dict[str, Any], path: Path) -> None:
 
 
 def main() -> None:
-    """Measure every type of the device, then growth; write JSON, table and plot."""
+    """Measure every dtype of the device and the scaling, and write JSON, a table and a plot."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--device", default="cuda" if torch.cuda.is_available() else "cpu")
     parser.add_argument("--sizes", type=int, nargs=3, metavar=("T", "D", "V"))
@@ -282,7 +282,7 @@ def main() -> None:
         "rows": {},
         "error": {},
     }  # fmt: skip
-    measure(Problem(8, 8, 64, torch.float32), 1)  # what the first call of anything allocates
+    measure(Problem(8, 8, 64, torch.float32), 1)  # Warm up one-time allocations.
     for name in RUNS[options.device]:
         kind = f"{options.device} {name}"
         problem = Problem(num_tokens, hidden, vocab_size, TYPES[name])

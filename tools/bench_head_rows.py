@@ -1,8 +1,9 @@
-"""What `bench_head.py` times: the head, bare products, plain autograd, libraries if installed.
+"""The implementations that `bench_head.py` times: ours, bare matmuls, autograd and libraries.
 
-A rival is a function of the problem that runs forward and backward; gradients are left in `.grad`.
-Liger (`liger-kernel`) and TRL (`trl`) are optional installs. Liger's scaled cross-entropy is its
-SM90 kernel on Hopper, and elsewhere a torch path after verl's; on a GPU that path has its own row.
+Each is a function of the problem that runs forward and backward and leaves gradients in `.grad`.
+Liger (`liger-kernel`) and TRL (`trl`) are used if they are installed. Liger's scaled cross-entropy
+uses its SM90 kernel on Hopper and a PyTorch fallback modeled on verl's elsewhere. On a GPU, that
+fallback is also timed separately.
 """
 
 from collections.abc import Callable, Mapping
@@ -34,15 +35,15 @@ __all__ = ["PRODUCTS", "RIVALS", "Problem", "communication"]
 RECOMPUTE_CHUNK = 256
 TRL_VOCABULARY_CHUNK = 32768
 TOP_K, TEMPERATURE = 512, 1.5
-"""RAFT's."""
+"""The values that RAFT uses."""
 
 
 class Problem(head_rows.Problem):
-    """With every function of the head, not only the one that `megadistill verify` times."""
+    """A problem that covers all of the head's functions, beyond the one that `verify` times."""
 
     @cached_property
     def batch(self) -> MicroBatch:
-        """The rows of RAFT's loss, with what it needs of the teacher."""
+        """Build a micro-batch for RAFT's loss, including the teacher's top K."""
         size = min(TOP_K, self.head.vocab_size)
         targets_T = self.targets_T
         top = score(
@@ -101,7 +102,7 @@ class Problem(head_rows.Problem):
 
 
 class SentBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """Count the bytes that this rank hands to collectives."""
+    """Counts the bytes that this rank passes to collectives."""
 
     total = 0
 
@@ -113,7 +114,7 @@ class SentBytes(TorchDispatchMode):  # type: ignore[no-untyped-call]
 
 
 def communication() -> dict[str, float]:
-    """Bytes a token and rank for each row; their number does not depend on ranks or shard."""
+    """Measure the bytes sent per token and rank, which do not depend on the number of ranks."""
     store = dist.HashStore()  # type: ignore[attr-defined]
     dist.init_process_group("gloo", store=store, rank=0, world_size=1)
     with torch.device("cpu"):
@@ -128,7 +129,7 @@ def communication() -> dict[str, float]:
 
 
 def naive_top_k(p: Problem) -> None:
-    """RAFT's KL from all logits: a soft-max over those at the teacher's ids."""
+    """Compute RAFT's KL from the full logits, with a softmax over the teacher's top K."""
     assert p.batch.top_ids_WK is not None
     assert p.batch.top_logprobs_WK is not None
     logits = (p.hidden_TD @ p.weight_VD.t()).float() / TEMPERATURE
@@ -139,21 +140,21 @@ def naive_top_k(p: Problem) -> None:
 
 
 def chunk_recompute(p: Problem) -> None:
-    """The same in chunks that backward makes again."""
+    """Compute the policy gradient in chunks that the backward pass recomputes."""
     for start in range(0, len(p.targets_T), RECOMPUTE_CHUNK):
         rows = slice(start, start + RECOMPUTE_CHUNK)
         checkpoint(dense_nll, p, rows, use_reentrant=False).backward()
 
 
 def liger_torch_path(p: Problem) -> None:
-    """Liger's torch path, which follows verl's."""
+    """Run Liger's PyTorch fallback, which follows verl's implementation."""
     function = library(SCALED, "_FusedLinearPPOFallbackFunction")
     nll_T, _ = function.apply(p.hidden_TD, p.weight_VD, p.targets_T, 1.0, -100, True)
     (nll_T * p.weights_T).sum().backward()
 
 
 def liger_jsd(p: Problem) -> None:
-    """Mean JSD, one pass, chunks of 1024 rows."""
+    """Run Liger's mean JSD in one pass, with chunks of 1,024 rows."""
     loss = library("liger_kernel.chunked_loss", "LigerFusedLinearJSDLoss")(
         weight_hard_loss=0.0, weight_soft_loss=1.0, compiled=False
     )
@@ -161,7 +162,7 @@ def liger_jsd(p: Problem) -> None:
 
 
 def trl_logprobs(p: Problem) -> None:
-    """Per-token log-probs and entropy, any upstream gradient."""
+    """Run TRL's per-token log-probs and entropy, which accept any upstream gradient."""
     function = library("trl.kernels.chunked_logprob", "ChunkedLogProbFunction")
     logprobs_T, *_ = function.apply(
         p.hidden_TD,
@@ -178,7 +179,7 @@ def trl_logprobs(p: Problem) -> None:
 
 
 def trl_divergence(p: Problem, beta: float) -> None:
-    """Per-token divergence, any upstream gradient."""
+    """Run TRL's per-token divergence, which accepts any upstream gradient."""
     function = library("trl.kernels.chunked_divergence", "ChunkedDivergenceFunction")
     inputs = p.hidden_TD, p.weight_VD, None, p.teacher_TD, p.teacher.weight_VD, None
     values_T, _ = function.apply(*inputs, beta)

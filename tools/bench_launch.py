@@ -1,9 +1,9 @@
-"""Seconds from a start to the first optimizer step, and from a kill to the next.
+"""Measure the time from launch to the first optimizer step, and from a kill to the next step.
 
     python tools/bench_launch.py configs/embedded/camopd_medical.yaml evaluate.every=0
 
-Runs `megadistill train` on this machine in a run directory of its own, kills all of it after its
-first checkpoint, starts it again, and prints a Markdown table of what each start spent its time on.
+Runs `megadistill train` locally in a new run directory, kills it after its first checkpoint and
+starts it again. Prints a Markdown table of where each start spent its time.
 """
 
 import argparse
@@ -22,11 +22,11 @@ from megadistill.rundir import RunDir, is_whole
 
 PATIENCE_S = 900.0
 LOADED = "run directory "
-"""What rank 0 logs once its models, data and checkpoint are loaded."""
+"""The text that rank 0 logs once its models, data and checkpoint are loaded."""
 
 
 def main() -> None:
-    """Two starts and a kill."""
+    """Start, kill and restart a run, and print the timings."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("config")
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE")
@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def watch_start(run: RunDir, words: list[str], engines: int, step: int) -> dict[str, float]:
-    """Start the run, and kill it when `step` is saved; seconds since the start, by event."""
+    """Start the run, kill it once `step` is saved, and return the time of each event."""
     begun = time.time()
     command = [sys.executable, "-m", "megadistill", "train", *words]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, start_new_session=True)
@@ -85,7 +85,7 @@ def watch_start(run: RunDir, words: list[str], engines: int, step: int) -> dict[
         }
         after(lambda: is_whole(run.checkpoint(step)))
     finally:
-        os.killpg(process.pid, signal.SIGKILL)  # the launcher's guard ends the roles
+        os.killpg(process.pid, signal.SIGKILL)  # The launcher's orphan killer stops the roles.
         process.wait()
     return seconds
 

@@ -1,8 +1,7 @@
-"""Seconds of scoring and training a step, by how often the student reads its responses and their prompts.
+"""Measure how the number of student forward passes affects scoring and training time.
 
-One thread, the small models of the embedded run (`megadistill prepare-model` and its medical SFT), 24
-responses of 48 tokens that are made up. `python tools/bench_passes.py`, or with the
-argument `prefixes` what `batch.share_prefixes` saves.
+`python tools/bench_passes.py` uses one thread, the quickstart's models and 24 synthetic responses
+of 48 tokens. With the argument `prefixes`, it measures `batch.share_prefixes` instead.
 """
 
 import sys
@@ -38,11 +37,11 @@ MODES: Mapping[str, tuple[str, str, bool]] = {
 }
 """Name -> configuration, selection, and whether the student is scored before the step."""
 SHARING = {"a system prompt of 24 tokens": (24, 24), "4 responses a prompt": (4, PROMPT)}
-"""Name -> how many sequences begin alike, and with how many tokens."""
+"""Name -> the number of sequences that share a prefix, and the prefix's length in tokens."""
 
 
 def responses(engine: Engine, tokenizer: PreTrainedTokenizerBase, count: int) -> list[Rollout]:
-    """Pieces of the texts."""
+    """Make rollouts from excerpts of the sample texts."""
     made = []
     for index in range(count):
         ids = np.asarray(tokenizer.encode(TEXTS[index % 2] * 8)[index:], dtype=np.int32)
@@ -60,7 +59,7 @@ def responses(engine: Engine, tokenizer: PreTrainedTokenizerBase, count: int) ->
 
 
 def as_sampled(engine: Engine, made: Sequence[Rollout]) -> list[Rollout]:
-    """With log-probabilities as an engine with the student's weights has them."""
+    """Give the rollouts the log-probabilities that an engine with the student's weights would."""
     scores = engine.score(STUDENT, [one.span for one in made])
     return [replace(one, logprobs_R=own_R) for one, own_R in zip(made, scores, strict=True)]
 
@@ -68,7 +67,7 @@ def as_sampled(engine: Engine, made: Sequence[Rollout]) -> list[Rollout]:
 def measure(
     engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout], mode: str
 ) -> tuple[float, float, float]:
-    """Seconds of scoring and of training, and the loss, which must not depend on the number of passes."""
+    """Return the scoring time, the training time and the loss, which no mode may change."""
     name, selection, scores = MODES[mode]
     config = load(RunConfig, CONFIGS / f"{name}.yaml", (*SMALL, f"algorithm.selection={selection}"))
     algorithm = make_algorithm(config, tokenizer, {"_steps": 1})
@@ -88,7 +87,7 @@ def measure(
 
 
 def begin_alike(rollouts: Sequence[Rollout], count: int, num_tokens: int) -> list[Rollout]:
-    """Each `count` of them with the first one's first tokens."""
+    """Give each group of `count` rollouts the first `num_tokens` tokens of its first member."""
     made = []
     for index, own in enumerate(rollouts):
         first = rollouts[index - index % count].prompt.token_ids
@@ -100,7 +99,7 @@ def begin_alike(rollouts: Sequence[Rollout], count: int, num_tokens: int) -> lis
 def compare_prefixes(
     engine: Engine, tokenizer: PreTrainedTokenizerBase, rollouts: Sequence[Rollout]
 ) -> Iterator[tuple[str, tuple[float, float, float]]]:
-    """Vanilla MOPD without and with shared prefixes."""
+    """Time vanilla MOPD without and with shared prefixes."""
     for name, alike in SHARING.items():
         own = as_sampled(engine, begin_alike(rollouts, *alike))
         for shares in (False, True):
@@ -110,7 +109,7 @@ def compare_prefixes(
 
 
 def main() -> None:
-    """Every mode once a round, so that a busy machine disturbs them alike; round 0 warms up."""
+    """Interleave the modes, so that load affects them equally. Round 0 is a warmup."""
     config = load(RunConfig, CONFIGS / "mopd" / "medical.yaml", SMALL)
     engine = Engine(config)
     tokenizer = load_tokenizer(config.student.path)

@@ -1,6 +1,7 @@
-"""The other sides of bench_step.py: TRL's trainer, vLLM, torch and gloo alone. Each is a process of its own.
+"""The baselines of bench_step.py: TRL's trainer, and vLLM, PyTorch and Gloo on their own.
 
-It reads its task as one line of JSON, and prints its findings as lines of JSON.
+Each runs in its own process, which reads its task as a line of JSON and prints results as JSON
+lines.
 """
 
 import json
@@ -12,7 +13,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 PRECISIONS = {
-    # Of the student's weights, and of the products where that is another.
+    # The dtype of the student's weights, and of the matmuls if that differs.
     "bf16": ("bfloat16", False),
     "autocast": ("float32", True),
     "fp32": ("float32", False),
@@ -20,14 +21,16 @@ PRECISIONS = {
 
 
 def wait_for_others() -> None:
-    """Until all that are measured at once are ready."""
+    """Wait until all processes that are measured together are ready."""
     print(json.dumps("ready"), flush=True)
     sys.stdin.readline()
 
 
 def sample(task: dict[str, Any]) -> None:
-    """vLLM's own class, started as ours is, continues prompts by given numbers of tokens, and then reads its
-    weights again, which lie in the system's cache."""
+    """Time `vllm.LLM`, configured like our engines, as it samples and then reloads its weights.
+
+    The weights are in the page cache.
+    """
     from megadistill.config.inference import EngineConfig  # noqa: PLC0415 - each side imports its own
     from megadistill.rollout.vllm_arguments import (  # noqa: PLC0415
         IN_PROCESS,
@@ -60,9 +63,9 @@ def sample(task: dict[str, Any]) -> None:
 
 
 def passes(task: dict[str, Any]) -> None:
-    """The passes of a step in transformers' modules: no optimizer, no packing, nobody else.
+    """Time a step's forward and backward passes in transformers, without optimizer or packing.
 
-    Causal attention lets nothing see the padding at the right.
+    Right padding is harmless, because attention is causal.
     """
     import torch  # noqa: PLC0415
     from torch.nn.utils.rnn import pad_sequence  # noqa: PLC0415
@@ -80,7 +83,7 @@ def passes(task: dict[str, Any]) -> None:
     together = max(1, task["tokens"] // longest)
 
     def logprobs(model: Any, rows: list[tuple[list[int], int]]) -> torch.Tensor:
-        """Of the sampled tokens alone."""
+        """Compute the log-probabilities of the sampled tokens only."""
         ids_BT = pad_sequence([torch.tensor(ids) for ids, _ in rows], batch_first=True).to(device)
         hidden_BTD = model.model(ids_BT, use_cache=False).last_hidden_state
         pairs = [
@@ -110,7 +113,7 @@ def passes(task: dict[str, Any]) -> None:
 
 
 def broadcast(task: dict[str, Any]) -> None:
-    """One buffer goes from rank 0 to the others, which do nothing with it: the quickest of five times."""
+    """Time a broadcast of one buffer from rank 0, and report the fastest of five."""
     import torch  # noqa: PLC0415
     import torch.distributed as dist  # noqa: PLC0415
 
@@ -128,7 +131,7 @@ def broadcast(task: dict[str, Any]) -> None:
 
 
 def train(task: dict[str, Any]) -> None:
-    """Seconds and tokens of each step of TRL's `DistillationTrainer`, which samples by itself or by vLLM."""
+    """Report the time and tokens of each step of TRL's `DistillationTrainer`."""
     sys.path.insert(0, task["trl"])
     from datasets import Dataset  # noqa: PLC0415
     from transformers import AutoTokenizer, TrainerCallback  # noqa: PLC0415

@@ -1,10 +1,10 @@
-"""Measure rewriting against vLLM's offline engine called directly, with the same prompts, in one run.
+"""Compare the throughput of rewriting with that of calling vLLM's offline engine directly.
 
-`python tools/bench_refine.py [CONFIG] [key=value ...] [--rounds N]` prints a table and writes JSON to
-docs/measurements/. Both engines live in this process and take turns, so that a busy machine disturbs
-them alike; the ratio is of the least seconds of each, by CPU and by the clock. The direct side is
-`vllm.LLM.generate` with the sampling parameters of the rewriting, seeds included; its answers are
-kept in memory only, where rewriting also renders prompts, checks its answers and saves them.
+`python tools/bench_refine.py [CONFIG] [key=value ...] [--rounds N]` prints a table and writes JSON
+to results/measurements/. Both engines run in this process and take turns, so that load affects them
+equally. The ratio uses each side's minimum CPU time and wall time. The baseline is
+`vllm.LLM.generate` with the same prompts, sampling parameters and seeds. It keeps its answers in
+memory, whereas rewriting also renders prompts, checks answers and saves them.
 """
 
 import argparse
@@ -34,7 +34,7 @@ GOAL = 0.9
 
 
 def main() -> None:
-    """Measure, print, save."""
+    """Run the benchmark, and print and save the results."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
         "config", nargs="?", default=str(ROOT / "configs/embedded/raft_refine.yaml")
@@ -42,7 +42,7 @@ def main() -> None:
     parser.add_argument("overrides", nargs="*")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--gpu", action="store_true")
-    parser.add_argument("--output", default=str(ROOT / "docs/measurements/refine.json"))
+    parser.add_argument("--output", default=str(ROOT / "results/measurements/refine.json"))
     options = parser.parse_args()
     config = load(RefineConfig, options.config, options.overrides)
     records, _ = read_records(config.input)
@@ -61,9 +61,9 @@ def main() -> None:
 def make_sides(
     config: RefineConfig, records: list[Record], *, gpu: bool
 ) -> dict[str, Callable[[], int]]:
-    """The two ways, each a call that returns how many tokens it sampled."""
+    """Return a function for each side that runs it and returns the number of sampled tokens."""
     settings, engine_config = config.rewrite, config.engine
-    half = engine_config.memory_fraction / 2  # two engines lie side by side
+    half = engine_config.memory_fraction / 2  # Two engines share the device.
     model = resolve("model", settings.model)
     rewriter = Rewriter(
         settings=settings,
@@ -100,8 +100,8 @@ def make_sides(
 def make_direct(
     rewriter: Rewriter, batch: EngineSettings, records: list[Record]
 ) -> Callable[[], int]:
-    """vLLM's own class, given every prompt at once."""
-    # Not before the first engine has set the environment that vLLM reads when it is imported.
+    """Return a function that passes all prompts to `vllm.LLM` at once."""
+    # vLLM reads the environment on import, so this must follow the start of the first engine.
     import vllm  # noqa: PLC0415
 
     settings = rewriter.settings
@@ -132,7 +132,7 @@ def make_direct(
 def report(
     file: str, times: dict[str, list[tuple[float, float]]], tokens: dict[str, int], count: int
 ) -> None:
-    """Records and tokens per second, and the ratio that is the goal."""
+    """Print records and tokens per second, and the ratio of the two sides."""
     best = {
         name: [min(column) for column in zip(*found, strict=True)] for name, found in times.items()
     }

@@ -1,11 +1,11 @@
-"""Measure a training step against TRL's trainer and against the least it could take, and what each device saves.
+"""Benchmark a training step against TRL's trainer and a lower bound, and ablate optimizations.
 
-    python tools/bench_step.py                # on a quiet machine; needs the models of tools/quickstart.sh
-    python tools/bench_step.py --gpus 2       # fills the GPU column (not yet run)
+    python tools/bench_step.py             # on an idle machine, after tools/quickstart.sh
+    python tools/bench_step.py --gpus 2    # fills the GPU column (not yet run)
 
-Vanilla MOPD with one teacher, the same prompts on all sides. Writes docs/measurements/step.json, .md and .png; what is
-not measured stays as it was. TRL is downloaded, unpacked into a folder of its own and not installed; it needs
-the packages of tools/setup_env.sh --dev.
+The workload is vanilla MOPD with one teacher, and all sides use the same prompts. Results update
+results/measurements/step.json, .md and .png. TRL is downloaded into a separate folder instead of
+being installed, and needs the packages of tools/setup_env.sh --dev.
 """
 
 import argparse
@@ -52,32 +52,32 @@ SWITCHES = {
     "weights go from memory to memory": "rollout.publish=files",
     "weights are sent, not mapped": "rollout.publish=ipc",
     "equal prefixes are computed once": "batch.share_prefixes=false",
-    # It needs a pass before the step, and weighs as `mask` does as long as no token is masked.
+    # This forces a scoring pass, and gives the same weights as `mask` if no token is masked.
     "one pass of the student": "algorithm.importance.kind=mis",
     "engines take prompts in turns, not from a queue": "rollout.dealing=queue",
 }
-"""A device -> the setting that is without it."""
+"""Optimization -> the override that disables it."""
 PHASES = ("rollout", "score", "train", "publish")
 PARTS = ("sampling", "scoring", "training", "publishing", "the rest", "not told apart")
 LEAST_PASSES = 4
-"""Of the teacher one, of the student one forward and two backward."""
+"""In forward-pass equivalents: one for the teacher, and one plus two (backward) for the student."""
 GOALS = (("3.5 x", "4 x"), ("1.9 x", "3.5 x"))
-"""Against TRL with fp32 weights and with bf16 alone, in short steps and in long ones."""
+"""Target speedups over TRL with fp32 and with bf16 weights, for short and for long steps."""
 KINDS = {"cpu": "CPU with bf16 products", "cpu_fp32": "CPU without", "gpu": "GPU"}
-"""Of machines: a column each."""
+"""The kinds of machine, each of which is a column of the table."""
 GIB = 2**30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bench:
-    """What all measurements have in common."""
+    """Settings that all measurements share."""
 
     folder: Path
     gpus: int
     overrides: Sequence[str]
 
     def file(self, prompts: int, tokens: int) -> Path:
-        """The configuration of a run with steps of this size."""
+        """Write the configuration of a run with steps of this size, and return its path."""
         engines = 2 if not self.gpus else max(1, self.gpus // 2)
         tree = {
             "include": str(ROOT / "configs/embedded/_models.yaml"),
@@ -90,7 +90,7 @@ class Bench:
                 "kind": "mopd",
                 "branches": {"general": {"pool": "general", "teacher": "general"}},
             },
-            # A rank's share of the batch at once, which TRL is tried with, too.
+            # A rank's share of the batch is one micro-batch. TRL is also tried with that size.
             "batch": {"size": prompts, "micro_batch_tokens": 2560, "share_prefixes": True},
             "optimizer": {"lr": 1e-4},
             "parallel": {} if self.gpus else {"dp": 2},
@@ -112,7 +112,7 @@ class Bench:
 
 @dataclass(slots=True)
 class Findings:
-    """Lines of the table, and the picture's columns, of one kind of machine."""
+    """The table rows and plot columns for one kind of machine."""
 
     rows: dict[str, dict[str, str]] = field(default_factory=dict)
     columns: dict[str, dict[str, list[float]]] = field(default_factory=dict)
@@ -123,7 +123,7 @@ class Findings:
 
 
 class Memory:
-    """What the processes of this machine have taken since the start, by time."""
+    """Tracks the memory that this machine's processes use beyond the starting level."""
 
     def __init__(self) -> None:
         self._before = self._taken()
@@ -140,7 +140,7 @@ class Memory:
         self._thread.join()
 
     def most(self, begun: float = 0.0, ended: float = float("inf")) -> float:
-        """GiB at the fullest moment between two times."""
+        """Return the peak, in GiB, between two points in time."""
         return max((size for when, size in self.samples if begun <= when <= ended), default=0.0)
 
     def _watch(self) -> None:
@@ -155,11 +155,11 @@ class Memory:
 
 
 def main() -> None:
-    """Measure, print, save."""
+    """Run the benchmark, and print and save the results."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="for runs of ours")
+    parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="for megadistill's runs")
     parser.add_argument("--gpus", type=int, default=0)
     parser.add_argument(
         "--shapes", nargs="+", default=["24x48", "16x256"], metavar="PROMPTSxTOKENS"
@@ -167,7 +167,7 @@ def main() -> None:
     parser.add_argument(
         "--trl", type=Path, help="folder with an unpacked TRL, instead of the newest"
     )
-    parser.add_argument("--output", type=Path, default=ROOT / "docs/measurements/step")
+    parser.add_argument("--output", type=Path, default=ROOT / "results/measurements/step")
     options = parser.parse_args()
     if importlib.util.find_spec("accelerate") is None:
         parser.error("found no accelerate, which TRL needs; run tools/setup_env.sh --dev")
@@ -193,7 +193,7 @@ def main() -> None:
 
 
 def download_trl(folder: Path) -> Path:
-    """The newest that installs, by pip."""
+    """Download the newest compatible TRL with pip, and unpack it."""
     pip = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--dest", str(folder)]
     subprocess.run([*pip, "trl"], check=True)
     with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
@@ -201,13 +201,13 @@ def download_trl(folder: Path) -> Path:
     return folder
 
 
-# --- runs of ours ---
+# --- megadistill's runs ---
 
 Rows = list[dict[str, Any]]  # lines of metrics
 
 
 def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, float]:
-    """A run with a checkpoint after its second step, killed after its third, which is then taken again."""
+    """Time a run that saves after step 2, is killed after step 3, and then repeats that step."""
     with Memory() as memory:
         with trial(file, bench.overrides, bench.folder) as first:
             run = first.run
@@ -240,9 +240,9 @@ def whole_run(bench: Bench, file: Path, found: Findings) -> tuple[RunDir, Rows, 
 
 
 def after_saves(bench: Bench, file: Path) -> str:
-    """How much longer the steps after three checkpoints take than in a run without any.
+    """Measure how much slower the steps after three checkpoints are than without checkpoints.
 
-    The machine's speed drifts from run to run, so each is measured in units of the step before it.
+    The machine's speed drifts between runs, so each step is measured relative to the one before it.
     """
     runs = [
         few_steps(bench, file, "steps=8", f"checkpoint.every={every}", steps=7)[1]
@@ -257,7 +257,7 @@ def after_saves(bench: Bench, file: Path) -> str:
 def few_steps(
     bench: Bench, file: Path, *settings: str, steps: int = 2
 ) -> tuple[RunDir, Rows, float]:
-    """The first steps of a run."""
+    """Run the first steps of a configuration."""
     own = [*bench.overrides, f"name={file.stem}-{len(list(bench.folder.iterdir()))}", *settings]
     with Memory() as memory, trial(file, own, bench.folder) as begun:
         begun.until(lambda: len(read_metrics(begun.run.metrics_file)) > steps)
@@ -265,16 +265,16 @@ def few_steps(
 
 
 def switch_off(bench: Bench, file: Path, found: Findings) -> None:
-    """The second step without each device, against the same step with all of them.
+    """Time the second step with each optimization disabled, against all of them enabled.
 
-    That is taken anew before each, since a machine's speed drifts by as much as a device saves.
+    The baseline is measured again each time, because drift is as large as an optimization's effect.
     """
     seconds = []
     for device, setting in SWITCHES.items():
         _, rows, _ = few_steps(bench, file)
         seconds.append(f"{rows[2]['time/step']:.1f}")
         _, without, _ = few_steps(bench, file, setting)
-        # By the token: after a step that rounds otherwise, responses are others.
+        # Compare per token, because different rounding leads to different responses.
         off, on = (own[2]["time/step"] / own[2]["train/tokens"] for own in (without, rows))
         publish = without[2]["time/publish"], rows[2]["time/publish"]
         apart = [abs(without[step]["loss"] - rows[step]["loss"]) for step in (1, 2)]
@@ -284,13 +284,13 @@ def switch_off(bench: Bench, file: Path, found: Findings) -> None:
     found.note("with all devices: the same step before each of these", f"{', '.join(seconds)} s")
 
 
-# --- the other sides ---
+# --- baselines ---
 
 
 def compare(
     bench: Bench, run: RunDir, rows: Rows, found: Findings, about: tuple[str, float, Path]
 ) -> None:
-    """A step of ours against the least it could take, and against TRL's."""
+    """Compare a megadistill step with its lower bound and with TRL's."""
     shape, most_gib, trl = about
     step, config = rows[2], run.load_config()
     seconds = step["time/step"]
@@ -333,15 +333,14 @@ def compare(
 
 
 def modes(bench: Bench) -> tuple[str, ...]:
-    """Precisions for TRL; bf16 cannot be its best where a processor has no such products."""
+    """Choose TRL's precisions. bf16 is skipped on a CPU without bf16 instructions."""
     return ("bf16", "autocast") if bench.gpus or multiplies_bf16() else ("fp32",)
 
 
 def least(
     bench: Bench, run: RunDir, config: RunConfig, num_bytes: float
 ) -> tuple[float, float, float, float]:
-    """Seconds of vLLM alone for the second step's tokens and for reading its weights again, of the products
-    that the step's passes need, and of one copy of the weights."""
+    """Time the parts of the lower bound: vLLM's sampling and reload, matmuls, and a weight copy."""
     assert config.rollout is not None
     rollouts = read_rollouts(run.rollout_file(2))
     sampled = [(list(one.prompt.token_ids), len(one.response_ids_R)) for one in rollouts]
@@ -363,7 +362,7 @@ def least(
     sampling_s, reading_s = map(max, zip(*found, strict=True))
     spec = read_spec(model)
     flops = sum(forward_flops(spec, len(ids) + length - 1, length) for ids, length in sampled)
-    if config.batch.share_prefixes:  # what need not be computed is no part of the least
+    if config.batch.share_prefixes:  # The lower bound excludes work that can be shared.
         prefixes = [tuple(ids[:end]) for ids, _ in sampled for end in range(1, len(ids))]
         flops -= (len(prefixes) - len(set(prefixes))) * forward_flops(spec, 1, 0)
     if bench.gpus:
@@ -375,7 +374,7 @@ def least(
 
 
 def bare_broadcast(config: RunConfig, num_bytes: float) -> float:
-    """Seconds in which gloo brings so many bytes to as many processes as there are engines."""
+    """Time a Gloo broadcast of `num_bytes` to as many processes as there are engines."""
     assert config.rollout is not None
     size = config.rollout.engines + 1
     with tempfile.TemporaryDirectory() as folder:
@@ -386,7 +385,7 @@ def bare_broadcast(config: RunConfig, num_bytes: float) -> float:
 
 
 def torch_passes(bench: Bench, run: RunDir, config: RunConfig) -> tuple[float, float]:
-    """Seconds of the second step's passes in torch alone: the teacher's, and the student's."""
+    """Time the teacher's and the student's passes of the second step in plain PyTorch."""
     rollouts = read_rollouts(run.rollout_file(2))
     count = config.parallel.dp or max(1, bench.gpus - 1)
     task = {
@@ -412,7 +411,7 @@ def at_once(
     environment: Mapping[str, str],
     first_gpu: int = 0,
 ) -> list[Any]:
-    """What each task's own process finds while all are at work, each on a GPU of its own if it wants one."""
+    """Run the tasks concurrently, each in its own process and, if it needs one, on its own GPU."""
     with ExitStack() as stack:
         sides = []
         for index, task in enumerate(tasks):
@@ -428,12 +427,12 @@ def at_once(
 def trl_step(
     bench: Bench, trl: Path, config: RunConfig, messages: Sequence[Any], mode: str
 ) -> list[tuple[float, float, float, str]]:
-    """Seconds, tokens a second, GiB and settings of TRL's last step, with a third of the prompts at a time and with all."""
+    """Measure TRL's last step, with micro-batches of a third of the prompts and of all of them."""
     assert config.rollout is not None
     found = []
     size, steps = config.batch.size, 2 if config.rollout.max_tokens < 128 else 1
     batches = dict.fromkeys((8, size)) if steps > 1 or bench.gpus else (8,)
-    # TRL cannot give new weights to vLLM on a CPU, which has packed its own.
+    # TRL cannot update the weights of vLLM's CPU build, which repacks them.
     for batch, vllm in product(batches, (False, True) if bench.gpus else (False,)):
         task = {
             "trl": str(trl),
@@ -461,7 +460,7 @@ def trl_step(
 
 
 def peer(side: str, environment: Mapping[str, str]) -> "subprocess.Popen[str]":
-    """One of `bench_peers.py`, which leaves when it has told all."""
+    """Start one of the baselines in `bench_peers.py`."""
     return subprocess.Popen(
         [sys.executable, str(Path(__file__).with_name("bench_peers.py")), side],
         env={**os.environ, "PYTHONWARNINGS": "ignore", **environment},
@@ -472,14 +471,14 @@ def peer(side: str, environment: Mapping[str, str]) -> "subprocess.Popen[str]":
 
 
 def tell(side: "subprocess.Popen[str]", task: object) -> None:
-    """Give it a line of JSON."""
+    """Send a task to a baseline as a line of JSON."""
     assert side.stdin is not None
     side.stdin.write(json.dumps(task) + "\n")
     side.stdin.flush()
 
 
 def hear(side: "subprocess.Popen[str]") -> Any:
-    """Its next finding; what libraries print between is passed over."""
+    """Read a baseline's next result, skipping whatever libraries print."""
     assert side.stdout is not None
     for line in side.stdout:
         try:
@@ -489,11 +488,11 @@ def hear(side: "subprocess.Popen[str]") -> Any:
     raise RuntimeError(f"{side.args!r}: ended without a finding, see above")
 
 
-# --- what is left of it ---
+# --- output ---
 
 
 def write(output: Path, kind: str, found: Findings) -> None:
-    """JSON, table and picture; the other kind of machine's column stays."""
+    """Write the JSON, table and plot, keeping the columns of other kinds of machine."""
     file = output.with_suffix(".json")
     kinds = json.loads(file.read_text(encoding="utf-8")) if file.exists() else {}
     known = kinds.get(kind, {"rows": {}, "columns": {}})
@@ -526,7 +525,7 @@ def write(output: Path, kind: str, found: Findings) -> None:
 
 
 def machine(kind: str) -> str:
-    """The processor or the GPU, and the day."""
+    """Describe the CPU or GPU, and the date."""
     if kind == "gpu":
         names = [torch.cuda.get_device_name(number) for number in range(torch.cuda.device_count())]
         model = ", ".join(names)

@@ -1,12 +1,11 @@
-"""A randomized soak: many random faults against one run on a local Slurm, then the comparison.
+"""A soak test that injects random faults into one run on a local Slurm cluster.
 
-    python tools/chaos.py --seed 1 --faults 20 --minutes 30 --out docs/measurements/chaos.json
+    python tools/chaos.py --seed 1 --faults 20 --minutes 30 --out results/measurements/chaos.json
 
-Starts a Slurm of four nodes, a real run of a tiny model on it (two trainers, one engine), and at
-random moments does to it what `tests/e2e/faults.py` lists. Then the run may finish, and the same
-number of steps is run undisturbed: each step's loss and gradient norm and the exported weights must
-be equal to the last bit. Prints a table, writes JSON and Markdown, and ends with code 1 when they are
-not.
+It starts four Slurm nodes and a run of a tiny model (two trainers, one engine), and injects the
+faults of `tests/e2e/faults.py` at random times. It then lets the run finish and repeats it
+undisturbed. Every step's loss and gradient norm, and the exported weights, must be bitwise
+identical; otherwise the exit code is 1. Results are printed, and written as JSON and Markdown.
 """
 
 import argparse
@@ -41,12 +40,14 @@ from tests.e2e.local_slurm import local_cluster
 
 
 def main() -> int:
-    """Disturb, finish, compare, report."""
+    """Run the soak test and report the result."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--faults", type=int, default=20, help="at most so many")
-    parser.add_argument("--minutes", type=float, default=30.0, help="no fault begins later")
-    parser.add_argument("--out", type=Path, help="JSON file of the result; .md goes beside it")
+    parser.add_argument("--faults", type=int, default=20, help="maximum number of faults")
+    parser.add_argument("--minutes", type=float, default=30.0, help="time limit for new faults")
+    parser.add_argument(
+        "--out", type=Path, help="JSON result file; a .md file is written next to it"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="megadistill-chaos-") as name:
         result = soak(Path(name), options.seed, options.faults, options.minutes)
@@ -58,7 +59,7 @@ def main() -> int:
 
 
 def soak(folder: Path, seed: int, num_faults: int, minutes: float) -> dict[str, Any]:
-    """The whole experiment; the result as JSON values."""
+    """Run the whole experiment, and return the result as JSON values."""
     make_models(folder)
     dice = random.Random(seed)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
@@ -96,7 +97,7 @@ def soak(folder: Path, seed: int, num_faults: int, minutes: float) -> dict[str, 
 
 
 def disturb(run: Disturbed, faults: list[str], count: int, seconds: float) -> list[Outcome]:
-    """Random faults at random moments, until there were enough or the time is over."""
+    """Inject random faults at random times, until there are enough or time runs out."""
     end = time.monotonic() + seconds
     outcomes: list[Outcome] = []
     while len(outcomes) < count and time.monotonic() < end:
@@ -108,7 +109,7 @@ def disturb(run: Disturbed, faults: list[str], count: int, seconds: float) -> li
 
 
 def page(result: dict[str, Any]) -> str:
-    """The result as a document: what was run on what, each kind of fault, and each fault."""
+    """Format the setup, a summary by kind of fault, and every fault as Markdown."""
     seconds: dict[str, list[float]] = {}
     for row in result["faults"]:
         seconds.setdefault(row["fault"], []).append(row["seconds"])
@@ -130,7 +131,7 @@ def page(result: dict[str, Any]) -> str:
 
 
 def table(result: dict[str, Any]) -> str:
-    """The result for people."""
+    """Format the result for the terminal."""
     lines = ["| fault | at step | starts | seconds to a new step |", "| --- | --- | --- | --- |"]
     lines += [
         f"| {row['fault']} | {row['step']} | {row['attempts']} | {row['seconds']:.0f} |"

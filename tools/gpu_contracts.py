@@ -1,8 +1,8 @@
-"""Signatures of what only GPU code calls, read from releases: `python tools/gpu_contracts.py WHEEL...`.
+"""Record the signatures that only GPU code calls: `python tools/gpu_contracts.py WHEEL...`.
 
-`tests/gpu_contracts.json` names the functions of Transformer Engine, Megatron-Core and vLLM, with the parameters that
-every release has that was read. Nothing is installed or run; `pip download --no-deps --no-binary :all:` or
-`--only-binary :all:` brings a release.
+`tests/gpu_contracts.json` lists functions of Transformer Engine, Megatron-Core and vLLM with the
+parameters that all examined releases have. Nothing is installed or executed. Get a release with
+`pip download --no-deps` and `--no-binary :all:` or `--only-binary :all:`.
 """
 
 import ast
@@ -16,7 +16,7 @@ TABLE = Path(__file__).resolve().parents[1] / "tests" / "gpu_contracts.json"
 
 
 def main(wheels: Sequence[str]) -> int:
-    """Write the parameters that all of these releases have; those of other packages stay."""
+    """Record the parameters that all given releases have, leaving other packages unchanged."""
     table = json.loads(TABLE.read_text(encoding="utf-8"))
     for package, known in table.items():
         found: dict[str, dict[str, list[str] | None]] = {}
@@ -40,10 +40,10 @@ def main(wheels: Sequence[str]) -> int:
 def signatures(
     read: Callable[[str], str | bytes], functions: Mapping[str, str]
 ) -> dict[str, list[str] | None]:
-    """`module:name` of a function, a method or a dataclass -> its parameters; None: it takes any.
+    """Map each `module:name` to its parameters, or to None if it accepts any.
 
-    `read` gives the text of a file in the package. Of a dataclass's fields those count that are in the table
-    already. Raises `KeyError` for what is not there.
+    `read` returns the text of a file in the package. For a dataclass, only the fields that are
+    already in the table count. Raises `KeyError` for a name that does not exist.
     """
     found: dict[str, list[str] | None] = {}
     for name, known in functions.items():
@@ -59,7 +59,7 @@ def signatures(
 
 
 def find(tree: ast.AST, path: Sequence[str]) -> ast.ClassDef | ast.FunctionDef:
-    """The class or function of this name, at whatever depth of conditions."""
+    """Find a class or function by name, even if it is defined conditionally."""
     for node in definitions(tree):
         if node.name == path[0]:
             return find(node, path[1:]) if path[1:] else node
@@ -67,7 +67,7 @@ def find(tree: ast.AST, path: Sequence[str]) -> ast.ClassDef | ast.FunctionDef:
 
 
 def definitions(tree: ast.AST) -> Iterator[ast.ClassDef | ast.FunctionDef]:
-    """Of this level, also those that depend on a version or on what can be imported."""
+    """Yield the definitions at this level, including conditional ones."""
     for node in ast.iter_child_nodes(tree):
         if isinstance(node, ast.ClassDef | ast.FunctionDef):
             yield node
@@ -76,7 +76,7 @@ def definitions(tree: ast.AST) -> Iterator[ast.ClassDef | ast.FunctionDef]:
 
 
 def parameters_of(function: ast.FunctionDef) -> list[str] | None:
-    """Names in order, without `self`; None where all are passed on."""
+    """List the parameter names without `self`, or return None if the function forwards all."""
     own = function.args
     if own.vararg and own.kwarg:
         return None
@@ -85,7 +85,7 @@ def parameters_of(function: ast.FunctionDef) -> list[str] | None:
 
 
 def is_field(line: ast.stmt) -> bool:
-    """Whether a line of a dataclass is one."""
+    """Return whether a statement in a dataclass is a field."""
     return isinstance(line, ast.AnnAssign) and isinstance(line.target, ast.Name)
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`megadistill convert megatron`: a Hugging Face model to a Megatron-Core checkpoint."""
+"""Convert a Hugging Face model to a Megatron-Core checkpoint (`megadistill convert megatron`)."""
 
 import sys
 

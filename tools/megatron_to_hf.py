@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`megadistill convert hf`: a Megatron-Core checkpoint to a Hugging Face model."""
+"""Convert a Megatron-Core checkpoint to a Hugging Face model (`megadistill convert hf`)."""
 
 import sys
 

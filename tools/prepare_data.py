@@ -1,4 +1,4 @@
-"""`megadistill prepare` under the name that a recipe's reader looks for: tools/prepare_data.py CONFIG."""
+"""Prepare a dataset: `tools/prepare_data.py CONFIG` is the same as `megadistill prepare CONFIG`."""
 
 import sys
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# From a fresh clone to a recovered model, on a CPU: installs, prepares the small model, starts a
-# real Slurm on this host, runs CaMOPD as a job, and shows what it did. Ended halfway, it goes on
-# where it was.
+# Goes from a fresh clone to a recovered model on a CPU. It installs the packages, fine-tunes a small
+# specialist, starts Slurm on this machine, runs CaMOPD as a job, and prints the result. If it is
+# interrupted, run it again to resume.
 #
-#   MEGADISTILL_NO_SLURM=1 tools/quickstart.sh    the same run without Slurm
+#   MEGADISTILL_NO_SLURM=1 tools/quickstart.sh    run without Slurm
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -14,24 +14,24 @@ begun=$SECONDS
 
 say() { printf '\n== %s  [%d:%02d]\n' "$*" $(((SECONDS - begun) / 60)) $(((SECONDS - begun) % 60)); }
 
-say "1/5 Python packages"
+say "1/5 Installing Python packages"
 tools/setup_env.sh
 PATH=$root/.venv/bin:$PATH
 
-say "2/5 the small models: SmolLM2-135M-Instruct, and a medical version of it by a short SFT"
-# Slurm's packages come meanwhile; what fails there is said in the next step.
+say "2/5 Downloading SmolLM2-135M-Instruct and fine-tuning a medical specialist"
+# Install Slurm in the background. The next step reports any failure.
 if [[ -z ${MEGADISTILL_NO_SLURM:-} ]]; then slurm/local_cluster.sh install &>/dev/null & fi
-megadistill prepare-model HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
+megadistill download HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
 export HF_HUB_OFFLINE=1
 cache=${MEGADISTILL_CACHE:-$HOME/.cache/megadistill}
 if [[ -d $cache/smollm2-135m-medical ]]; then
-  echo "the medical version is in $cache"
+  echo "Using the specialist in $cache"
 else
   rm -rf runs/sft_medical_embedded
   megadistill train configs/embedded/sft_medical.yaml
 fi
 
-say "3/5 Slurm on this host"
+say "3/5 Starting Slurm on this machine"
 slurm=
 wait
 if [[ -z ${MEGADISTILL_NO_SLURM:-} ]] && slurm/local_cluster.sh start; then
@@ -39,10 +39,10 @@ if [[ -z ${MEGADISTILL_NO_SLURM:-} ]] && slurm/local_cluster.sh start; then
   trap 'slurm/local_cluster.sh stop' EXIT
   slurm=yes
 else
-  echo "no Slurm here: the same run goes through 'megadistill train' on this machine"
+  echo "Slurm is not available, so the run uses 'megadistill train' instead."
 fi
 
-say "4/5 CaMOPD: the medical student recovers its general ability"
+say "4/5 Recovering the specialist's general ability with CaMOPD"
 mkdir -p runs
 if [[ $slurm ]]; then
   job=$(sbatch --parsable --output=runs/slurm-%j.out slurm/camopd_medical.sh "$config")
@@ -51,7 +51,7 @@ else
   megadistill train "$config" >runs/train.out 2>&1 &
   trainer=$!
 fi
-# Refused, e.g. for want of disk, the run never begins, and there is nothing to watch.
+# A run that is rejected, for example for lack of disk space, never starts and cannot be watched.
 until [[ -e $run/config.yaml ]]; do
   sleep 1
   if [[ $slurm ]]; then
@@ -65,7 +65,7 @@ until [[ -e $run/config.yaml ]]; do
 done
 megadistill status "$run" --watch
 
-say "5/5 what it did"
+say "5/5 Writing the report"
 megadistill report "$run"
-echo "the recovered student: $root/$run/export"
-say "done"
+echo "The recovered model is in $root/$run/export"
+say "Done"

@@ -1,6 +1,6 @@
-"""Models CaMOPD of an 8B student on 8 to 1,024 H100s: tables for docs/scaling.md, and its picture.
+"""Model CaMOPD for an 8B student on 8 to 128 H100s, and print the tables of docs/scaling.md.
 
-python tools/scaling.py docs/measurements/scaling.png
+`python tools/scaling.py scaling.png` also writes a plot to the given file.
 """
 
 import sys
@@ -26,11 +26,11 @@ QWEN3_8B = {
 }
 LENGTHS = Lengths(prompt=256, response=8192, longest=32768)
 CONFIG = Path(__file__).parents[1] / "configs" / "camopd" / "medical.yaml"
-NODES = (1, 2, 4, 8, 16, 32, 64, 128)
+NODES = (1, 2, 4, 8, 16)
 
 
 def modelled(nodes: int, prompts: int) -> Job:
-    """The paper's medical run on so many nodes of eight, in the layout that is quickest."""
+    """Model the paper's medical run on this many 8-GPU nodes, in the fastest layout."""
     half = nodes // 2
     placement = "dedicated" if half else "split"
     engines = 8 * half or 4
@@ -54,7 +54,7 @@ def modelled(nodes: int, prompts: int) -> Job:
 
 
 def row(job: Job) -> str:
-    """A line of the table."""
+    """Format a row of the table."""
     config, seconds = job.config, step_seconds(job)
     gpus, step_s = 8 * config.cluster.nodes, sum(seconds.values())
     parallel, rollout = config.parallel, config.rollout
@@ -68,11 +68,11 @@ def row(job: Job) -> str:
 
 
 def main() -> None:
-    """Print both tables and draw the picture."""
+    """Print both tables and draw the plot."""
     panels = []
     for title, prompts in (
-        ("strong: 512 prompts a step", lambda nodes: 512),
-        ("weak: 128 prompts a node", lambda nodes: 128 * nodes),
+        ("strong scaling: 512 prompts per step", lambda nodes: 512),
+        ("weak scaling: 128 prompts per node", lambda nodes: 128 * nodes),
     ):
         jobs = [modelled(nodes, prompts(nodes)) for nodes in NODES]
         print(f"\n{title}\n", *map(row, jobs), sep="\n")
@@ -84,7 +84,7 @@ def main() -> None:
     save_png(
         Path(sys.argv[1]),
         panels,
-        "modelled, not measured: 8B student, GPUs against seconds of a step",
+        "Modeled, not measured: seconds per step of an 8B student by number of GPUs",
     )
 
 
