@@ -20,14 +20,16 @@ from megadistill.support.extensions import (
     wrong_object,
 )
 
-# The constructor arguments that `make` passes. A subclass must accept them all.
+# The base classes' constructor arguments. Subclasses must accept them; `kwargs` cannot set them.
 _MOPD_ARGUMENTS = (
     "config",
     "schedule",
     "seed",
     "num_steps",
     "steps_taken",
+    "selects",
     "scores_student",
+    "_readings",
     "custom_state",
     "tokenizer",
 )
@@ -47,9 +49,10 @@ def load_algorithm(custom: CustomConfig) -> type[Mopd] | type[Sft]:
         expected = f"a subclass of megadistill.algorithms.{base.__name__}, since `{key}` is set"
         raise wrong_object(custom, target, expected)
     if custom.kwargs and target.__init__ is base.__init__:
+        options = "frozen=True, kw_only=True" if base is Sft else "kw_only=True"
         raise ExtensionError(
             f"kwargs: {custom.import_path} has no constructor of its own to take "
-            f"{', '.join(custom.kwargs)}. Decorate the class with @dataclass(kw_only=True) and "
+            f"{', '.join(custom.kwargs)}. Decorate the class with @dataclass({options}) and "
             "declare them as fields."
         )
     check_arguments(custom, target, **dict.fromkeys(arguments))
@@ -63,10 +66,10 @@ def make(
     """Construct a run's custom algorithm and restore its checkpointed `state`."""
     custom = config.algorithm
     assert isinstance(custom, CustomMopdConfig | CustomSftConfig)
-    kwargs: dict[str, Any] = custom.kwargs
+    kwargs = custom.copy_kwargs()
     with under_key("algorithm"):
         algorithm = load_algorithm(custom)
         with user_code(f"constructing {custom.import_path}"):
             if issubclass(algorithm, Mopd):
-                return algorithm.of(config, state, tokenizer=tokenizer, **kwargs)
+                return algorithm.of(config, state, {"tokenizer": tokenizer, **kwargs})
             return algorithm(batch_size=config.batch.size, **kwargs)

@@ -102,13 +102,16 @@ class Mopd:
     """The student's tokenizer; set for custom algorithms."""
 
     @classmethod
-    def of(cls, config: RunConfig, state: Mapping[str, Any], **fields: Any) -> Self:
-        """Construct a run's algorithm from its checkpointed `state`, passing `fields` along."""
+    def of(
+        cls, config: RunConfig, state: Mapping[str, Any], fields: Mapping[str, Any] | None = None
+    ) -> Self:
+        """Construct a run's algorithm from its checkpointed `state` and any further `fields`."""
         algorithm = config.algorithm
         assert isinstance(algorithm, MopdConfig | CamopdConfig)
         schedule_state = {
             key: value for key, value in state.items() if key not in (STEPS, CUSTOM_STATE)
         }
+        fields = dict(fields or {})
         if CUSTOM_STATE in state:
             fields["custom_state"] = copy.deepcopy(state[CUSTOM_STATE])
         return cls(

@@ -1,6 +1,7 @@
 """The settings that select code from the user's own package: `kind: custom`."""
 
-from typing import Annotated, ClassVar, Literal
+import copy
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, Field, JsonValue
 from pydantic_core import PydanticCustomError
@@ -38,3 +39,7 @@ class CustomConfig(Config):
     the directory from which you submit."""
     kwargs: Kwargs = Field(default_factory=dict)
     """Keyword arguments for the object. The values can be anything that JSON can hold."""
+
+    def copy_kwargs(self) -> dict[str, Any]:
+        """Return a deep copy of `kwargs`, so that the user's code cannot modify the config."""
+        return copy.deepcopy(self.kwargs)

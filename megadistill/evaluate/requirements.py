@@ -49,10 +49,9 @@ def tools_hash(config: EvaluateConfig, name: str) -> str | None:
 def without_missing(config: EvaluateConfig, *, download: bool = False) -> EvaluateConfig:
     """Drop the optional benchmarks whose files or checkout are missing.
 
-    Raises `ConfigError` for unknown benchmarks.
+    Raises `ConfigError` for unknown benchmarks, and for custom code that cannot be loaded.
     """
-    pools = {signal.pool for signal in config.signals.values()}
-    if problems := [*_unknown_benchmarks(config), *extension_problems(config, pools=pools)]:
+    if problems := [*_unknown_benchmarks(config), *extension_problems(config)]:
         raise ConfigError.listing(config.name, problems)
     available = dict(config.benchmarks)
     for name, settings in config.benchmarks.items():

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.custom import CustomConfig
-from megadistill.config.evaluate import BenchmarkConfig
+from megadistill.config.evaluate import BenchmarkConfig, EvaluateConfig
 from megadistill.config.fields import Config
 
 _PACKAGE_DIR = Path(__file__).parents[1]
@@ -62,7 +62,7 @@ def load_function(custom: CustomConfig, *parameters: str) -> Callable[..., Any]:
     if not callable(function):
         raise wrong_object(custom, function, "a function")
     check_arguments(custom, function, *parameters)
-    return partial(function, **custom.kwargs)
+    return partial(function, **custom.copy_kwargs())
 
 
 def check_arguments(
@@ -129,8 +129,11 @@ def under_key(key: str) -> Iterator[None]:
 def extension_problems(config: Config, *, pools: Collection[str] | None = None) -> list[str]:
     """Load and check every custom object in `config`; return one line per problem, with its key.
 
-    This imports the user's code. If `pools` is given, the sources of other pools are skipped.
+    This imports the user's code. If `pools` is given, the sources of other pools are skipped. For
+    an evaluation, it defaults to the pools of the held-out metrics.
     """
+    if pools is None and isinstance(config, EvaluateConfig):
+        pools = {signal.pool for signal in config.signals.values()}
     data = getattr(config, "data", None)
     if pools is not None and data is not None:
         used = {name: pool for name, pool in data.pools.items() if name in pools}

@@ -1,4 +1,4 @@
-"""The error budget of FP8 scores, by hand."""
+"""The error budget of FP8 scores, on worked examples."""
 
 import numpy as np
 import pytest

@@ -1,6 +1,6 @@
 """Scores, gap-mass selection and importance weights, against the worked numbers and by property.
 
-W1, W2, W9 are worked examples computed by hand from the papers' formulas.
+W1, W2, W9 are worked examples derived from the papers' formulas.
 """
 
 from collections.abc import Sequence
@@ -228,7 +228,7 @@ def test_a_reference_extrapolates_from_it() -> None:
 
 
 def test_a_baseline_centres_the_advantage() -> None:
-    """vOPD on W4's pair: E over the student's tokens of A is 0, for the baseline is E of the gap."""
+    """With vOPD's baseline on W4's pair, the student's expected advantage is 0."""
     student, teacher = np.array([0.5, 0.3, 0.2]), np.array([0.2, 0.5, 0.3])
     gap_R = float32(np.log(teacher / student))
     expected_gap_R = float32([(student * np.log(teacher / student)).sum()] * 3)

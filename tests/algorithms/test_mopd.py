@@ -1,6 +1,6 @@
 """MOPD and CaMOPD end to end: from log-probabilities to token weights, loss and gradient.
 
-The worked examples W3 and W4 were computed by hand from the papers' formulas.
+The worked examples W3 and W4 were derived from the papers' formulas.
 """
 
 from collections.abc import Callable, Sequence
@@ -112,7 +112,7 @@ def test_the_rollout_engines_word_may_decide_what_is_kept() -> None:
 
 
 def test_the_misreadings_are_what_they_are_called() -> None:
-    """Three wrong formulas give other numbers on W3, so that the right one there tells them apart."""
+    """Three wrong formulas give different numbers on W3, so that example tells them apart."""
     student = [item.student.logprobs_R.astype(np.float64) for item in W3]
     gap = [item.gap_R.astype(np.float64) for item in W3]
     ratio = [np.exp(own - item.rollout.logprobs_R) for own, item in zip(student, W3, strict=True)]

@@ -1,4 +1,4 @@
-"""RAFT's decisions: what the teacher reads, what is trained on, and the balance of the two losses."""
+"""RAFT: the teacher's input, the training samples, and the balance of the two losses."""
 
 from collections.abc import Mapping
 from dataclasses import replace

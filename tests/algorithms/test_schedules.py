@@ -49,7 +49,7 @@ def test_every_branch_keeps_its_floor() -> None:
 
 @pytest.mark.parametrize("scores", [[-3.0, -1.0], [-3.0, -1e-5], [-1.0, 0.0]])
 def test_shares_are_equal_where_no_gap_remains(scores: list[float]) -> None:
-    """Sampled gaps may be below zero: the largest is then no measure, and its sign turns the order."""
+    """Sampled gaps may be negative, and dividing by a negative maximum would reverse the order."""
     assert shares_of(scores, temperature=0.5, floor=0.1) == [0.5, 0.5]
 
 

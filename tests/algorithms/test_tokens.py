@@ -1,4 +1,4 @@
-"""Token rules against tables computed by hand."""
+"""Token rules against worked examples."""
 
 from dataclasses import replace
 

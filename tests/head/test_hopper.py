@@ -50,6 +50,7 @@ def print_assembly(name: str) -> None:
     sys.stdout.write(compiled.asm["ptx"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", KERNELS)
 def test_a_kernel_compiles_to_wide_reads_and_a_barrier(name: str) -> None:
     pytest.importorskip("triton")

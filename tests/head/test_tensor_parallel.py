@@ -139,8 +139,8 @@ def compare_one_rank_with_two(rank: int, meeting: str, backend: str) -> None:
         backend=backend,
     )
     case, teacher = make(), make(hidden_size=5, seed=1)
-    # 37 ids in shards of 19 and 18, with some padding, and with nothing but padding on rank 1. The first ask
-    # nothing more of a backend, and Triton's interpreter is slow.
+    # 37 ids in shards of 19 and 18, with some padding, and with only padding on rank 1.
+    # Triton's interpreter is slow and skips the first layout, which tests nothing more of it.
     layouts = ((19, 19), (20, 27), (40, 37))
     for rows_per_rank, teacher_rows_per_rank in layouts[1 if backend == "triton" else 0 :]:
         shard = Shard(case, rows_per_rank)
@@ -152,6 +152,7 @@ def compare_one_rank_with_two(rank: int, meeting: str, backend: str) -> None:
 
 
 @pytest.mark.multi
+@pytest.mark.integration
 @pytest.mark.parametrize("backend", ["torch", "triton"])
 def test_two_ranks_equal_one(tmp_path: Path, backend: str) -> None:
     start_processes(  # type: ignore[no-untyped-call]

@@ -91,7 +91,7 @@ def dense_full(divergence: str, beta: float, temperature: float) -> Tensor:
 def dense_top_k(
     ids_TK: Tensor, *, direction: str, tail: bool, temperature: float
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Per row: the divergence with gradient for the student; student's and teacher's mass inside."""
+    """Return each row's differentiable divergence, and both models' mass inside the top K."""
     sides = []
     for logprobs_TV in (dense_logprobs(STUDENT, temperature), teacher_logprobs(temperature)):
         inside_TK = logprobs_TV.exp().gather(1, ids_TK)

@@ -1,4 +1,4 @@
-"""Every divergence of a micro-batch against its definition on dense float64 logits, at TP 1 and 2."""
+"""Every divergence against its definition on dense float64 logits, at TP 1 and 2."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -96,7 +96,7 @@ def test_over_the_ids_of_teacher_or_student(how: dict[str, Any], side: str) -> N
 
 
 def test_sums_are_those_of_each_branch_too() -> None:
-    """Rows of two branches in one micro-batch, over K ids, over all ids, and of the sampled tokens."""
+    """Two branches in one micro-batch, with top-K, full-vocabulary and sampled-token losses."""
     branches = {"a": torch.arange(rows.NUM_ROWS) < 5}
     branches["b"] = ~branches["a"]
     how: dict[str, Any] = {"direction": "reverse", "tail": True, "temperature": 1.0}
@@ -231,5 +231,6 @@ def compare_two_ranks_with_dense() -> None:
 
 
 @pytest.mark.multi
+@pytest.mark.integration
 def test_two_tensor_parallel_ranks_equal_the_dense_definition() -> None:
     run_world(compare_two_ranks_with_dense, 2)

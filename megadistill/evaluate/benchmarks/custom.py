@@ -41,7 +41,7 @@ def try_first_item(benchmark: Benchmark, path: Path) -> None:
     try:
         item = next(read_benchmark(benchmark, path))
     except ValueError as error:
-        raise ValueError(f"path: {error}") from None
+        raise ValueError(f"path: {str(error).replace('import_path: ', '')}") from None
     if benchmark.score is not None:
         benchmark.score(item, "")
 
@@ -96,7 +96,7 @@ def _build(custom: CustomBenchmark) -> Benchmark:
     elif callable(target):
         check_arguments(custom, target)
         with user_code(custom.import_path):
-            benchmark = target(**custom.kwargs)
+            benchmark = target(**custom.copy_kwargs())
         if not isinstance(benchmark, Benchmark):
             raise _wrong_result(custom.import_path, benchmark, "a Benchmark")
     else:
