@@ -251,6 +251,14 @@ def test_a_job_from_the_users_own_script_is_cancelled_without_the_rest_of_its_ar
 
 
 @pytest.mark.integration
+def test_a_failed_run_that_is_submitted_again_is_queued(run_dir, queue):
+    begin_attempt(run_dir, "7-0-0").declare_outcome(Failure(node=0, what="crash").outcome())
+    status = submit(run_dir.path).run.status()
+    assert status.state == "queued"
+    assert "crash" in status.error
+
+
+@pytest.mark.integration
 def test_a_job_that_has_moved_on_to_other_work_is_not_cancelled(run_dir, queue):
     begin_attempt(run_dir, "41-0-0").declare_outcome(Failure(node=0, what="crash").outcome())
     queue.write_text("41 41 RUNNING\n")

@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Self
 
 from megadistill.api.inputs import ConfigSource, Overrides, existing_run, load_run
 from megadistill.config import RunConfig, resolve_path
-from megadistill.launch.runtime.attempts import State, last_error, read_attempts, run_state
+from megadistill.launch.runtime.attempts import (
+    State,
+    last_error,
+    queue_state,
+    read_attempts,
+    run_state,
+)
 from megadistill.launch.runtime.heartbeats import launch_file
 from megadistill.launch.runtime.node_context import answer_of, complaint_of
 from megadistill.launch.slurm import (
@@ -29,7 +35,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
-    """The state of a run at one moment, as `megadistill status` shows it."""
+    """The state of a run at one moment."""
 
     state: State
     """One of "not started", "queued", "starting", "running", "stopping", "stopped", "silent" (no
@@ -115,8 +121,10 @@ class Run:
         return self._working_directory(config) / resolve_path(config.checkpoint.export_dir)
 
     def status(self) -> RunStatus:
-        """Return the current state and progress."""
+        """Return the current state and progress. Slurm is asked at most every ten seconds."""
         state, detail = run_state(self._run)
+        if state in ("stopped", "failed") and (queued := queue_state(self._run)):
+            state, detail = "queued", queued  # it was requeued or submitted again
         progress = self._run.read_progress()
         return RunStatus(
             state=state,
@@ -162,11 +170,10 @@ class Run:
             time.sleep(min(poll_s, remaining_s))
         status = self.status()
         if not status.done:
-            reason = status.error if status.state == "failed" else status.detail
+            cause = f" Latest error: {status.error}" if status.error else ""
             raise RuntimeError(
                 f"{self.path}: the run is at step {status.step} of {status.steps} and is neither "
-                f"running nor queued (last state: {status.state}{f', {reason}' if reason else ''})."
-                f" See {self.path / 'logs'}, and start it again to resume."
+                f"running nor queued. See {self.path / 'logs'}, and start it again.{cause}"
             )
         return status
 
