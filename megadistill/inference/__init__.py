@@ -1,1 +1,1 @@
-"""Models that answer: vLLM's engine in this process, models served beside it, models elsewhere."""
+"""Text generation for refinement and evaluation: offline vLLM, served models and remote APIs."""

@@ -1,7 +1,7 @@
-"""Models behind OpenAI-compatible HTTP: bounded concurrency, retries, time limits, an account.
+"""A client for OpenAI-compatible APIs with bounded concurrency, timeouts and usage accounting.
 
-Retries are the openai client's own: timeouts, lost connections, 408, 409, 429 and 5xx, with its
-exponential waits, or the endpoint's `Retry-After`.
+The openai package does the retrying: it retries timeouts, lost connections and the statuses 408,
+409, 429 and 5xx, with exponential backoff or the endpoint's `Retry-After`.
 """
 
 import asyncio
@@ -24,29 +24,30 @@ log = logging.getLogger(__name__)
 Item = TypeVar("Item")
 
 REFUSED = (400, 413, 422)
-"""This request cannot be answered, others can."""
+"""Statuses that reject one request, while others may still succeed."""
 TOO_LARGE = 413
 _OVERLONG = re.compile(
     r"context[ _](length|window|size)|maximum (model|prompt|allowed( input)?) length"
-    r"|(prompt|input) is too long|exceeds the maximum number of tokens|reduce the length|max_model_len",
+    r"|(prompt|input) is too long|exceeds the maximum number of tokens|reduce the length"
+    r"|max_model_len",
     re.IGNORECASE,
 )
-"""How vLLM, SGLang, llama.cpp and hosted APIs report an overlong request; they share no error code."""
+"""How vLLM, SGLang, llama.cpp and hosted APIs word a context overflow; no error code is shared."""
 RETRIED = (408, 409, 429)
-"""As every status from 500 on; other ones mean that no request can be answered."""
-MOST_ALIVE = 1024
-"""Coroutines alive at a time; far fewer have a request under way."""
-MOST_WORDS = 200
-"""Characters of what a model said that an error repeats."""
+"""Statuses that are retried, along with 5xx. Any other means that the endpoint is unusable."""
+MAX_COROUTINES = 1024
+"""Maximum number of live coroutines. Far fewer of them have a request in flight."""
+MAX_QUOTED = 200
+"""Maximum number of characters of a reply that an error message quotes."""
 CONTEXT_EXCEEDED = "context_exceeded"
 NO_KEY = "none"
-"""The client wants some key, also where the endpoint wants none."""
+"""A placeholder, because the client requires a key even if the endpoint does not."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Message:
     content: str | None = None
-    """None where all that a model wrote is a thought, which its server keeps apart."""
+    """None if the model wrote only reasoning and the server returns that separately."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,28 +57,28 @@ class _Choice:
 
     def __post_init__(self) -> None:
         if self.message.content is None and self.finish_reason is None:
-            raise ValueError("neither content nor a reason why there is none")
+            raise ValueError("the choice has neither content nor a finish reason")
 
 
 @dataclass(frozen=True, slots=True)
-class _Tokens:
+class _TokenCounts:
     prompt_tokens: int | None = 0
     completion_tokens: int | None = 0
 
 
 @dataclass(frozen=True, slots=True)
 class _Completion:
-    """The part of a chat completion that is read."""
+    """The fields of a chat completion that this client reads."""
 
     choices: Annotated[list[_Choice], Field(min_length=1)]
-    usage: _Tokens | None = None
+    usage: _TokenCounts | None = None
 
 
 _COMPLETION: TypeAdapter[_Completion] = TypeAdapter(_Completion)
 
 
 class ChatError(ValueError):
-    """This request has failed for good; others may do well. Its message is the reason."""
+    """A request that failed permanently, while others may succeed. The message is the reason."""
 
 
 class ContextError(ChatError):
@@ -91,47 +92,47 @@ class ContextError(ChatError):
 
 @dataclass(slots=True)
 class Streak:
-    """Failures of one sort in a row; too many of them end the work with the model's own words."""
+    """Counts consecutive failures of one kind, and stops the work if there are too many."""
 
     name: str
     length: int = 0
     sort: str = ""
 
     def end(self) -> None:
-        """Something went well."""
+        """Reset the count after a success."""
         self.length = 0
 
     def go_on(self, sort: str, words: str, most: int) -> None:
-        """One more of a sort ("requests in a row ..."). Raises `ValueError` when it is the last one."""
+        """Count a failure of kind `sort` with the text `words`. Raises `ValueError` at `most`."""
         self.length = self.length + 1 if sort == self.sort else 1
         self.sort = sort
         if self.length >= most:
             raise ValueError(
-                f"models.{self.name}: {self.length} {sort}; the last: {words}. What is finished is "
-                "kept: mend the endpoint or the request's settings and run this again"
+                f"models.{self.name}: {self.length} {sort}; the last error was: {words}. Finished "
+                "work is saved. Fix the endpoint or the request settings and run this again"
             )
 
 
 @dataclass(slots=True, kw_only=True)
 class Usage:
-    """Account of the requests to one model."""
+    """Request and token counts for one model."""
 
     requests: int = 0
-    """Sent, retries included."""
+    """Requests sent, including retries."""
     retries: int = 0
     prompt_tokens: int = 0
     completion_tokens: int = 0
     failed: int = 0
-    """Given up after every try, or refused."""
+    """Requests that were rejected or that failed every attempt."""
     unparsable: int = 0
-    """Answers that could not be read, such as a judge's without a score."""
+    """Replies that could not be parsed, such as a judge's reply without a score."""
 
 
 class _CheckedClient(openai.DefaultAsyncHttpxClient):
-    """Makes of a try that takes too long in all, or is no chat completion, one that is retried."""
+    """Turns a slow attempt or a malformed completion into an error that the client retries."""
 
     def __init__(self, name: str, config: EndpointConfig | ServedConfig) -> None:
-        # A user's proxy is for a user's endpoints: our own traffic, with its token, stays here.
+        # Only external endpoints use the user's proxy. A local server's token must not go there.
         super().__init__(timeout=None, trust_env=isinstance(config, EndpointConfig))
         self._name = name
         self._timeout_s = config.timeout_s
@@ -141,12 +142,12 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
             async with asyncio.timeout(self._timeout_s):
                 response = await super().send(request, **options)
             if response.is_success:
-                # The openai client hands on whatever an endpoint says as if it were an answer.
+                # The openai client does not validate the body of a successful response.
                 _COMPLETION.validate_json(response.content)
         except TimeoutError:
-            problem = f"no answer in {self._timeout_s:g} s"
+            problem = f"no response within {self._timeout_s:g} s"
         except ValidationError as error:
-            problem = f"an answer that is no chat completion: {error.errors()[0]['msg']}"
+            problem = f"the response is not a chat completion: {error.errors()[0]['msg']}"
         except httpx2.RequestError as error:
             problem = f"{type(error).__name__}: {error}"
         else:
@@ -159,7 +160,7 @@ class _CheckedClient(openai.DefaultAsyncHttpxClient):
 
 @dataclass(slots=True)
 class ChatModel:
-    """One model; requests may come from many tasks of one event loop."""
+    """A chat model that many tasks of one event loop can use concurrently."""
 
     name: str
     model: str
@@ -167,14 +168,15 @@ class ChatModel:
     key: str = field(repr=False)
     config: EndpointConfig | ServedConfig
     opening: str = ""
-    """With which its prompts end, where that is known."""
+    """The text with which the chat template opens the assistant's turn, if it is known."""
     _client: openai.AsyncOpenAI = field(init=False)
     _slots: asyncio.Semaphore = field(init=False)
     _unanswered: Streak = field(init=False)
     _unread: Streak = field(init=False)
 
     def __post_init__(self) -> None:
-        self._unanswered, self._unread = Streak(self.name), Streak(self.name)
+        self._unanswered = Streak(self.name)
+        self._unread = Streak(self.name)
         self._slots = asyncio.Semaphore(self.config.concurrency)
         self._client = openai.AsyncOpenAI(
             base_url=self.base_url,
@@ -185,10 +187,10 @@ class ChatModel:
         )
 
     async def ask(self, request: ChatRequest, usage: Usage) -> ChatResponse:
-        """The model's answer, after as many tries as it takes.
+        """Send a request, retrying as needed, and return the model's reply.
 
-        Raises `ChatError` when this request cannot be answered (`ContextError` when its prompt is
-        too long), and `ValueError` when the endpoint cannot be used at all.
+        Raises `ChatError` if this request cannot be answered (`ContextError` if its prompt is too
+        long), and `ValueError` if the endpoint cannot be used at all.
         """
         body = self._body(request)
         max_tokens = body["max_tokens"]
@@ -203,23 +205,24 @@ class ChatModel:
             except ContextError:
                 usage.failed += 1
                 raise
-        tokens = completion.usage or _Tokens()
-        num_prompt, num_written = tokens.prompt_tokens or 0, tokens.completion_tokens or 0
+        tokens = completion.usage or _TokenCounts()
+        num_prompt = tokens.prompt_tokens or 0
+        num_written = tokens.completion_tokens or 0
         usage.prompt_tokens += num_prompt
         usage.completion_tokens += num_written
         choice = completion.choices[0]
         if choice.finish_reason == "content_filter":
             usage.failed += 1
             raise ChatError("endpoint_filtered")
-        cut = choice.finish_reason == "length"
+        truncated = choice.finish_reason == "length"
         return ChatResponse(
             text=open_thought(self.opening, choice.message.content or ""),
-            cut=cut,
-            out_of_context=cut and num_written < min(max_tokens or num_prompt, num_prompt),
+            cut=truncated,
+            out_of_context=truncated and num_written < min(max_tokens or num_prompt, num_prompt),
         )
 
     async def _post(self, body: Mapping[str, Any], usage: Usage) -> _Completion:
-        """Send one request, with the client's retries. Raises as `ask` does."""
+        """Send one request with the client's retries. Raises the same errors as `ask`."""
         failure = None
         try:
             async with self._slots:
@@ -228,13 +231,14 @@ class ChatModel:
                 )
             sent = response.request
         except openai.APIError as error:
-            failure, sent = error, error.request
+            failure = error
+            sent = error.request
         retries = int(sent.headers["x-stainless-retry-count"])
         usage.requests += 1 + retries
         usage.retries += retries
         if failure is not None:
             if _exceeds_context(failure):
-                log.info("%s: request too long: %s", self.name, str(failure)[:MOST_WORDS])
+                log.info("%s: request too long: %s", self.name, str(failure)[:MAX_QUOTED])
                 raise ContextError from failure
             usage.failed += 1
             self._give_up(failure)
@@ -250,13 +254,13 @@ class ChatModel:
         give_up: bool = True,
         complete: bool = False,
     ) -> str:
-        """The first answer, its thinking left out, of which `parse` makes something; else the last.
+        """Return the first reply that `parse` accepts, or else the last, without its reasoning.
 
-        `give_up`: whether many in a row of which it makes nothing end the work.
-        Raises `ContextError` when a reply ran out of context and cannot be parsed, or, with
-        `complete`, whenever it ran out of context.
+        With `give_up`, too many consecutive unparsable replies stop the work. Raises `ContextError`
+        if a reply ran out of context and cannot be parsed or, with `complete`, whenever a reply ran
+        out of context.
         """
-        text = words = ""
+        text = excerpt = ""
         for request in requests:
             reply = await self.ask(request, usage)
             text = without_thinking(reply.text)
@@ -267,16 +271,17 @@ class ChatModel:
                 self._unread.end()
                 return text
             usage.unparsable += 1
-            words = repr(reply.text[-MOST_WORDS:]) + (", which is cut" if reply.cut else "")
+            excerpt = repr(reply.text[-MAX_QUOTED:]) + (" (truncated)" if reply.cut else "")
         if give_up:
-            sort = "replies in a row could not be read"
-            self._unread.go_on(sort, words, self.config.give_up_alike)
+            sort = "replies in a row could not be parsed"
+            self._unread.go_on(sort, excerpt, self.config.give_up_alike)
         return text
 
     def _body(self, request: ChatRequest) -> dict[str, Any]:
-        """As the endpoint wants it (any: JSON)."""
-        sampling, max_tokens = request.sampling, request.sampling.max_tokens
-        if isinstance(self.config, ServedConfig):  # vLLM refuses more
+        """Build the JSON body of a request."""
+        sampling = request.sampling
+        max_tokens = sampling.max_tokens
+        if isinstance(self.config, ServedConfig):  # vLLM rejects a larger value.
             max_tokens = min(max_tokens, self.config.max_model_len)
         body: dict[str, Any] = {
             "model": self.model,
@@ -287,7 +292,7 @@ class ChatModel:
             **({} if request.seed is None else {"seed": request.seed}),
             **self.config.extra_body,
         }
-        # What OpenAI's interface has no name for goes along as vLLM calls it.
+        # OpenAI's API lacks these parameters, so they are sent under vLLM's names.
         if sampling.top_k:
             body["top_k"] = sampling.top_k
         if sampling.repetition_penalty != 1.0:
@@ -297,36 +302,37 @@ class ChatModel:
     def _give_up(self, error: openai.APIError) -> NoReturn:
         problem = str(error.__cause__ or error)
         if isinstance(error, openai.APIStatusError):
-            status, said = error.status_code, error.response.text[:MOST_WORDS]
-            problem = f"status {status}: {said}"
+            status = error.status_code
+            body = error.response.text[:MAX_QUOTED]
+            problem = f"status {status}: {body}"
             if status in REFUSED:
-                log.warning("%s: refused: %s", self.name, said)
-                sort = f"requests in a row were refused with status {status}"
-                self._unanswered.go_on(sort, said, self.config.give_up_alike)
+                log.warning("%s: request rejected: %s", self.name, body)
+                sort = f"requests in a row were rejected with status {status}"
+                self._unanswered.go_on(sort, body, self.config.give_up_alike)
                 raise ChatError("endpoint_refused") from error
             if status not in RETRIED and status < 500:
                 raise ValueError(
-                    f"models.{self.name}: the endpoint answered {status} ({said}); check "
+                    f"models.{self.name}: the endpoint answered {status} ({body}); check "
                     "base_url, model and api_key_env"
                 ) from error
-        sort = f"requests in a row failed every one of {self.config.tries} tries"
+        sort = f"requests in a row failed all {self.config.tries} attempts"
         self._unanswered.go_on(sort, problem, self.config.give_up_after)
         raise ChatError("endpoint_failed") from error
 
     async def close(self) -> None:
-        """Close its connections; it belongs to the event loop that has used it."""
+        """Close the connections. Call this on the event loop that used the model."""
         await self._client.close()
 
 
 def _exceeds_context(error: openai.APIError) -> bool:
-    """Tell whether the server refused a request for its length."""
+    """Return whether the server rejected a request because of its length."""
     if not isinstance(error, openai.APIStatusError) or error.status_code not in REFUSED:
         return False
     return error.status_code == TOO_LARGE or bool(_OVERLONG.search(error.response.text))
 
 
 def open_endpoint(name: str, config: EndpointConfig) -> ChatModel:
-    """A model that is served elsewhere."""
+    """Connect to a model at an external endpoint."""
     key = NO_KEY
     if config.api_key_env is not None:
         if config.api_key_env not in os.environ:
@@ -339,11 +345,11 @@ def run_each(
     call: Callable[[Item], Awaitable[None]],
     items: Sequence[Item],
     models: Iterable[ChatModel],
-    most: int = MOST_ALIVE,
+    most: int = MAX_COROUTINES,
 ) -> None:
-    """Run a coroutine that asks these models for each item, `most` alive at a time.
+    """Await `call` for each item, at most `most` at a time, and then close the models.
 
-    The first problem ends them all.
+    The first exception cancels the remaining calls.
     """
 
     async def run() -> None:
@@ -367,7 +373,7 @@ def run_each(
 
 
 def cost_of(usage: Mapping[str, int], config: EndpointConfig | ServedConfig) -> float:
-    """Price of what a model was asked; models that the shard serves cost nothing here."""
+    """Compute the price of a model's usage. Models that the shard serves are free."""
     if isinstance(config, ServedConfig):
         return 0.0
     prompt = usage["prompt_tokens"] * config.price_prompt

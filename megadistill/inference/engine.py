@@ -1,4 +1,4 @@
-"""Text from a model in bulk: vLLM's engine in this process, fed from a stream."""
+"""Starts vLLM's offline engine in this process, for batch generation."""
 
 import os
 import warnings
@@ -11,26 +11,27 @@ from megadistill.support.imports import quick_imports
 
 
 class BatchEngine(Protocol):
-    """The engine as bulk work sees it."""
+    """The interface of an offline engine."""
 
     def generate(
         self, requests: Iterable[BatchRequest], sampling: SamplingParams
     ) -> Iterator[BatchResponse]:
-        """Responses as they are finished; requests are taken as the engine has room."""
+        """Yield responses as they finish, reading requests as the engine has room."""
 
     def mean_nll(self, sequences: Sequence[tuple[Sequence[int], int]]) -> list[float]:
-        """Mean -log p of the last `n` tokens of each (tokens, n), in nats."""
+        """Compute the mean NLL, in nats, of the last `n` tokens of each (tokens, n)."""
 
     def close(self) -> None:
         """Stop vLLM's workers."""
 
 
 def start_batch_engine(settings: EngineSettings) -> BatchEngine:
-    """Set the process up for vLLM, then import and start it."""
+    """Prepare the process's environment for vLLM, then import and start it."""
     os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
-    os.environ["HF_HUB_OFFLINE"] = "1"  # the model is a directory by now
+    os.environ["HF_HUB_OFFLINE"] = "1"  # The model has already been resolved to a directory.
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=settings.gpu)):
-        from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415 - reads the environment
+        # Imported here because vLLM reads the environment on import.
+        from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
 
         return VllmBatch(settings)

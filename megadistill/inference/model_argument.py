@@ -1,4 +1,4 @@
-"""A model as a shard is told it: what its answers depend on, and where and how fast it runs."""
+"""A model as a shard's argument: what identifies its answers, apart from how it is run."""
 
 from typing import Any, Self
 
@@ -12,7 +12,7 @@ class ModelArgument(ShardArguments):
     """One of a configuration's `systems` or `models`."""
 
     name: Runtime[str]
-    identity: dict[str, Any]  # plain JSON values
+    identity: dict[str, Any]  # Plain JSON values.
     config: Runtime[ChatModelConfig]
 
     @classmethod
@@ -32,25 +32,25 @@ class ModelArgument(ShardArguments):
 
     @property
     def served(self) -> ServedConfig:
-        """Of a model that is no endpoint."""
+        """The model's configuration, which must be of kind `serve`."""
         assert isinstance(self.config, ServedConfig)
         return self.config
 
     @property
     def gpus(self) -> int:
-        """Those that a shard needs to serve it."""
+        """The number of GPUs that a shard needs to serve the model."""
         return gpus_of(self.config)
 
 
 def gpus_of(config: ChatModelConfig) -> int:
-    """GPUs of a model that a shard serves."""
+    """Return the number of GPUs that serving a model takes, which is 0 for an endpoint."""
     return config.engine.tp if isinstance(config, ServedConfig) else 0
 
 
 def model_hash(name: str, key: str | None = None) -> str:
-    """Identifies a model's files; a hub name stands for itself.
+    """Fingerprint a model's files. A Hub name is its own fingerprint.
 
-    Raises `ValueError` for what is neither, which a shard would find only when it serves it.
+    Raises `ValueError` for a missing model now, instead of when a shard tries to serve it.
     """
     if HUB_NAME.fullmatch(split_hub_name(name)[0]) and local("model", name) is None:
         return name

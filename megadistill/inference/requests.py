@@ -1,4 +1,4 @@
-"""A request to a model and its answer, whichever way it goes: in bulk or by HTTP."""
+"""The request and response types of offline and HTTP generation."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,21 +11,21 @@ THOUGHT = "<think>"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SamplingParams:
-    """How answers are sampled."""
+    """Sampling parameters."""
 
     samples: int = 1
-    """Answers to each prompt, for who makes the requests: a request has one answer."""
+    """Answers per prompt. The caller sends that many requests, since each has one answer."""
     temperature: float = 0.0
     top_p: float = 1.0
     top_k: int = 0
-    """0: off."""
+    """0 disables top-k sampling."""
     repetition_penalty: float = 1.0
     max_tokens: int = 32768
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChatRequest:
-    """A chat that a model is to continue with one turn."""
+    """A conversation for the model to continue with one turn."""
 
     messages: Sequence[Message]
     sampling: SamplingParams
@@ -38,24 +38,24 @@ class ChatResponse:
 
     text: str
     cut: bool
-    """Whether it ran into its cap."""
+    """Whether the reply was truncated by a length limit."""
     out_of_context: bool = False
     """Whether it was truncated below its cap because the prompt took most of the context."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchRequest:
-    """One prompt of bulk work, as token ids."""
+    """One prompt for the offline engine, as token IDs."""
 
     key: int
-    """Comes back with the response."""
+    """Identifies the request in its response."""
     token_ids: Sequence[int]
     seed: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchResponse:
-    """A model's answer to one prompt, as token ids."""
+    """The offline engine's answer to one prompt, as token IDs."""
 
     key: int
     token_ids: Sequence[int]
@@ -63,13 +63,13 @@ class BatchResponse:
 
 
 def without_thinking(text: str) -> str:
-    """The text outside of thoughts, without blanks around it: nothing of one that never ends.
+    """Strip the reasoning and surrounding whitespace. Unterminated reasoning leaves nothing.
 
-    A thought that the prompt opens is written with its opening (see `open_thought`).
+    If the prompt opened the reasoning block, `text` must include that tag (see `open_thought`).
     """
     return text.rpartition("</think>")[2].partition(THOUGHT)[0].strip()
 
 
 def open_thought(prompt: str, written: str) -> str:
-    """What was written, with the opening of a thought with which the prompt ends."""
+    """Prepend `<think>` to the generated text if the prompt ends with that tag."""
     return f"{THOUGHT}{written}" if prompt.rstrip().endswith(THOUGHT) else written

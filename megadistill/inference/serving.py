@@ -1,6 +1,7 @@
-"""Models to talk to: behind an endpoint, or served by the shard itself while it needs them.
+"""Opens chat models, which are either external endpoints or served by the shard itself.
 
-A served model is one `vllm serve` on loopback behind a token; under Slurm a job step of its own.
+A served model is a `vllm serve` process that listens on loopback and requires a token. Under Slurm
+it runs as a separate job step.
 """
 
 import json
@@ -36,7 +37,7 @@ GRACE_S = 20.0
 def open_models(
     models: Mapping[str, ChatModelConfig], *, gpu: bool, logs: Path
 ) -> Iterator[dict[str, ChatModel]]:
-    """Models by name; those of kind `serve` run while the block lasts, each on its own GPUs."""
+    """Open the models by name. Those of kind `serve` run on separate GPUs until the block ends."""
     processes = Processes()
     token = secrets.token_urlsafe(32)
     opened: dict[str, ChatModel] = {}
@@ -46,11 +47,11 @@ def open_models(
             if isinstance(config, EndpointConfig):
                 opened[name] = open_endpoint(name, config)
                 continue
-            own = tuple(range(num_gpus, num_gpus + config.engine.tp)) if gpu else ()
-            num_gpus += len(own)
+            gpus = tuple(range(num_gpus, num_gpus + config.engine.tp)) if gpu else ()
+            num_gpus += len(gpus)
             port = free_port()
             command = serve_command(config, name, port, gpu=gpu)
-            environment = serve_environment(config, token, own, gpu=gpu)
+            environment = serve_environment(config, token, gpus, gpu=gpu)
             command = step_command(command, name, environment.get("CUDA_VISIBLE_DEVICES"))
             processes.start(name, command, environment, logs / f"serve-{name}.log")
             url = f"http://{HOST}:{port}/v1"
@@ -65,19 +66,19 @@ def open_models(
 
 
 def opening_of(config: ServedConfig) -> str:
-    """With which the model's prompts end; unknown where its server keeps thoughts apart."""
+    """Return how the template opens a reply, or nothing if the server parses out the reasoning."""
     if any(word.startswith("--reasoning-parser") for word in config.options):
         return ""
     return answer_opening(load_tokenizer(resolve("model", config.path)), config.thinking)
 
 
 def serve_command(config: ServedConfig, name: str, port: int, *, gpu: bool) -> list[str]:
-    """The command line of one model's server; the token goes by the environment."""
+    """Build the command of one model's server. The token is passed in the environment."""
     settings = EngineSettings.of(config, gpu=gpu)
-    words = {"served_model_name": name, "host": HOST, "port": port, **vllm_arguments(settings)}
+    arguments = {"served_model_name": name, "host": HOST, "port": port, **vllm_arguments(settings)}
     command = [sys.executable, "-m", "megadistill.inference.vllm_serve", str(settings.model)]
-    for word, value in words.items():
-        option = word.replace("_", "-")
+    for key, value in arguments.items():
+        option = key.replace("_", "-")
         if isinstance(value, bool):
             command.append(f"--{option}" if value else f"--no-{option}")
         else:
@@ -86,18 +87,19 @@ def serve_command(config: ServedConfig, name: str, port: int, *, gpu: bool) -> l
 
 
 def step_command(command: Sequence[str], name: str, gpus: str | None) -> list[str]:
-    """In a task of a Slurm job: the command as a step of its own; elsewhere, or in a container, as it is.
+    """Wrap a command in `srun` if this is a Slurm task outside a container.
 
-    Slurm shows and accounts for each model, and none outlives the job. The steps overlap the task's,
-    which holds the GPUs; `gpus` names the model's among them, since srun would say all.
+    As a job step, each model appears in Slurm's accounting and cannot outlive the job. The step
+    overlaps the task that holds the GPUs, and `gpus` selects the model's, because srun would expose
+    all of them.
     """
-    in_container = "MEGADISTILL_HOSTS" in os.environ  # where a step would begin outside of it
+    in_container = "MEGADISTILL_HOSTS" in os.environ  # A step would start outside the container.
     if "SLURM_STEP_ID" not in os.environ or in_container or shutil.which("srun") is None:
         return list(command)
     step = ["srun", f"--job-name=serve-{name}", f"--nodelist={os.environ['SLURMD_NODENAME']}"]
     step += ["--overlap", "--mem=0", "--nodes=1", "--ntasks=1", "--cpu-bind=none", "--input=none"]
-    step.append("--export=ALL")  # whatever sbatch was told: the token goes by the environment
-    # The warning that asks the shard to stop goes to every step; the model serves until it has.
+    step.append("--export=ALL")  # Overrides sbatch's setting, so that the token is passed on.
+    # Slurm sends the time-limit signal to every step, but the server must outlast the shard.
     step += ["--quit-on-interrupt", "bash", "-c", 'trap "" USR1 USR2; exec "$@"', name]
     step += ["env", f"MEGADISTILL_ASKED_BY={os.getpid()}"]
     return [*step, *([] if gpus is None else [f"CUDA_VISIBLE_DEVICES={gpus}"]), *command]
@@ -106,13 +108,13 @@ def step_command(command: Sequence[str], name: str, gpus: str | None) -> list[st
 def serve_environment(
     config: ServedConfig, token: str, gpus: tuple[int, ...], *, gpu: bool
 ) -> dict[str, str]:
-    """The server's variables: its token, its GPUs or its threads."""
+    """Build the server's environment, with its token and its GPUs or threads."""
     environment = {**os.environ, **vllm_environment(config.engine.threads, gpu=gpu)}
     environment |= {"VLLM_API_KEY": token, "PYTHONUNBUFFERED": "1", "HF_HUB_OFFLINE": "1"}
-    environment["GLOO_SOCKET_IFNAME"] = "lo"  # its workers share this node
+    environment["GLOO_SOCKET_IFNAME"] = "lo"  # All of its workers are on this node.
     for name in ("SLURM_MEM_PER_CPU", "SLURM_MEM_PER_GPU"):
-        environment.pop(name, None)  # srun takes no --mem beside them
-    # The front and the engine in one process would answer no request while the engine steps.
+        environment.pop(name, None)  # These conflict with srun's --mem.
+    # If the API server and the engine shared a process, requests would block while it steps.
     del environment["VLLM_ENABLE_V1_MULTIPROCESSING"]
     if gpu:
         environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)
@@ -120,20 +122,20 @@ def serve_environment(
 
 
 def wait_until_up(processes: Processes, model: ChatModel, timeout_s: float) -> None:
-    """Until the server answers. Raises `ValueError` with its last lines when it cannot."""
-    begun = time.monotonic()
-    while not _answers(model.base_url.removesuffix("v1") + "health"):
+    """Wait until the server responds. Raises `ValueError` if it exits or times out."""
+    started = time.monotonic()
+    while not _responds(model.base_url.removesuffix("v1") + "health"):
         if exited := processes.next_exit(POLL_S):
             raise ValueError(f"models.{exited.name}: {exited.describe()}:\n{exited.tail()}")
-        if time.monotonic() - begun > timeout_s:
+        if time.monotonic() - started > timeout_s:
             raise ValueError(
-                f"models.{model.name}.start_timeout_s: the server was not up after {timeout_s:g} s"
+                f"models.{model.name}.start_timeout_s: the server did not start in {timeout_s:g} s"
             )
-    log.info("%s: served after %.0f s", model.name, time.monotonic() - begun)
+    log.info("%s: server started in %.0f s", model.name, time.monotonic() - started)
 
 
-def _answers(url: str) -> bool:
+def _responds(url: str) -> bool:
     try:
-        return httpx2.get(url, timeout=5, trust_env=False).is_success  # through no proxy
+        return httpx2.get(url, timeout=5, trust_env=False).is_success  # Bypass any proxy.
     except httpx2.RequestError:
         return False

@@ -1,11 +1,11 @@
-"""Prompt templates: text files of chat turns with {placeholders}, which a user can replace.
+"""Prompt templates, which are text files of chat turns with {placeholders}.
 
     === user ===
     {question}
     === assistant ===
-    How the answer begins (optional, last; only for the rewriting model).
+    The start of the answer. This turn is optional, and only the rewriting model supports it.
 
-Values are put in as they are in one pass, so braces in them mean nothing.
+Placeholders are replaced in one pass, so braces inside the values are left alone.
 """
 
 import re
@@ -27,15 +27,15 @@ class Template:
     name: str
     turns: tuple[Message, ...]
     hash: str
-    """Of the file's content."""
+    """Hash of the file's content."""
 
     @property
     def has_opening(self) -> bool:
-        """Whether the last turn is how the assistant's answer begins."""
+        """Whether the last turn is the start of the assistant's answer."""
         return self.turns[-1]["role"] == "assistant"
 
     def fill(self, values: Mapping[str, str]) -> list[Message]:
-        """The chat turns with every {name} of `values` replaced; other braces stay."""
+        """Return the turns with each {name} in `values` replaced. Other braces are unchanged."""
 
         def value(match: re.Match[str]) -> str:
             return values.get(match[1], match[0])
@@ -47,9 +47,9 @@ class Template:
 
 
 def load_template(path: str, names: tuple[str, ...]) -> Template:
-    """Read a template that must use every one of `names`.
+    """Read a template and check that it uses all the placeholders in `names`.
 
-    Raises `ValueError` saying which file is wrong and how.
+    Raises `ValueError`, naming the file, if it is invalid.
     """
     file = resolve("template", path)
     try:
@@ -62,13 +62,16 @@ def load_template(path: str, names: tuple[str, ...]) -> Template:
         for role, content in zip(parts[::2], parts[1::2], strict=True)
     )
     if not any(turn["role"] == "user" for turn in turns):
-        raise ValueError(f"{file}: found no line `=== user ===`, expected one before the text")
+        raise ValueError(f"{file}: the template has no `=== user ===` line")
     if before.strip():
         raise ValueError(
-            f"{file}: found {before.strip().splitlines()[0]!r} before the first turn, expected a line "
+            f"{file}: found {before.strip().splitlines()[0]!r} before the first turn; start with "
             "`=== system ===`, `=== user ===` or `=== assistant ===`"
         )
-    found = {name for turn in turns for name in _NAME.findall(turn["content"])}
-    if absent := sorted(set(names) - found):
-        raise ValueError(f"{file}: found no {{{absent[0]}}}, expected {', '.join(names)}")
+    used = {name for turn in turns for name in _NAME.findall(turn["content"])}
+    if missing := sorted(set(names) - used):
+        raise ValueError(
+            f"{file}: the placeholder {{{missing[0]}}} is missing; the template must use "
+            f"{', '.join(names)}"
+        )
     return Template(name=file.stem, turns=turns, hash=hash_of([text.encode()]))

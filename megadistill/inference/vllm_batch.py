@@ -1,4 +1,4 @@
-"""vLLM's synchronous engine for bulk work: kept full from a stream, whatever finishes comes out."""
+"""vLLM's offline engine, kept full from a stream of requests."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -15,26 +15,27 @@ from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 
 QUEUED = 4
-"""Requests given to the engine beyond those it decodes, in multiples of these: vLLM's scheduler
-always finds one, and a stream of any length takes little memory."""
+"""Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`. The
+scheduler never runs dry, and a stream of any length takes little memory.
+"""
 
 
 class VllmBatch:
-    """One engine in this process."""
+    """A vLLM engine in this process."""
 
     def __init__(self, settings: EngineSettings) -> None:
         self._max_queued = QUEUED * settings.limits.max_num_seqs
         self._stop_ids = eos_token_ids(settings.model)
         arguments = vllm_arguments(settings) | IN_PROCESS
         if not settings.gpu:
-            # OMP_NUM_THREADS may have come too late: whoever imported torch first has set the number.
+            # OMP_NUM_THREADS has no effect if torch was imported before it was set.
             torch.set_num_threads(settings.limits.threads)
         self._engine = LLMEngine.from_engine_args(EngineArgs(str(settings.model), **arguments))
 
     def generate(
         self, requests: Iterable[BatchRequest], sampling: SamplingParams
     ) -> Iterator[BatchResponse]:
-        """Responses as they are finished."""
+        """Yield responses as they finish."""
         for output in self._run((request, self._params(request, sampling)) for request in requests):
             completion = output.outputs[0]
             reason = completion.finish_reason
@@ -46,7 +47,7 @@ class VllmBatch:
             )
 
     def mean_nll(self, sequences: Sequence[tuple[Sequence[int], int]]) -> list[float]:
-        """Mean -log p of the last `n` tokens of each (tokens, n), in nats."""
+        """Compute the mean NLL, in nats, of the last `n` tokens of each (tokens, n)."""
         params = vllm.SamplingParams(
             max_tokens=1,
             prompt_logprobs=0,

@@ -1,1 +1,1 @@
-"""For people: rollouts, progress, tables and pictures."""
+"""Status displays, HTML reports, tables, plots and the statistics behind them."""

@@ -1,4 +1,4 @@
-"""Several runs side by side: curves over each other, and the outcome with its spread over seeds."""
+"""The page that compares runs: overlaid curves, and results with intervals over seeds."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,18 +16,18 @@ from megadistill.report.tradeoff import forgetting_curves, trade_curves, trade_t
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 
-HEADS = ("runs", "held out", "nats per token", "n", "before", "after", "after less before")
+HEADS = ("runs", "held out", "nats per token", "n", "before", "after", "change")
 
 
 def write_comparison(runs: Sequence[RunDir], file: Path) -> Path:
-    """Write the page that compares `runs`; returns `file`."""
+    """Write the page that compares `runs`, and return `file`."""
     names = unique_names(runs)
     rows = [read_metrics(run.metrics_file) for run in runs]
     curves = forgetting_curves(runs)
     values = {
         "names": names,
         "states": [run_state(run)[0] for run in runs],
-        "steps": [found[-1]["step"] if found else 0 for found in rows],
+        "steps": [metrics[-1]["step"] if metrics else 0 for metrics in rows],
         "paths": [str(run.path) for run in runs],
         "outcomes": outcomes(runs),
         "trade": trade_table(curves),
@@ -39,12 +39,12 @@ def write_comparison(runs: Sequence[RunDir], file: Path) -> Path:
 
 
 def outcomes(runs: Sequence[RunDir]) -> pd.DataFrame:
-    """Every held-out quantity of every group of runs that differ in their seeds only."""
+    """Tabulate each held-out metric for each group of runs that differ only in their seeds."""
     rows = []
     for group, members in grouped(runs).items():
         measured = pd.concat([effects(run) for run in members])
         measured["change"] = measured["after"] - measured["before"]
-        for names, same in measured.groupby(["name", "direction"], sort=False):
-            shown = (mean_with_ci(list(same[key])).text for key in ("before", "after", "change"))
-            rows.append((group, *names, str(len(same)), *shown))
+        for names, repeats in measured.groupby(["name", "direction"], sort=False):
+            cells = (mean_with_ci(list(repeats[key])).text for key in ("before", "after", "change"))
+            rows.append((group, *names, str(len(repeats)), *cells))
     return pd.DataFrame(rows, columns=HEADS)

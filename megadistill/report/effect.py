@@ -1,4 +1,4 @@
-"""The effect of a run: held-out quantities before its first step and after its last, and its curves."""
+"""A run's held-out metrics before and after training, as a table and a plot."""
 
 from pathlib import Path
 
@@ -14,47 +14,47 @@ QUANTITIES = {
     "forward_kl": "teacher ‖ student",
     "nll": "reference answers",
 }
-"""Divergences to a teacher, and the negative log-likelihood of reference answers."""
+"""Held-out metric -> its label in tables."""
 PARTS = ("", "_stderr")
 IN_PICTURE = ("heldout", "gap_absolute", "selected_fraction")
-"""Of the curves."""
+"""The curves that `effect_picture` shows."""
 HEADS = ("held out", "nats per token", "before", "after", "change")
 
 
 def effects(run: RunDir) -> pd.DataFrame:
-    """Every held-out quantity, in nats per token, that the first and the last measurement have."""
+    """Tabulate the held-out metrics that the first and the last evaluation both have."""
     rows = measured_rows(read_metrics(run.metrics_file))
     columns = ["name", "direction", "before", "before_error", "after", "after_error"]
-    found = [
+    records = [
         (name, label, *(row[f"{key}{part}"] for row in (rows[0], rows[-1]) for part in PARTS))
         for name in heldout_names(rows)
         for quantity, label in QUANTITIES.items()
         if (key := f"heldout/{name}/{quantity}") in rows[0] and key in rows[-1]
     ]
-    return pd.DataFrame(found, columns=columns)
+    return pd.DataFrame(records, columns=columns)
 
 
 def effect_table(found: pd.DataFrame) -> pd.DataFrame:
-    """Before against after, with standard errors."""
+    """Format the metrics before and after training, with their standard errors."""
     rows = [
         (
-            one.name,
-            one.direction,
-            f"{one.before:.4f} ± {one.before_error:.4f}",
-            f"{one.after:.4f} ± {one.after_error:.4f}",
-            _change(one.before, one.after),
+            row.name,
+            row.direction,
+            f"{row.before:.4f} ± {row.before_error:.4f}",
+            f"{row.after:.4f} ± {row.after_error:.4f}",
+            _change(row.before, row.after),
         )
-        for one in found.itertuples(index=False)
+        for row in found.itertuples(index=False)
     ]
     return pd.DataFrame(rows, columns=HEADS)
 
 
 def effect_picture(run: RunDir, file: Path) -> Path:
-    """Draw held-out curves, training gap, and selection by step; returns `file` (PNG)."""
+    """Plot held-out KL, training gap and selected fraction by step as a PNG, and return `file`."""
     curves = run_curves(read_metrics(run.metrics_file))
     return save_png(file, [curves[name] for name in IN_PICTURE], run.path.name)
 
 
 def _change(before: float, after: float) -> str:
-    """Relative, or absolute where it began at zero."""
+    """Format a relative change, or an absolute one if the metric started at zero."""
     return f"{(after - before) / before:+.0%}" if before > 1e-6 else f"{after - before:+.4f}"

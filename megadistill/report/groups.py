@@ -1,15 +1,15 @@
-"""Runs that are repetitions of one experiment."""
+"""Groups runs that repeat one experiment with different seeds."""
 
 from collections.abc import Sequence
 
 from megadistill.rundir import MAY_CHANGE, RunDir, leaves
 
 MAY_DIFFER = ("name", "runs_dir", "seed", "data.date", *MAY_CHANGE)
-"""Settings in which runs of one group may differ."""
+"""Settings in which the runs of a group may differ."""
 
 
 def grouped(runs: Sequence[RunDir]) -> dict[str, list[RunDir]]:
-    """Names, joined -> runs that compute the same but for their seeds, in the order of the runs."""
+    """Group the runs that differ only in their seeds. Each key joins its members' names."""
     groups: dict[str, list[tuple[str, RunDir]]] = {}
     for name, run in zip(unique_names(runs), runs, strict=True):
         groups.setdefault(_settings(run), []).append((name, run))
@@ -20,7 +20,7 @@ def grouped(runs: Sequence[RunDir]) -> dict[str, list[RunDir]]:
 
 
 def unique_names(runs: Sequence[RunDir]) -> list[str]:
-    """The runs' names, with their parents' where two have the same."""
+    """Return the runs' names, prefixed with the parent directory where they would be ambiguous."""
     names = [run.path.name for run in runs]
     return [
         name if names.count(name) == 1 else f"{run.path.parent.name}/{name}"
@@ -29,6 +29,6 @@ def unique_names(runs: Sequence[RunDir]) -> list[str]:
 
 
 def _settings(run: RunDir) -> str:
-    """What makes two runs repetitions of one experiment."""
+    """Return a key that is equal for repetitions of one experiment."""
     settings = leaves(run.look_at_config().model_dump(mode="json"))
     return str({key: value for key, value in settings.items() if not key.startswith(MAY_DIFFER)})

@@ -1,6 +1,6 @@
-"""The cost of a run: seconds, tokens and GPU-hours of each phase and its teachers.
+"""The cost of each phase of a run, in seconds, tokens and GPU-hours.
 
-Steps that a resumed attempt repeated count once, as the metrics hold them.
+Steps that were repeated after resuming count once, as in the metrics file.
 """
 
 import math
@@ -22,26 +22,34 @@ LEDGER = {
     "MFU": ".0%",
     **dict.fromkeys(("published GB", "published GB per s", "GPU-hours"), ",.2f"),
 }
-"""Column -> how its numbers are shown."""
+"""Column -> its number format."""
+HEADINGS = {
+    "publish s": "weight sync s",
+    "hidden rollout s": "overlapped rollout s",
+    "MFU": "of matmul rate",  # This is `train/mfu`, which is not relative to the hardware's peak.
+    "published GB": "synced GB",
+    "published GB per s": "synced GB per s",
+}
+"""Headings of the columns that are shown under another name."""
 
-Row = Mapping[str, Any]  # one line of metrics
+Row = Mapping[str, Any]  # One line of metrics.jsonl.
 
 
 def cost_ledger(run: RunDir, config: RunConfig) -> pd.DataFrame:
-    """The costs phase by phase, in the order of their first step, and last of the whole run.
+    """Tabulate the cost of each phase, in the order of its first step, followed by the total.
 
-    NaN where nothing is known: of the speed of what did not happen, of GPUs on a CPU, of the seconds
-    of saving within a phase.
+    Unknown values are NaN: the rate of something that did not happen, GPU-hours of a CPU run, and
+    the checkpoint time of a single phase.
     """
     rows = read_metrics(run.metrics_file)
-    taken = spent(rows)
+    per_step = spent(rows)
     phases = pd.Series([str(row.get("branch", "?")) for row in rows], dtype=str)
-    costs = taken.groupby(phases, sort=False).sum()
-    costs.loc["all"] = taken.sum()
+    costs = per_step.groupby(phases, sort=False).sum()
+    costs.loc["all"] = per_step.sum()
     save_s = save_seconds(run, config, rows)
     costs["save s"] = [math.nan] * (len(costs) - 1) + [math.nan if save_s is None else save_s]
     costs["total s"] = costs[[*SECONDS, "save s"]].sum(axis=1)
-    sampling = costs["rollout s"] + costs["hidden rollout s"]  # hidden or waited for
+    sampling = costs["rollout s"] + costs["hidden rollout s"]
     costs["rollout tokens per s"] = costs["rollout tokens"] / sampling
     costs["trained tokens per s"] = costs["trained tokens"] / costs["train s"]
     costs["MFU"] = (costs["multiplying s"] / costs["train s"]).replace(0.0, math.nan)
@@ -51,45 +59,52 @@ def cost_ledger(run: RunDir, config: RunConfig) -> pd.DataFrame:
     return costs.replace(math.inf, math.nan)
 
 
+def heading(column: str) -> str:
+    """Return the heading under which a column of the ledger is shown."""
+    return HEADINGS.get(column, column)
+
+
 def ledger_table(costs: pd.DataFrame) -> pd.DataFrame:
-    """The ledger as people read it."""
+    """Format the ledger for display."""
     numbers = {
-        name: ["-" if math.isnan(value) else format(value, pattern) for value in costs[name]]
+        heading(name): [
+            "-" if math.isnan(value) else format(value, pattern) for value in costs[name]
+        ]
         for name, pattern in LEDGER.items()
     }
     return pd.DataFrame({"phase": costs.index, "teacher": list(costs.teacher), **numbers})
 
 
 def spent(rows: Sequence[Row]) -> pd.DataFrame:
-    """Of each step the seconds by activity and of the rest, and tokens."""
+    """Tabulate each step's seconds by activity, and its tokens."""
     keys = {f"{name} s": f"time/{name}" for name in ACTIVITIES} | {
-        "hidden rollout s": "time/rollout_hidden",  # while the trainer worked
+        "hidden rollout s": "time/rollout_hidden",  # Sampling that overlapped with training.
         "rollout tokens": "rollout/tokens",
         "trained tokens": "train/tokens",
         "published GB": "publish/gb",
         "probe s": "time/probe",
     }
     frame = pd.DataFrame(rows)
-    found = pd.DataFrame({name: frame.get(key) for name, key in keys.items()}, index=frame.index)
-    found = found.astype(float).fillna(0.0)
-    found["evaluate s"] += found.pop("probe s")  # both come after the step's own time
-    found["multiplying s"] = found["train s"] * frame.get("train/mfu", math.nan)
-    found["steps"] = [float(row["step"] > 0) for row in rows]
-    known = found[[f"{name} s" for name in ACTIVITIES if name != "evaluate"]].sum(axis=1)
+    table = pd.DataFrame({name: frame.get(key) for name, key in keys.items()}, index=frame.index)
+    table = table.astype(float).fillna(0.0)
+    table["evaluate s"] += table.pop("probe s")  # Neither is part of `time/step`.
+    table["multiplying s"] = table["train s"] * frame.get("train/mfu", math.nan)
+    table["steps"] = [float(row["step"] > 0) for row in rows]
+    known = table[[f"{name} s" for name in ACTIVITIES if name != "evaluate"]].sum(axis=1)
     step_s = frame.get("time/step", known)
-    found["other s"] = (step_s - known).clip(lower=0).fillna(0.0)
-    return found
+    table["other s"] = (step_s - known).clip(lower=0).fillna(0.0)
+    return table
 
 
 def teachers_of(config: RunConfig, phase: str) -> str:
-    """Names of the teachers that the branches of a phase ask."""
+    """Join the names of the teachers that a phase's branches use."""
     branches = config.algorithm.all_branches()
     named = [branches[name].teacher for name in phase.split("+") if name in branches]
     return ", ".join(dict.fromkeys(named))
 
 
 def allocated_gpus(config: RunConfig) -> int:
-    """GPUs the job asks for; 0 for a CPU run."""
+    """Count the GPUs that the job requests, which is 0 for a CPU run."""
     cluster = config.cluster
     if config.device == "cpu":
         return 0
@@ -100,17 +115,20 @@ def allocated_gpus(config: RunConfig) -> int:
 
 
 def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float | None:
-    """Seconds that training waited for checkpoints: the mean of those that are kept, times how many
-    were written, and what the last one took in the end, when there is no step to take beside it.
+    """Estimate how long training was blocked by checkpoints.
+
+    This is the mean over the checkpoints still on disk times the number written, plus the time to
+    finish the last one, which no step overlaps.
     """
-    seconds, end_s = [], 0.0
+    seconds = []
+    end_s = 0.0
     for directory in run.checkpoints():
         step = step_of(directory)
         if (times := save_times(run, step)) is None:
             continue
-        begun, freed, ended = times
-        seconds += [freed - begun] if freed >= begun else []
-        end_s = max(ended - freed, 0.0) if step == config.steps else end_s
+        started, unblocked, ended = times
+        seconds += [unblocked - started] if unblocked >= started else []
+        end_s = max(ended - unblocked, 0.0) if step == config.steps else end_s
     last = max((row["step"] for row in rows), default=0)
     saves = last // config.checkpoint.every + (
         last == config.steps and last % config.checkpoint.every > 0
@@ -119,14 +137,14 @@ def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float |
 
 
 def save_times(run: RunDir, step: int) -> tuple[float, float, float] | None:
-    """When a checkpoint began, training went on, and all was on disk; None where files of it are gone.
+    """Return when a checkpoint started, unblocked training and finished, or None if it is gone.
 
-    By the files' own times, seconds since the epoch: a step's rollouts are written right before its
-    checkpoint begins, `metadata.json` when training goes on, the marker at the end.
+    The times are file modification times. A step's rollouts are written just before its checkpoint
+    starts, `metadata.json` when training continues, and the completion marker last.
     """
     directory = run.checkpoint(step)
     files = run.rollout_file(step), directory / "metadata.json", directory / WHOLE
     if not all(file.exists() for file in files):
         return None
-    begun, freed, ended = (file.stat().st_mtime for file in files)
-    return begun, freed, ended
+    started, unblocked, ended = (file.stat().st_mtime for file in files)
+    return started, unblocked, ended

@@ -1,4 +1,4 @@
-"""What a run knows of the student that it exports: method, data and figures, for its card."""
+"""Collects a run's method, data and results for the model card of its export."""
 
 from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource
@@ -9,12 +9,13 @@ from megadistill.rundir import RunDir, leaves
 from megadistill.support.json_files import read_json
 
 SETTINGS = {"seed", "precision", "algorithm", "batch", "optimizer"}
-"""Those that decide what is learnt, and name no place of the machine."""
+"""The settings that affect what is learned and contain no local paths."""
 
 
 def origin_of(run: RunDir, config: RunConfig) -> Origin:
-    """The origin of the student as it is after the last step of the run's metrics."""
-    from megadistill.report.effect import effect_table, effects  # noqa: PLC0415 - takes pandas and plots along
+    """Describe the student as of the last step in the run's metrics."""
+    # Imported here because it loads pandas and matplotlib.
+    from megadistill.report.effect import effect_table, effects  # noqa: PLC0415
 
     steps = read_metrics(run.metrics_file)[-1]["step"]
     method = (type(config.algorithm).__doc__ or "").partition("\n")[0]
@@ -31,13 +32,16 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
         datasets=[source.path for source in sources if isinstance(source, DatasetSource)],
         tables={
             "Held out": [tuple(held_out), *held_out.itertuples(index=False)],
-            "Data": [("what", "mark"), *map(_shown, (read_json(run.data_file) or {}).items())],
+            "Data": [
+                ("input", "hash"),
+                *map(_format_entry, (read_json(run.data_file) or {}).items()),
+            ],
             "Settings": [("key", "value"), *settings.items()],
         },
     )
 
 
-def _shown(mark: tuple[str, str]) -> tuple[str, str]:
-    """A mark of the manifest; of a file it has the whole path."""
-    key, separator, path = mark[0].partition(FILE)
-    return f"{key}{separator}{shown(path)}" if separator else key, mark[1]
+def _format_entry(entry: tuple[str, str]) -> tuple[str, str]:
+    """Format an entry of the data manifest without revealing a file's full path."""
+    key, separator, path = entry[0].partition(FILE)
+    return f"{key}{separator}{shown(path)}" if separator else key, entry[1]

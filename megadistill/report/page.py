@@ -1,4 +1,4 @@
-"""`report.html`: all of a run on one page that needs nothing but itself. Everything is escaped."""
+"""Writes `report.html`, a self-contained page about one run. All values are HTML-escaped."""
 
 import time
 from collections.abc import Iterable
@@ -26,14 +26,14 @@ from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 
 TEMPLATES = Path(__file__).parent / "templates"
-MOST_ATTEMPTS = 100
-"""The newest are shown."""
-MOST_DETAIL = 4000
-"""Characters of a culprit's last lines."""
+MAX_ATTEMPTS = 100
+"""Number of most recent attempts to show."""
+MAX_DETAIL = 4000
+"""Number of characters to show from the end of a failed process's log."""
 
 
 def write_page(run: RunDir, file: Path) -> Path:
-    """Write the page of a run in whatever state it is; returns `file`."""
+    """Write the page of a run, whether or not it has finished, and return `file`."""
     config = run.look_at_config()
     rows = read_metrics(run.metrics_file)
     state, why = run_state(run)
@@ -45,7 +45,7 @@ def write_page(run: RunDir, file: Path) -> Path:
         "why": why,
         "step": progress.step,
         "steps": config.steps,
-        "attempts": attempts[-MOST_ATTEMPTS:],
+        "attempts": attempts[-MAX_ATTEMPTS:],
         "num_attempts": len(attempts),
         "written": last_writes(run),
         "last_error": last_error(run),
@@ -64,7 +64,7 @@ def write_page(run: RunDir, file: Path) -> Path:
 
 
 def render(template: str, values: dict[str, Any]) -> str:
-    """Fill a template of this package; every value in it is escaped."""
+    """Render one of this package's templates, escaping every value."""
     environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(TEMPLATES),
         autoescape=True,
@@ -75,22 +75,22 @@ def render(template: str, values: dict[str, Any]) -> str:
     environment.filters["svg"] = svg
     environment.filters["number"] = number
     environment.filters["moment"] = moment
-    environment.filters["tail"] = lambda text: text[-MOST_DETAIL:]
+    environment.filters["tail"] = lambda text: text[-MAX_DETAIL:]
     return environment.get_template(template).render(**values, now=time.time())
 
 
 def shown(panels: Iterable[Curves | Columns]) -> list[Curves | Columns]:
-    """Those that have something to show."""
+    """Drop the panels that have no data."""
     return [panel for panel in panels if panel.legend]
 
 
 def number(value: float | None, pattern: str = ",.1f") -> str:
-    """A number for a table; a dash for one that is not known."""
+    """Format a number for a table, or a dash if it is unknown."""
     return "-" if value is None else format(value, pattern)
 
 
 def moment(seconds: float | None) -> str:
-    """A point in time by this machine's clock, as people write it."""
+    """Format a Unix timestamp in the local time zone."""
     if seconds is None:
         return "-"
     return time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(seconds))

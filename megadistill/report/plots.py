@@ -1,7 +1,7 @@
-"""All pictures, drawn by matplotlib: PNG files, and SVG for a page, with values under the pointer.
+"""All plots, drawn with matplotlib as PNG files or as inline SVG with tooltips.
 
-A panel says what is drawn and draws it into axes. In SVG the colours are variables of the page's style
-sheet, so that they change with its light and dark.
+Each panel class holds the data of one plot and draws it on a pair of axes. In SVG, colors are CSS
+variables of the page, so that they follow its light or dark theme.
 """
 
 import io
@@ -24,10 +24,11 @@ from matplotlib.ticker import MaxNLocator
 COLOURS = (
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#6b7280", "#56b4e9", "#882255"
 )  # fmt: skip
-"""Six of Okabe and Ito's, which the colour-blind tell apart, a grey and a wine red."""
-FAINT, EDGE = "#666677", "#d5d9e0"
+"""Six colors from Okabe and Ito's colorblind-safe palette, a gray and a wine red."""
+FAINT = "#666677"
+EDGE = "#d5d9e0"
 VARIABLES = {FAINT: "faint", EDGE: "edge", **{c: f"c{n}" for n, c in enumerate(COLOURS)}}
-"""Colour -> its name in the page's style sheet."""
+"""Color -> its CSS variable."""
 STYLE = {
     "axes.axisbelow": True,
     "axes.grid": True,
@@ -49,20 +50,22 @@ STYLE = {
     "ytick.color": FAINT,
     "ytick.left": False,
 }
-PNG_HEIGHT, SVG_HEIGHT, PLANE_HEIGHT = 4.2, 2.6, 3.8
+PNG_HEIGHT = 4.2
+SVG_HEIGHT = 2.6
+PLANE_HEIGHT = 3.8
 WIDEST_ROW = 20
-"""Inches of panels side by side."""
-MOST_POINTS = 240
-"""Of a curve: longer ones are thinned, which no picture of this size would show."""
-MOST_DOTS = 60
-"""Longer curves are drawn without dots and without values under the pointer."""
-MOST_COLUMNS = 120
-MOST_INSIDE = 5
-"""Names in a legend; more stand beside the axes."""
+"""Maximum total width of a row of panels, in inches."""
+MAX_POINTS = 240
+"""Longer curves are subsampled, which is invisible at this size."""
+MAX_DOTS = 60
+"""Longer curves are drawn without markers and tooltips."""
+MAX_COLUMNS = 120
+MAX_INSIDE = 5
+"""A legend with more entries is placed next to the axes."""
 HOVER = "hover"
-"""Begins the SVG id of what shows values under the pointer; the texts follow as JSON."""
+"""Prefix of the SVG ID of an element with tooltips. The tooltip texts follow it as JSON."""
 
-Axes = Any  # matplotlib has no types
+Axes = Any  # matplotlib is untyped.
 
 
 class Point(NamedTuple):
@@ -84,7 +87,7 @@ class Series(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Curves:
-    """Curves over axes that include zero; values that are no numbers are left out."""
+    """A line plot whose y-axis includes zero. Non-finite values are skipped."""
 
     title: str
     series: Sequence[Series]
@@ -93,29 +96,32 @@ class Curves:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """(name, colour) of each curve."""
-        return [(name, colour % len(COLOURS)) for name, points, colour in self._finite()]
+        """The name and color of each curve."""
+        return [(name, color % len(COLOURS)) for name, points, color in self._finite()]
 
     def draw(self, axes: Axes) -> None:
         axes.axhline(0, color=FAINT, linewidth=0.8).sticky_edges.y.append(0)
-        for name, points, colour in self._finite():
-            self._draw_curve(axes, name, _thinned(points), COLOURS[colour % len(COLOURS)])
+        for name, points, color in self._finite():
+            self._draw_curve(axes, name, _thinned(points), COLOURS[color % len(COLOURS)])
         if self.x == "step":
             axes.xaxis.set_major_locator(MaxNLocator(integer=True, min_n_ticks=1))
         axes.set_xlabel(self.x)
 
     def _finite(self) -> list[Series]:
-        kept = [s._replace(points=[p for p in s.points if math.isfinite(p.y)]) for s in self.series]
-        return [series for series in kept if series.points]
+        finite = [
+            series._replace(points=[point for point in series.points if math.isfinite(point.y)])
+            for series in self.series
+        ]
+        return [series for series in finite if series.points]
 
-    def _draw_curve(self, axes: Axes, name: str, points: Sequence[Point], colour: str) -> None:
+    def _draw_curve(self, axes: Axes, name: str, points: Sequence[Point], color: str) -> None:
         xs, ys, errors = zip(*points, strict=True)
-        dotted = len(points) <= MOST_DOTS
+        dotted = len(points) <= MAX_DOTS
         drawn = axes.errorbar(
             xs,
             ys,
             errors if any(errors) else None,
-            color=colour,
+            color=color,
             elinewidth=1.2,
             label=name,
             marker="o" if dotted else "",
@@ -131,7 +137,7 @@ class Curves:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Columns:
-    """Stacked columns, each (label, seconds of each activity); neighbours add up where there are many."""
+    """A stacked bar chart of (label, seconds per activity). Many bars are merged with neighbors."""
 
     title: str
     names: Sequence[str]
@@ -140,12 +146,12 @@ class Columns:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """(name, colour) of each activity; empty when there is nothing to draw."""
+        """The name and color of each activity, or nothing if there is no data."""
         drawn = any(sum(values) > 0 for _, values in self.columns)
         return [(name, number) for number, name in enumerate(self.names) if drawn]
 
     def draw(self, axes: Axes) -> None:
-        size = math.ceil(len(self.columns) / MOST_COLUMNS)
+        size = math.ceil(len(self.columns) / MAX_COLUMNS)
         groups = [self.columns[at : at + size] for at in range(0, len(self.columns), size)]
         labels = ["-".join(dict.fromkeys((group[0][0], group[-1][0]))) for group in groups]
         heights = np.array([np.sum([values for _, values in group], axis=0) for group in groups])
@@ -153,8 +159,10 @@ class Columns:
         for number, name in enumerate(self.names):
             (at,) = heights[:, number].nonzero()
             bars = axes.bar(at, heights[at, number], 0.84, bases[at, number], label=name)
-            for bar, place in zip(bars, at, strict=True):
-                _show_on_hover(bar, [f"{labels[place]}: {name} {heights[place, number]:.1f} s"])
+            for bar, position in zip(bars, at, strict=True):
+                _show_on_hover(
+                    bar, [f"{labels[position]}: {name} {heights[position, number]:.1f} s"]
+                )
         every = math.ceil(len(labels) / 12)
         axes.set_xticks(range(0, len(labels), every), labels[::every])
         axes.margins(x=0.01)
@@ -162,7 +170,7 @@ class Columns:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bars:
-    """A group of bars under each head: series -> (value, low, high), or None where there is none."""
+    """A grouped bar chart. Each series has (value, low, high), or None, for each head."""
 
     title: str
     heads: Sequence[str]
@@ -175,8 +183,8 @@ class Bars:
     def draw(self, axes: Axes) -> None:
         width = 0.8 / len(self.series)
         for number, (name, cells) in enumerate(self.series.items()):
-            found = [(at, *cell) for at, cell in enumerate(cells) if cell is not None]
-            at, value, low, high = np.array(found).reshape(-1, 4).T
+            bars = [(at, *cell) for at, cell in enumerate(cells) if cell is not None]
+            at, value, low, high = np.array(bars).reshape(-1, 4).T
             axes.bar(
                 at + (number - (len(self.series) - 1) / 2) * width,
                 value,
@@ -191,7 +199,7 @@ class Bars:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Radar:
-    """A shape for each series, every axis from 0 to its largest value."""
+    """A radar chart in which each axis runs from 0 to its largest value."""
 
     title: str
     heads: Sequence[str]
@@ -215,7 +223,7 @@ class Radar:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Histogram:
-    """Numbers of records by value, of several series over the same bins."""
+    """Overlaid histograms of several series, with shared bins."""
 
     title: str
     series: Mapping[str, Sequence[float]]
@@ -230,7 +238,7 @@ class Histogram:
 
 
 class Mark(NamedTuple):
-    """A system in a plane: (value, low, high) along each axis."""
+    """A point of a scatter plot, with (value, low, high) on each axis."""
 
     name: str
     x: tuple[float, float, float]
@@ -239,7 +247,7 @@ class Mark(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plane:
-    """Numbered marks with their intervals, and a line through some of them."""
+    """A scatter plot of numbered points with intervals, and a line through some of them."""
 
     title: str
     x: str
@@ -250,7 +258,7 @@ class Plane:
 
     @property
     def legend(self) -> list[tuple[str, int]]:
-        """(number and name, colour) of each mark."""
+        """The label and color of each point."""
         names = enumerate(self.marks)
         return [(f"{at + 1} {mark.name}", at % len(COLOURS)) for at, mark in names]
 
@@ -258,15 +266,15 @@ class Plane:
         if self.line:
             axes.plot(*zip(*self.line, strict=True), color=FAINT, linestyle="--", linewidth=1)
         for number, ((x, *x_ends), (y, *y_ends)) in enumerate(m[1:] for m in self.marks):
-            colour = COLOURS[number % len(COLOURS)]
-            axes.plot(x_ends, [y, y], color=colour, linewidth=0.9, alpha=0.6)
-            axes.plot([x, x], y_ends, color=colour, linewidth=0.9, alpha=0.6)
+            color = COLOURS[number % len(COLOURS)]
+            axes.plot(x_ends, [y, y], color=color, linewidth=0.9, alpha=0.6)
+            axes.plot([x, x], y_ends, color=color, linewidth=0.9, alpha=0.6)
             (dot,) = axes.plot(
-                x, y, "o", color=colour, markersize=12, label=self.legend[number][0], zorder=3
+                x, y, "o", color=color, markersize=12, label=self.legend[number][0], zorder=3
             )
             _show_on_hover(dot, [f"{self.marks[number].name}: {x:.4g}, {y:.4g}"])
-            place = {"ha": "center", "va": "center_baseline", "fontsize": 8, "zorder": 4}
-            axes.text(x, y, str(number + 1), color="white", fontweight="bold", **place)
+            style = {"ha": "center", "va": "center_baseline", "fontsize": 8, "zorder": 4}
+            axes.text(x, y, str(number + 1), color="white", fontweight="bold", **style)
         axes.set_xlabel(self.x)
         axes.set_ylabel(self.y)
         axes.grid(visible=True, axis="both")
@@ -274,7 +282,7 @@ class Plane:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heat:
-    """A value for each pair of levels, written into its field; the darker the larger."""
+    """A heat map with the value printed in each cell. Larger values are darker."""
 
     title: str
     x: str
@@ -282,7 +290,7 @@ class Heat:
     columns: Sequence[str]
     rows: Sequence[str]
     values: Sequence[Sequence[float]]
-    """`[rows][columns]`; NaN where there is none."""
+    """The values as `[row][column]`, with NaN for a missing one."""
 
     legend = ()
 
@@ -298,7 +306,9 @@ class Heat:
             is_known = bool(np.isfinite(value))
             dark = is_known and drawn.norm(value) > 0.5
             axes.text(
-                *(column + 0.5, row + 0.5, f"{value:.3f}" if is_known else "–"),  # noqa: RUF001
+                column + 0.5,
+                row + 0.5,
+                f"{value:.3f}" if is_known else "–",  # noqa: RUF001
                 color="white" if dark else "black" if is_known else FAINT,
                 ha="center",
                 va="center",
@@ -311,11 +321,11 @@ class Heat:
 
 
 Panel = Curves | Columns | Bars | Radar | Histogram | Plane | Heat
-"""One pair of axes with what is on it."""
+"""A single plot."""
 
 
 def save_png(file: Path, panels: Sequence[Panel], title: str = "") -> Path:
-    """Draw the panels side by side, or in two rows where they were too small on a page; returns `file`."""
+    """Draw the panels side by side, or in two rows if they are too wide, and return `file`."""
     rows = 1 + (sum(panel.width for panel in panels) > WIDEST_ROW)
     columns = math.ceil(len(panels) / rows)
     widths = [panel.width for panel in panels[:columns]]
@@ -335,7 +345,7 @@ def save_png(file: Path, panels: Sequence[Panel], title: str = "") -> Path:
 
 
 def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
-    """An element for a page: nothing in it refers to anything outside, or can be referred to."""
+    """Render a panel as a self-contained SVG element without IDs that could clash on a page."""
     with matplotlib.rc_context(STYLE):
         height = SVG_HEIGHT if isinstance(panel, Curves | Columns) else PLANE_HEIGHT
         figure = Figure(figsize=(panel.width, height))
@@ -354,36 +364,36 @@ def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
         marks = group.findall(".//use") or group.findall("path")
         for mark, text in zip(marks, json.loads(texts or "[]"), strict=False):
             ElementTree.SubElement(mark, "title").text = text
-    kept = [child for child in root if child.tag == "g"]  # not its metadata, nor its style sheet
+    groups = [child for child in root if child.tag == "g"]  # Drop the metadata and style sheet.
     size = {"viewBox": root.attrib["viewBox"], "role": "img", "aria-label": panel.title}
-    picture = ElementTree.Element("svg", size)
-    picture.extend(kept)
-    text = ElementTree.tostring(picture, encoding="unicode")
-    for colour, name in VARIABLES.items():
-        text = text.replace(colour, f"var(--{name})")
+    image = ElementTree.Element("svg", size)
+    image.extend(groups)
+    text = ElementTree.tostring(image, encoding="unicode")
+    for color, name in VARIABLES.items():
+        text = text.replace(color, f"var(--{name})")
     return Markup(text)
 
 
 def _show_on_hover(artist: Any, texts: Sequence[str]) -> None:
-    """Let each mark of what was drawn show its text under the pointer, in SVG."""
+    """Attach a tooltip to each of an artist's markers in the SVG output."""
     artist.set_gid(HOVER + json.dumps(texts))
 
 
 def _add_legends(figure: Any) -> None:
-    """One below where all axes have the same, else one in each."""
-    found = [axes.get_legend_handles_labels() for axes in figure.axes]
-    handles, labels = found[0]
-    if len(found) > 1 and all(others == labels for _, others in found):
+    """Add one legend below the figure if all axes share it, and one per axes otherwise."""
+    legends = [axes.get_legend_handles_labels() for axes in figure.axes]
+    handles, labels = legends[0]
+    if len(legends) > 1 and all(others == labels for _, others in legends):
         figure.legend(handles, labels, loc="outside lower center", ncols=min(len(labels), 4) or 1)
         return
-    for axes, (_, own) in zip(figure.axes, found, strict=True):
-        if len(own) > MOST_INSIDE:
+    for axes, (_, axes_labels) in zip(figure.axes, legends, strict=True):
+        if len(axes_labels) > MAX_INSIDE:
             axes.legend(loc="center left", bbox_to_anchor=(1, 0.5))
-        elif own:
+        elif axes_labels:
             axes.legend()
 
 
 def _thinned(points: Sequence[Point]) -> list[Point]:
-    """So many that a picture can show them, the first and the last among them."""
-    chosen = np.linspace(0, len(points) - 1, min(len(points), MOST_POINTS)).round()
+    """Subsample a curve evenly, keeping its first and last point."""
+    chosen = np.linspace(0, len(points) - 1, min(len(points), MAX_POINTS)).round()
     return [points[int(index)] for index in chosen]

@@ -1,4 +1,4 @@
-"""A few rollouts of a run, token by token: where the teacher agrees with the student and where not."""
+"""Example rollouts for the report, with each token shaded by its teacher-student gap."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,25 +14,25 @@ from megadistill.metrics import read_metrics
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
 
-MOST_TOKENS = 320
-"""Of a response that are shown."""
-MOST_CHARACTERS = 600
-"""Of a prompt."""
-MOST_GROUPS = 8
+MAX_TOKENS = 320
+"""Number of response tokens to show."""
+MAX_CHARACTERS = 600
+"""Number of prompt characters to show."""
+MAX_GROUPS = 8
 SHADE_BOUNDS = (0.1, 0.5, 1.0, 2.0)
-"""|gap| in nats from which a token is shaded, and shaded more."""
+"""Thresholds of |gap|, in nats, for the four shades."""
 
 Decode = Callable[[Sequence[int]], list[str]]
-"""Token ids to the text of each."""
+"""A function from token IDs to the text of each token."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Token:
-    """A sampled token as it is shown."""
+    """A sampled token, ready for display."""
 
     text: str
     shade: str
-    """CSS class: p1 to p4 where the teacher finds it more probable, n1 to n4 less; empty between."""
+    """CSS class: p1 to p4 for a positive gap, n1 to n4 for a negative one, and empty near zero."""
     numbers: str
 
 
@@ -44,10 +44,10 @@ class Example:
     prompt: str
     tokens: Sequence[Token]
     num_hidden: int
-    """Tokens that are left out."""
+    """Number of tokens beyond those shown."""
     mean_gap: float
     row: Mapping[str, Any]
-    """What else is stored of it (any: a column each)."""
+    """The rollout's stored columns."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,13 +60,13 @@ class Group:
 
 
 def sample_groups(run: RunDir, config: RunConfig) -> list[Group]:
-    """Examples of each branch's first and last step."""
+    """Pick examples from each branch's first and last step."""
     wanted = _steps_to_show(run)
     if not wanted:
         return []
     decode = load_decoder([config.student.path, str(run.export)])
     groups = []
-    for step, branch in wanted[:MOST_GROUPS]:
+    for step, branch in wanted[:MAX_GROUPS]:
         examples = _examples(run.rollout_file(step), branch, decode)
         if examples:
             groups.append(Group(branch=branch, step=step, examples=examples))
@@ -74,38 +74,38 @@ def sample_groups(run: RunDir, config: RunConfig) -> list[Group]:
 
 
 def shade(gap: float) -> str:
-    """The CSS class of a token's gap."""
+    """Return the CSS class for a token's gap."""
     strength = sum(abs(gap) >= bound for bound in SHADE_BOUNDS)
     return f"{'p' if gap > 0 else 'n'}{strength}" if strength else ""
 
 
 def load_decoder(models: Iterable[str]) -> Decode:
-    """By the tokenizer of the first model here that has one; without any, ids are shown as numbers."""
+    """Load the first available tokenizer of `models`. Without one, token IDs are shown instead."""
     from megadistill.data.tokenizer import load_tokenizer  # noqa: PLC0415 - slow to import
 
     for model in models:
         try:
             tokenizer = load_tokenizer(resolve("model", model, download=False))
-        except (OSError, ValueError):  # not here, or weights without a tokenizer
+        except (OSError, ValueError):  # The model is missing, or has no tokenizer.
             continue
         return lambda ids: _texts(tokenizer, ids)
-    return lambda ids: [f"<{number}>" for number in ids]
+    return lambda ids: [f"<{token_id}>" for token_id in ids]
 
 
 def _texts(tokenizer: Any, ids: Sequence[int]) -> list[str]:
-    """The text that each token adds to the one before it, so that leading spaces stay."""
+    """Decode each token together with its predecessor, so that leading spaces are preserved."""
     texts = []
     before: list[int] = []
-    for number in ids:
-        both = str(tokenizer.decode([*before, number], clean_up_tokenization_spaces=False))
+    for token_id in ids:
+        both = str(tokenizer.decode([*before, token_id], clean_up_tokenization_spaces=False))
         alone = tokenizer.decode(before, clean_up_tokenization_spaces=False) if before else ""
         texts.append(both[len(alone) :] or both)
-        before = [number]
+        before = [token_id]
     return texts
 
 
 def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
-    """(step, branch): the first and last of each branch whose rollouts are there."""
+    """List the first and last step of each branch whose rollouts exist, as (step, branch)."""
     steps: dict[str, list[int]] = {}
     for row in read_metrics(run.metrics_file):
         if run.rollout_file(row["step"]).exists():
@@ -113,15 +113,15 @@ def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
                 steps.setdefault(branch, []).append(row["step"])
     return [
         (step, branch)
-        for branch, found in steps.items()
-        for step in dict.fromkeys((found[0], found[-1]))
+        for branch, branch_steps in steps.items()
+        for step in dict.fromkeys((branch_steps[0], branch_steps[-1]))
     ]
 
 
 def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
     try:
         rows = [row for row in pq.read_table(file).to_pylist() if row["branch"] == branch]
-    except (pa.ArrowInvalid, OSError):  # cut short, or gone since
+    except (pa.ArrowInvalid, OSError):  # The file is truncated or was deleted.
         return []
     gaps = [
         np.asarray(row["teacher_logprobs"], dtype=np.float64) - np.asarray(row["student_logprobs"])
@@ -135,15 +135,15 @@ def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
 
 
 def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float]) -> dict[int, list[str]]:
-    """Index of a rollout -> why it is shown."""
+    """Choose the rollouts to show, and map each one's index to the reasons."""
     everything = range(len(rows))
     selected = [index for index in everything if rows[index]["selected"]]
     unselected = [index for index in everything if not rows[index]["selected"]]
     scores = [row["score"] for row in rows]
     chosen: dict[int, list[str]] = {}
     for pick, among, values, why in (
-        (min, everything, means, "worst to the teacher: lowest mean gap"),
-        (max, everything, means, "best to the teacher: highest mean gap"),
+        (min, everything, means, "lowest mean gap"),
+        (max, everything, means, "highest mean gap"),
         (max, selected, scores, "selected with the highest score"),
         (min, unselected, scores, "not selected, lowest score"),
     ):
@@ -153,7 +153,7 @@ def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float]) -> dict[int,
 
 
 def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Example:
-    count = min(len(row["response_ids"]), MOST_TOKENS)
+    count = min(len(row["response_ids"]), MAX_TOKENS)
     texts = decode(row["response_ids"][:count])
     tokens = [
         Token(
@@ -178,6 +178,6 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Examp
 
 
 def _prompt(messages: Sequence[dict[str, str]]) -> str:
-    """What the user said last."""
+    """Return the last message of the prompt, truncated for display."""
     text = str(messages[-1].get("content", "")) if messages else ""
-    return text if len(text) <= MOST_CHARACTERS else f"{text[:MOST_CHARACTERS]} …"
+    return text if len(text) <= MAX_CHARACTERS else f"{text[:MAX_CHARACTERS]} …"

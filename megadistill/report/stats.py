@@ -1,10 +1,10 @@
-"""Intervals, tests and distances: of scores of benchmarks, of runs, and of refined against raw answers.
+"""Confidence intervals, significance tests and distances between distributions.
 
-A system's result is one array of shape [S, I]: S seeds (trainings of the same recipe) and I items,
-each entry the mean of the item's samples. Weights make every aggregate a weighted mean over items:
-all ones for an accuracy, unequal for a mean of category means or for Arena-Hard's repeated entries.
+A system's results are an array of shape [S, I], for S training seeds and I items. Each entry is the
+mean over that item's samples. Every aggregate is a weighted mean over items: the weights are all 1
+for an accuracy, and unequal for a mean of category means or for Arena-Hard's repeated entries.
 
-Shape legend: S seeds, I items, B bootstrap draws, N vectors, D their components.
+Shape legend: S seeds, I items, A arrays, B bootstrap draws, N vectors, D their dimensions.
 """
 
 import math
@@ -20,12 +20,12 @@ from scipy.spatial import distance
 Array = npt.NDArray[np.float64]
 DRAWS = 10_000
 CHUNK = 1 << 22
-"""Most random numbers at once."""
+"""Maximum number of random values to draw at once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Interval:
-    """An estimate with bounds."""
+    """An estimate with its confidence interval."""
 
     value: float
     low: float
@@ -38,7 +38,7 @@ class MeanWithCI:
 
     mean: float
     error: float | None
-    """Half of the confidence interval (Student's t) of the mean; None for a single value."""
+    """Half-width of the mean's confidence interval (Student's t), or None for a single value."""
 
     @property
     def text(self) -> str:
@@ -46,7 +46,7 @@ class MeanWithCI:
 
 
 def mean_with_ci(values: Sequence[float], confidence: float = 0.95) -> MeanWithCI:
-    """Mean, and its interval where there are several values."""
+    """Compute the mean and, given several values, its confidence interval."""
     count = len(values)
     if count == 1:
         return MeanWithCI(mean=values[0], error=None)
@@ -56,19 +56,19 @@ def mean_with_ci(values: Sequence[float], confidence: float = 0.95) -> MeanWithC
 
 
 def wilson(successes: int, trials: int, confidence: float = 0.95) -> Interval:
-    """Wilson's score interval of a proportion."""
-    found = stats.binomtest(successes, trials).proportion_ci(confidence, method="wilson")
-    return Interval(value=successes / trials, low=float(found.low), high=float(found.high))
+    """Compute the Wilson score interval of a proportion."""
+    bounds = stats.binomtest(successes, trials).proportion_ci(confidence, method="wilson")
+    return Interval(value=successes / trials, low=float(bounds.low), high=float(bounds.high))
 
 
 def bootstrap_means(
     arrays: Sequence[Array], weights: Array, *, seed: int, draws: int = DRAWS, stretch: float = 1.0
 ) -> Array:
-    """Weighted means of `draws` resamples of each array [S, I]: the same items for all of them and
-    their seeds, and seeds of its own for each.
+    """Compute the weighted means of `draws` bootstrap resamples of each [S, I] array.
 
-    `weights` are [I], or such a row for each array. What a draw of S seeds spreads too little, by
-    sqrt((S - 1) / S), is made up for; `stretch` widens the seeds' part further.
+    All arrays share the resampled items, but each resamples its own seeds. `weights` has shape [I],
+    or one such row per array. Resampling S seeds underestimates their spread by sqrt((S - 1) / S),
+    which is corrected. `stretch` widens the spread between seeds further.
     """
     weights_AI = np.broadcast_to(weights, (len(arrays), weights.shape[-1]))
     num_items = weights_AI.shape[1]
@@ -82,20 +82,21 @@ def bootstrap_means(
             seeds_BS = random.integers(len(values_SI), size=(count, len(values_SI)))
             sums_SB = np.stack([row[items_BI].sum(1) for row in values_SI * weights_I])
             chosen_B = np.take_along_axis(sums_SB, seeds_BS.T, axis=0).mean(0)
-            all_B, others = sums_SB.mean(0), max(len(values_SI) - 1, 1)
+            all_B = sums_SB.mean(0)
+            others = max(len(values_SI) - 1, 1)
             spread_B = stretch * math.sqrt(len(values_SI) / others) * (chosen_B - all_B)
             means[number, first : first + count] = (all_B + spread_B) / weights_I[items_BI].sum(1)
     return means
 
 
-def _counted(weights: Array, *arrays_SI: Array) -> list[Array]:
-    """The weights and arrays without items of weight 0, which are in no mean.
+def _drop_unweighted(weights: Array, *arrays_SI: Array) -> list[Array]:
+    """Remove the items of weight 0, because a resample of only those would have no mean.
 
-    A resample of nothing but them would have none. Raises `ValueError` when there are no others.
+    Raises `ValueError` if no item is left.
     """
     counted = np.flatnonzero(np.atleast_2d(weights).any(0))
     if not len(counted):
-        raise ValueError(f"found no weight above 0 among those of {weights.shape[-1]} items")
+        raise ValueError(f"all {weights.shape[-1]} items have a weight of 0")
     return [array[..., counted] for array in (weights, *arrays_SI)]
 
 
@@ -107,13 +108,14 @@ def bootstrap(
     confidence: float = 0.95,
     draws: int = DRAWS,
 ) -> Interval:
-    """Percentile interval of the weighted mean; of few seeds at least as wide as Student's t says.
+    """Compute a percentile bootstrap interval of the weighted mean.
 
-    What varies from seed to seed and from item to item at once is counted with both, so that it is up to
-    twice as wide where there is nothing else (Owen 2007, The pigeonhole bootstrap).
+    With few seeds it is at least as wide as Student's t interval. The interaction of seeds and
+    items is counted for both, so the interval can be up to twice too wide if that is the only
+    source of variance (Owen 2007, "The pigeonhole bootstrap").
     """
     weights_I = np.ones(values_SI.shape[1]) if weights_I is None else weights_I
-    weights_I, values_SI = _counted(weights_I, values_SI)
+    weights_I, values_SI = _drop_unweighted(weights_I, values_SI)
     tails = [(1 - confidence) / 2, (1 + confidence) / 2]
     stretch = 1.0
     if len(values_SI) > 1:
@@ -125,28 +127,29 @@ def bootstrap(
 
 
 def is_binary(values_SI: Array) -> bool:
-    """Whether these are single right-or-wrong answers of one model."""
+    """Return whether the values are one model's right-or-wrong answers."""
     return len(values_SI) == 1 and bool(np.isin(values_SI, (0.0, 1.0)).all())
 
 
 def interval(
     values_SI: Array, weights_I: Array, *, seed: int, confidence: float, shares: bool = True
 ) -> Interval:
-    """Wilson's where answers are right or wrong and count the same, else the bootstrap's.
+    """Compute a Wilson interval for equally weighted binary results, or else a bootstrap interval.
 
-    `shares`: whether 0 and 1 mean wrong and right; of a divergence they are numbers like others.
+    `shares` says that the values are proportions. Set it to false for quantities such as
+    divergences, whose values are not limited to [0, 1].
     """
-    weights_I, values_SI = _counted(weights_I, values_SI)
+    weights_I, values_SI = _drop_unweighted(weights_I, values_SI)
     if shares and is_binary(values_SI) and bool((weights_I == weights_I[0]).all()):
         return wilson(int(values_SI.sum()), values_SI.shape[1], confidence)
-    found = bootstrap(values_SI, weights_I, seed=seed, confidence=confidence)
+    estimate = bootstrap(values_SI, weights_I, seed=seed, confidence=confidence)
     if not shares:
-        return found
-    return Interval(value=found.value, low=max(found.low, 0.0), high=min(found.high, 1.0))
+        return estimate
+    return Interval(value=estimate.value, low=max(estimate.low, 0.0), high=min(estimate.high, 1.0))
 
 
 def mcnemar(first_I: Array, second_I: Array) -> float:
-    """Exact two-sided p-value that two models are right equally often, from where they differ."""
+    """Compute the exact two-sided p-value of McNemar's test for equal accuracy."""
     only_first = int(((first_I == 1) & (second_I == 0)).sum())
     only_second = int(((first_I == 0) & (second_I == 1)).sum())
     if only_first + only_second == 0:
@@ -157,69 +160,70 @@ def mcnemar(first_I: Array, second_I: Array) -> float:
 def paired_bootstrap(
     first_SI: Array, second_SI: Array, weights: Array, *, seed: int = 0, draws: int = DRAWS
 ) -> float:
-    """Two-sided p-value of the difference of weighted means, items resampled together.
+    """Compute the two-sided paired bootstrap p-value for a difference of weighted means.
 
-    Twice the smaller share of resampled differences on one side of zero, counting the sample itself; but at
-    least the sign test's smallest for so many items, and Welch's for so many seeds. A few that all lie on one
-    side do so by chance, too, and no resample would say so. `weights` as `bootstrap_means` takes them.
+    It is twice the smaller fraction of resampled differences on one side of zero, counting the
+    sample itself. A few items or seeds can all fall on one side by chance, which no resample
+    reveals, so the result is never below the sign test's minimum for this many items or Welch's
+    p-value over the seeds. `weights` is as for `bootstrap_means`.
     """
-    weights, first_SI, second_SI = _counted(weights, first_SI, second_SI)
+    weights, first_SI, second_SI = _drop_unweighted(weights, first_SI, second_SI)
     random = np.random.default_rng(seed)
     item_seed = int(random.integers(1 << 62))
     if len(first_SI) == len(second_SI) == 1 and weights.ndim == 1:
         (differences,) = bootstrap_means(
             [first_SI - second_SI], weights, seed=item_seed, draws=draws
         )
-    else:  # the same items for both, but each system's own seeds
-        one, other = bootstrap_means([first_SI, second_SI], weights, seed=item_seed, draws=draws)
-        differences = one - other
+    else:  # Both systems share the resampled items, but not the seeds.
+        first, second = bootstrap_means([first_SI, second_SI], weights, seed=item_seed, draws=draws)
+        differences = first - second
     below = (1 + int((differences <= 0).sum())) / (draws + 1)
     above = (1 + int((differences >= 0).sum())) / (draws + 1)
-    least = max(2.0 ** (1 - weights.shape[-1]), _welch(first_SI, second_SI, weights))
-    return float(min(1.0, max(2 * min(below, above), least)))
+    floor = max(2.0 ** (1 - weights.shape[-1]), _welch(first_SI, second_SI, weights))
+    return float(min(1.0, max(2 * min(below, above), floor)))
 
 
 def _welch(first_SI: Array, second_SI: Array, weights: Array) -> float:
-    """p-value of Welch's t-test on the seeds' means; 0 where neither system has several, or none differ.
+    """Compute Welch's t-test on the per-seed means, or return 0 if they do not vary.
 
-    A system with one seed is taken to spread as the other does.
+    A system with one seed is assumed to have the same variance as the other.
     """
-    own = np.broadcast_to(weights, (2, weights.shape[-1]))
-    one, other = (
+    weights_AI = np.broadcast_to(weights, (2, weights.shape[-1]))
+    first, second = (
         np.average(values_SI, axis=1, weights=weights_I)
-        for values_SI, weights_I in zip((first_SI, second_SI), own, strict=True)
+        for values_SI, weights_I in zip((first_SI, second_SI), weights_AI, strict=True)
     )
-    spreads = [means.std(ddof=1) if len(means) > 1 else 0.0 for means in (one, other)]
+    spreads = [means.std(ddof=1) if len(means) > 1 else 0.0 for means in (first, second)]
     if not any(spreads):
         return 0.0
-    sizes = (one.mean(), spreads[0], len(one)), (other.mean(), spreads[1], len(other))
-    has_several = min(len(one), len(other)) > 1
+    sizes = (first.mean(), spreads[0], len(first)), (second.mean(), spreads[1], len(second))
+    has_several = min(len(first), len(second)) > 1
     return float(stats.ttest_ind_from_stats(*sizes[0], *sizes[1], equal_var=not has_several).pvalue)
 
 
 def detectable_difference(first_SI: Array, second_SI: Array) -> float:
-    """The true difference of means that such a paired comparison would find in four of five cases.
+    """Compute the minimum difference of means that a paired comparison detects with 80% power.
 
-    (t(1 - 0.05 / 2) + t(0.8)) standard errors, which are the bootstrap's, with the degrees of freedom of
-    the seeds; of one seed each it knows nothing of how others would differ. NaN for so few items that
-    the test finds none.
+    This is t(0.975) + t(0.8) bootstrap standard errors, with the degrees of freedom of the seeds.
+    With one seed per system, it ignores the variance between seeds. Returns NaN if there are too
+    few items for the test to reach significance.
     """
     if 2.0 ** (1 - first_SI.shape[1]) > 0.05:
         return math.nan
     ones_I = np.ones(first_SI.shape[1])
-    one, other = bootstrap_means([first_SI, second_SI], ones_I, seed=0)
+    first, second = bootstrap_means([first_SI, second_SI], ones_I, seed=0)
     several = [values_SI for values_SI in (first_SI, second_SI) if len(values_SI) > 1]
     parts = [values_SI.mean(1).var(ddof=1) / len(values_SI) for values_SI in several]
-    squares = sum(part**2 / (len(of) - 1) for part, of in zip(parts, several, strict=True))
-    freedom = sum(parts) ** 2 / squares if squares else math.inf  # Welch's
-    return float(stats.t.ppf([0.975, 0.8], freedom).sum() * (one - other).std())
+    squares = sum(part**2 / (len(values) - 1) for part, values in zip(parts, several, strict=True))
+    freedom = sum(parts) ** 2 / squares if squares else math.inf  # Welch-Satterthwaite
+    return float(stats.t.ppf([0.975, 0.8], freedom).sum() * (first - second).std())
 
 
 def compare(first_SI: Array, second_SI: Array, weights: Array, *, seed: int) -> float:
-    """McNemar's p-value where both give right-or-wrong answers, else the paired bootstrap's."""
+    """Compute McNemar's p-value for binary results, or else the paired bootstrap's."""
     if first_SI.shape[1] != second_SI.shape[1]:
-        raise ValueError("found results on different items, expected the same")
-    weights, first_SI, second_SI = _counted(weights, first_SI, second_SI)
+        raise ValueError("the two systems have results for different items")
+    weights, first_SI, second_SI = _drop_unweighted(weights, first_SI, second_SI)
     equal = bool((weights == weights.flat[0]).all())
     if equal and is_binary(first_SI) and is_binary(second_SI):
         return mcnemar(first_SI[0], second_SI[0])
@@ -227,21 +231,21 @@ def compare(first_SI: Array, second_SI: Array, weights: Array, *, seed: int) -> 
 
 
 def holm(p_values: Sequence[float]) -> list[float]:
-    """Adjusted p-values: below alpha exactly where Holm's procedure rejects at alpha.
+    """Adjust p-values by Holm's method.
 
-    NaN, a test that could not be made, stays so and is not counted.
+    A NaN marks a test that could not be run. It stays NaN and does not count as a comparison.
     """
     adjusted = list(p_values)
-    made = [index for index, p in enumerate(p_values) if not math.isnan(p)]
+    tested = [index for index, p in enumerate(p_values) if not math.isnan(p)]
     largest = 0.0
-    for rank, index in enumerate(sorted(made, key=p_values.__getitem__)):
-        largest = max(largest, min(1.0, (len(made) - rank) * p_values[index]))
+    for rank, index in enumerate(sorted(tested, key=p_values.__getitem__)):
+        largest = max(largest, min(1.0, (len(tested) - rank) * p_values[index]))
         adjusted[index] = largest
     return adjusted
 
 
 def compare_paired(old: Sequence[float], new: Sequence[float], seed: int) -> dict[str, float]:
-    """Means, the difference with its bootstrapped 95 % interval, and Wilcoxon's p."""
+    """Return paired means, their difference with a 95% bootstrap interval, and Wilcoxon's p."""
     before, after = np.asarray(old, dtype=np.float64), np.asarray(new, dtype=np.float64)
     difference = after - before
     (means,) = bootstrap_means([difference[None]], np.ones(len(difference)), seed=seed)
@@ -258,17 +262,17 @@ def compare_paired(old: Sequence[float], new: Sequence[float], seed: int) -> dic
 
 
 def compare_distributions(old: Sequence[float], new: Sequence[float]) -> dict[str, float]:
-    """Kolmogorov-Smirnov statistic with its p, and Wasserstein-1."""
-    found = stats.ks_2samp(old, new)
+    """Compute the Kolmogorov-Smirnov statistic, its p-value and the Wasserstein-1 distance."""
+    result = stats.ks_2samp(old, new)
     return {
-        "ks": float(found.statistic),
-        "ks_p": float(found.pvalue),
+        "ks": float(result.statistic),
+        "ks_p": float(result.pvalue),
         "wasserstein": float(stats.wasserstein_distance(old, new)),
     }
 
 
 def agreement(x: Array, y: Array, bar: float) -> dict[str, float | int | None]:
-    """Of two raters over the same things: mean difference, correlation, and kappa at the bar."""
+    """Measure two judges' agreement: mean difference, correlation, and Cohen's kappa at `bar`."""
     above_x, above_y = x >= bar - 1e-9, y >= bar - 1e-9
     same = float((above_x == above_y).mean())
     chance = float(above_x.mean() * above_y.mean() + (1 - above_x.mean()) * (1 - above_y.mean()))
@@ -283,12 +287,12 @@ def agreement(x: Array, y: Array, bar: float) -> dict[str, float | int | None]:
 
 
 def median_distance(vectors_ND: Array) -> float:
-    """Median distance of two different vectors: the bandwidth of the kernel."""
+    """Compute the median pairwise distance, which serves as the kernel bandwidth."""
     return float(np.median(distance.pdist(vectors_ND))) or 1.0
 
 
 def mmd2(first_ND: Array, second_ND: Array, bandwidth: float) -> float:
-    """Unbiased squared maximum mean discrepancy with the kernel exp(-||x-y||^2 / 2 bandwidth^2)."""
+    """Compute the unbiased squared MMD with the kernel exp(-||x - y||^2 / (2 bandwidth^2))."""
 
     def kernel(x: Array, y: Array) -> Array:
         values: Array = np.exp(-distance.cdist(x, y, "sqeuclidean") / (2 * bandwidth**2))

@@ -1,4 +1,4 @@
-"""`megadistill status RUN`: where a run stands, once or until it ends."""
+"""`megadistill status RUN`: shows a run's progress, once or until it ends."""
 
 import time
 from collections import Counter
@@ -38,7 +38,7 @@ COLUMNS = (
     ("train/tokens_per_s", "train tok/s", "{:.0f}"),
     ("time/step", "s/step", "{:.1f}"),
 )
-"""Metric, heading, format; the only branch's metric is found under its name."""
+"""Metric, heading and format. In a single-branch step, the branch's own metric is the fallback."""
 
 OF_BRANCH = (
     ("step", "step", "{:d}"),
@@ -50,28 +50,28 @@ OF_BRANCH = (
     ("{branch}/student_mass", "in top K", "{:.0%}"),
     ("{branch}/top_k_overlap", "overlap", "{:.0%}"),
     ("{branch}/masked_fraction", "masked", "{:.1%}"),
-    ("{branch}/truncated_fraction", "truncated", "{:.1%}"),
-    ("{branch}/capped_fraction", "cut", "{:.0%}"),
+    ("{branch}/truncated_fraction", "clipped", "{:.1%}"),
+    ("{branch}/capped_fraction", "truncated", "{:.0%}"),
     ("{branch}/floored_fraction", "floored", "{:.1%}"),
     ("time/teacher/{teacher}", "teacher s", "{:.1f}"),
-    ("switch/{teacher}/gib", "fetched GiB", "{:.1f}"),
+    ("switch/{teacher}/gib", "loaded GiB", "{:.1f}"),
 )
-"""The same for a branch and its teacher, at the last step that had it."""
+"""The columns of the table of branches, which shows each branch's most recent step."""
 
 LAST_ROWS = 8
-MOST_PHASE = 24
-"""Characters of the names of a step's branches; of longer ones it says how many there are."""
+MAX_PHASE_LENGTH = 24
+"""If a step's branch names are longer than this, only their number is shown."""
 LAST_ATTEMPTS = 3
 
 WAITS_FOR = {
-    "not there yet": "`megadistill train` or `megadistill submit train` to make {run}",
+    "not there yet": "`megadistill train` or `megadistill submit` to create {run}",
     "not started": "its first process",
     "queued": "Slurm",
-    "failed": "another attempt (`megadistill train {run}`, or submit it again)",
-    "stopped": "another attempt (`megadistill train {run}`, or submit it again)",
-    "silent": "a sign of life, see {run}/logs",
+    "failed": "another attempt (run `megadistill train {run}`, or submit it again)",
+    "stopped": "another attempt (run `megadistill train {run}`, or submit it again)",
+    "silent": "a heartbeat; see {run}/logs",
 }
-"""State -> what makes it another."""
+"""State -> what a run in that state is waiting for."""
 STATE_STYLES = {"done": "bold green", "running": "green", "failed": "bold red", "silent": "red"}
 
 
@@ -83,22 +83,22 @@ def show(run: RunDir, console: Console | None = None) -> None:
 def watch(
     run: RunDir, console: Console | None = None, *, interval_s: float, give_up_s: float
 ) -> None:
-    """Show the run until it is done, from before its first process has started.
+    """Show a run's progress until it finishes. The run need not have started yet.
 
-    Raises `ValueError` when its last attempt failed and no job of it waits to make another, or when
-    nothing moved for `give_up_s` seconds outside of the queue.
+    Raises `ValueError` if its last attempt failed and no job is queued to retry, or if it writes
+    nothing for `give_up_s` seconds while it is not queued.
     """
-    begun = time.time()
+    waiting_since = time.time()
     with _screen(run, console or Console()) as update:
         while not run.read_progress().done:
             update()
             state, _ = run_state(run)
-            if state == "queued":  # however long that takes
-                begun = time.time()
+            if state == "queued":  # Time in the queue does not count toward `give_up_s`.
+                waiting_since = time.time()
             if state == "failed" and not queue_state(run):
                 newest = read_attempts(run)[-1]
                 raise ValueError(f"{run.path}: {newest.message}\n{newest.detail}".rstrip())
-            written = max(last_sign(run), *last_writes(run).values(), begun)
+            written = max(last_sign(run), *last_writes(run).values(), waiting_since)
             if time.time() - written > give_up_s:
                 raise ValueError(
                     f"{run.path}: nothing was written for {give_up_s:.0f} s; see its logs/"
@@ -109,7 +109,7 @@ def watch(
 
 @contextmanager
 def _screen(run: RunDir, console: Console) -> Iterator[Callable[[], None]]:
-    """A function that shows what is new: a live view on a terminal, plain lines elsewhere."""
+    """Yield a function that refreshes a live view on a terminal, or prints new lines elsewhere."""
     if console.is_terminal:
         with Live(_view(run), console=console, refresh_per_second=2) as live:
             yield lambda: live.update(_view(run))
@@ -119,7 +119,7 @@ def _screen(run: RunDir, console: Console) -> Iterator[Callable[[], None]]:
 
 @dataclass(slots=True)
 class _PlainLines:
-    """A line for each step, and for what the run waits for."""
+    """Prints a line for each new step, and whenever the run starts waiting for something."""
 
     run: RunDir
     console: Console
@@ -127,7 +127,7 @@ class _PlainLines:
     _state: str = ""
 
     def update(self) -> None:
-        state, line = _standing(self.run)
+        state, line = _state_line(self.run)
         if state != self._state and state in WAITS_FOR:
             self.say(f"{self.run.path.name}: {line.plain}")
         self._state = state
@@ -141,7 +141,7 @@ class _PlainLines:
 
 
 def step_line(run: RunDir, row: dict[str, Any]) -> str:
-    """A step of the metrics in a line, and the time left."""
+    """Format one step's metrics and the ETA as a line."""
     cells = zip(COLUMNS, _cells(row), strict=True)
     named = "  ".join(f"{heading} {cell}" for (_, heading, _), cell in cells if cell)
     return f"{named}  {_eta(run)}"
@@ -155,54 +155,54 @@ def _view(run: RunDir) -> RenderableType:
     return Group(
         Text(f"{run.path.name}: step {done} of {total}  {_eta(run)}".rstrip()),
         _bar(done, total if isinstance(total, int) else 1),
-        *_troubles(run, rows),
+        *_health(run, rows),
         _last_steps(rows),
         *_branches(run, rows),
     )
 
 
 def _bar(done: int, total: int) -> Table:
-    """On a line of its own."""
+    """Build a progress bar that takes a line of its own."""
     line = Table.grid()
     line.add_row(ProgressBar(total=total, completed=done, width=60))
     return line
 
 
-def _standing(run: RunDir) -> tuple[str, Text]:
-    """The run's state, and a line on it that says what it waits for."""
+def _state_line(run: RunDir) -> tuple[str, Text]:
+    """Return the run's state, and a line that describes it and what the run is waiting for."""
     state, why = run_state(run) if run.config_file.exists() else ("not there yet", "")
     line = Text.assemble((state, STATE_STYLES.get(state, "bold")), f"  {why}" if why else "")
     if state in WAITS_FOR:
-        line.append(f"; waits for {WAITS_FOR[state].format(run=run.path)}")
+        line.append(f"; waiting for {WAITS_FOR[state].format(run=run.path)}")
     return state, line
 
 
-def _troubles(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[RenderableType]:
-    """State, attempts, last error, and the nodes with their roles."""
-    state, line = _standing(run)
+def _health(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[RenderableType]:
+    """Render the state, the recent attempts, the last error, and the nodes with their roles."""
+    state, line = _state_line(run)
     attempts = read_attempts(run)
     if attempts:
         ended = Counter(attempt.status for attempt in attempts)
         counted = ", ".join(f"{count} {outcome}" for outcome, count in ended.items())
         line.append(f"  attempts {len(attempts)}: {counted}")
-    found: list[RenderableType] = [line]
+    lines: list[RenderableType] = [line]
     error = last_error(run)
     if error and state != "done":
-        found.append(Text(f"last error: {error}", style="red"))
-    for attempt in [one for one in attempts if one.status != "under way"][-LAST_ATTEMPTS:]:
+        lines.append(Text(f"last error: {error}", style="red"))
+    for attempt in [past for past in attempts if past.status != "under way"][-LAST_ATTEMPTS:]:
         at = "" if attempt.step is None else f" at step {attempt.step}"
-        found.append(Text(f"attempt {attempt.attempt} {attempt.status}{at}: {attempt.message}"))
+        lines.append(Text(f"attempt {attempt.attempt} {attempt.status}{at}: {attempt.message}"))
     if rows and (memory := rows[-1].get("memory/trainer_gib")) is not None:
-        found.append(Text(f"memory of the fullest trainer: {memory:.1f} GiB"))
+        lines.append(Text(f"maximum trainer memory: {memory:.1f} GiB"))
     if evaluations := read_evaluations(run):
-        found.append(Text("; ".join(evaluations)))
+        lines.append(Text("; ".join(evaluations)))
     if state != "done" and (nodes := read_nodes(run)):
-        found.append(_node_table(nodes))
-    return found
+        lines.append(_node_table(nodes))
+    return lines
 
 
 def _node_table(nodes: Sequence[NodeSign]) -> Table:
-    table = Table("node", "host", "roles", "state", "last sign", box=None, pad_edge=False)
+    table = Table("node", "host", "roles", "state", "last heartbeat", box=None, pad_edge=False)
     for sign in nodes:
         age = "" if sign.age_s is None else f"{sign.age_s:.0f} s ago"
         state = Text(sign.state, style=STATE_STYLES.get(sign.state, ""))
@@ -211,7 +211,7 @@ def _node_table(nodes: Sequence[NodeSign]) -> Table:
 
 
 def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
-    """A narrow terminal shows its first columns whole, not a digit of each."""
+    """Tabulate the recent steps. A narrow terminal drops columns instead of truncating numbers."""
     table = Table(box=None, pad_edge=False)
     lines = [_cells(row) for row in rows[-LAST_ROWS:]]
     for number, (_, heading, _) in enumerate(COLUMNS):
@@ -223,7 +223,7 @@ def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
 
 
 def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
-    """A line for each branch, of the last step that had it; only columns with a value."""
+    """Tabulate each branch's most recent step, omitting empty columns."""
     branches = run.look_at_config().algorithm.all_branches() if rows else {}
     last = {name: row for name in branches for row in rows if f"{name}/gap" in row}
     if not last:
@@ -246,20 +246,20 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
 
 
 def _cells(row: dict[str, Any]) -> list[str]:
-    """Formatted values of one step; empty where a step has no such metric, or one of each branch."""
+    """Format one step's values. A cell is empty if its metric is missing or only per branch."""
     branch = str(row.get("branch", ""))
     num_others = branch.count("+")
-    if num_others and len(branch) > MOST_PHASE:
+    if num_others and len(branch) > MAX_PHASE_LENGTH:
         row = {**row, "branch": f"{num_others + 1} branches"}
     return [_cell(row.get(key, row.get(f"{branch}/{key}")), form) for key, _, form in COLUMNS]
 
 
-def _cell(value: Any, pattern: str) -> str:  # numbers and names
+def _cell(value: Any, pattern: str) -> str:
     return "" if value is None else pattern.format(value)
 
 
 def _eta(run: RunDir) -> str:
-    """Time left by the mean of the last steps, or what the run is doing before its first."""
+    """Format the ETA from the mean of the recent steps, or the startup phase before the first."""
     progress = run.read_progress()
     if progress.done:
         return "done"

@@ -1,7 +1,7 @@
-"""Forgetting at equal gain: likelihood of held-out answers against divergence from the start.
+"""Compares forgetting at equal learning: NLL gain on held-out answers against KL to the start.
 
-Runs of different recipes gain at different speeds, so their last steps do not compare. Each is
-therefore also read off where it had first gained as much as every run gained in the end.
+Methods learn at different speeds, so their final steps are not comparable. Each run is therefore
+also evaluated at the point where it first reached the largest gain that all runs reach.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -19,16 +19,23 @@ from megadistill.report.stats import MeanWithCI, mean_with_ci
 from megadistill.rundir import RunDir
 
 Trajectory = list[tuple[float, float]]
-"""(gain, cost) at each measurement, from (0, cost at the start)."""
+"""The (gain, cost) of each evaluation, starting from (0, initial cost)."""
 HEADS = (
-    *("runs", "gained on", "forgotten on", "n", "NLL gain", "KL after"),
-    *("at gain", "KL there", "less the first row's, by seed"),
+    "runs",
+    "gain on",
+    "KL on",
+    "n",
+    "NLL gain",
+    "final KL",
+    "equal gain",
+    "KL at equal gain",
+    "paired difference from first row",
 )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ForgettingCurve:
-    """What a group of runs gained on some answers, and what it forgot on some texts."""
+    """A group's gain on one set of held-out answers and its forgetting on one set of texts."""
 
     group: str
     num_runs: int
@@ -37,31 +44,31 @@ class ForgettingCurve:
     divergence: str
     """Name of the held-out texts."""
     gain: MeanWithCI
-    """Fall of the negative log-likelihood from the first measurement to the last."""
+    """Decrease of the negative log-likelihood from the first evaluation to the last."""
     cost: MeanWithCI
-    """KL(teacher || student) at the last."""
+    """KL(teacher || student) at the last evaluation."""
     level: float | None
-    """The largest gain that every run reached; None if one gained nothing."""
+    """The largest gain that every run reached, or None if some run gained nothing."""
     cost_at_level: MeanWithCI | None
     difference: MeanWithCI | None
-    """Of `cost_at_level` to the first group's, over the seeds that both have."""
+    """Difference of `cost_at_level` from the first group's, paired by seed."""
 
 
 def forgetting_curves(runs: Sequence[RunDir]) -> list[ForgettingCurve]:
-    """Every group's forgetting curve, for each pair of held-out answers and held-out texts."""
+    """Compute each group's trade-off for every pair of held-out answers and held-out texts."""
     groups = grouped(runs)
-    found: list[ForgettingCurve] = []
+    curves: list[ForgettingCurve] = []
     for likelihood, divergence in _pairs(runs):
         paths = {
             name: [(r.look_at_config().seed, path_of(r, likelihood, divergence)) for r in members]
             for name, members in groups.items()
         }
-        every = [path for members in paths.values() for _, path in members]
-        level = min(max(gain for gain, _ in path) for path in every)
+        all_paths = [path for members in paths.values() for _, path in members]
+        level = min(max(gain for gain, _ in path) for path in all_paths)
         first: Mapping[int, float] | None = None
         for name, members in paths.items():
-            at = [(seed, cost_at(path, level)) for seed, path in members if level > 0]
-            found.append(
+            costs = [(seed, cost_at(path, level)) for seed, path in members if level > 0]
+            curves.append(
                 ForgettingCurve(
                     group=name,
                     num_runs=len(members),
@@ -70,41 +77,47 @@ def forgetting_curves(runs: Sequence[RunDir]) -> list[ForgettingCurve]:
                     gain=mean_with_ci([path[-1][0] for _, path in members]),
                     cost=mean_with_ci([path[-1][1] for _, path in members]),
                     level=level if level > 0 else None,
-                    cost_at_level=mean_with_ci([cost for _, cost in at]) if at else None,
-                    difference=_difference(dict(at), first) if first else None,
+                    cost_at_level=mean_with_ci([cost for _, cost in costs]) if costs else None,
+                    difference=_difference(dict(costs), first) if first else None,
                 )
             )
-            first = first or dict(at)
-    return found
+            first = first or dict(costs)
+    return curves
 
 
 def trade_table(curves: Sequence[ForgettingCurve]) -> pd.DataFrame:
-    """The forgetting curves as people read them."""
+    """Format the trade-offs for display."""
     rows = [
         (
-            *(one.group, one.likelihood, one.divergence, str(one.num_runs)),
-            *(one.gain.text, one.cost.text, "-" if one.level is None else f"{one.level:.4f}"),
-            *("-" if ci is None else ci.text for ci in (one.cost_at_level, one.difference)),
+            curve.group,
+            curve.likelihood,
+            curve.divergence,
+            str(curve.num_runs),
+            curve.gain.text,
+            curve.cost.text,
+            "-" if curve.level is None else f"{curve.level:.4f}",
+            "-" if curve.cost_at_level is None else curve.cost_at_level.text,
+            "-" if curve.difference is None else curve.difference.text,
         )
-        for one in curves
+        for curve in curves
     ]
     return pd.DataFrame(rows, columns=HEADS)
 
 
 def trade_curves(runs: Sequence[RunDir]) -> list[Curves]:
-    """Every run's trajectory over gain and cost, coloured by group."""
-    colours = {
+    """Build plots of each run's cost against its gain, colored by group."""
+    colors = {
         run.path: index for index, members in enumerate(grouped(runs).values()) for run in members
     }
     names = list(zip(unique_names(runs), runs, strict=True))
     return [
         Curves(
-            title=f"KL to the {divergence} teacher by gain on {likelihood} answers, nats per token",
+            title=f"KL to the {divergence} teacher vs. gain on {likelihood}, nats per token",
             series=[
                 Series(
                     name,
-                    [Point(*at) for at in path_of(run, likelihood, divergence)],
-                    colours[run.path],
+                    [Point(*point) for point in path_of(run, likelihood, divergence)],
+                    colors[run.path],
                 )
                 for name, run in names
             ],
@@ -115,15 +128,15 @@ def trade_curves(runs: Sequence[RunDir]) -> list[Curves]:
 
 
 def trade_picture(runs: Sequence[RunDir], file: Path) -> Path:
-    """Draw the trajectories of all runs, a panel for each pair; returns `file` (PNG)."""
+    """Plot all runs' trajectories as a PNG, with one panel per pair, and return `file`."""
     panels = trade_curves(runs)
     if not panels:
-        raise ValueError("--picture: the runs have no held-out answers and texts in common")
+        raise ValueError("--plot: the runs have no held-out answers and texts in common")
     return save_png(file, panels)
 
 
 def path_of(run: RunDir, likelihood: str, divergence: str) -> Trajectory:
-    """A run's gain and cost at each of its measurements."""
+    """Return a run's gain and cost at each evaluation."""
     keys = f"heldout/{likelihood}/nll", f"heldout/{divergence}/forward_kl"
     rows = [
         row
@@ -134,15 +147,15 @@ def path_of(run: RunDir, likelihood: str, divergence: str) -> Trajectory:
 
 
 def cost_at(path: Trajectory, level: float) -> float:
-    """The cost where the gain first reaches `level`, linear between measurements."""
+    """Interpolate the cost at the point where the gain first reaches `level`."""
     for (gain, cost), (next_gain, next_cost) in pairwise(path):
         if next_gain >= level:
             return cost + (next_cost - cost) * (level - gain) / (next_gain - gain)
-    raise AssertionError("no run is read beyond its gain")
+    raise AssertionError("the level exceeds the run's largest gain")
 
 
 def pareto_front(points: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
-    """Those that no other beats in one way without losing in the other, where less is better; by the first."""
+    """Return the Pareto-optimal points, where lower is better, sorted by their first coordinate."""
     front: list[tuple[float, float]] = []
     for point in sorted(points):
         if not front or point[1] < front[-1][1]:
@@ -150,18 +163,18 @@ def pareto_front(points: Iterable[tuple[float, float]]) -> list[tuple[float, flo
     return front
 
 
-def _difference(at: Mapping[int, float], first: Mapping[int, float]) -> MeanWithCI | None:
-    shared = [value - first[seed] for seed, value in at.items() if seed in first]
+def _difference(costs: Mapping[int, float], first: Mapping[int, float]) -> MeanWithCI | None:
+    shared = [value - first[seed] for seed, value in costs.items() if seed in first]
     return mean_with_ci(shared) if shared else None
 
 
 def _pairs(runs: Sequence[RunDir]) -> Iterable[tuple[str, str]]:
-    """(answers, texts) that every run has measured."""
+    """List the (answers, texts) pairs of held-out sets that every run measured."""
     rows = [measured_rows(read_metrics(run.metrics_file))[:1] for run in runs]
     keys = set.intersection(*({key for row in first for key in row} for first in rows))
-    found = [key.split("/") for key in sorted(keys) if key.startswith("heldout/")]
+    parts = [key.split("/") for key in sorted(keys) if key.startswith("heldout/")]
     answers, texts = (
-        [name for _, name, quantity in found if quantity == wanted]
+        [name for _, name, quantity in parts if quantity == wanted]
         for wanted in ("nll", "forward_kl")
     )
     return product(answers, texts)

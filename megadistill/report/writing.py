@@ -1,4 +1,4 @@
-"""`megadistill report RUN ...`: what it prints and which files it writes."""
+"""`megadistill report RUN ...`: prints the tables and writes the plot and the HTML page."""
 
 import os
 import sys
@@ -18,41 +18,44 @@ from megadistill.report.tradeoff import forgetting_curves, trade_picture, trade_
 from megadistill.rundir import RunDir
 
 FILE_WIDTH = 160
-"""Columns of a table in a job's log, where no terminal says how many there are."""
+"""Table width in a job's log, where there is no terminal to measure."""
 
 
 def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) -> None:
-    """The table of every run; of one its picture and page, of several the page that compares them,
-    and a picture where one is asked for. Raises `ValueError` for a run without any measurement."""
-    is_known = sys.stdout.isatty() or "COLUMNS" in os.environ
-    console = Console(width=None if is_known else FILE_WIDTH)
+    """Print each run's table, and write one run's plot and page or several runs' comparison.
+
+    A comparison gets a plot only if `picture` is given. Raises `ValueError` for a run without
+    metrics.
+    """
+    has_width = sys.stdout.isatty() or "COLUMNS" in os.environ
+    console = Console(width=None if has_width else FILE_WIDTH)
     first = runs[0]
     for run in runs:
         if not read_metrics(run.metrics_file):
             raise ValueError(
-                f"{run.path}: nothing was measured yet; `megadistill status` says where it stands"
+                f"{run.path}: the run has no metrics yet; check it with `megadistill status`"
             )
         run.report.mkdir(mode=0o700, exist_ok=True)
-        title = f"{run.path.name}: held out, nats per token"
+        title = f"{run.path.name}: held-out metrics, nats per token"
         console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
     if len(runs) > 1:
         curves = forgetting_curves(runs)
         if curves:
-            title = "gain on held-out answers, and KL to the start on held-out texts"
+            title = "NLL gain on held-out answers, and KL to the initial model"
             console.print(terminal_table(trade_table(curves), title, num_texts=3))
         if picture:
             drawn = trade_picture(runs, Path(picture))
-            console.print(f"picture: {drawn}", soft_wrap=True, highlight=False, markup=False)
+            console.print(f"plot: {drawn}", soft_wrap=True, highlight=False, markup=False)
         written = write_comparison(runs, Path(page or first.report / "comparison.html"))
     else:
         drawn = effect_picture(first, Path(picture or first.report / "effect.png"))
-        console.print(f"picture: {drawn}", soft_wrap=True, highlight=False, markup=False)
+        console.print(f"plot: {drawn}", soft_wrap=True, highlight=False, markup=False)
         written = write_page(first, Path(page or first.report / "report.html"))
     console.print(f"page: {written}", soft_wrap=True, highlight=False, markup=False)
 
 
 def terminal_table(frame: pd.DataFrame, title: str, num_texts: int) -> Table:
-    """A table for a terminal; all but the first `num_texts` columns hold numbers."""
+    """Build a terminal table in which all but the first `num_texts` columns are right-aligned."""
     table = Table(title=escape(title))
     for number, head in enumerate(frame.columns):
         table.add_column(head, justify="left" if number < num_texts else "right")

@@ -120,7 +120,7 @@ def test_a_warning_signal_saves_and_requeues_until_max_attempts(job: Job) -> Non
     job.reach(step + 1)
     job.cluster.call("scancel", "--signal=USR1", job.id)
     job.cluster.wait_for_state(job.id, "FAILED")
-    assert "cluster.max_attempts 1 is reached" in job.log
+    assert "cluster.max_attempts (1)" in job.log
     job.check_steps()
 
 
@@ -132,7 +132,7 @@ def test_a_step_that_outlasts_the_warning_is_given_up_and_the_job_requeued(job: 
     job.play("trainer-0", "work 3")
     job.cluster.call("scancel", "--signal=USR1", job.id)
     wait_until(lambda: "is requeued" in job.log, lambda: job.log)
-    assert "have not ended 4 s after being asked to; a longer cluster.signal_seconds" in job.log
+    assert "cluster.signal_seconds" in job.log
     wait_until(lambda: ": done" in job.log, lambda: job.log)
 
 
@@ -173,7 +173,7 @@ def test_the_same_crash_at_the_same_step_ends_the_job_with_its_last_words(job: J
     job.cluster.wait_for_state(job.id, "FAILED")
     assert "engine-0 ended with exit code 3 on node 3 (node4)" in job.log
     assert "NoLuckError" in job.log
-    assert "the same error at step 0 as in attempt 0; the run stops here" in job.log
+    assert "at step 0 as in attempt 0" in job.log
     assert "attempt 2" not in job.log
 
 

@@ -218,16 +218,13 @@ def test_an_answer_that_the_endpoint_holds_back_is_none(serve: Serve) -> None:
 
 def test_refusals_alike_in_a_row_end_the_work_with_the_endpoints_words(serve: Serve) -> None:
     server = serve(lambda *_: (400, "unknown parameter: top_k"))
-    expected = (
-        "models.strong: 8 requests in a row were refused with status 400; the last: unknown "
-        "parameter: top_k. What is finished is kept"
-    )
+    expected = "models.strong: 8 .*400.*unknown parameter: top_k"
     with pytest.raises(ValueError, match=expected):
         ask(server, Usage(), count=20)
     server = serve(lambda number, body: "A fig" if number % 8 == 7 else (400, "too long"))
     found = ask(server, Usage(), count=32, concurrency=1)
     assert found.count("endpoint_refused") == 28
-    with pytest.raises(ValueError, match="3 requests in a row were refused"):
+    with pytest.raises(ValueError, match=r"models.strong: 3 "):
         ask(server, Usage(), count=32, concurrency=1, give_up_alike=3)
 
 
@@ -242,11 +239,11 @@ def test_an_endpoint_that_cannot_be_used_ends_the_work_at_once(serve: Serve, sta
 
 def test_a_dead_endpoint_ends_the_work_with_its_own_words(serve: Serve) -> None:
     server = serve(lambda *_: (503, "down for repair"))
-    expected = "4 requests in a row failed every one of 3 tries; the last: status 503: down for rep"
+    expected = "models.strong: 4 .* 3 .*503: down for repair"
     with pytest.raises(ValueError, match=expected):
         ask(server, Usage(), count=6, give_up_after=4)
     server.stop()
-    expected = "1 requests in a row failed every one of 3 tries; the last: ConnectError"
+    expected = "models.strong: 1 .* 3 .*ConnectError"
     with pytest.raises(ValueError, match=expected):
         ask(server, Usage(), give_up_after=1)
 

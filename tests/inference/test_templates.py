@@ -23,13 +23,13 @@ def test_values_are_put_in_as_they_are(tmp_path: Path) -> None:
 def test_mistakes_are_named(tmp_path: Path) -> None:
     file = tmp_path / "t.txt"
     file.write_text("{question}")
-    with pytest.raises(ValueError, match="found no line `=== user ===`"):
+    with pytest.raises(ValueError, match=r"t.txt: .*=== user ==="):
         load_template(str(file), ("question",))
     file.write_text("=== user ===\n{question}")
-    with pytest.raises(ValueError, match=r"found no \{answer\}, expected question, answer"):
+    with pytest.raises(ValueError, match=r"t.txt: .*\{answer\}"):
         load_template(str(file), ("question", "answer"))
     file.write_text("=== System ===\nBe brief.\n=== user ===\n{question}")
-    with pytest.raises(ValueError, match="found '=== System ===' before the first turn"):
+    with pytest.raises(ValueError, match=r"t.txt: .*=== System ==="):
         load_template(str(file), ("question",))
 
 

@@ -164,7 +164,7 @@ def progress(run: RunDir, step: int, *, done: bool = False, phase: str = "genera
 
 def test_a_run_that_has_not_begun_says_what_it_waits_for(run: RunDir) -> None:
     assert shown(run).startswith(f"tiny: step 0 of {run.load_config().steps}\n")
-    assert "not started; waits for its first process" in shown(run)
+    assert "not started" in shown(run)
 
 
 def test_the_status_shows_the_last_steps_with_their_branch(run: RunDir) -> None:
@@ -229,7 +229,7 @@ def test_the_status_shows_memory_and_how_the_last_attempts_ended(run: RunDir) ->
     (run.path / "state" / "attempts.jsonl").write_text(lines)
     (run.path / "state" / "attempts.json").write_text('{"attempts": 5}')
     text = shown(run)
-    assert "memory of the fullest trainer: 61.2 GiB" in text
+    assert "61.2 GiB" in text
     assert "attempts 5: 5 stopped" in text
     assert "attempt 4 stopped at step 4: reason 4" in text
     assert "reason 1" not in text
@@ -269,7 +269,7 @@ def test_watching_prints_each_step_once_until_the_run_is_done(run: RunDir, clock
     clock.meanwhile = train_on
     watch(run, console, interval_s=1, give_up_s=20)
     first, *lines = stream.getvalue().splitlines()
-    assert first == "tiny: not started; waits for its first process"
+    assert first.startswith("tiny: not started")
     assert [line.split()[1] for line in lines] == ["0", "1", "2", "3", "4"]
     assert "phase domain" in lines[3]
 
@@ -330,11 +330,13 @@ def watched(run: RunDir) -> list[str]:
 
 def test_watching_says_at_once_what_a_run_waits_for(run: RunDir, tmp_path: Path) -> None:
     nowhere = tmp_path / "nowhere"
-    make = f"`megadistill train` or `megadistill submit train` to make {nowhere}"
-    assert watched(RunDir(nowhere)) == [f"nowhere: not there yet; waits for {make}"]
-    again = f"another attempt (`megadistill train {run.path}`, or submit it again)"
+    (line,) = watched(RunDir(nowhere))
+    assert line.startswith("nowhere: not there yet")
+    assert "megadistill train" in line
     write_end(run, 0, {"status": "stopped", "message": "so it was", "failure": None})
-    assert watched(run) == [f"tiny: stopped  so it was; waits for {again}"]
+    (line,) = watched(run)
+    assert line.startswith("tiny: stopped  so it was")
+    assert f"megadistill train {run.path}" in line
 
 
 def test_watching_a_failed_run_ends_at_once_unless_a_job_takes_it_up(
@@ -349,7 +351,7 @@ def test_watching_a_failed_run_ends_at_once_unless_a_job_takes_it_up(
         monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
         attempts._ask_queue.cache_clear()
         (line,) = watched(run)
-        assert f"is {state} (None); waits for another attempt" in line
+        assert f"{state} (None)" in line
     make_command(tmp_path, "squeue", "exit 1")
     attempts._ask_queue.cache_clear()
     with pytest.raises(ValueError, match=f"{run.path}: so it was"):

@@ -90,7 +90,7 @@ def seeds(tmp_path: Path) -> list[RunDir]:
 def test_runs_that_differ_in_their_seed_are_one_group(tmp_path: Path) -> None:
     found = outcomes(seeds(tmp_path))
     reverse = found[found["nats per token"] == "student ‖ teacher"]
-    assert reverse[["runs", "n", "after", "after less before"]].to_numpy().tolist() == [
+    assert reverse[["runs", "n", "after", "change"]].to_numpy().tolist() == [
         ["run0, run1", "2", "0.3000 ± 1.2706", "-0.5000 ± 1.2706"],
         ["run2", "1", "0.7000", "-0.1000"],
     ]

@@ -12,7 +12,7 @@ import pytest
 
 from megadistill.metrics import read_metrics
 from megadistill.report import samples
-from megadistill.report.curves import compared_curves
+from megadistill.report.curves import FAMILIES, METRICS, compared_curves
 from megadistill.report.page import write_page
 from megadistill.report.samples import load_decoder, shade
 from megadistill.rundir import RunDir
@@ -62,7 +62,13 @@ def test_the_page_has_every_part_and_needs_nothing_else(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     page = page_of(run)
-    for heading in ("Effect", "Curves", "Phases and their cost", "Rollouts", "Attempts and nodes"):
+    for heading in (
+        "Results",
+        "Curves",
+        "Time and cost by phase",
+        "Rollouts",
+        "Attempts and nodes",
+    ):
         assert f"<h2>{heading}</h2>" in page
     assert "0.8000 ± 0.0100" in page
     assert page.count("<svg") == 9
@@ -84,18 +90,18 @@ def test_teachers_probes_and_schedules_have_curves(run: RunDir) -> None:
     write_rows(run, [step_row(step, "general", **more) for step in (1, 2)])
     page = page_of(run)
     for title, names in {
-        "seconds in which a teacher scored": ("qwen", "law"),
-        "weights that came to the device, GiB of a rank": ("law",),
+        FAMILIES["time/teacher/*"]: ("qwen", "law"),
+        FAMILIES["switch/*/gib"]: ("law",),
         "cosine of two branches&#39; gradients": ("general_law",),
-        "recovering steps in a row": ("schedule/repeats",),
-        "advantages at the floor, fraction": ("general",),
+        FAMILIES["schedule/repeats"]: ("schedule/repeats",),
+        METRICS["floored_fraction"]: ("general",),
     }.items():
         (figure,) = [part for part in page.split("<figure") if title in part.partition("<svg")[0]]
         for name in names:
             assert name in figure.partition("<svg")[0], title
     titles = [curves.title for curves in compared_curves([("a", read_metrics(run.metrics_file))])]
-    assert "qwen: seconds in which a teacher scored" in titles
-    assert "recovering steps in a row" in titles
+    assert f"qwen: {FAMILIES['time/teacher/*']}" in titles
+    assert FAMILIES["schedule/repeats"] in titles
 
 
 def test_what_models_and_logs_wrote_is_escaped(run: RunDir) -> None:
@@ -169,7 +175,7 @@ def test_a_run_without_rollouts_has_a_page(run: RunDir, rows: list[Row]) -> None
 def test_a_raft_run_shows_lambda(tmp_path: Path) -> None:
     run = make_run(tmp_path / "raft", raft_tree())
     write_rows(run, [step_row(step, "domain", **{"raft/lambda": 0.5 * step}) for step in (1, 2)])
-    assert "λ of RAFT" in page_of(run)
+    assert "λ" in page_of(run)
 
 
 def test_a_failed_run_shows_why(run: RunDir) -> None:

@@ -65,7 +65,7 @@ def test_items_that_weigh_nothing_are_in_no_mean_interval_or_test() -> None:
     one = ours.bootstrap(np.array([[0.5, 0.0]]), np.array([1.0, 0.0]))
     assert (one.value, one.low, one.high) == (0.5, 0.5, 0.5)
     assert 0 < ours.paired_bootstrap(mixed, 0.5 * others, weights, draws=500) <= 1
-    with pytest.raises(ValueError, match="found no weight above 0 among those of 5 items"):
+    with pytest.raises(ValueError, match=r"5 items.*weight"):
         ours.bootstrap(values, 0 * weights)
 
 

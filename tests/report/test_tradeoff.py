@@ -80,7 +80,7 @@ def test_without_gain_there_is_no_equal_gain(tmp_path: Path, runs: list[RunDir])
 
 def test_the_page_and_the_table_show_it(tmp_path: Path, runs: list[RunDir]) -> None:
     page = write_comparison(runs, tmp_path / "page.html").read_text()
-    for text in ("What was gained", "0.7500", "quick0, quick1", "by gain on answers answers"):
+    for text in ("NLL gain", "0.7500", "quick0, quick1", "gain on answers"):
         assert text in page
     shown = io.StringIO()
     table = trade_table(forgetting_curves(runs))
