@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
 from megadistill.config.distillation import BranchConfig
-from megadistill.losses import Loss
+from megadistill.losses import Loss as Loss
 from megadistill.types import (
     Prompt,
     Rollout,

@@ -13,7 +13,7 @@ from megadistill.data.tokenizer import UnreadableTextError, answer_opening, chat
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.protocol import Item, MultiTurn
 from megadistill.inference.chat import (
-    MOST_ALIVE,
+    MAX_COROUTINES,
     ChatError,
     ChatModel,
     Usage,
@@ -218,7 +218,7 @@ def fill(
     draws: Sequence[Draw],
     answer: Callable[[Draw, Usage], Awaitable[Row]],
     models: Sequence[ChatModel],
-    most: int = MOST_ALIVE,
+    most: int = MAX_COROUTINES,
 ) -> None:
     """Answer the remaining draws, `most` at a time. A failed request gives a missing answer."""
     usage = Usage()

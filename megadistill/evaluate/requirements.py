@@ -98,6 +98,7 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
 
 def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
     known = ", ".join(BENCHMARKS)
+    kinds = f"{known}, {custom.CUSTOM}"
     for name, settings in config.benchmarks.items():
         if settings.kind is None and name not in BENCHMARKS:
             yield (
@@ -105,7 +106,7 @@ def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
                 "of your own, set `kind` to one of these."
             )
         elif settings.kind not in (None, custom.CUSTOM, *BENCHMARKS):
-            yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {known}, custom"
+            yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {kinds}"
 
 
 def _recorded_problems(config: EvaluateConfig) -> Iterator[str]:

@@ -49,7 +49,7 @@ def try_first_item(benchmark: Benchmark, path: Path) -> None:
 def code_hash(custom: CustomBenchmark) -> str:
     """Hash the files that define the benchmark, so that editing them invalidates stored scores."""
     benchmark = _build(custom)
-    functions = [benchmark.rows, benchmark.score, benchmark.run, benchmark.multi_turn]
+    functions: list[object] = [benchmark.rows, benchmark.score, benchmark.run, benchmark.multi_turn]
     if (judged := benchmark.judged) is not None:
         functions += [judged.requests, judged.parse, judged.score_replies]
     modules = [sys.modules[custom.import_path.partition(":")[0]]]
