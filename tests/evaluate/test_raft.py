@@ -114,12 +114,12 @@ def test_judges_that_cannot_vote_are_refused(
     several = {"judge": ["judge-0", "judge-1", "judge-2"]}
     with pytest.raises(ValueError, match="Arena-Hard v2 HP takes one"):
         world.run(benchmarks={"arena_hard_hp": several})
-    with pytest.raises(ConfigError, match="expected an odd number, each once"):
+    with pytest.raises(ConfigError, match=r"d_acc\.judge: .*odd number"):
         parse(
             EvaluateConfig,
             {**world.tree, "benchmarks": {"d_acc": {"judge": ["judge-0", "judge-1"]}}},
         )
-    with pytest.raises(ConfigError, match="found 'nobody', expected one of"):
+    with pytest.raises(ConfigError, match=r"judge: .*'nobody'"):
         parse(EvaluateConfig, {**world.tree, "benchmarks": {"d_acc": {"judge": "nobody"}}})
 
 
