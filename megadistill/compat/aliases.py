@@ -224,6 +224,7 @@ NAMES: dict[str, dict[str, str]] = {
     "convert.peft_files": {"BELOW": "BASE_LAYER"},
     "head.divergence": _wrapped("forward_kl", "jsd", "reverse_kl"),
     "head.score": _wrapped("mass"),
+    "head.triton_rows": {"MOST_COLUMNS": "MAX_COLUMNS"},
     "inference.chat": {"MOST_ALIVE": "MAX_COROUTINES", "MOST_WORDS": "MAX_QUOTED"},
     "launch.fanout": {**OLD_EXPORTS["launch.fanout"], **_wrapped("ShardsTask", "run_task")},
     "launch.gang": {

@@ -130,6 +130,7 @@ def fingerprint(path: Path) -> str:
 
 
 def _old_shards(stage: Path) -> list[_OldShard]:
+    _model_hash.cache_clear()  # Hash a model once per search, since its files can change.
     shards = []
     for file in sorted(stage.glob("shards/*/shard.json")):
         call = json.loads(file.read_text())

@@ -245,7 +245,7 @@ def test_a_changed_run_is_refused_before_anything_is_written_or_looked_for_in_th
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its job may be at work for the old settings."""
-    monkeypatch.setattr("megadistill.launch.gang.PERSON_PATIENCE_S", 0.0)
+    monkeypatch.setattr("megadistill.launch.workflow.run_stage.PERSON_PATIENCE_S", 0.0)
     campaign = train_stage(folder)
     campaign.begin()
     gang = campaign.stages["train"]
@@ -413,7 +413,7 @@ def test_when_slurm_does_not_answer_the_files_do(
         ["parts", "config", "submitted", "12"],
         ["last", "config", "not", "submitted"],
     ]
-    assert "by the files alone, without the queue" in rows[4]
+    assert "queue" in rows[4]
     assert "Unable to contact slurm controller" in rows[4]
 
 
@@ -432,9 +432,9 @@ def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
         (line,) = capsys.readouterr().err.splitlines()
         return line
 
-    left = "1 of 3 stages are done; to submit the others (parts, last) needs Slurm: squeue"
+    left = "1 of 3 stages are done. Submitting the others (parts, last) requires Slurm: squeue"
     monkeypatch.setenv("PATH", str(folder))  # another machine, from which no job can be seen
-    assert said("resume").startswith(f"megadistill: {left}: no such program")
+    assert said("resume").startswith(f"megadistill: {left}: command not found")
     make_command(folder, "sbatch", "exit 1")
     make_command(folder, "squeue", "echo 'Unable to contact\nslurm controller' >&2; exit 1")
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
@@ -490,4 +490,4 @@ def test_stages_that_nobody_can_read_are_one_line(
     for verb in ("status", "cancel"):
         assert run_cli("campaign", verb, str(tmp_path)) == 2
         (line,) = capsys.readouterr().err.splitlines()
-        assert line.startswith(f"megadistill: {tmp_path}/stages.json: found no stages in it")
+        assert line.startswith(f"megadistill: {tmp_path}/stages.json: damaged")

@@ -209,7 +209,8 @@ def test_in_a_shard_that_goes_on_failures_stand(
 
 def test_jobs_noted_by_an_older_version_are_not_taken_for_arrays(tmp_path: Path) -> None:
     (tmp_path / "jobs.json").write_text('{"jobs": ["12"]}')
-    assert read_jobs(tmp_path) == {}
+    (tmp_path / "shards" / "current").mkdir(parents=True)
+    assert read_jobs(tmp_path) == {"12": []}
 
 
 @pytest.mark.parametrize("is_new", [True, False])

@@ -232,7 +232,7 @@ def test_two_processes_do_not_work_on_one_shard(
     folder.create(shard)
     with ExitStack() as stack:
         lock_shard(stack, folder)
-        with pytest.raises(ValueError, match="found another process at work on this shard"):
+        with pytest.raises(ValueError, match=r"shards/\w+: another process"):
             run(tmp_path, [shard])
     run(tmp_path, [shard]).check()
 

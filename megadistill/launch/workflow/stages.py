@@ -378,13 +378,14 @@ def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[Shar
 def read_jobs(root: Path) -> dict[str, list[str]]:
     """Return job ID -> shard keys for the jobs submitted from `root`, oldest first.
 
-    A job with unknown shards is assumed to run all of them. That applies to the jobs of version
-    0.1, and to those that were never recorded because of a kill or a full disk.
+    A job that was never recorded, because of a kill or a full disk, is assumed to run all shards.
     """
     values = read_json(root / JOBS) or {}
-    jobs: dict[str, list[str]] = values.get("shards", {})
+    # Version 0.1 only listed the IDs. Its jobs run none of the current shards, whose keys differ.
+    jobs: dict[str, list[str]] = {job: [] for job in values.get("jobs", ())}
+    jobs |= values.get("shards", {})
     files = (root / "jobs").glob("*/*_submitted.pkl")
-    submitted = {file.name.partition("_")[0] for file in files}.union(values.get("jobs", ()))
+    submitted = {file.name.partition("_")[0] for file in files}
     if unrecorded := submitted - jobs.keys():
         keys = [path.name for path in root.glob("shards/*")]
         jobs |= dict.fromkeys(sorted(unrecorded, key=int), keys)

@@ -1,0 +1,55 @@
+import os
+import tarfile
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from megadistill.launch.workflow.run_stage import Gang
+from megadistill.launch.workflow.shards import Worker, run_shard
+from tests.compat.support import FIXTURES, RELEASES
+
+
+@pytest.fixture(params=RELEASES)
+def version(request):
+    return request.param
+
+
+@pytest.fixture
+def work(version, tmp_path, monkeypatch):
+    """The working directory, holding everything that the release wrote."""
+    with tarfile.open(FIXTURES / f"{version}-directories.tar.xz") as archive:
+        for member in archive:
+            file = tmp_path / member.name
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(archive.extractfile(member).read())
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.fixture
+def started(monkeypatch):
+    """Runs shards in this process and lists their stages. Loading a model or training fails."""
+    stages = []
+
+    def run_in_process(_, folders):
+        for folder in folders:
+            stages.append(Path(folder.path).parents[1].name)
+            with mock.patch.dict(os.environ), mock.patch("sys.argv"):
+                run_shard(folder.path)
+
+    def fail(*_, **__):
+        pytest.fail("finished work is being done again")
+
+    monkeypatch.setattr(Worker, "work", run_in_process)
+    monkeypatch.setattr(Gang, "run_here", fail)
+    for name in (
+        "evaluate.generating.start_batch_engine",
+        "evaluate.heldout_metrics.start_batch_engine",
+        "evaluate.heldout_metrics.load_tokenizer",
+        "refine.diagnosing.start_batch_engine",
+        "refine.rewriting.start_batch_engine",
+        "refine.similarity.SentenceEncoder",
+    ):
+        monkeypatch.setattr(f"megadistill.{name}", fail)
+    return stages

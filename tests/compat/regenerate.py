@@ -1,0 +1,270 @@
+"""Regenerate the snapshots and stored directories in `releases/` by running the releases' own code.
+
+    python -m tests.compat.regenerate [VERSION ...]
+
+This needs the git history, vLLM and Megatron-Core, and takes several minutes per release. To cover
+a new release, add it to `support.RELEASES` and run this script for it.
+"""
+
+import io
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import yaml
+
+from tests.compat.support import FIXTURES, HERE, RELEASES, ScriptedEndpoint
+
+REPOSITORY = Path(__file__).parents[2]
+WORDS = [f"word{index}" for index in range(24)]
+DROPPED = ("*.log", "*.png", "*.html", "*.svg", "*.pdf", "token", "lock", "running", "weights/*")
+"""Files that no command reads back, or that are recreated on demand."""
+
+
+LIVEBENCH = """mkdir -p data/math
+echo '{"question_id": "a", "category": "math", "task": "sums", "score": 0.5, "model": "remote"}' \\
+    > data/math/ground_truth_judgment.jsonl
+"""
+"""A stand-in for LiveBench's command. It is run with sh, whose path is the same everywhere."""
+
+
+def write_models(work):
+    """Write two tiny Llama models with one tokenizer, and a tiny sentence encoder."""
+    import torch
+    from transformers import BertConfig, BertModel, LlamaConfig, LlamaForCausalLM
+
+    from tests.tiny import make_tokenizer
+
+    tokenizer = make_tokenizer([" ".join(WORDS)])
+    torch.manual_seed(0)
+    config = LlamaConfig(
+        vocab_size=len(tokenizer),
+        hidden_size=16,
+        intermediate_size=16,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        head_dim=32,  # the smallest that vLLM runs on a CPU
+        max_position_embeddings=512,
+        tie_word_embeddings=True,
+        initializer_range=0.1,
+        eos_token_id=tokenizer.eos_token_id,
+        bos_token_id=None,
+    )
+    for name in ("general", "domain"):
+        LlamaForCausalLM(config).save_pretrained(work / "models" / name)
+        tokenizer.save_pretrained(work / "models" / name)
+    encoder = BertConfig(
+        vocab_size=len(tokenizer),
+        hidden_size=8,
+        intermediate_size=8,
+        num_hidden_layers=1,
+        num_attention_heads=1,
+        max_position_embeddings=128,
+    )
+    BertModel(encoder).save_pretrained(work / "models" / "encoder")
+    tokenizer.pad_token = "<unk>"
+    tokenizer.save_pretrained(work / "models" / "encoder")
+
+
+def write_data(work):
+    """Write question-answer pairs and multiple-choice questions made of the tokenizer's words."""
+
+    def text(start, length):
+        return " ".join(WORDS[(start + 5 * place) % len(WORDS)] for place in range(length))
+
+    pairs = [{"id": f"q{n}", "question": text(n, 4), "answer": text(3 * n, 5)} for n in range(20)]
+    options = dict(zip("ABCD", WORDS, strict=False))
+    files = {
+        "pairs": pairs,
+        "prompts": [{"id": p["id"], "prompt": p["question"], "answer": p["answer"]} for p in pairs],
+        "choices": [
+            p | {"options": options, "answer_idx": "AB"[n % 2]} for n, p in enumerate(pairs)
+        ],
+    }
+    for name, rows in files.items():
+        (work / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (work / "LiveBench" / "livebench").mkdir(parents=True, exist_ok=True)
+    (work / "LiveBench" / "livebench" / "run_livebench.py").write_text(LIVEBENCH)
+
+
+def write_configs(work, url):
+    """Write configs that every release reads."""
+    general, domain = f"{HERE}/models/general", f"{HERE}/models/domain"
+    common = {"runs_dir": f"{HERE}/runs", "device": "cpu"}
+    pool = {"sources": [{"kind": "file", "path": f"{HERE}/prompts.jsonl", "answer": "answer"}]}
+    data = {"max_prompt_tokens": 32, "heldout_fraction": 0.2, "pools": {"words": pool}}
+    endpoint = {"kind": "endpoint", "base_url": url, "model": "scripted"}
+    run = common | {
+        "steps": 4,
+        "precision": "fp32",
+        "student": {"path": domain},
+        "data": data,
+        "batch": {"size": 4, "micro_batch_tokens": 64},
+        "optimizer": {"lr": 0.01},
+        "checkpoint": {"every": 2, "keep": 2},
+        "log": {"wandb": "off"},
+    }
+    heldout = {"pool": "words", "teacher": "general", "prompts": 2, "max_tokens": 6}
+    served = {"kind": "serve", "max_model_len": 128, "precision": "fp32"}
+    configs = {
+        "sft": run | {"algorithm": {"kind": "sft", "pool": "words"}},
+        "camopd": run
+        | {
+            "teachers": {"general": {"path": general}, "domain": {"path": domain}},
+            "algorithm": {
+                "kind": "camopd",
+                "schedule": {"general": 2, "domain": 1},
+                "general": {"pool": "words", "teacher": "general", "scale": 2.0},
+                "domain": {"pool": "words", "teacher": "domain"},
+            },
+            "rollout": {"max_tokens": 8, "max_num_seqs": 8},
+            "evaluate": {"every": 2, "heldout": {"general": heldout}},
+        },
+        "refine": common
+        | {
+            "input": {"path": f"{HERE}/pairs.jsonl", "limit": 6},
+            "rewrite": {"model": general, "max_tokens": 64, "max_prompt_tokens": 256},
+            "filter": {"encoder": f"{HERE}/models/encoder", "tau": 0.1},
+            "models": {"strong": endpoint},
+            "fusion": {"model": "strong", "judges": ["strong"]},
+            "diagnose": {"sample": 4, "base_max_tokens": 8, "examples": 1},
+            "shards": {"block": 2},
+        },
+        "eval": common
+        | {
+            "systems": {"local": served | {"path": domain}, "remote": endpoint},
+            "models": {"judge": endpoint, "general": served | {"path": general}},
+            "benchmarks": {
+                "d_acc": {"path": f"{HERE}/pairs.jsonl", "limit": 4, "judge": "judge"}
+                | {"max_tokens": 8},
+                "medqa": {"path": f"{HERE}/choices.jsonl", "limit": 4, "max_tokens": 8},
+            },
+            "signals": {"kl": {"kind": "forward_kl", **heldout}},
+            "data": data,
+            "shards": {"block": 2, "concurrency": 1},
+        },
+        "livebench": common
+        | {
+            "systems": {"remote": endpoint},
+            "benchmarks": {},
+            "external": {"livebench": {"checkout": f"{HERE}/LiveBench", "python": "/bin/sh"}},
+            "sandbox": "none",
+        },
+        "prepare": {
+            "output_dir": f"{HERE}/prepared",
+            "recipe": {
+                "kind": "mixture",
+                "prompts": "question",
+                "parts": {
+                    "words": {
+                        "count": 4,
+                        "source": {"files": [f"{HERE}/choices.jsonl"], "licence": "none"},
+                        "row": {"format": "choices", "id": "id", "answer": "answer_idx"},
+                    }
+                },
+            },
+        },
+        "campaign": {
+            "runs_dir": f"{HERE}/runs",
+            "stages": {
+                "data": {"verb": "prepare", "config": "prepare.yaml", "inputs": ["choices.jsonl"]},
+                "train": {"verb": "train", "config": "sft.yaml", "needs": ["data"]},
+                "more": {
+                    "verb": "prepare",
+                    "config": "prepare.yaml",
+                    "args": ["name=more"],
+                    "needs": ["train"],
+                },
+            },
+        },
+        "study": {
+            "runs_dir": f"{HERE}/runs",
+            "methods": {"sft": ["sft.yaml"]},
+            "args": ["steps=2", "evaluate={every: 2, answers: {words: {pool: words, prompts: 2}}}"],
+            "seeds": [0],
+            "trade": ["words/nll", "words/nll"],
+        },
+    }
+    for name, tree in configs.items():
+        (work / f"{name}.yaml").write_text(yaml.safe_dump({"name": name} | tree, sort_keys=False))
+
+
+def run_release(source, work, *arguments):
+    """Run Python in `work` with the release in `source` first on the path."""
+    environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
+    subprocess.run([sys.executable, *arguments], cwd=work, env=environment, check=True)
+
+
+def write_directories(version, source, work):
+    """Have the release write one directory of each kind."""
+    commands = [
+        ["campaign", "campaign.yaml", "--local"],
+        ["train", "camopd.yaml"],
+        ["refine", "refine.yaml"],
+        ["eval", "eval.yaml"],
+        ["eval", "livebench.yaml"],
+    ]
+    if version != "0.1":
+        commands.append(["study", "study.yaml", "--local"])
+    write_models(work)
+    write_data(work)
+    with ScriptedEndpoint() as endpoint:
+        write_configs(work, endpoint.url)
+        for words in commands:
+            run_release(source, work, "-m", "megadistill", *words)
+
+
+def pack(work, archive):
+    """Archive `work` without anything that identifies this machine."""
+    replacements = {str(work): HERE, f'"{socket.gethostname()}"': '"node"'}
+    with tarfile.open(archive, "w:xz") as tar:
+        for file in sorted(work.rglob("*")):
+            if not file.is_file() or any(file.match(pattern) for pattern in DROPPED):
+                continue
+            content = file.read_bytes()
+            if (
+                file.suffix in (".json", ".jsonl", ".yaml", ".md")
+                and "checkpoints" not in file.parts
+            ):
+                for old, new in replacements.items():
+                    content = content.replace(old.encode(), new.encode())
+            for private in (work.parent, REPOSITORY, Path(sys.prefix), f"{Path.home()}/"):
+                assert str(private).encode() not in content, f"{file} mentions {private}"
+            member = tarfile.TarInfo(str(file.relative_to(work)))
+            member.size = len(content)
+            tar.addfile(member, io.BytesIO(content))
+
+
+def write_interface(version, source, work):
+    """Record the release's interface, known results and shipped configs."""
+    scripts = Path(__file__).parent
+    outputs = (FIXTURES / f"{version}-interface.json", work / "resolved_configs.json")
+    run_release(source, source, scripts / "interface.py", *outputs)
+    if version == "0.1":
+        run_release(source, source, scripts / "known_values.py", FIXTURES / "0.1-known_values.json")
+    ignored = shutil.ignore_patterns("*.json", "*.md")
+    shutil.copytree(source / "configs", work / "configs", ignore=ignored)
+
+
+def regenerate(version, scratch):
+    source, work = scratch / "source", scratch / "work"
+    work.mkdir()
+    command = ["git", "archive", RELEASES[version], "megadistill", "configs", "slurm"]
+    archive = subprocess.run(command, cwd=REPOSITORY, check=True, capture_output=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        tar.extractall(source)
+    write_interface(version, source, work)
+    write_directories(version, source, work)
+    pack(work, FIXTURES / f"{version}-directories.tar.xz")
+
+
+if __name__ == "__main__":
+    for release in sys.argv[1:] or RELEASES:
+        with tempfile.TemporaryDirectory() as directory:
+            regenerate(release, Path(directory).resolve())

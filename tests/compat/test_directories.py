@@ -1,0 +1,245 @@
+"""The configs and directories of every release open, and resume without redoing finished work."""
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from megadistill.config import KINDS, RunConfig, kind_of, load, read_tree
+from megadistill.launch.workflow.staged_work import read_states
+from megadistill.metrics import read_metrics
+from megadistill.refine.blocks import read_rows_of
+from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
+from tests.compat.support import HERE, ScriptedEndpoint, contents, run_cli
+
+only_0_1 = pytest.mark.parametrize("version", ["0.1"])
+
+
+@pytest.fixture
+def endpoint():
+    with ScriptedEndpoint() as server:
+        yield server
+
+
+def refine(endpoint, overrides=""):
+    return run_cli(f"refine refine.yaml models.strong.base_url={endpoint.url} {overrides}")
+
+
+def evaluate(endpoint, overrides=""):
+    urls = f"systems.remote.base_url={endpoint.url} models.judge.base_url={endpoint.url}"
+    return run_cli(f"eval eval.yaml {urls} {overrides}")
+
+
+def results(work):
+    """Return file -> the answers and scores in it, for every result of the evaluation."""
+    columns = ("item", "sample", "messages", "written", "value", "replies")
+    files = sorted(work.glob("runs/eval/results/*/*.parquet"))
+    return {file: [[row[name] for name in columns] for row in read_rows_of(file)] for file in files}
+
+
+def test_every_shipped_config_loads(work):
+    files = sorted(Path("configs").rglob("[!_]*.yaml"))
+    assert len(files) > 30
+    for file in files:
+        load(KINDS[kind_of(file)], file)
+
+
+def test_a_run_of_a_shipped_config_can_be_resumed_with_that_config(work):
+    """This fails when a default changes, because the run stored the old default."""
+    stored = json.loads(Path("resolved_configs.json").read_text())
+    assert len(stored) > 10
+    for file, text in stored.items():
+        Path("stored.yaml").write_text(text)
+        changes = changed_settings(load(RunConfig, "stored.yaml"), load(RunConfig, file))
+        assert {key: c for key, c in changes.items() if not key.startswith(MAY_CHANGE)} == {}, file
+
+
+def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
+    run = RunDir(work / "runs" / "camopd")
+    before = contents(run.path)
+    assert run.has_done(load(RunConfig, "camopd.yaml"))
+    assert [step for step, _ in run.whole_checkpoints()] == [2, 4]
+    assert damaged_files(run.checkpoint(4)) == []
+    assert run_cli("status runs/camopd") == 0
+    assert "4 of 4" in capsys.readouterr().out
+    assert run_cli("train camopd.yaml") == 0
+    assert contents(run.path) == before
+    assert run_cli("report runs/camopd") == 0
+    final_kl = read_metrics(run.metrics_file)[-1]["heldout/general/forward_kl"]
+    assert f"{final_kl:.4f}" in capsys.readouterr().out
+
+
+@pytest.mark.integration
+@pytest.mark.megatron
+@pytest.mark.parametrize(
+    ("version", "name"),
+    [pytest.param("0.1", "camopd", marks=pytest.mark.vllm), ("0.2", "sft")],
+)
+def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
+    run = RunDir(work / "runs" / name)
+
+    def losses():
+        rows = read_metrics(run.metrics_file)
+        return [value for row in rows if row["step"] for value in (row["loss"], row["grad_norm"])]
+
+    expected = losses()
+    first_rows = [row for row in read_metrics(run.metrics_file) if row["step"] <= 2]
+    shutil.rmtree(run.checkpoint(4))
+    shutil.rmtree(run.export)
+    run.write_progress({"step": 3, "steps": 4, "done": False})
+    subprocess.run([sys.executable, "-m", "megadistill", "train", f"{name}.yaml"], check=True)
+    assert run.read_progress().done
+    assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
+    assert losses() == pytest.approx(expected, rel=1e-3)
+    assert (run.path / "FORMAT").exists()
+
+
+def test_a_refinement_gives_the_same_result_without_any_model(work, started, endpoint):
+    root = work / "runs" / "refine"
+    files = [root / "refined.jsonl", root / "report" / "refinement.json"]
+    expected = [file.read_text() for file in files]
+    assert '"fused"' in expected[0]
+    for file in files:
+        file.unlink()
+    assert refine(endpoint) == 0
+    assert [file.read_text() for file in files] == expected
+    assert endpoint.prompts == []
+    started.clear()
+    assert refine(endpoint) == 0
+    assert started == []
+
+
+def test_an_interrupted_refinement_fuses_only_the_missing_rows(work, started, endpoint):
+    root = work / "runs" / "refine"
+    expected = (root / "refined.jsonl").read_text()
+    (shard,) = root.glob("stages/fusion/shards/*")
+    lost = shard / "output" / "block-000001.parquet"
+    num_lost = len(read_rows_of(lost))
+    lost.unlink()
+    (shard / "done.json").unlink()
+    assert refine(endpoint, "diagnose=null") == 0
+    assert len(endpoint.prompts) == 2 * num_lost  # One request fuses and one judges.
+    assert (root / "refined.jsonl").read_text() == expected
+
+
+@only_0_1
+@pytest.mark.parametrize("override", ["fusion.temperature=0.1", "models.strong.model=other"])
+def test_fusions_with_other_settings_are_not_reused(work, started, endpoint, override):
+    fused = (work / "runs" / "refine" / "refined.jsonl").read_text().count('"fused"')
+    assert refine(endpoint, f"diagnose=null {override}") == 0
+    assert len(endpoint.prompts) == 2 * fused
+
+
+@only_0_1
+@pytest.mark.parametrize(
+    ("command", "changed"),
+    [
+        (refine, "models/general"),
+        (refine, "models/encoder"),
+        (evaluate, "models/domain"),
+        (evaluate, "models/general"),
+    ],
+)
+def test_the_results_of_a_model_that_has_changed_are_not_reused(
+    work, started, endpoint, command, changed
+):
+    (work / changed / "README.md").write_text("changed")
+    with pytest.raises(pytest.fail.Exception, match="done again"):
+        command(endpoint)
+
+
+@only_0_1
+def test_a_model_is_recognized_by_the_hash_that_0_1_gave_it(work, started, endpoint, monkeypatch):
+    """Real weights are large enough for the two versions to hash them differently."""
+    monkeypatch.setattr("megadistill.support.hashing.WHOLE_BYTES", 5000)
+    assert refine(endpoint) == 0
+    assert evaluate(endpoint) == 0
+    assert endpoint.prompts == []
+
+
+def test_an_evaluation_gives_the_same_results_without_any_model(work, started, endpoint):
+    expected = results(work)
+    assert len(expected) == 5
+    assert run_cli("eval compare runs/eval/results/local runs/eval/results/remote") == 0
+    shutil.rmtree(work / "runs" / "eval" / "results")
+    assert evaluate(endpoint) == 0
+    assert results(work) == expected
+    assert endpoint.prompts == []
+    started.clear()
+    assert evaluate(endpoint) == 0
+    assert started == []
+
+
+def test_livebench_is_not_run_again(work, started, endpoint, monkeypatch):
+    monkeypatch.setattr("megadistill.evaluate.external.copy_code", pytest.fail)
+    shutil.rmtree(work / "runs" / "livebench" / "results")
+    assert run_cli(f"eval livebench.yaml systems.remote.base_url={endpoint.url}") == 0
+    (row,) = read_rows_of(work / "runs/livebench/results/remote/livebench.parquet")
+    assert row["value"] == 0.5
+
+
+@only_0_1
+def test_another_judge_gets_the_stored_answers(work, started, endpoint):
+    assert evaluate(endpoint, "models.judge.model=other") == 0
+    assert endpoint.prompts
+    assert all("<decision>" in prompt for prompt in endpoint.prompts)
+
+
+@only_0_1
+def test_only_a_question_that_has_changed_is_asked_again(work, started, endpoint):
+    file = work / "choices.jsonl"
+    file.write_text(file.read_text().replace('"question": "', '"question": "changed ', 1))
+    tree = read_tree("eval.yaml")
+    del tree["systems"]["local"], tree["signals"]
+    Path("eval.yaml").write_text(json.dumps(tree))
+    assert evaluate(endpoint) == 0
+    (prompt,) = endpoint.prompts
+    assert "changed" in prompt
+
+
+def test_a_campaign_is_shown_and_resumed_without_running_a_stage(work, started):
+    root = Path(HERE, "runs", "campaign")
+    before = contents(work / "runs")
+    assert [state.status for state in read_states(root)] == ["done"] * 3
+    assert run_cli("campaign status runs/campaign") == 0
+    assert run_cli("campaign cancel runs/campaign") == 0
+    assert contents(work / "runs") == before
+    for line in ("campaign resume runs/campaign --local", "campaign campaign.yaml --local"):
+        assert run_cli(line) == 0
+        assert [state.status for state in read_states(root)] == ["done"] * 3
+    assert started == []
+
+
+def test_a_campaign_runs_only_its_unfinished_stage(work, started):
+    (done_file,) = work.glob("runs/campaign/stages/more/shards/*/done.json")
+    done_file.unlink()
+    (work / "prepared" / "more.jsonl").unlink()
+    assert run_cli("campaign campaign.yaml --local") == 0
+    assert started == ["more"]
+    assert (work / "prepared" / "more.jsonl").exists()
+
+
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [
+        ("choices.jsonl", "q1", "q99"),
+        ("prepare.yaml", "count: 4", "count: 5"),
+        ("sft.yaml", "0.01", "0.02"),
+    ],
+)
+def test_a_campaign_still_rejects_a_run_whose_inputs_have_changed(
+    work, started, capsys, file, old, new
+):
+    (work / file).write_text((work / file).read_text().replace(old, new))
+    assert run_cli("campaign campaign.yaml --local") == 2
+    assert "stages.train: " in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("version", ["0.2"])
+def test_a_study_is_resumed_without_training(work, started):
+    assert run_cli("study study.yaml --local") == 0
+    assert started == []
+    assert list(work.glob("runs/study/report/*.html"))
