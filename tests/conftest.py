@@ -120,7 +120,7 @@ def small_models() -> list[Path]:
     try:
         return [resolve("model", name, download=False) for name in (SMALL_MODEL, SMALL_ENCODER)]
     except ValueError as error:
-        pytest.skip(f"{error}; or `megadistill prepare-model`")
+        pytest.skip(f"{error}; or `megadistill download`")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -11,7 +11,8 @@ import typer
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-from megadistill.cli import app
+from megadistill import cli  # noqa: F401 - registers the commands
+from megadistill.cli.application import app
 from megadistill.cli.help_pages import SECTIONS
 from megadistill.config import KINDS, json_schema
 
@@ -30,7 +31,9 @@ MAX_DEFAULT_LENGTH = 60
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Add the generated pages to the site."""
-    pages = {kind: config_page(TITLES[kind], json_schema(model)) for kind, model in KINDS.items()}
+    pages: dict[str, Iterator[str]] = {
+        kind: config_page(TITLES[kind], json_schema(model)) for kind, model in KINDS.items()
+    }
     pages["cli"] = cli_page()
     for name, lines in pages.items():
         files.append(File.generated(config, f"reference/{name}.md", content="\n".join(lines)))

@@ -90,6 +90,7 @@ class CoreDumper(yaml.SafeDumper):
 
     def choose_scalar_style(self) -> str:
         # Only double quotes can escape the Unicode line breaks, which would be read as spaces.
+        assert isinstance(self.event, yaml.ScalarEvent)
         has_line_break = re.search("[\x85\u2028\u2029]", self.event.value)
         return '"' if has_line_break else super().choose_scalar_style()
 

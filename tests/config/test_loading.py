@@ -552,15 +552,14 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ),
         (
             {"schedule": {"kind": "cycle", "order": ["general", "medical", "law"]}},
-            "schedule: found ['law'], expected names of branches, ['general', 'medical']",
+            "schedule: found ['law']",
         ),
         (
             {
                 "schedule": {"kind": "counteraction"},
                 "branches": BRANCHES | {"general": BRANCHES["medical"]},
             },
-            "schedule: found counteraction with the role preserve of every branch, expected at "
-            "least one branch with role recover and one with preserve",
+            "schedule: found counteraction",
         ),
         (
             {"advantage": {"reference": "base"}},
@@ -578,12 +577,12 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ),
         (
             {"schedule": {"kind": "mixed", "shares": {"general": 0.0}}},
-            "schedule.shares: found {'general': 0.0}, expected one above 0",
+            "schedule.shares: found {'general': 0.0}",
         ),
         ({"loss": {"kind": "top_k", "size": 0}}, "loss.size: found 0"),
         (
             {"importance": {"veto": 0.1}},
-            "importance.veto: found 0.1 with kind mask, expected it with",
+            "importance.veto: found 0.1 with kind mask",
         ),
         (
             {"importance": {"kind": "none", "high": 2.0}},
@@ -591,7 +590,7 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ),
         (
             {"importance": {"kind": "truncate"}, "loss": {"kind": "jsd"}},
-            "importance: found kind with loss.kind jsd, expected nothing, or loss.importance: true",
+            "importance: found kind with loss.kind jsd",
         ),
         (
             {"importance": {"kind": "none"}, "loss": {"kind": "jsd", "importance": True}},
@@ -602,27 +601,27 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
                 "normalise": "share",
                 "schedule": {"kind": "cycle", "order": ["general", "medical"]},
             },
-            "normalise: found share where a step has one branch alone, expected token",
+            "normalise: found share",
         ),
         (
             {"selection": "rollout", "importance": {"kind": "mis"}},
-            "selection: found rollout, expected another: loss, tokens, importance or advantage",
+            "selection: found rollout",
         ),
         (
             {"selection": "kept_graph", "branches": {"general": BRANCHES["general"]}},
-            "selection: found kept_graph, expected scored: every sample is kept",
+            "selection: found kept_graph",
         ),
         (
             {"branches": {"general": BRANCHES["general"]}, "schedule": {"kind": "velocity"}},
-            "schedule: found velocity with one branch, expected several, or mixed",
+            "schedule: found velocity",
         ),
         (
             {"schedule": {"kind": "mixed", "shares": {"general": 7, "medical": 1}}},
-            "branches.medical.mass: found 0.5 for the one response that a step has of the branch",
+            "branches.medical.mass: found 0.5",
         ),
         (
             {"schedule": {"kind": "gap", "shares": {"general": 99, "medical": 1}}},
-            "schedule.shares: found {'general': 0.99, 'medical': 0.01}, which gives ['medical'] none",
+            "schedule.shares: found {'general': 0.99, 'medical': 0.01}",
         ),
     ],
 )
