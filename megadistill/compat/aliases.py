@@ -157,8 +157,8 @@ OLD_EXPORTS = {
 
 NAMES: dict[str, dict[str, str]] = {
     **OLD_EXPORTS,
-    "algorithms.mopd": _wrapped("Camopd"),
-    "algorithms.protocol": _wrapped("TopKRequest"),
+    "algorithms.mopd": _wrapped("Camopd", "make_mopd", "make_camopd"),
+    "algorithms.protocol": _wrapped("TopKRequest", "response_span"),
     "cli.application": {
         "DO_INSTEAD": "ERRNO_HINTS",
         "ImpliedVerb": "DefaultGroup",

@@ -24,13 +24,13 @@ from pydantic import BaseModel
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from megadistill.algorithms.protocol import Loss, Measure, Selection
+    from megadistill.algorithms.protocol import Measure, Selection
     from megadistill.config import RunConfig
     from megadistill.config.cluster import ClusterConfig
     from megadistill.head import VocabularyHead
     from megadistill.launch.workflow.shards import ShardFolder
     from megadistill.launch.workflow.stages import ShardedStage
-    from megadistill.types import MicroBatch, Scored, StepResult
+    from megadistill.types import MicroBatch, Rollout, Scored, StepResult, TokenSpan
 
     HeadAndHidden = tuple[VocabularyHead, Tensor]
 
@@ -366,8 +366,46 @@ def adapt_mopd(cls: type) -> type:
     return cls
 
 
-def adapt_raft(cls: type) -> type:
-    """Give `Raft` its `top_k` back."""
+def make_mopd(config: Any, batch_size: int) -> Any:
+    """Return vanilla MOPD, which draws from both branches at every step."""
+    from megadistill.algorithms.mopd import Mopd
+    from megadistill.algorithms.schedules import Cycle
+    from megadistill.config.distillation import apportion
+
+    draws = apportion(batch_size, config.schedule.first_shares(list(config.branches)))
+    return Mopd(config=config, schedule=Cycle([draws]), seed=0, num_steps=1)
+
+
+def make_camopd(config: Any, batch_size: int) -> Any:
+    """Return CaMOPD, which draws from one branch per step."""
+    period = [{"general": batch_size}] * config.schedule.general
+    period += [{"domain": batch_size}] * config.schedule.domain
+    return _camopd()(config.all_branches(), config.importance, tuple(period))
+
+
+def response_span(rollout: Rollout) -> TokenSpan:
+    """Return `rollout.span`."""
+    return rollout.span
+
+
+def adapt_raft(cls: Any) -> Any:
+    """Give `Raft` its `top_k` back, and let it read the loss's sums under their 0.1 names."""
+    current_loss = cls.loss
+    current_observe = cls.observe
+
+    def renamed(sums: Mapping[str, float]) -> dict[str, float]:
+        return {_RAFT_SUMS.get(name, name): value for name, value in sums.items()}
+
+    @functools.wraps(current_loss)
+    def loss(self: Any, measure: Measure) -> Any:
+        return current_loss(self, lambda function: renamed(measure(function)))
+
+    @functools.wraps(current_observe)
+    def observe(self: Any, result: StepResult) -> Any:
+        return current_observe(self, replace(result, metrics=renamed(result.metrics)))
+
+    cls.loss = loss
+    cls.observe = observe
     _add_properties(cls, top_k=_requested_top_k)
     return cls
 
@@ -385,7 +423,7 @@ def _matching_kind(base: type, kind: str) -> Any:
     class MatchesKind(type(base)):  # type: ignore[misc]
         def __instancecheck__(cls, instance: Any) -> bool:
             if cls.__base__ is base and type(instance) is base:
-                return bool(instance.config.kind == kind)  # type: ignore[attr-defined]
+                return bool(instance.config.kind == kind)
             return bool(super().__instancecheck__(instance))
 
     return MatchesKind
@@ -407,11 +445,8 @@ def _camopd() -> type:
 def _raft() -> type:
     from megadistill.algorithms import raft
 
-    def with_current_names(sums: Mapping[str, float]) -> dict[str, float]:
-        return {_RAFT_SUMS.get(name, name): value for name, value in sums.items()}
-
     class Raft(raft.Raft, metaclass=_matching_kind(raft.Raft, "raft")):  # type: ignore[metaclass]
-        """RAFT with 0.1's samples, which have one set of weights, and 0.1's names of sums."""
+        """RAFT with 0.1's samples, which have one set of weights."""
 
         __qualname__ = "Raft"
 
@@ -424,12 +459,6 @@ def _raft() -> type:
                 for sample in selection.samples
             ]
             return replace(selection, samples=samples)
-
-        def loss(self, measure: Measure) -> Loss:
-            return super().loss(lambda loss: with_current_names(measure(loss)))
-
-        def observe(self, result: StepResult) -> dict[str, float]:
-            return super().observe(replace(result, metrics=with_current_names(result.metrics)))
 
     return Raft
 

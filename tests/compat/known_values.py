@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from megadistill import algorithms, config, head, losses
+from megadistill.algorithms.mopd import make_camopd, make_mopd
 from megadistill.config.algorithm import BranchConfig, ImportanceConfig, SelectiveBranchConfig
 from megadistill.launch import fanout
 from megadistill.types import MicroBatch, Prompt, Rollout, Sample, Scored, StepResult, TopK
@@ -158,6 +159,9 @@ def algorithm_values():
             return 3.0
 
     camopd_config = run_config({"kind": "camopd", "general": names, "domain": names})
+    mopd_config = run_config(
+        {"kind": "mopd", "general": names, "domain": names, "general_share": 0.75}
+    )
     made = algorithms.make_algorithm(camopd_config, None, {})
     raft_config = run_config({"kind": "raft", **names, "sft": False, "balance": "fixed"})
     raft = algorithms.Raft(raft_config.algorithm, raft_config.data, 6, None)
@@ -176,6 +180,8 @@ def algorithm_values():
             algorithms.Camopd(branches=selective, importance=importance, period=period), rollouts
         ),
         "made": decisions(made, rollouts),
+        "make_camopd": decisions(make_camopd(camopd_config.algorithm, 6), rollouts)["weights"],
+        "make_mopd": make_mopd(mopd_config.algorithm, 6).draws(0),
         "classes": [isinstance(made, cls) for cls in (algorithms.Camopd, algorithms.Raft)],
         "raft": decisions(raft, rollouts[1::2]),
         "raft_observed": raft.observe(result),
