@@ -274,10 +274,10 @@ def _export_problems(config: RunConfig) -> list[str]:
         return []
     if RunDir.of(config).whole_checkpoints():
         return []
-    return [foreign_export(resolve_path(export_dir))]
+    return [export_conflict_message(resolve_path(export_dir))]
 
 
-def foreign_export(path: str) -> str:
+def export_conflict_message(path: str) -> str:
     """Return the error message for an export directory that belongs to another run."""
     return (
         f"checkpoint.export_dir: found {path!r}, which another run has written. "

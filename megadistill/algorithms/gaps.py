@@ -100,7 +100,7 @@ def advantage(
     if reference_gap_R is not None:
         shaped_R = shaped_R + (1 - config.scale) * reference_gap_R
     if config.future:
-        shaped_R = shaped_R + mean_of_later(shaped_R)
+        shaped_R = shaped_R + future_mean(shaped_R)
     if expected_gap_R is not None:
         shaped_R = shaped_R - expected_gap_R
     if config.floor is not None:
@@ -108,7 +108,7 @@ def advantage(
     return shaped_R.astype(np.float32)
 
 
-def mean_of_later(values_R: FloatArray) -> FloatArray:
+def future_mean(values_R: FloatArray) -> FloatArray:
     """Compute each token's mean over all later tokens, in float64. The last token gets 0."""
     sums_R = values_R[::-1].cumsum(dtype=np.float64)[::-1] - values_R
     counts_R = np.arange(len(values_R))[::-1]

@@ -26,10 +26,10 @@ from megadistill.algorithms.schedules import BranchSchedule, Counteraction, Read
 from megadistill.algorithms.weights import (
     ResponseWeights,
     as_sampled,
-    known_before,
     loss_inputs,
     response_advantage,
     response_weights,
+    token_constants,
     weights_of,
 )
 from megadistill.config.algorithm import CamopdConfig, DistillationConfig, MopdConfig
@@ -345,9 +345,9 @@ class Mopd:
         weights_R = token_R * weights.advantage_R if has_policy_gradient else 0 * token_R
         known_RM = None
         if not self.scores_student:
-            known_RM = known_before(scored, scale * weights.rule_R)
+            known_RM = token_constants(scored, scale * weights.rule_R)
         elif isinstance(loss, CustomLoss):
-            constants_RM = known_before(scored, scale * weights.rule_R)
+            constants_RM = token_constants(scored, scale * weights.rule_R)
             known_RM = np.column_stack([constants_RM, weights.importance_R, weights.advantage_R])
         return Sample(
             span=scored.rollout.span,

@@ -36,7 +36,7 @@ def as_sampled(scored: Scored) -> Scored:
     return replace(scored, student=TokenScores(logprobs_R=scored.rollout.logprobs_R))
 
 
-def known_before(scored: Scored, factor_R: FloatArray) -> FloatArray:
+def token_constants(scored: Scored, factor_R: FloatArray) -> FloatArray:
     """Stack the per-token constants that `weights_of` needs: fp32 `[R, 3]`, or `[R, 4]`.
 
     The columns are `factor_R`, which is the token weight without importance weight and advantage,
@@ -60,7 +60,7 @@ def weights_of(
 def loss_inputs(
     logprobs_C: Tensor, known_CM: Tensor, config: DistillationConfig, *, precomputed: bool
 ) -> LossInputs:
-    """Build the inputs of a custom loss from the columns of `known_before`.
+    """Build the inputs of a custom loss from the columns of `token_constants`.
 
     With `precomputed`, two more columns hold the importance weights and advantages of the scoring
     pass. Otherwise both are computed from `logprobs_C`.

@@ -16,7 +16,7 @@ from megadistill.launch.runtime.attempts import (
     run_state,
 )
 from megadistill.launch.runtime.heartbeats import launch_file
-from megadistill.launch.runtime.node_context import answer_of, complaint_of
+from megadistill.launch.runtime.node_context import command_output, complaint_of
 from megadistill.launch.slurm import (
     PERSON_PATIENCE_S,
     SQUEUE_PATIENCE_S,
@@ -248,6 +248,6 @@ def is_staged(path: Path) -> bool:
 
 def _scancel_id(job: str) -> str:
     """Return an ID that cancels only this job. One task of an array has the whole array's ID."""
-    rows = answer_of(["squeue", "--noheader", f"--jobs={job}", "--format=%A %i"]).splitlines()
+    rows = command_output(["squeue", "--noheader", f"--jobs={job}", "--format=%A %i"]).splitlines()
     tasks = [row.split()[1] for row in rows if row.startswith(f"{job} ") and "_" in row]
     return tasks[0] if tasks else job

@@ -102,9 +102,9 @@ def new(  # noqa: PLR0913 - each is an option
     This prints a commented YAML config whose parallel layout is estimated to fit in memory.
     Redirect it to a file, and pass that file to `train` or `submit`.
     """
-    from megadistill.planning.new import Wishes, new_run
+    from megadistill.planning.new import NewRunOptions, new_run
 
-    wishes = Wishes(
+    wishes = NewRunOptions(
         kind=kind,
         student=student,
         general=general,

@@ -30,7 +30,7 @@ def in_order(stages: Mapping[str, StageConfig]) -> list[str]:
     return list(TopologicalSorter(known).static_order())
 
 
-def wrong_needs(stages: Mapping[str, StageConfig], key: str) -> Iterator[str]:
+def dependency_problems(stages: Mapping[str, StageConfig], key: str) -> Iterator[str]:
     """Report unknown and circular dependencies among the stages in section `key`."""
     for name, stage in stages.items():
         for need in stage.needs:
@@ -59,7 +59,7 @@ class CampaignConfig(Config):
     """
 
     def contradictions(self) -> Iterator[str]:
-        yield from wrong_needs(self.stages, "stages")
+        yield from dependency_problems(self.stages, "stages")
 
 
 class SiteConfig(Config):

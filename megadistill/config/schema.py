@@ -353,7 +353,7 @@ class RunConfig(Config):
             yield f"rollout: {algorithm.kind} only uses this for evaluate.heldout; remove it"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
-            yield from lost_graphs(self)
+            yield from kept_graph_problems(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
             yield f"evaluate.probe: {algorithm.kind} has no branches to probe; set `every` to 0"
         if self.optimizer.warmup_steps >= self.steps:
@@ -386,7 +386,7 @@ def scores_student(config: RunConfig) -> bool:
     return config.algorithm.scores_student or bool(_dropout(config)) or _is_fp8(config)
 
 
-def lost_graphs(config: RunConfig) -> Iterator[str]:
+def kept_graph_problems(config: RunConfig) -> Iterator[str]:
     """Report the settings that conflict with `selection: kept_graph`."""
     parallel = config.parallel
     for key, found, allowed in (

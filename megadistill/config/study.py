@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from megadistill.config.campaign import StageConfig, wrong_needs
+from megadistill.config.campaign import StageConfig, dependency_problems
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.fields import Config, Folder, Name, NaturalInt, PositiveInt, resolve_path
 
@@ -89,7 +89,7 @@ class StudyConfig(Config):
         yield from self._check_cells()
         if reserved := sorted(self.before.keys() & {PAGE, *self.runs()}):
             yield f"before: found {reserved}, which the study uses for its own stages; rename them"
-        yield from wrong_needs(self.before, "before")
+        yield from dependency_problems(self.before, "before")
 
     def _check_cells(self) -> Iterator[str]:
         names = [cell_name(cell) for cell in self.cells()]

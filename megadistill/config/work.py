@@ -28,7 +28,7 @@ class ResourcesConfig(Config):
     exclusive: bool | None = None
 
 
-def names_each(word: str) -> bool:
+def has_per_task_name(word: str) -> bool:
     """Return whether an argument gives each task of an array its own run name."""
     return word.startswith("name=") and "{shard}" in word
 
@@ -70,7 +70,7 @@ class WorkConfig(LimitsConfig):
             yield f"verb: found {self.verb!r}, which cannot run as a stage; use one such as 'train'"
         if self.verb == "train" and self.config is None:
             yield "verb: train needs `config`, the path of the run's configuration file"
-        if self.verb == "train" and self.array and not any(map(names_each, self.args)):
+        if self.verb == "train" and self.array and not any(map(has_per_task_name, self.args)):
             yield "args: an array of runs needs a `name=` argument that contains {shard}"
         if not self.array and any("{shard" in word for word in self.args):
             yield "args: found {shard}, which is only available when `array` is set"

@@ -10,7 +10,7 @@ from rich.progress import DownloadColumn, Progress
 
 from megadistill.convert.checkpoint import CheckpointReader, write_checkpoint
 from megadistill.convert.families import ModelSpec, read_spec
-from megadistill.convert.hf_files import SafetensorsReader, copy_companions, writing_model
+from megadistill.convert.hf_files import SafetensorsReader, copy_auxiliary_files, writing_model
 from megadistill.convert.mapping import Entry, check_names, entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
 from megadistill.convert.weight_files import check_weights
@@ -39,7 +39,7 @@ def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 
     with atomic_directory(dst) as staging:
         (staging / HF_DIR).mkdir()
         shutil.copyfile(reader.directory / "config.json", staging / HF_DIR / "config.json")
-        copy_companions(reader.directory, staging / HF_DIR)
+        copy_auxiliary_files(reader.directory, staging / HF_DIR)
         origin = Origin(name=shown(str(src)), method=TO_MEGATRON, bases={"source": str(src)})
         (staging / HF_DIR / CARD_FILE).write_text(model_card(origin), encoding="utf-8")
         total = sum(_num_bytes(spec, entry, reader.dtype(entry.hf[0])) for entry in entries(spec))

@@ -151,7 +151,7 @@ class SafetensorsWriter:
             set_dtype(config, dtype)
         text = json.dumps(config, indent=2, ensure_ascii=False) + "\n"
         (self._directory / "config.json").write_text(text, encoding="utf-8")
-        copy_companions(source, self._directory, tokenizer)
+        copy_auxiliary_files(source, self._directory, tokenizer)
 
     def write_card(self, origin: Origin) -> None:
         """Write the model card."""
@@ -244,7 +244,7 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
         config[key] = str(dtype).removeprefix("torch.")
 
 
-def copy_companions(source: Path, target: Path, tokenizer: Path | None = None) -> None:
+def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = None) -> None:
     """Copy the generation config, license files, tokenizer and chat template, where present.
 
     The tokenizer and chat template come from the directory `tokenizer` if it has a tokenizer.

@@ -186,7 +186,7 @@ def read_options(value: Any) -> dict[str, str]:
     }
 
 
-def lettered(options: Mapping[str, str]) -> dict[str, str]:
+def normalize_option_letters(options: Mapping[str, str]) -> dict[str, str]:
     """Uppercase the letters. Raises `BadRowError` unless they are A, B, ... without gaps."""
     letters = "".join(options).upper()
     if letters != LETTERS[: len(options)] or len(options) == 1:
@@ -286,7 +286,7 @@ def _question_with_options(values: Values, fields: RowConfig) -> tuple[str, dict
     raw_options = values.get(fields.options)
     if fields.options == fields.question:
         question, raw_options = _split_question(question)
-    return question, lettered(read_options(raw_options))
+    return question, normalize_option_letters(read_options(raw_options))
 
 
 def _medmcqa_options(values: Values) -> dict[str, str]:

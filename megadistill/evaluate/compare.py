@@ -200,8 +200,8 @@ def _p_value(
         raise ValueError(
             f"{name}: the systems have results on different items; evaluate them on the same items"
         )
-    values_SI, weights_I = results.stacked(scores)
-    reference_SI, reference_I = results.stacked(baseline)
+    values_SI, weights_I = results.stack_seeds(scores)
+    reference_SI, reference_I = results.stack_seeds(baseline)
     if not (weights_I.any() and reference_I.any()):
         return math.nan
     # Weights can depend on the answers (Arena-Hard's decisive games) and so differ between systems.

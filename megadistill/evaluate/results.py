@@ -122,7 +122,7 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
         f"{count} {_REASON_LABELS.get(reason, reason.replace('_', ' '))}"
         for reason, count in (holes + faults).most_common()
     )
-    values_SI, weights_I = stacked(seeds)
+    values_SI, weights_I = stack_seeds(seeds)
     interval = None
     if holes.total() <= rules.most_holes * answers and weights_I.any():
         interval = stats.interval(
@@ -152,7 +152,7 @@ def describe(file: Path, kind: BenchmarkKind, rules: Rules) -> dict[str, Any]:
     }
 
 
-def stacked(seeds: Sequence[Scores]) -> tuple[Array, Array]:
+def stack_seeds(seeds: Sequence[Scores]) -> tuple[Array, Array]:
     """Stack a system's seeds into values [S, I] and weights [I].
 
     An item is included only if it has a positive weight in every seed.

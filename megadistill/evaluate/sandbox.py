@@ -120,10 +120,10 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
         if confined:
             roots = [Path(sys.base_prefix), *readable]
             command = bubblewrap(limits, roots, source.fileno(), rules.fileno())
-            command += [*limited(limits, process_limit(limits.processes)), python]
+            command += [*prlimit_prefix(limits, process_limit(limits.processes)), python]
         else:
             Path(folder, "program.py").write_text(program)
-            command = [*limited(limits, None), python]
+            command = [*prlimit_prefix(limits, None), python]
         process = subprocess.Popen(
             [*command, "-I", "/box/program.py" if confined else "program.py"],
             stdin=stdin_file,
@@ -192,7 +192,7 @@ def unused_user() -> int:
     return half + secrets.randbelow(half - 1)
 
 
-def limited(limits: Limits, processes: int | None) -> list[str]:
+def prlimit_prefix(limits: Limits, processes: int | None) -> list[str]:
     """Build the `prlimit` command prefix."""
     rlimits = {
         # The soft limit sends SIGXCPU. The hard limit kills the process one second later.

@@ -15,7 +15,7 @@ from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import SHORTENED, Benchmark, Item, Judged, Score, Tools
 from megadistill.evaluate.sandbox import Mode
-from megadistill.evaluate.shortening import shares_to_try, shorten
+from megadistill.evaluate.shortening import shorten, truncation_fractions
 from megadistill.inference.chat import (
     CONTEXT_EXCEEDED,
     ChatError,
@@ -207,7 +207,7 @@ class Judge:
 
     async def replies(self, item: Item, text: str) -> Sequence[Reply]:
         """Send all judge requests for an answer, shortening it until they fit the context."""
-        for share in shares_to_try(len(text)):
+        for share in truncation_fractions(len(text)):
             requests = self._requests(item, text, share)
             replies = await asyncio.gather(*(self._reply(request) for request in requests))
             if all(reply.failure != TOO_LONG for reply in replies):

@@ -14,7 +14,7 @@ HEAD_SHARE = 0.25
 """Fraction of the kept text taken from the start. The rest is the end, with the final answer."""
 
 
-def shares_to_try(num_characters: int) -> Iterator[float]:
+def truncation_fractions(num_characters: int) -> Iterator[float]:
     """Yield decreasing fractions of a text to keep, starting with 1."""
     share = 1.0
     yield share

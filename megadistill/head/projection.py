@@ -34,7 +34,7 @@ def _bf16_inputs_are_exact() -> Iterator[None]:
         matmul.fp32_precision = before
 
 
-def is_narrow(weight_VD: Tensor) -> bool:
+def is_half_precision(weight_VD: Tensor) -> bool:
     """Return whether the tensor has a 16-bit dtype, to which gradient tiles must be cast."""
     return weight_VD.dtype in (torch.bfloat16, torch.float16)
 
@@ -66,7 +66,7 @@ def logits_buffer(hidden_TD: Tensor, num_rows: int, num_ids: int, dtype: torch.d
     return hidden_TD.new_empty(num_rows, width, dtype=dtype)[:, :num_ids]
 
 
-def quick_parts(weight_VD: Tensor) -> list[slice]:
+def aligned_slices(weight_VD: Tensor) -> list[slice]:
     """Split the ids into a multiple of 8 and the rest, since fast cuBLAS kernels need 16-byte
     sizes.
     """
@@ -77,8 +77,8 @@ def quick_parts(weight_VD: Tensor) -> list[slice]:
 
 def project(hidden_CD: Tensor, weight_VD: Tensor, temperature: float, out_CV: Tensor) -> Tensor:
     """Write `hidden @ weight.T / temperature` to `out_CV`, in fp32 (or fp64) throughout."""
-    if is_narrow(weight_VD) and weight_VD.is_cuda:
-        for ids in quick_parts(weight_VD):
+    if is_half_precision(weight_VD) and weight_VD.is_cuda:
+        for ids in aligned_slices(weight_VD):
             out_CI = out_CV[:, ids]
             weight_DI = weight_VD[ids].t()
             scale = 1.0 / temperature
@@ -87,7 +87,7 @@ def project(hidden_CD: Tensor, weight_VD: Tensor, temperature: float, out_CV: Te
                 out_CI, hidden_CD, weight_DI, torch.float32, beta=0.0, alpha=scale, out=out_CI
             )
         return out_CV
-    if not is_narrow(weight_VD):
+    if not is_half_precision(weight_VD):
         torch.mm(hidden_CD, weight_VD.t(), out=out_CV)
     else:
         _project_upcast(hidden_CD, weight_VD, out_CV)
@@ -107,9 +107,9 @@ def _project_upcast(hidden_CD: Tensor, weight_VD: Tensor, out_CV: Tensor) -> Non
 
 def hidden_gradient(tile_CV: Tensor, weight_VD: Tensor) -> Tensor:
     """Compute `tile @ weight` over this rank's vocabulary, accumulating in fp32."""
-    if is_narrow(weight_VD) and weight_VD.is_cuda:
+    if is_half_precision(weight_VD) and weight_VD.is_cuda:
         sum_CD = tile_CV.new_zeros(len(tile_CV), weight_VD.shape[1], dtype=torch.float32)
-        for ids in quick_parts(weight_VD):
+        for ids in aligned_slices(weight_VD):
             torch.addmm(
                 sum_CD, tile_CV[:, ids], weight_VD[ids], out_dtype=torch.float32, out=sum_CD
             )
@@ -125,10 +125,10 @@ def hidden_gradient(tile_CV: Tensor, weight_VD: Tensor) -> Tensor:
 
 def add_weight_gradient(gradient_VD: Tensor, tile_CV: Tensor, hidden_CD: Tensor) -> None:
     """Add `tile.T @ hidden` to the fp32 or fp64 accumulator `gradient_VD`."""
-    if not is_narrow(tile_CV):
+    if not is_half_precision(tile_CV):
         gradient_VD.addmm_(tile_CV.t(), hidden_CD.to(tile_CV.dtype))
     elif tile_CV.is_cuda:
-        for ids in quick_parts(gradient_VD):
+        for ids in aligned_slices(gradient_VD):
             sum_ID = gradient_VD[ids]
             torch.addmm(sum_ID, tile_CV[:, ids].t(), hidden_CD, out_dtype=torch.float32, out=sum_ID)
     else:

@@ -98,7 +98,7 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
     return cluster.container.model_copy(update={"mounts": list(mounts)})
 
 
-def pyxis_words(container: ContainerConfig) -> list[str]:
+def pyxis_options(container: ContainerConfig) -> list[str]:
     """Build the options with which srun starts the container."""
     arguments = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
     if container.mounts:
@@ -107,7 +107,7 @@ def pyxis_words(container: ContainerConfig) -> list[str]:
     return [*arguments, *container.options]
 
 
-def apptainer_words(container: ContainerConfig, with_gpus: bool) -> list[str]:
+def apptainer_command(container: ContainerConfig, with_gpus: bool) -> list[str]:
     """Build `apptainer exec` up to and including Python."""
     arguments = ["apptainer", "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
     arguments += [f"--bind={mount}" for mount in container.mounts]

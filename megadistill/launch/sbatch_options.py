@@ -15,9 +15,9 @@ from typing import Any
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.container import CONTAINER_SETUP as CONTAINER_SETUP
 from megadistill.launch.container import (
-    apptainer_words,
+    apptainer_command,
     container_setup,
-    pyxis_words,
+    pyxis_options,
     with_cache_mounts,
 )
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
@@ -88,7 +88,7 @@ def sbatch_parameters(
         "stderr_to_stdout": True,
         "additional_parameters": additional,
         "setup": setup_lines(cluster, folder),
-        "srun_args": srun_words(cluster),
+        "srun_args": srun_options(cluster),
     }
 
 
@@ -159,12 +159,12 @@ def clear_scratch() -> None:
         shutil.rmtree(scratch, ignore_errors=True)
 
 
-def srun_words(cluster: ClusterConfig) -> list[str]:
+def srun_options(cluster: ClusterConfig) -> list[str]:
     """Build srun's options; with Pyxis, it is srun that starts the container."""
     container = with_cache_mounts(cluster)
     if container is None or container.kind != "pyxis":
         return list(SRUN_ARGS)
-    return [*SRUN_ARGS, *pyxis_words(container)]
+    return [*SRUN_ARGS, *pyxis_options(container)]
 
 
 def python_words(cluster: ClusterConfig) -> list[str]:
@@ -174,4 +174,4 @@ def python_words(cluster: ClusterConfig) -> list[str]:
         return [*START, sys.executable]
     if container.kind == "pyxis":
         return [*START, container.python]
-    return [*START, *apptainer_words(container, with_gpus=cluster.gpus_per_node > 0)]
+    return [*START, *apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)]

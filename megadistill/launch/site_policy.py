@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from megadistill.launch.placement import Placement
-from megadistill.launch.runtime.node_context import answer_of
+from megadistill.launch.runtime.node_context import command_output
 
 USUAL_QOS = "normal"
 """The QOS of a job if neither the job nor its association names one."""
@@ -55,7 +55,7 @@ class Policy:
 def slurm_settings() -> dict[str, str]:
     """Read Slurm's configuration; empty if the controller does not answer."""
     pairs = re.findall(
-        r"^(\w+)\s*= (.*?)\s*$", answer_of(["scontrol", "show", "config"]), re.MULTILINE
+        r"^(\w+)\s*= (.*?)\s*$", command_output(["scontrol", "show", "config"]), re.MULTILINE
     )
     return dict(pairs)
 
@@ -68,7 +68,9 @@ def read_policy(placement: Placement, settings: Mapping[str, str]) -> Policy:
     partition = _read_partition(placement.partition)
     user = getpass.getuser()
     # `users=` filters only the users' associations: those of all accounts are always listed.
-    lines = answer_of(["scontrol", "--oneliner", "show", "assoc_mgr", f"users={user}"]).splitlines()
+    lines = command_output(
+        ["scontrol", "--oneliner", "show", "assoc_mgr", f"users={user}"]
+    ).splitlines()
     associations = [_record(line) for line in lines if line.startswith("ClusterName=")]
     default_account = next(
         (_record(line).get("DefAccount") for line in lines if line.startswith("UserName=")), None
@@ -97,12 +99,12 @@ def _record(line: str) -> dict[str, str]:
 def _sacctmgr(*query: str, fields: str) -> list[list[str]]:
     """Return the rows of a query, without notices from site wrappers; empty without accounting."""
     command = ["sacctmgr", "--noheader", "--parsable2", "show", *query, f"format={fields}"]
-    rows = [line.split("|") for line in answer_of(command).splitlines()]
+    rows = [line.split("|") for line in command_output(command).splitlines()]
     return [row for row in rows if len(row) == len(fields.split(","))]
 
 
 def _read_partition(names: str | None) -> Record:
-    lines = answer_of(["scontrol", "--all", "--oneliner", "show", "partition"]).splitlines()
+    lines = command_output(["scontrol", "--all", "--oneliner", "show", "partition"]).splitlines()
     key, value = ("PartitionName", names.split(",")[0]) if names else ("Default", "YES")
     return next((record for record in map(_record, lines) if record.get(key) == value), {})
 

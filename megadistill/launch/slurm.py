@@ -20,7 +20,11 @@ from submitit.core.utils import FailedJobError
 from megadistill import recipes
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
-from megadistill.launch.runtime.node_context import OUTPUT_SETTINGS, answer_of, ask_slurm
+from megadistill.launch.runtime.node_context import (
+    OUTPUT_SETTINGS,
+    command_output,
+    run_slurm_command,
+)
 from megadistill.launch.sbatch_options import python_words, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy
@@ -189,7 +193,7 @@ def wait_for(job: "submitit.Job[int]") -> None:
         time.sleep(WAIT_POLL_S)
     # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
-    state = answer_of(command).partition("\n")[0].strip()
+    state = command_output(command).partition("\n")[0].strip()
     if not state:
         job.watcher.clear()
         job.watcher.register_job(job.job_id)
@@ -213,7 +217,7 @@ def live_jobs(patience_s: float = SQUEUE_PATIENCE_S) -> dict[str, str]:
     warned = False
     while True:
         try:
-            result = ask_slurm(command, timeout_s=min(60.0, max(patience_s, 1.0)))
+            result = run_slurm_command(command, timeout_s=min(60.0, max(patience_s, 1.0)))
             break
         except FileNotFoundError:
             raise SlurmSilentError(
@@ -278,6 +282,6 @@ def make_sacct_usable() -> None:
     """Put our sacct replacement first on PATH if accounting is off, because submitit needs it."""
     command = ["sacct", "--noheader", "--parsable2", "--format=JobID", "--jobs=1"]
     try:
-        ask_slurm(command)
+        run_slurm_command(command)
     except (FileNotFoundError, subprocess.SubprocessError):
         os.environ["PATH"] = f"{NO_ACCOUNTING}{os.pathsep}{os.environ['PATH']}"

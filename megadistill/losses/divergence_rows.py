@@ -35,7 +35,7 @@ def sums_of(
     return sums
 
 
-def counting_rows(batch: MicroBatch) -> Tensor:
+def nonzero_weight_mask(batch: MicroBatch) -> Tensor:
     """Return a bool `[W]` mask of the rows with a nonzero divergence weight."""
     if batch.divergence_weights_W is None:
         return torch.zeros_like(batch.rows_W, dtype=torch.bool)

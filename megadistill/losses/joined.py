@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from megadistill.head import VocabularyHead, score
-from megadistill.losses.divergence_rows import LOGPROBS, counting_rows
+from megadistill.losses.divergence_rows import LOGPROBS, nonzero_weight_mask
 from megadistill.losses.protocol import Loss
 from megadistill.losses.sampled import Weigh, policy_gradient
 from megadistill.losses.top_k import top_k
@@ -53,7 +53,7 @@ def answer_conditioned(
     loss = hidden_WD.new_zeros((), dtype=torch.float32)
     logprobs_W = torch.zeros_like(batch.weights_W)
     metrics = {LOGPROBS: logprobs_W}
-    is_response_W = counting_rows(batch)
+    is_response_W = nonzero_weight_mask(batch)
     if not is_response_W.all():
         answers = replace(
             batch,

@@ -9,7 +9,14 @@ import torch
 from torch import Tensor
 
 from megadistill.head import VocabularyHead, logprobs
-from megadistill.losses.divergence_rows import LOSS, NATS, ROWS, counting_rows, nothing, sums_of
+from megadistill.losses.divergence_rows import (
+    LOSS,
+    NATS,
+    ROWS,
+    nonzero_weight_mask,
+    nothing,
+    sums_of,
+)
 from megadistill.types import MicroBatch
 
 # Probability mass inside the K tokens. Without a tail bucket, mass outside them is not penalized.
@@ -36,7 +43,7 @@ def top_k(
 
     The batch supplies the token ids, the teacher's log-probs and the divergence weights c_t.
     """
-    counting_W = counting_rows(batch)
+    counting_W = nonzero_weight_mask(batch)
     if not counting_W.any():
         total = nothing(head, hidden_WD, batch)
         return total, dict.fromkeys((LOSS, NATS, STUDENT_MASS, TEACHER_MASS, ROWS), total.detach())

@@ -34,8 +34,8 @@ from megadistill.megatron.schedule import MicroBatchLoss
 from megadistill.megatron.scoring import (
     Scorable,
     by_sample,
+    local_micro_batches,
     mean_divergences,
-    own_batches,
     read_spans,
     token_divergences,
 )
@@ -349,7 +349,7 @@ class Engine:
         self._student.gradient(self._batches(samples), loss_of_rows)
 
     def _batches(self, samples: Sequence[Sample]) -> list[MicroBatch]:
-        return own_batches(samples, self._rules, self.world)
+        return local_micro_batches(samples, self._rules, self.world)
 
     def _with_heads(
         self, loss: Loss, samples: Sequence[Sample], *, training: bool

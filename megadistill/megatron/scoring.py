@@ -93,7 +93,9 @@ class Scorable:
         )
 
 
-def own_batches(samples: Sequence[Sample], rules: PackingRules, world: World) -> list[MicroBatch]:
+def local_micro_batches(
+    samples: Sequence[Sample], rules: PackingRules, world: World
+) -> list[MicroBatch]:
     """Pack this data-parallel rank's share of `samples` into at least one micro-batch.
 
     Expert-parallel ranks process their micro-batches together, so they are padded to equal counts.
@@ -133,7 +135,7 @@ def read_spans(
         unweighted(span, None if ids is None else _support(ids[index]))
         for index, span in enumerate(spans)
     ]
-    batches = own_batches(samples, rules, world)
+    batches = local_micro_batches(samples, rules, world)
     values = (forward or scorable.forward)(batches, visit)
     widths = 1, int(request.entropy), request.top_k, request.top_k, ids[0].shape[1] if ids else 0
     rows = [columns for columns, _ in values]
@@ -234,7 +236,7 @@ def token_divergences(
     The result is fp32 `[R, 3]` per span, over the full vocabulary.
     """
     world = student.world
-    batches = own_batches([unweighted(span) for span in spans], rules, world)
+    batches = local_micro_batches([unweighted(span) for span in spans], rules, world)
     # Keep the batch's hidden states on the host, since they can take tens of gigabytes.
     hidden = [model.forward(batches, lambda rows, _: rows.cpu()) for model in (student, teacher)]
     values = []

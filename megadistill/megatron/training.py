@@ -18,7 +18,7 @@ from torch import Tensor
 
 from megadistill.config.schema import OptimizerConfig
 from megadistill.losses.divergence_rows import LOGPROBS
-from megadistill.megatron.compat.cpu import sum_gradients_quickly
+from megadistill.megatron.compat.cpu import speed_up_gradient_accumulation
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
@@ -66,7 +66,7 @@ class Student:
         if world.device.type == "cuda":
             model.config.no_sync_func = self.parallel_model.no_sync
         else:
-            sum_gradients_quickly(model)
+            speed_up_gradient_accumulation(model)
 
     @property
     def buffers(self) -> list[Any]:  # The element type is private to Megatron.

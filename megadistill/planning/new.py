@@ -49,7 +49,7 @@ HELD_OUT = 32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Wishes:
+class NewRunOptions:
     """The options of `megadistill new`."""
 
     kind: Kind
@@ -77,7 +77,7 @@ class Pool:
         return min(HELD_OUT, available * 3 // 4)
 
 
-def new_run(wishes: Wishes) -> str:
+def new_run(wishes: NewRunOptions) -> str:
     """Return a run config as YAML. Raises `ValueError` for bad inputs, or if no layout fits."""
     if wishes.hardware and (wishes.hardware == "cpu") != (wishes.gpus == 0):
         expected = "0" if wishes.gpus else "at least 1"
@@ -104,7 +104,7 @@ def new_run(wishes: Wishes) -> str:
     )
 
 
-def _template_values(wishes: Wishes) -> dict[str, Any]:
+def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     """Choose the template's values from the model's size and, on GPUs, the paper's settings."""
     spec = read_spec(resolve("model", wishes.student, key="--student", files=["config.json"]))
     domain = _read_prompts("--domain-prompts", wishes.domain_prompts)

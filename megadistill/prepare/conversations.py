@@ -12,7 +12,7 @@ from megadistill.data.files import BadRowError, Row, read_all
 from megadistill.data.pools import TURN, stable_hash
 from megadistill.data.records import Record
 from megadistill.prepare.cleaning import Cleaner, read_record
-from megadistill.prepare.files import files_of, longest_of
+from megadistill.prepare.files import files_of, line_length_limit
 from megadistill.prepare.filters import exclusion_of
 
 PROMPTS = "prompts"
@@ -23,7 +23,7 @@ def split(config: PrepareConfig, recipe: ConversationsConfig, cleaner: Cleaner) 
     """Yield prompts and SFT examples, distinguished by `part`. Reads the files twice."""
     fields = RowConfig(format="messages", id=recipe.id, messages=recipe.messages)
     files = files_of(recipe.source)
-    longest = longest_of(config)
+    longest = line_length_limit(config)
     reserved = _longest_conversations(read_all(files, longest), recipe, fields, config.seed)
     for row in read_all(files, longest):
         part = PROMPTS if row.place in reserved else SFT

@@ -113,6 +113,6 @@ def _matching(patterns: Iterable[str]) -> list[Path]:
     return [file for files in matches for file in files]
 
 
-def longest_of(config: PrepareConfig) -> Longest:
+def line_length_limit(config: PrepareConfig) -> Longest:
     """Return the configured limit on the length of an input line."""
     return Longest(config.max_line_mib << 20, "max_line_mib")

@@ -9,7 +9,7 @@ from megadistill.config.prepare import MixtureConfig, PartConfig
 from megadistill.data.files import Longest, Row, count_rows, read_all, read_rows, stems_of
 from megadistill.data.records import Record
 from megadistill.prepare.cleaning import Cleaner, describe_dropped
-from megadistill.prepare.files import files_of, further_files, longest_of
+from megadistill.prepare.files import files_of, further_files, line_length_limit
 from megadistill.prepare.sampling import draw_rows, largest_remainder
 
 SPARE = 1.25
@@ -29,7 +29,7 @@ def mix(config: PrepareConfig, recipe: MixtureConfig, cleaner: Cleaner) -> Itera
     for name, quota in quotas(recipe).items():
         part = recipe.parts[name]
         if quota is None:
-            rows = read_all(files_of(part.source), longest_of(config))
+            rows = read_all(files_of(part.source), line_length_limit(config))
             yield from _clean(rows, name, part, cleaner)
         else:
             yield from _sample(config, name, part, quota, cleaner)
@@ -44,7 +44,7 @@ def _sample(
     further = further_files(part.source)
     while True:
         missing = quota - count.kept
-        rows = _draw(files, longest_of(config), missing, (config.seed, name))
+        rows = _draw(files, line_length_limit(config), missing, (config.seed, name))
         yield from islice(_clean(rows, name, part, cleaner), missing)
         if count.kept == quota:
             return

@@ -150,7 +150,7 @@ def refined_row(record: Record, row: Row, decided: Row) -> Row:
     }
 
 
-def check_holes(rows: Sequence[Row], most_holes: float) -> None:
+def check_missing_fraction(rows: Sequence[Row], most_holes: float) -> None:
     """Raise `ValueError` if fusion failed for more than this fraction of the eligible records."""
     reasons = [row["reason"] for row in rows if row["candidates"] is not None]
     failures = Counter(reason for reason in reasons if reason in RETRYABLE_REASONS)
@@ -186,7 +186,7 @@ def write_summary(
         "kept_original": dict(
             Counter(row["reason"] for row in rows if row["decision"] == "original")
         ),
-        "similarity": similarity_figures(similarities, config.filter.tau),
+        "similarity": similarity_stats(similarities, config.filter.tau),
         "rewriting": {"records": len(rows), "tokens": result.num_tokens},
         "models": {
             name: {**used, "cost": round(cost_of(used, config.models[name]), 6)}
@@ -205,7 +205,7 @@ def write_summary(
     return summary
 
 
-def similarity_figures(found: Sequence[float], tau: float) -> dict[str, Any]:
+def similarity_stats(found: Sequence[float], tau: float) -> dict[str, Any]:
     """Compute a histogram of similarities over [-1, 1], and pass rates at `tau` and at SWEEP."""
     edges = [round(-1 + number / BINS, 6) for number in range(2 * BINS + 1)]
     counts, _ = np.histogram(found, edges)

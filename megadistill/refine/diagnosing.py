@@ -144,7 +144,7 @@ def ask_model(
     for response in engine.generate(requests, sampling):
         text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
         base[response.key] = without_thinking(open_thought(opening, text))
-    nll = {name: fitting_nll(engine, prompts, ids, context) for name, ids in texts.items()}
+    nll = {name: answer_nlls(engine, prompts, ids, context) for name, ids in texts.items()}
     engine.close()
     return [
         {
@@ -169,7 +169,7 @@ def prompt_ids(
         return []
 
 
-def fitting_nll(
+def answer_nlls(
     engine: BatchEngine, prompts: Sequence[list[int]], answers: Sequence[list[int]], context: int
 ) -> list[float | None]:
     """Compute the mean NLL of each answer given its prompt.
@@ -193,7 +193,7 @@ def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: i
     return {
         "records": len(cases),
         "changed": len(changed),
-        "embedding": embedding_figures(cases, encoder),
+        "embedding": embedding_stats(cases, encoder),
         "base_nll": {
             **(
                 stats.compare_paired(nll["raw_nll"], nll["refined_nll"], seed)
@@ -202,19 +202,19 @@ def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: i
             ),
             "values": nll,
         },
-        "overlap": overlap_figures(changed),
+        "overlap": overlap_stats(changed),
         "length": {
             "mean_ratio": float(ratios.to_numpy().mean()),
             **stats.compare_distributions(*lengths.values()),
             "values": lengths,
         },
-        "style": style_figures(cases, seed),
-        "judges": judge_figures(cases, accept),
+        "style": style_stats(cases, seed),
+        "judges": judge_stats(cases, accept),
         "similarity": cases.similarity.dropna().tolist(),
     }
 
 
-def embedding_figures(cases: pd.DataFrame, encoder: Encoder) -> Values:
+def embedding_stats(cases: pd.DataFrame, encoder: Encoder) -> Values:
     """Compute the mean of 1 - cos(R, F), and the MMD^2 from R and from F to B."""
     raw, refined = (embed(list(cases[name]), encoder) for name in ("original", "refined"))
     divergence = 1 - np.einsum("nd,nd->n", raw, refined)
@@ -227,10 +227,10 @@ def embedding_figures(cases: pd.DataFrame, encoder: Encoder) -> Values:
     if len(keep) < 2:
         return values
     base = embed(list(cases.base.iloc[keep]), encoder)
-    return values | mmd_figures(raw[keep], refined[keep], base)
+    return values | mmd_stats(raw[keep], refined[keep], base)
 
 
-def mmd_figures(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
+def mmd_stats(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
     """Compute the MMD^2 from R to B and from F to B, with a shared kernel bandwidth."""
     bandwidth = stats.median_distance(np.concatenate([raw, refined, base]))
     before = stats.mmd2(raw, base, bandwidth)
@@ -243,7 +243,7 @@ def mmd_figures(raw: Vectors, refined: Vectors, base: Vectors) -> Values:
     }
 
 
-def overlap_figures(changed: pd.DataFrame) -> Values:
+def overlap_stats(changed: pd.DataFrame) -> Values:
     """Measure how much of F already appears in R, averaged over the changed records."""
     words = changed[["refined", "original"]].map(answer_measures.words_of).to_numpy().tolist()
     metrics: dict[str, list[float | None]] = {
@@ -258,7 +258,7 @@ def overlap_figures(changed: pd.DataFrame) -> Values:
     }
 
 
-def style_figures(cases: pd.DataFrame, seed: int) -> Values:
+def style_stats(cases: pd.DataFrame, seed: int) -> Values:
     """Compare headings, list items and bold passages per 100 tokens in R and F (paired test)."""
     raw = list(map(answer_measures.style_of, cases.original, cases.raw_tokens))
     new = list(map(answer_measures.style_of, cases.refined, cases.refined_tokens))
@@ -268,7 +268,7 @@ def style_figures(cases: pd.DataFrame, seed: int) -> Values:
     }
 
 
-def judge_figures(cases: pd.DataFrame, accept: float | None) -> Values:
+def judge_stats(cases: pd.DataFrame, accept: float | None) -> Values:
     """Collect each judge's scores and the agreement between each pair of judges."""
     if accept is None:
         return {}

@@ -225,7 +225,7 @@ class Pipeline:
         for stage in data_stages:
             stage.check()
         result = assembly.assemble(refined, hashes_of(refined, data_stages))
-        assembly.check_holes(result.provenance, self.config.most_holes)
+        assembly.check_missing_fraction(result.provenance, self.config.most_holes)
         root = self.config.root
         assembly.write_result(root, result)
         report.check()

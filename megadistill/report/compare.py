@@ -12,7 +12,7 @@ from megadistill.report.effect import effects
 from megadistill.report.groups import grouped, unique_names
 from megadistill.report.page import render, shown
 from megadistill.report.stats import mean_with_ci
-from megadistill.report.tradeoff import forgetting_curves, trade_curves, trade_table
+from megadistill.report.tradeoff import forgetting_curves, trade_table, tradeoff_curves
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 
@@ -31,7 +31,7 @@ def write_comparison(runs: Sequence[RunDir], file: Path) -> Path:
         "paths": [str(run.path) for run in runs],
         "outcomes": outcomes(runs),
         "trade": trade_table(curves),
-        "trade_charts": shown(trade_curves(runs)),
+        "trade_charts": shown(tradeoff_curves(runs)),
         "charts": shown(compared_curves(list(zip(names, rows, strict=True)))),
     }
     write_atomic(file, render("comparison.html", values))

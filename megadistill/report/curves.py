@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
-from megadistill.report.ledger import SECONDS, heading, spent
+from megadistill.report.ledger import SECONDS, heading, step_costs
 from megadistill.report.plots import Columns, Curves, Point, Series
 
 Row = Mapping[str, Any]  # One line of metrics.jsonl.
@@ -125,7 +125,7 @@ def compared_curves(runs: Sequence[tuple[str, Sequence[Row]]]) -> Iterator[Curve
 
 def phase_timeline(rows: Sequence[Row]) -> Columns:
     """Build the plot of each step's time by activity."""
-    seconds = spent(rows)[list(SECONDS)].to_numpy().tolist()
+    seconds = step_costs(rows)[list(SECONDS)].to_numpy().tolist()
     return Columns(
         title="time per step, seconds",
         names=[heading(name).removesuffix(" s") for name in SECONDS],

@@ -42,7 +42,7 @@ def cost_ledger(run: RunDir, config: RunConfig) -> pd.DataFrame:
     the checkpoint time of a single phase.
     """
     rows = read_metrics(run.metrics_file)
-    per_step = spent(rows)
+    per_step = step_costs(rows)
     phases = pd.Series([str(row.get("branch", "?")) for row in rows], dtype=str)
     costs = per_step.groupby(phases, sort=False).sum()
     costs.loc["all"] = per_step.sum()
@@ -75,7 +75,7 @@ def ledger_table(costs: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame({"phase": costs.index, "teacher": list(costs.teacher), **numbers})
 
 
-def spent(rows: Sequence[Row]) -> pd.DataFrame:
+def step_costs(rows: Sequence[Row]) -> pd.DataFrame:
     """Tabulate each step's seconds by activity, and its tokens."""
     keys = {f"{name} s": f"time/{name}" for name in ACTIVITIES} | {
         "hidden rollout s": "time/rollout_hidden",  # Sampling that overlapped with training.

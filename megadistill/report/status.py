@@ -14,9 +14,9 @@ from rich.table import Table
 from rich.text import Text
 
 from megadistill.launch.runtime.attempts import (
-    NodeSign,
+    NodeStatus,
+    last_activity_time,
     last_error,
-    last_sign,
     last_writes,
     queue_state,
     read_attempts,
@@ -98,7 +98,7 @@ def watch(
             if state == "failed" and not queue_state(run):
                 newest = read_attempts(run)[-1]
                 raise ValueError(f"{run.path}: {newest.message}\n{newest.detail}".rstrip())
-            written = max(last_sign(run), *last_writes(run).values(), waiting_since)
+            written = max(last_activity_time(run), *last_writes(run).values(), waiting_since)
             if time.time() - written > give_up_s:
                 raise ValueError(
                     f"{run.path}: nothing was written for {give_up_s:.0f} s; see its logs/"
@@ -201,7 +201,7 @@ def _health(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[RenderableType]
     return lines
 
 
-def _node_table(nodes: Sequence[NodeSign]) -> Table:
+def _node_table(nodes: Sequence[NodeStatus]) -> Table:
     table = Table("node", "host", "roles", "state", "last heartbeat", box=None, pad_edge=False)
     for sign in nodes:
         age = "" if sign.age_s is None else f"{sign.age_s:.0f} s ago"

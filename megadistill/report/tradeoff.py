@@ -104,7 +104,7 @@ def trade_table(curves: Sequence[ForgettingCurve]) -> pd.DataFrame:
     return pd.DataFrame(rows, columns=HEADS)
 
 
-def trade_curves(runs: Sequence[RunDir]) -> list[Curves]:
+def tradeoff_curves(runs: Sequence[RunDir]) -> list[Curves]:
     """Build plots of each run's cost against its gain, colored by group."""
     colors = {
         run.path: index for index, members in enumerate(grouped(runs).values()) for run in members
@@ -129,7 +129,7 @@ def trade_curves(runs: Sequence[RunDir]) -> list[Curves]:
 
 def trade_picture(runs: Sequence[RunDir], file: Path) -> Path:
     """Plot all runs' trajectories as a PNG, with one panel per pair, and return `file`."""
-    panels = trade_curves(runs)
+    panels = tradeoff_curves(runs)
     if not panels:
         raise ValueError("--plot: the runs have no held-out answers and texts in common")
     return save_png(file, panels)

@@ -223,7 +223,7 @@ async def stream(job: Job, line: wire.Line | None) -> AsyncIterator[bytes]:
     """Yield a job's response, starting with `line`. If the client disconnects, cancel the job."""
     try:
         while line is not None:
-            yield in_ascii(line).encode() + b"\n"
+            yield to_ascii_json(line).encode() + b"\n"
             line = await job.lines.get()
     finally:
         job.cancelled.set()
@@ -236,9 +236,9 @@ def failure(message: str, status: int) -> Response:
 
 def answer(line: wire.Line, status: int = 200) -> Response:
     """Build a one-line response that does not involve the engine's thread."""
-    return Response(in_ascii(line), status, media_type="application/json")
+    return Response(to_ascii_json(line), status, media_type="application/json")
 
 
-def in_ascii(line: wire.Line) -> str:
+def to_ascii_json(line: wire.Line) -> str:
     """Serialize a line as ASCII JSON, so that no Unicode character is read as a line break."""
     return line.model_dump_json(ensure_ascii=True)

@@ -20,7 +20,7 @@ HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
 """Large directories of a finished run that can be recreated, and are therefore deleted."""
 
 
-def are_kept(stage: StageRecord, folder: Path) -> bool:
+def has_saved_results(stage: StageRecord, folder: Path) -> bool:
     """Check whether `folder` holds a run's results.
 
     Raises `ValueError` if they were produced from different inputs.
@@ -42,7 +42,7 @@ def keep(stage: StageRecord, folder: Path) -> None:
     saved = folder / stage.name
     if stage.state({}).status != "done":
         return
-    if not are_kept(stage, folder):
+    if not has_saved_results(stage, folder):
         saved.mkdir(parents=True, exist_ok=True)
         heldout_files = run.report.glob("heldout-step-*.json")
         for file in (run.config_file, run.metrics_file, run.progress_file, *heldout_files):
@@ -60,7 +60,7 @@ def restore(stage: StageRecord, folder: Path) -> None:
     assert stage.run is not None
     run = RunDir(stage.run)
     saved = folder / stage.name
-    if not are_kept(stage, folder) or run.num_attempts:
+    if not has_saved_results(stage, folder) or run.num_attempts:
         return
     heldout_files = [run.report / file.name for file in sorted(saved.glob("heldout-step-*.json"))]
     for file in heldout_files:

@@ -157,11 +157,11 @@ def table_of(cells: Sequence[Cell], config: StudyConfig) -> Table:
         frame=pd.concat([mark(rows, CONFIDENCE), mark(start_rows, CONFIDENCE)]),
         systems=[*(cell.name for cell in cells), START],
         confidence=CONFIDENCE,
-        remarks=other_beginnings(cells),
+        remarks=initial_value_warnings(cells),
     )
 
 
-def other_beginnings(cells: Sequence[Cell]) -> list[str]:
+def initial_value_warnings(cells: Sequence[Cell]) -> list[str]:
     """List warnings about runs whose step-0 values differ from the first run with that student.
 
     Such runs have different texts, teachers or initial weights, so they are not comparable.

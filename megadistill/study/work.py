@@ -125,7 +125,9 @@ class Study:
         pending = {
             run.name.rpartition("-s")[0]: self.campaign.config.stages[run.name]
             for run in self.runs
-            if not (run.is_done or (results_dir and figures.are_kept(run.record, results_dir)))
+            if not (
+                run.is_done or (results_dir and figures.has_saved_results(run.record, results_dir))
+            )
         }
         return list(pending.values())
 

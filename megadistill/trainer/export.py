@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from megadistill.config import resolve_path
-from megadistill.convert.hf_files import copy_companions, writing_model
+from megadistill.convert.hf_files import copy_auxiliary_files, writing_model
 from megadistill.convert.model_card import CARD_FILE, model_card
 from megadistill.convert.peft_files import write_adapter
-from megadistill.preflight import foreign_export
+from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
@@ -41,7 +41,7 @@ def check_own_export(parts: Parts, target: Path) -> None:
     card_file = target / CARD_FILE
     expected = model_card(origin_of(parts.run, parts.config))
     if not card_file.is_file() or card_file.read_text(encoding="utf-8") != expected:
-        raise ValueError(foreign_export(str(target)))
+        raise ValueError(export_conflict_message(str(target)))
 
 
 def export(parts: Parts, target: Path) -> None:
@@ -60,7 +60,7 @@ def export(parts: Parts, target: Path) -> None:
         remove_torn(target.parent, target.name)
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
-            copy_companions(resolve("model", student.path), directory)
+            copy_auxiliary_files(resolve("model", student.path), directory)
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")
         return

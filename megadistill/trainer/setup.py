@@ -140,11 +140,11 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
         config.rollout,
         seed=config.seed,
         num_steps=config.steps,
-        part_tokens=scored_together(config, num_trainers),
+        part_tokens=scoring_chunk_tokens(config, num_trainers),
     )
 
 
-def scored_together(config: RunConfig, num_trainers: int) -> float:
+def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
     """Return how many tokens of finished rollouts to score at once while sampling continues.
 
     The result is one micro-batch per data-parallel rank and teacher, since each teacher may have to

@@ -20,7 +20,7 @@ from megadistill.launch.findings import judge as judge
 from megadistill.launch.node_checks import probe_node, probe_task
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 from megadistill.launch.runtime.network import ADVICE
-from megadistill.launch.runtime.node_context import answer_of, complaint_of, local_context
+from megadistill.launch.runtime.node_context import command_output, complaint_of, local_context
 from megadistill.launch.site_checks import (
     check_controller,
     check_cpu_jobs,
@@ -108,7 +108,7 @@ def check_site(cluster: ClusterConfig, settings: Mapping[str, str]) -> Iterator[
     yield from check_partition(cluster)
     yield from check_options(cluster)
     small = cluster.report_job()
-    yield check_cpu_jobs(read_policy(placement_of(small), settings), refusal_of(small))
+    yield check_cpu_jobs(read_policy(placement_of(small), settings), submission_error(small))
 
 
 def check_versions(gpu: bool) -> Iterator[Finding]:
@@ -178,7 +178,7 @@ def check_partition(cluster: ClusterConfig) -> Iterator[Finding]:
     partition = placement_of(cluster).partition
     # Naming the partition also lists it if it is hidden.
     options = [] if partition is None else [f"--partition={partition}"]
-    listed = answer_of(["sinfo", "--noheader", "--format=%R %a %G", *options])
+    listed = command_output(["sinfo", "--noheader", "--format=%R %a %G", *options])
     rows = [line.split(None, 2) for line in listed.splitlines() if line.strip()]
     up = [row for row in rows if row[1] == "up"]
     names = ", ".join(sorted({row[0] for row in rows})) or "none"
@@ -197,12 +197,12 @@ def check_partition(cluster: ClusterConfig) -> Iterator[Finding]:
 
 def check_options(cluster: ClusterConfig) -> Iterator[Finding]:
     """Check that Slurm would accept a run's time, node and memory requests."""
-    refusal = refusal_of(cluster)
+    refusal = submission_error(cluster)
     advice = "change `cluster` to fit the limits in `scontrol show partition`"
     yield judge("a run's options", refusal is None, refusal or "accepted", advice)
 
 
-def refusal_of(cluster: ClusterConfig) -> str | None:
+def submission_error(cluster: ClusterConfig) -> str | None:
     """Return why Slurm would reject such a job, or None."""
     script = batch_executor("doctor", cluster, Path.cwd()).script()
     with job_environment(SBATCH_CHOICES):

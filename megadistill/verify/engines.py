@@ -135,7 +135,9 @@ def compare(run: RunDir, placement: Placement) -> Iterator[Finding]:
         yield figure("engine and trainer startup", time.monotonic() - start, " s")
         limit = EXACT if config.precision == "fp32" else ChecksConfig().max_mean_log_ratio
         yield at_most("log-probs against the trainer", gap(trainer, pool, 0), limit, ADVICE)
-        yield from renew(trainer, pool, ways_of(trainer, pool, run, placement), limit)
+        yield from check_weight_sync(
+            trainer, pool, weight_sync_methods(trainer, pool, run, placement), limit
+        )
         if placement.shared:
             yield from sleep_and_wake(trainer, pool, limit)
 
@@ -144,7 +146,9 @@ Way = Callable[[int], int]
 """A weight sync method: version -> the number of bytes sent."""
 
 
-def ways_of(trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement) -> dict[str, Way]:
+def weight_sync_methods(
+    trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement
+) -> dict[str, Way]:
     """Return the placement's weight sync methods. NCCL cannot send within a single GPU."""
 
     def by_files(version: int) -> int:
@@ -158,7 +162,7 @@ def ways_of(trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement
     return {"files": by_files} if placement.shared else {"memory": by_memory, "files": by_files}
 
 
-def renew(
+def check_weight_sync(
     trainer: Engine, pool: EnginePool, ways: Mapping[str, Way], limit: float
 ) -> Iterator[Finding]:
     """Take a training step, sync the weights and compare log-probs, once per sync method."""

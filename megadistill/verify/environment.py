@@ -13,7 +13,7 @@ import torch
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.node_checks import gpu_lines, probe_node
-from megadistill.launch.runtime.node_context import answer_of, local_context
+from megadistill.launch.runtime.node_context import command_output, local_context
 from megadistill.planning.hardware import H100
 from megadistill.rollout.vllm_arguments import has_flashinfer_kernels
 from megadistill.support.installation import (
@@ -148,7 +148,9 @@ def rate(product: Callable[[], object], side: int) -> float:
 def drivers() -> Iterator[Finding]:
     """Check the NVIDIA driver, the CUDA and NCCL versions, and the compute capability."""
     fields = "driver_version,clocks.sm,clocks.max.sm,temperature.gpu"
-    lines = answer_of(["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]).splitlines()
+    lines = command_output(
+        ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
+    ).splitlines()
     yield judge("driver", bool(lines), "; ".join(lines), "nvidia-smi does not respond; see `dmesg`")
     nccl = ".".join(str(number) for number in torch.cuda.nccl.version())  # type: ignore[no-untyped-call]
     yield Finding(check="CUDA, NCCL", verdict="pass", found=f"{torch.version.cuda}, {nccl}")

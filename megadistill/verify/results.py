@@ -51,7 +51,7 @@ def processor_name() -> str:
     return next(named, platform.machine())
 
 
-def line_of(outcome: Outcome) -> tuple[str, str]:
+def stage_summary(outcome: Outcome) -> tuple[str, str]:
     """Return a stage's summary, and the advice for its first warning or failure."""
     problems = [finding for finding in outcome.findings if finding.verdict in ("warn", "fail")]
     numbers = [f for f in outcome.findings if f.value is not None] or list(outcome.findings)
@@ -70,7 +70,7 @@ def table(outcomes: Sequence[Outcome]) -> Table:
         result.add_column(heading, overflow="fold")
     for outcome in outcomes:
         verdict = Text(WORDS[outcome.verdict], style=COLOURS[outcome.verdict])
-        cells = outcome.stage, f"{outcome.seconds:.0f}", *line_of(outcome)
+        cells = outcome.stage, f"{outcome.seconds:.0f}", *stage_summary(outcome)
         result.add_row(verdict, *(Text(cell) for cell in cells))
     return result
 
@@ -85,7 +85,7 @@ def markdown(report: dict[str, Any], outcomes: Sequence[Outcome]) -> Iterator[st
     yield from _header("result", "stage", "seconds", "found", "what to do")
     for outcome in outcomes:
         yield _row(
-            WORDS[outcome.verdict], outcome.stage, f"{outcome.seconds:.0f}", *line_of(outcome)
+            WORDS[outcome.verdict], outcome.stage, f"{outcome.seconds:.0f}", *stage_summary(outcome)
         )
     yield from ("", "All checks:", "")
     yield from _header("stage", "check", "result", "found", "what to do")

@@ -17,7 +17,7 @@ from megadistill.launch.slurm import (
     submit_task,
     wait_for,
 )
-from megadistill.verify.doctor import Finding, judge, refusal_of
+from megadistill.verify.doctor import Finding, judge, submission_error
 from megadistill.verify.findings import StageContext, figure
 
 JOB = ClusterConfig(time_minutes=2, signal_seconds=60, exclusive=False, cpus_per_node=1)
@@ -54,7 +54,7 @@ def requeue_job(context: StageContext) -> ClusterConfig:
     }
     job = JOB.model_copy(update=enclosing)
     policy = read_policy(placement_of(job), slurm_settings())
-    if context.gpu and check_cpu_jobs(policy, refusal_of(job)).verdict != "pass":
+    if context.gpu and check_cpu_jobs(policy, submission_error(job)).verdict != "pass":
         return job.model_copy(update={"gpus_per_node": 1})
     return job
 

@@ -14,7 +14,7 @@ def on_gpu() -> bool:
     return torch.get_default_device().type == "cuda"
 
 
-def settle() -> None:
+def synchronize_device() -> None:
     """Wait for queued GPU work to finish."""
     if on_gpu():
         torch.cuda.synchronize()
@@ -22,11 +22,11 @@ def settle() -> None:
 
 def clocks(work: Callable[[], object]) -> tuple[float, float]:
     """Run `work` once and return its CPU time and wall time in seconds."""
-    settle()
+    synchronize_device()
     cpu = time.process_time()
     wall = time.perf_counter()
     work()
-    settle()
+    synchronize_device()
     return time.process_time() - cpu, time.perf_counter() - wall
 
 
@@ -46,5 +46,5 @@ def peak_extra_mb(work: Callable[[], object]) -> float:
     torch.cuda.reset_peak_memory_stats()
     allocated = torch.cuda.memory_allocated()
     work()
-    settle()
+    synchronize_device()
     return (torch.cuda.max_memory_allocated() - allocated) / 2**20

@@ -26,7 +26,7 @@ from megadistill.evaluate.protocol import (
     PublishedFile,
     Score,
 )
-from megadistill.evaluate.shortening import shares_to_try, shorten
+from megadistill.evaluate.shortening import shorten, truncation_fractions
 from megadistill.inference.chat import ContextError
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.templates import Template, load_template
@@ -142,7 +142,7 @@ def _shorter_scenes(lines: Sequence[Line]) -> Iterator[Sequence[Line]]:
     for first in range(1, len(lines)):
         yield lines[first:]
     if lines:
-        for share in islice(shares_to_try(len(lines[-1].heard)), 1, None):
+        for share in islice(truncation_fractions(len(lines[-1].heard)), 1, None):
             yield _shortened(lines[-1:], share)
 
 

@@ -23,7 +23,7 @@ from megadistill.launch.runtime.heartbeats import (
     attempt_directory,
     launch_file,
 )
-from megadistill.launch.runtime.node_context import answer_of
+from megadistill.launch.runtime.node_context import command_output
 from megadistill.launch.runtime.roles import Launch
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
@@ -53,7 +53,7 @@ State = Literal[
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSign:
+class NodeStatus:
     """The status of one node of the latest attempt: its roles and its last heartbeat."""
 
     node: int
@@ -101,13 +101,13 @@ def run_state(run: RunDir) -> tuple[State, str]:
         return "stopping", run.stop_file.read_text()
     began = _modified(launch_file(run)) or 0.0
     has_begun = run.read_progress().updated >= began
-    quiet = time.time() - max(last_sign(run), began)
+    quiet = time.time() - max(last_activity_time(run), began)
     if quiet > _silence_limit_s(run, has_begun):
         return "silent", f"its nodes are alive, but its trainers wrote nothing for {quiet:.0f} s"
     return ("running" if has_begun else "starting"), f"attempt {attempt}"
 
 
-def last_sign(run: RunDir) -> float:
+def last_activity_time(run: RunDir) -> float:
     """Return when a trainer last wrote to its log, the metrics or the progress; 0 if never."""
     logs = (run.path / "logs").glob("trainer-*.log")
     files = [run.progress_file, run.metrics_file, *logs]
@@ -125,7 +125,7 @@ def _silence_limit_s(run: RunDir, has_begun: bool) -> float:
     return max(STEP_PATIENCE_S, LAST_STEPS * max(times)) if times else START_PATIENCE_S
 
 
-def read_nodes(run: RunDir) -> list[NodeSign]:
+def read_nodes(run: RunDir) -> list[NodeStatus]:
     """Return the nodes of the latest attempt; empty before the first attempt."""
     launch = read_as(Launch, launch_file(run))
     if launch is None:
@@ -139,7 +139,7 @@ def read_nodes(run: RunDir) -> list[NodeSign]:
         state: str = heartbeat.state if heartbeat else "not there yet"
         if state == "running" and age is not None and age > SILENT_S:
             state = "silent"
-        nodes.append(NodeSign(node=node, host=host, roles=roles, state=state, age_s=age))
+        nodes.append(NodeStatus(node=node, host=host, roles=roles, state=state, age_s=age))
     return nodes
 
 
@@ -170,7 +170,7 @@ def queue_state(run: RunDir) -> str:
 def _ask_queue(job: int, time_bucket: int) -> str:
     """Return a job's state and reason from squeue. A new `time_bucket` invalidates the cache."""
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%T (%r)"]
-    return answer_of(command, SQUEUE_TIMEOUT_S).partition("\n")[0].strip()
+    return command_output(command, SQUEUE_TIMEOUT_S).partition("\n")[0].strip()
 
 
 def _newest_job(run: RunDir) -> tuple[int, bool]:

@@ -81,7 +81,7 @@ class AttemptOutcome:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Seen:
+class HeartbeatObservation:
     """This node's last observation of another node's heartbeat."""
 
     beat: int
@@ -99,7 +99,7 @@ class Heartbeats:
     node: int
     heartbeat: Heartbeat = field(default_factory=Heartbeat)
     _written: float = 0.0
-    _seen: dict[int, Seen] = field(default_factory=dict)
+    _seen: dict[int, HeartbeatObservation] = field(default_factory=dict)
 
     def post(self, heartbeat: Heartbeat, every_s: float) -> None:
         """Write this node's heartbeat if it has changed or the last write is `every_s` old."""
@@ -119,7 +119,7 @@ class Heartbeats:
         silent_s = 0.0
         if last is not None and last.beat == heartbeat.beat:
             silent_s = last.silent_s + min(now - last.looked, MAX_SILENCE_PER_POLL_S)
-        self._seen[node] = Seen(beat=heartbeat.beat, silent_s=silent_s, looked=now)
+        self._seen[node] = HeartbeatObservation(beat=heartbeat.beat, silent_s=silent_s, looked=now)
         return heartbeat
 
     def silent_s(self, node: int) -> float | None:

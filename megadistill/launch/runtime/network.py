@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import psutil
 
-from megadistill.launch.runtime.node_context import LOCALHOST, NodeContext, answer_of
+from megadistill.launch.runtime.node_context import LOCALHOST, NodeContext, command_output
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 ADVICE = f"set {INTERFACE_VARIABLE} to an interface that connects all nodes of the job"
@@ -113,7 +113,9 @@ def _source_address(host: str) -> str | None:
 
 def _slurm_address(node: str) -> str:
     """Return the node's NodeAddr, for sites where Slurm's node names are not host names."""
-    match = re.search(r"\bNodeAddr=(\S+)", answer_of(["scontrol", "--all", "show", "node", node]))
+    match = re.search(
+        r"\bNodeAddr=(\S+)", command_output(["scontrol", "--all", "show", "node", node])
+    )
     return match[1] if match else node
 
 

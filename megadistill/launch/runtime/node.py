@@ -75,7 +75,7 @@ def run_node(
     # A node may start so late that this launch has already finished the run. It must still join,
     # because node 0 is waiting for its heartbeat.
     if is_done(run, config) and (context.node == 0 or own_launch(run, context) is None):
-        return answer_done(run, context)
+        return report_already_done(run, context)
     if context.job_id is not None:  # Slurm does not requeue a job that it kills at the time limit.
         timeouts = replace(timeouts, stop_s=min(timeouts.stop_s, config.cluster.saving_s))
     plan = layout(
@@ -91,7 +91,7 @@ def run_node(
             check_restarts(config, context)
             stack.enter_context(sole_owner(run, timeouts.lock_s))
             if run.has_done(config):  # The previous owner finished while we waited for the lock.
-                return answer_done(run, context)
+                return report_already_done(run, context)
             address = node_address(context)
             run.create(config)
             launch = begin_launch(run, context, plan, address.ip)
@@ -141,7 +141,7 @@ def begin_launch(
     return launch
 
 
-def answer_done(run: RunDir, context: NodeContext) -> int:
+def report_already_done(run: RunDir, context: NodeContext) -> int:
     """Report that the run is already done, and submit any pending evaluation of its exports."""
     if context.node == 0:
         export_watch(run).finish(EXPORTS_WAIT_S)

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.launch.runtime.processes import shielded
+from megadistill.launch.runtime.processes import slurm_signals_blocked
 
 LOCALHOST = "127.0.0.1"
 OUTPUT_SETTINGS = (
@@ -137,7 +137,7 @@ def expand_hosts(node_list: str) -> tuple[str, ...]:
     Raises `ValueError` in a container that the job script did not prepare.
     """
     if shutil.which("scontrol") is not None:
-        return tuple(ask_slurm(["scontrol", "show", "hostnames", node_list]).stdout.split())
+        return tuple(run_slurm_command(["scontrol", "show", "hostnames", node_list]).stdout.split())
     listed = _listed_hosts(os.environ, "MEGADISTILL_HOSTS")
     if listed and node_list == os.environ.get("SLURM_JOB_NODELIST"):
         return listed
@@ -147,7 +147,7 @@ def expand_hosts(node_list: str) -> tuple[str, ...]:
     )
 
 
-def ask_slurm(
+def run_slurm_command(
     command: Sequence[str], *, check: bool = True, timeout_s: float = 60.0, text: str = ""
 ) -> subprocess.CompletedProcess[str]:
     """Run a Slurm command with `text` as its input and capture its output.
@@ -169,10 +169,10 @@ def ask_slurm(
     )
 
 
-def answer_of(command: Sequence[str], timeout_s: float = 60.0) -> str:
+def command_output(command: Sequence[str], timeout_s: float = 60.0) -> str:
     """Return the output of a Slurm command, or "" if it fails or is not installed."""
     try:
-        return ask_slurm(command, timeout_s=timeout_s).stdout
+        return run_slurm_command(command, timeout_s=timeout_s).stdout
     except (FileNotFoundError, subprocess.SubprocessError):
         return ""
 
@@ -180,7 +180,7 @@ def answer_of(command: Sequence[str], timeout_s: float = 60.0) -> str:
 def complaint_of(*command: str, text: str = "") -> str | None:
     """Run a Slurm command and return its error message, or None if it succeeds."""
     try:
-        answer = ask_slurm(command, check=False, text=text)
+        answer = run_slurm_command(command, check=False, text=text)
     except subprocess.TimeoutExpired as error:
         return str(error)
     return None if answer.returncode == 0 else answer.stderr.strip()
@@ -209,7 +209,7 @@ def requeue(job_id: str, behind: Sequence[str] = ()) -> str | None:
     if not behind:
         return _scontrol_with_retries("requeue", job_id)
     # requeuehold makes Slurm signal this process and its children, including the later commands.
-    with shielded():
+    with slurm_signals_blocked():
         problem = _scontrol_with_retries("requeuehold", job_id)
         if problem is None:
             # Only a pending job accepts a dependency. If Slurm has already forgotten those jobs,
@@ -237,7 +237,7 @@ def is_cancelled(job_id: str) -> bool:
     During termination the state is COMPLETING, whatever the reason.
     """
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job_id}", "--format=%T %L"]
-    state, _, time_left = answer_of(command).strip().partition(" ")
+    state, _, time_left = command_output(command).strip().partition(" ")
     at_limit = time_left.startswith(("0:", "INVALID"))
     return state == "CANCELLED" or (state == "COMPLETING" and not at_limit)
 

@@ -83,7 +83,7 @@ class Processes:
 
         Call this from the main thread only.
         """
-        with shielded(), log.open("wb") as stream:
+        with slurm_signals_blocked(), log.open("wb") as stream:
             self._guard = self._guard or start_guard()
             with _pinned(cores):
                 process = subprocess.Popen(
@@ -164,7 +164,7 @@ class Processes:
 
 
 @contextmanager
-def shielded() -> Iterator[None]:
+def slurm_signals_blocked() -> Iterator[None]:
     """Block Slurm's signals, so that processes started in the block inherit the mask.
 
     This thread receives any pending signals when the block ends.

@@ -158,7 +158,7 @@ _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
 )
 
 
-def sum_gradients_quickly(model: torch.nn.Module) -> None:
+def speed_up_gradient_accumulation(model: torch.nn.Module) -> None:
     """Copy the first micro-batch's gradient into the fp32 buffer instead of adding it to zeros.
 
     PyTorch adds bf16 to fp32 through a full fp32 temporary, which took 4% of a step. The embedding

@@ -80,7 +80,7 @@ class GroupedLinear(torch.nn.Module):
         }
 
 
-def torch_mixture() -> ModuleSpec:
+def torch_moe_spec() -> ModuleSpec:
     """Return the spec of an MoE block, including the shared expert if the model has one."""
     grouped = MLPSubmodules(linear_fc1=GroupedLinear, linear_fc2=GroupedLinear)
     shared = MLPSubmodules(linear_fc1=ColumnParallelLinear, linear_fc2=RowParallelLinear)

@@ -28,7 +28,7 @@ from torch import Tensor
 
 from megadistill.convert.families import ModelSpec
 from megadistill.megatron.layers.attention import CoreAttention
-from megadistill.megatron.layers.experts import torch_mixture
+from megadistill.megatron.layers.experts import torch_moe_spec
 from megadistill.megatron.layers.norms import ShardedParameters, normalised
 from megadistill.megatron.layers.self_attention import SelfAttention
 
@@ -150,7 +150,7 @@ def _torch_layer(config: TransformerConfig) -> ModuleSpec:
             ),
             self_attn_bda=get_bias_dropout_add,
             pre_mlp_layernorm=RMSNorm if has_experts else IdentityOp,
-            mlp=torch_mixture() if has_experts else ModuleSpec(module=MLP, submodules=dense),
+            mlp=torch_moe_spec() if has_experts else ModuleSpec(module=MLP, submodules=dense),
             mlp_bda=get_bias_dropout_add,
         ),
     )
