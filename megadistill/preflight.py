@@ -250,8 +250,8 @@ def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list
             details = details or "different attention windows or rotary embeddings"
             problems.append(
                 f"evaluate.heldout.{name}.teacher: teachers.{heldout.teacher} has {details}, "
-                "expected the student's shape (in parentheses), because the student's engines "
-                "sample this teacher's texts"
+                "expected the same architecture as the student (whose values are in parentheses), "
+                "because the student's rollout engines sample this teacher's texts"
             )
     return problems
 

@@ -229,7 +229,10 @@ def locate(
         raise ValueError(f"{where}, expected a path or a name")
     if (local_path := local(kind, name)) is not None:
         if revision is not None:
-            raise ValueError(f"{where}, a directory, and revision {revision!r}, expected none")
+            raise ValueError(
+                f"{where}, which is a local directory and has no revision {revision!r}. Remove the "
+                "revision."
+            )
         return local_path
     if name.startswith(PACKAGED) and kind in _PACKAGED:
         names = _packaged_names(kind)

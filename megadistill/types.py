@@ -1,7 +1,7 @@
 """The data types that pass between prompt pools, rollout engines, scoring and training.
 
 Shape suffixes: N prompt and response tokens, R response tokens, T packed tokens, W rows that enter
-the loss, S a subset of those rows, K token ids, M per-token constants, D hidden size, V vocabulary
+the loss, S a subset of those rows, K token IDs, M per-token constants, D hidden size, V vocabulary
 rows of one rank, L layers, E experts per token.
 """
 
@@ -47,7 +47,7 @@ class Rollout:
 
     prompt: Prompt
     response_ids_R: Int32Array
-    """The sampled token ids, including the end-of-sequence token if it was sampled."""
+    """The sampled token IDs, including the end-of-sequence token if it was sampled."""
     logprobs_R: FloatArray
     """log mu: the rollout engine's log-probs of the sampled tokens."""
     policy_version: int
@@ -61,7 +61,7 @@ class Rollout:
 
     @property
     def span(self) -> TokenSpan:
-        """The prompt and the response as one sequence. Every model scores these same token ids."""
+        """The prompt and the response as one sequence. Every model scores these same token IDs."""
         prompt_ids = np.asarray(self.prompt.token_ids, dtype=np.int32)
         return TokenSpan(
             token_ids_N=np.concatenate([prompt_ids, self.response_ids_R]),
@@ -82,7 +82,7 @@ class TokenSpan:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopK:
-    """K token ids at each of R scored positions, with their log-probs.
+    """K token IDs at each of R scored positions, with their log-probs.
 
     These are usually a model's K most probable tokens. In a `Sample`, the log-probs are the
     teacher's.
@@ -102,7 +102,7 @@ class ScoreRequest:
     top_k: int = 0
     """Number of most probable tokens to return."""
     temperature: float = 1.0
-    """Temperature for the top-K and for log-probs at given ids. The scored token's own log-prob and
+    """Temperature for the top-K and for log-probs at given IDs. The scored token's own log-prob and
     the entropy always use temperature 1.
     """
     hidden: bool = False
@@ -122,7 +122,7 @@ class TokenScores:
     top_k: TopK | None = None
     """In descending order, so column 0 is the argmax."""
     at_ids_RK: FloatArray | None = None
-    """Log-probs at the requested token ids."""
+    """Log-probs at the requested token IDs."""
     hidden_RD: torch.Tensor | None = None
     """On the CPU, in the model's dtype."""
 
@@ -172,7 +172,7 @@ class Sample:
     divergence_weights_R: FloatArray | None = None
     """Divergence weight of each scored token; None means 0. Tokens of weight 0 are skipped."""
     top_k: TopK | None = None
-    """The token ids of a top-K divergence, with the teacher's log-probs."""
+    """The token IDs of a top-K divergence, with the teacher's log-probs."""
     teacher: str | None = None
     """Name of the teacher that produced `hidden_RD`."""
     hidden_RD: torch.Tensor | None = None
@@ -217,7 +217,7 @@ class MicroBatch:
     rows_W: torch.Tensor
     """Positions whose hidden state predicts a scored token."""
     targets_W: torch.Tensor
-    """The scored tokens' ids."""
+    """The scored tokens' IDs."""
     weights_W: torch.Tensor
     """fp32 token weights; all zero when only scoring."""
     known_WM: torch.Tensor | None = None
@@ -233,9 +233,9 @@ class MicroBatch:
     branches: Mapping[str, torch.Tensor] = field(default_factory=dict)
     """Branch name -> bool `[W]` mask of its rows."""
     top_ids_WK: torch.Tensor | None = None
-    """Token ids of a top-K divergence; -1 for samples without them, and None if none has any."""
+    """Token IDs of a top-K divergence; -1 for samples without them, and None if none has any."""
     top_logprobs_WK: torch.Tensor | None = None
-    """The teacher's fp32 log-probs at those ids; 0 for samples without them."""
+    """The teacher's fp32 log-probs at those IDs; 0 for samples without them."""
     routing_TLE: torch.Tensor | None = None
     """Experts to replay per token and layer; -1 lets the router choose. None replays nothing."""
 

@@ -78,7 +78,7 @@ def _clipping_metrics(
 
 
 def _support_metrics(group: Sequence[Scored]) -> dict[str, float]:
-    """Return the overlap of the two models' top-K ids and the teacher's top-K mass, if known."""
+    """Return the overlap of the two models' top-K IDs and the teacher's top-K mass, if known."""
     overlaps = []
     masses = []
     for item in group:

@@ -27,8 +27,7 @@ def mean_positive_gap(gap_R: FloatArray) -> float:
 
 
 def select_by_mass(scores_N: Sequence[float], mass: float) -> list[int]:
-    """Return the indices of the fewest top scores that cover the fraction `mass` of the sum, Eq.
-    (8).
+    """Return the indices of the fewest top scores that hold `mass` of the total score, Eq. (8).
 
     The result is in descending order of score, and ties go to the lower index. If all scores are
     zero, every index is returned, because there is no mass to select by.

@@ -361,7 +361,7 @@ class Mopd:
         )
 
     def _support(self, scored: Scored) -> TopK | None:
-        """Return the token ids that a top-K loss compares, with the teacher's log-probs."""
+        """Return the token IDs that a top-K loss compares, with the teacher's log-probs."""
         loss = self.config.loss
         if isinstance(loss, EntropyAwareLoss):
             return _first(scored.teacher.top_k, loss.size)
@@ -407,6 +407,6 @@ def _is_greedy(tokens: Tokens) -> TypeGuard[AcceptedTokens]:
 
 
 def _first(top_k: TopK | None, size: int) -> TopK:
-    """Return the first `size` of a model's top-K ids."""
+    """Return the first `size` of a model's top-K IDs."""
     assert top_k is not None
     return TopK(ids_RK=top_k.ids_RK[:, :size], logprobs_RK=top_k.logprobs_RK[:, :size])

@@ -40,7 +40,7 @@ class ScoringPlan:
     """None skips the student's scoring pass; its log-probs then come from the training pass."""
     teacher: ScoreRequest = field(default_factory=ScoreRequest)
     at_student_ids: bool = False
-    """Whether teachers also score the student's top-K token ids."""
+    """Whether teachers also score the student's top-K token IDs."""
     reference: str | None = None
     """Name of a third model that also scores the response."""
     compares: bool = False

@@ -83,8 +83,9 @@ class Raft:
         return {BRANCH: self.batch_size}
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """Put each response after a prompt with the reference answer that `context` selects, Eq.
-        (7).
+        """Build the teacher's answer-conditioned inputs, Eq. (7).
+
+        Each response follows a prompt that contains the reference answer that `context` selects.
         """
         prompts = [rollout.prompt for rollout in rollouts]
         answer_sources = _next_prompts(prompts) if self.config.context == "other" else prompts

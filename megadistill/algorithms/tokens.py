@@ -1,6 +1,6 @@
 """Token rules, which give each token of a response a weight from 0 to 1.
 
-Shape suffixes: R response tokens, K token ids.
+Shape suffixes: R response tokens, K token IDs.
 """
 
 from collections.abc import Sequence

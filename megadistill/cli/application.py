@@ -35,7 +35,7 @@ PERMISSION_HINT = (
 )
 ERRNO_HINTS = {
     **dict.fromkeys((errno.EACCES, errno.EPERM, errno.EROFS), PERMISSION_HINT),
-    **dict.fromkeys((errno.ENOTDIR, errno.EEXIST), ". A file is in the place of a directory."),
+    **dict.fromkeys((errno.ENOTDIR, errno.EEXIST), ". A file exists where a directory is needed."),
     **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), ". Free some space, or choose another location."),
 }
 

@@ -167,8 +167,8 @@ def merge(
     ties = {name: value for name, value in (("keep", keep), ("scale", scale)) if value is not None}
     if model is None and ties:
         raise ValueError(
-            f"--{next(iter(ties))}: this is an option of TIES, so also pass the base model with "
-            "--model."
+            f"--{next(iter(ties))}: this option applies only to a TIES merge. Pass the base model "
+            "with --model."
         )
     if model is None:
         print(merge_linear(sources, claim_target(target), weight))

@@ -28,7 +28,8 @@ class _SubmitCommand(Command):
     """`submit`, which also accepts its earlier spelling, `submit train CONFIG`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        first, second, *_ = [word for word in args if not word.startswith("-")] + ["", ""]
+        positionals = [arg for arg in args if not arg.startswith("-")]
+        first, second, *_ = [*positionals, "", ""]
         # `submit train` can also resume a run whose directory is called "train".
         is_run = Path("train/config.yaml").exists() and ("=" in second or not second)
         if first == "train" and not is_run:

@@ -314,7 +314,7 @@ class MopdConfig(DistillationConfig):
         if unknown := sorted(drawn - self.branches.keys()):
             yield f"schedule: found {unknown}, expected branch names from {sorted(self.branches)}"
         if idle := sorted(self.branches.keys() - drawn):
-            yield f"schedule: no step draws {idle}. Add each branch to the schedule, or remove it."
+            yield f"schedule: no step trains on {idle}. Schedule every branch, or remove it."
         if self.schedule.kind in ("gap", "velocity") and len(self.branches) == 1:
             yield (
                 f"schedule: found {self.schedule.kind} with one branch. It needs several; add "

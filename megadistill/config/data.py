@@ -136,7 +136,7 @@ class DataConfig(Config):
     does not fit is dropped and counted.
     """
     heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.1
-    """Fraction of each pool that is held out from training, chosen by a hash of the record id."""
+    """Fraction of each pool that is held out from training, chosen by a hash of the record ID."""
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode. If unset, the template's default
     applies.

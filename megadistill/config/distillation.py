@@ -338,9 +338,7 @@ BOUNDS: Mapping[str, tuple[float, float]] = {
 
 
 class ImportanceConfig(Config):
-    """Importance weights, which correct for sampling from the rollout engine instead of the
-    trainer.
-    """
+    """Importance weights, which correct for the mismatch between rollout engine and trainer."""
 
     kind: Literal["mask", "truncate", "icepop", "mis", "sequence", "none"] = "mask"
     """What to do with a token whose probability ratio (trainer / rollout engine) is out of bounds.

@@ -185,6 +185,6 @@ class PrepareConfig(Config):
 
     def contradictions(self) -> Iterator[str]:
         if isinstance(self.recipe, ConversationsConfig) != (self.sft_name is not None):
-            yield "sft_name: set this if, and only if, recipe.kind is conversations"
+            yield "sft_name: required if recipe.kind is conversations, and not allowed otherwise"
         if self.sft_name == self.name:
             yield f"sft_name: found {self.sft_name!r}, expected a name that differs from `name`"

@@ -74,7 +74,7 @@ class RolloutConfig(EngineConfig):
     tail: Literal["wait", "carry"] = "wait"
     """What to do about the longest responses of a step. `wait` waits for them. `carry` enables
     partial rollouts: they continue, with newer weights, in the next step that draws from their
-    pool, and each token keeps the log-probability that it was sampled with.
+    pool, and each token keeps the log-prob that it was sampled with.
     """
     carry: CarryConfig = Field(default_factory=CarryConfig)
     start_timeout_s: PositiveInt = 900

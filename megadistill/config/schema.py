@@ -236,7 +236,7 @@ class ChecksConfig(Config):
     """Limits for the startup checks, the FP8 error budget, and the guard against bad steps."""
 
     max_mean_log_ratio: PositiveFloat = 0.02
-    """Maximum mean absolute difference between the trainer's and the engines' log-probabilities on
+    """Maximum mean absolute difference between the trainer's and the engines' log-probs on
     the first batch, in nats.
     """
     max_masked_fraction: Fraction = 0.005
@@ -319,9 +319,7 @@ class RunConfig(Config):
 
     @property
     def context(self) -> int:
-        """The engines' context length or, without engines, the longest training sequence, in
-        tokens.
-        """
+        """The engines' context length in tokens, or the longest sequence if there are none."""
         if self.rollout is None:
             return self.algorithm.longest_answered or 0
         needed = self.data.max_prompt_tokens + self.rollout.max_tokens

@@ -53,7 +53,8 @@ def merge_linear(
     weights = [1.0] * len(readers) if not weights else list(weights)
     if len(weights) != len(readers):
         raise ValueError(
-            f"weight: found {len(weights)} weights for {len(readers)} models, expected one each"
+            f"weight: found {len(weights)} weights for {len(readers)} models, expected one per "
+            "model"
         )
     if not all(weight > 0 for weight in weights) or not math.isfinite(sum(weights)):
         raise ValueError(f"weight: found {weights}, expected positive numbers with a finite sum")

@@ -47,9 +47,7 @@ class YarnScaling:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LongRopeScaling:
-    """LongRoPE (arXiv:2402.13753): per-frequency divisors, one set each for short and long
-    contexts.
-    """
+    """LongRoPE (arXiv:2402.13753): per-frequency divisors for short and for long contexts."""
 
     factor: float
     original_max_position_embeddings: float

@@ -32,7 +32,7 @@ NUM_REPEATED = 100
 def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
-    Raises `ValueError` with the file and row of a bad record, or with `key` for a duplicate id.
+    Raises `ValueError` with the file and row of a bad record, or with `key` for a duplicate ID.
     """
     seen: set[str] = set()
     for index, source in enumerate(config.sources):
@@ -111,7 +111,7 @@ def _read_files(source: FileSource) -> Iterator[Record]:
 def _read_dataset(source: DatasetSource) -> Iterator[Record]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
     rows = (
-        Row(source=f"data set {name}", stem=name, number=number, content=values)
+        Row(source=f"dataset {name}", stem=name, number=number, content=values)
         for number, values in enumerate(_load_dataset(source), start=1)
     )
     return _to_records(source, rows)
@@ -132,7 +132,7 @@ def _read_custom(source: CustomSource) -> Iterator[Record]:
 
 def _custom_rows(source: CustomSource) -> Iterator[Row]:
     function = load_source(source)
-    # Default ids depend on the kwargs, so that one function can serve several sources of a pool.
+    # Default IDs depend on the kwargs, so that one function can serve several sources of a pool.
     stem = f"{source.import_path.partition(':')[2]}-{content_hash(source.kwargs)[:8]}"
     with user_code(source.import_path):
         rows = function()
@@ -197,11 +197,11 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
     # RuntimeError means that the dataset is a script, which is never run.
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
         cause = f": {error.__cause__}" if error.__cause__ else ""
-        raise ValueError(f"data set {source.path}: cannot be read: {error}{cause}") from error
+        raise ValueError(f"dataset {source.path}: cannot be read: {error}{cause}") from error
     splits = saved if isinstance(saved, datasets.DatasetDict) else {"train": saved}
     if source.subset is not None or source.split not in splits:
         raise ValueError(
-            f"data set {source.path}: found subset {source.subset} and split {source.split!r}, "
+            f"dataset {source.path}: found subset {source.subset} and split {source.split!r}, "
             f"expected no subset and one of {sorted(splits)}"
         )
     return splits[source.split]

@@ -167,7 +167,7 @@ def _render_chat(
             )
         )
     except jinja2.TemplateError as error:
-        raise UnreadableTextError(f"refused by the chat template: {error}") from None
+        raise UnreadableTextError(f"rejected by the chat template: {error}") from None
 
 
 def _insert_placeholders(message: Message, placeholders: Mapping[str, str]) -> Message:

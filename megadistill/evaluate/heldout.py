@@ -41,7 +41,7 @@ def measure_texts(
 ) -> dict[str, FloatArray | npt.NDArray[np.float64]]:
     """Compute per-text forward and reverse KL to `teacher`, or the NLL if there is no teacher.
 
-    `mean` is the dtype in which a text's log-probabilities are averaged.
+    `mean` is the dtype in which a text's log-probs are averaged.
     """
     if teacher is None:
         logprobs = engine.score(student, spans)
@@ -108,7 +108,7 @@ def teacher_texts(
 ) -> Texts:
     """Load the teachers' answers from `file`, or sample and save them if it does not exist.
 
-    This is a collective operation. Only rank 0 checks the file, because a shared filesystem may not
+    Must be called on all ranks. Only rank 0 checks the file, because a shared file system may not
     show it to all ranks at the same time.
     """
     saved = engine.broadcast(_read(file) if engine.is_writer and file.exists() else None)
@@ -150,7 +150,7 @@ def text_span(token_ids: Sequence[int], num_scored: int) -> TokenSpan:
 
 
 def as_rows(texts: Texts) -> dict[str, list[tuple[list[int], int]]]:
-    """Convert each text to a JSON-serializable pair of token ids and scored length."""
+    """Convert each text to a JSON-serializable pair of token IDs and scored length."""
     return {
         name: [(span.token_ids_N.tolist(), span.num_scored) for span in spans]
         for name, spans in texts.items()

@@ -186,7 +186,7 @@ def load_scores(file: Path, groups: str) -> Scores:
     try:
         return summarise(read_rows_of(file), groups)
     except (LookupError, TypeError, ValueError) as error:
-        raise ValueError(f"{file}: found no scored answers in this file: {error!r}") from error
+        raise ValueError(f"{file}: found no scored answers: {error!r}") from error
 
 
 def _mean(pairs: Sequence[tuple[float, float]]) -> float:

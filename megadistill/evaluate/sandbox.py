@@ -3,7 +3,7 @@
 A program has no network, a read-only root, and limits on time, memory, processes and files. It sees
 the system libraries, the Python installation and an empty in-memory /box, which also holds shared
 memory. It sees no home directory, /proc or other processes. When started by root, it runs under an
-unused user id. Other users need user namespaces.
+unused user ID. Other users need user namespaces.
 """
 
 import errno
@@ -186,7 +186,7 @@ def bubblewrap(limits: Limits, readable: Iterable[Path], source: int, rules: int
 
 
 def unused_user() -> int:
-    """Pick a random high user id, so that the per-user process limit is not shared."""
+    """Pick a random high user ID, so that the per-user process limit is not shared."""
     ranges = [line.split() for line in Path("/proc/self/uid_map").read_text().splitlines()]
     half = min(max(int(first) + int(count) for first, _, count in ranges), 1 << 31) // 2
     return half + secrets.randbelow(half - 1)

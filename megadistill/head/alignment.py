@@ -1,7 +1,7 @@
 """Reshard a teacher's LM head to match the student's split of the vocabulary.
 
 Two heads with the same vocabulary may be padded differently, in which case the same rank holds
-different token ids of each. Only the rows between the two split points move between ranks.
+different token IDs of each. Only the rows between the two split points move between ranks.
 """
 
 import dataclasses
@@ -44,11 +44,11 @@ def align(head: VocabularyHead, rows_per_rank: int) -> VocabularyHead:
 
 
 def _overlap(start: int, size: int, other_start: int, other_size: int, end: int) -> range:
-    """Return the token ids below `end` that are in both intervals."""
+    """Return the token IDs below `end` that are in both intervals."""
     low = max(start, other_start)
     return range(low, max(low, min(start + size, other_start + other_size, end)))
 
 
 def _within(ids: range, start: int) -> slice:
-    """Convert token ids to rows of the shard that begins at id `start`."""
+    """Convert token IDs to rows of the shard that begins at ID `start`."""
     return slice(ids.start - start, ids.stop - start)

@@ -15,7 +15,7 @@ def check_hidden(head: VocabularyHead, hidden_TD: Tensor, temperature: float) ->
             f"found {tuple(hidden_TD.shape)}"
         )
     if hidden_TD.shape[0] == 0:
-        raise ValueError("hidden_TD has no rows; drop empty responses before the head")
+        raise ValueError("hidden_TD has no rows; drop empty responses before calling the LM head")
     if hidden_TD.dtype != head.weight_VD.dtype:
         raise ValueError(f"hidden_TD is {hidden_TD.dtype} but weight_VD is {head.weight_VD.dtype}")
     if not 0.0 < temperature < float("inf"):
@@ -23,7 +23,7 @@ def check_hidden(head: VocabularyHead, hidden_TD: Tensor, temperature: float) ->
 
 
 def check_ids(head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor) -> None:
-    """Require int64 `[T, K]` token ids that are within the vocabulary."""
+    """Require int64 `[T, K]` token IDs that are within the vocabulary."""
     num_tokens = hidden_TD.shape[0]
     if ids_TK.dim() != 2 or ids_TK.shape[0] != num_tokens:
         raise ValueError(f"ids_TK must be [{num_tokens}, K], found {tuple(ids_TK.shape)}")
@@ -39,7 +39,7 @@ def check_ids(head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor) -> None:
 
 
 def check_targets(head: VocabularyHead, hidden_TD: Tensor, targets_T: Tensor) -> None:
-    """Require one int64 token id per row, within the vocabulary."""
+    """Require one int64 token ID per row, within the vocabulary."""
     if targets_T.shape != hidden_TD.shape[:1]:
         raise ValueError(
             f"targets_T must be [{hidden_TD.shape[0]}], found {tuple(targets_T.shape)}"
@@ -55,7 +55,9 @@ def check_weights(hidden_TD: Tensor, weights_T: Tensor) -> None:
             f"found {weights_T.dtype} {tuple(weights_T.shape)}"
         )
     if weights_T.requires_grad:
-        raise ValueError("weights_T must be frozen: detach it, no gradient flows through weights")
+        raise ValueError(
+            "weights_T must be frozen. Detach it, because the loss computes no gradient for it."
+        )
 
 
 def check_top_k(head: VocabularyHead, top_k: int) -> None:

@@ -130,7 +130,7 @@ class _Pair:
         return self.student.chunks(self.student_hidden_TD.shape[0], num_heads=2)
 
     def buffers(self) -> tuple[Tensor, Tensor]:
-        """Allocate one chunk of logits for each head, over this rank's token ids."""
+        """Allocate one chunk of logits for each head, over this rank's token IDs."""
         shape = self.rows()[0].stop, self.student.num_true_rows
         return (
             logits_buffer(self.student_hidden_TD, *shape, self.student.compute_dtype),

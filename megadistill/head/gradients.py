@@ -51,8 +51,7 @@ class GradientSums:
         tile_CV: Tensor,
         scale_C: Tensor | None = None,
     ) -> None:
-        """Backpropagate one chunk's logit gradient, `scale * tile`, to the hidden states and
-        weight.
+        """Backpropagate a chunk's logit gradient `scale * tile` to the hidden states and weight.
 
         The row factors are applied to the small operands, to avoid another pass over the tile.
         """

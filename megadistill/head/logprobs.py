@@ -22,7 +22,7 @@ from megadistill.head.vocabulary import VocabularyHead
 def logprobs(
     head: VocabularyHead, hidden_TD: Tensor, ids_TK: Tensor, *, temperature: float = 1.0
 ) -> Tensor:
-    """Compute differentiable log-probs `[T, K]` at global token ids, which may repeat in a row."""
+    """Compute differentiable log-probs `[T, K]` at global token IDs, which may repeat in a row."""
     check_hidden(head, hidden_TD, temperature)
     check_ids(head, hidden_TD, ids_TK)
     logprobs_TK: Tensor = _Logprobs.apply(  # type: ignore[no-untyped-call]
@@ -89,7 +89,7 @@ def _entries(ids_CK: Tensor, slopes_CK: Tensor, logprobs_CK: Tensor) -> Tensor:
 
 
 def _summed_over_repeats(ids_CK: Tensor, slopes_CK: Tensor) -> Tensor:
-    """For each id of a row, sum the slopes of all its occurrences, using a sort."""
+    """For each ID of a row, sum the slopes of all its occurrences, using a sort."""
     sorted_CK, order_CK = ids_CK.sort(-1)
     runs_CK = (sorted_CK.diff(prepend=sorted_CK[:, :1]) != 0).cumsum(-1)
     sums_CK = torch.zeros_like(slopes_CK)

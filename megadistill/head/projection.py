@@ -2,9 +2,12 @@
 
 Logits must never be rounded to bf16, which would cost 2e-3 in a log-prob. A GPU can multiply bf16
 inputs into an fp32 output. A CPU cannot, so the weight is upcast block by block and multiplied in
-fp32. oneDNN is then allowed to round its inputs to bf16, which is exact because they were bf16, and
-which uses the CPU's bf16 units. On a CPU without those units, the gradient matmuls use fp32 tiles
-too.
+fp32. To use the CPU's bf16 units, oneDNN is allowed to round its inputs to bf16. That is exact,
+because they were bf16 to begin with. On a CPU without those units, the gradient matmuls also use
+fp32 tiles.
+
+Shape legend: T tokens, C tokens of one chunk, V this rank's vocabulary, I one slice of it, D hidden
+size. A tile is the gradient of one chunk's logits, `[C, V]`.
 """
 
 from collections.abc import Iterator
@@ -20,6 +23,7 @@ CPU_BLOCK_ROWS = 2048
 # Elements of a tile processed at a time: 4 MB of fp32 on a CPU, and few kernel launches on a GPU.
 CPU_BLOCK_ELEMENTS = 2**20
 GPU_BLOCK_ELEMENTS = 2**26
+# Rows of logits are padded to a multiple of this many elements; see `logits_buffer`.
 ROW_MULTIPLE = 64
 
 
@@ -67,8 +71,9 @@ def logits_buffer(hidden_TD: Tensor, num_rows: int, num_ids: int, dtype: torch.d
 
 
 def aligned_slices(weight_VD: Tensor) -> list[slice]:
-    """Split the ids into a multiple of 8 and the rest, since fast cuBLAS kernels need 16-byte
-    sizes.
+    """Split the vocabulary into a slice whose size is a multiple of 8, and the remainder.
+
+    The fast cuBLAS kernels need sizes that are multiples of 16 bytes.
     """
     num_ids = weight_VD.shape[0]
     aligned = num_ids - num_ids % 8

@@ -90,9 +90,9 @@ def combine(local: RowStatistics, group: ProcessGroup | None) -> RowStatistics:
 
 
 def locate(head: VocabularyHead, ids_CK: Tensor) -> tuple[Tensor, Tensor]:
-    """Map global token ids to columns of this rank's tile, with a mask of the ids that it owns.
+    """Map global token IDs to columns of this rank's tile, with a mask of the IDs that it owns.
 
-    Other ranks' ids get column 0, so the result can index any non-empty tile.
+    Other ranks' IDs get column 0, so the result can index any non-empty tile.
     """
     columns_CK = ids_CK - head.offset
     owned_CK = (columns_CK >= 0) & (columns_CK < head.num_true_rows)
@@ -100,7 +100,7 @@ def locate(head: VocabularyHead, ids_CK: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def pick(head: VocabularyHead, logits_CV: Tensor, ids_CK: Tensor) -> Tensor:
-    """Gather logits at global token ids, with 0 for other ranks' ids. Sum the result over ranks."""
+    """Gather logits at global token IDs, with 0 for other ranks' IDs. Sum the result over ranks."""
     if logits_CV.shape[1] == 0:
         return logits_CV.new_zeros(ids_CK.shape)
     columns_CK, owned_CK = locate(head, ids_CK)
@@ -108,7 +108,7 @@ def pick(head: VocabularyHead, logits_CV: Tensor, ids_CK: Tensor) -> Tensor:
 
 
 def place(head: VocabularyHead, tile_CV: Tensor, ids_CK: Tensor, entries_CK: Tensor) -> None:
-    """Overwrite the tile at the ids that this rank owns. Repeated ids must have equal entries."""
+    """Overwrite the tile at the IDs that this rank owns. Repeated IDs must have equal entries."""
     columns_CK, owned_CK = locate(head, ids_CK)
     rows_N, positions_N = owned_CK.nonzero(as_tuple=True)
     tile_CV[rows_N, columns_CK[rows_N, positions_N]] = entries_CK[rows_N, positions_N].to(

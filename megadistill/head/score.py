@@ -1,4 +1,4 @@
-"""Scoring without gradient: log-probs at given token ids, entropy and top-K."""
+"""Scoring without gradient: log-probs at given token IDs, entropy and top-K."""
 
 from dataclasses import dataclass
 
@@ -25,13 +25,13 @@ class HeadScores:
     """Per-row results of scoring. They are fp32, equal on every rank, and have no gradient."""
 
     logprobs_TK: Tensor
-    """Log-probs at the requested token ids."""
+    """Log-probs at the requested token IDs."""
     logsumexp_T: Tensor
     """Log-sum-exp of the logits divided by the temperature."""
     entropy_T: Tensor | None
     """Entropy in nats, or None if it was not requested."""
     top_ids_TK: Tensor | None
-    """The most probable ids in descending order, with ties in any order."""
+    """The most probable IDs in descending order, with ties in any order."""
     top_logprobs_TK: Tensor | None
 
 
@@ -72,12 +72,12 @@ def score(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Sweep:
-    """A forward sweep's result: global statistics, logits at the ids, and this rank's top-K."""
+    """A forward sweep's result: global statistics, logits at the IDs, and this rank's top-K."""
 
     total: RowStatistics
     picked_TK: Tensor
     top: tuple[Tensor, Tensor] | None
-    """The values and global token ids of this shard's largest min(K, shard size) logits."""
+    """The values and global token IDs of this shard's largest min(K, shard size) logits."""
 
 
 def sweep_statistics(

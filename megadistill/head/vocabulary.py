@@ -1,7 +1,7 @@
 """One rank's shard of the LM head, and the settings for sweeping over it in chunks of tokens.
 
 Shape suffixes in this package: T tokens (rows), C rows of one chunk, B rows of one block, D hidden
-size, V vocabulary rows of this rank, K token ids per row, R ranks of the group.
+size, V vocabulary rows of this rank, K token IDs per row, R ranks of the group.
 """
 
 import math
@@ -65,7 +65,7 @@ class VocabularyHead:
 
     @property
     def offset(self) -> int:
-        """Global id of this rank's first row."""
+        """Global ID of this rank's first row."""
         rank = 0 if self.group is None else dist.get_rank(self.group)
         return rank * self.weight_VD.shape[0]
 

@@ -109,7 +109,7 @@ class Streak:
         if self.length >= most:
             raise ValueError(
                 f"models.{self.name}: {self.length} {sort}; the last error was: {words}. Finished "
-                "work is saved. Fix the endpoint or the request settings and run this again"
+                "work is saved. Fix the endpoint or the request settings, then rerun the command."
             )
 
 

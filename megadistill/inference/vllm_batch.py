@@ -1,4 +1,4 @@
-"""vLLM's offline engine, kept full from a stream of requests."""
+"""Batch generation with vLLM's offline engine, from a stream of requests."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
@@ -15,8 +15,9 @@ from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 
 QUEUED = 4
-"""Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`. The
-scheduler never runs dry, and a stream of any length takes little memory.
+"""Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.
+
+This keeps the scheduler busy without loading all requests into memory.
 """
 
 
@@ -47,7 +48,7 @@ class VllmBatch:
             )
 
     def mean_nll(self, sequences: Sequence[tuple[Sequence[int], int]]) -> list[float]:
-        """Compute the mean NLL, in nats, of the last `n` tokens of each (tokens, n)."""
+        """Compute the mean NLL, in nats, of the last `n` tokens of each `(tokens, n)` pair."""
         params = vllm.SamplingParams(
             max_tokens=1,
             prompt_logprobs=0,
@@ -76,8 +77,8 @@ class VllmBatch:
     ) -> Iterator[RequestOutput]:
         waiting = iter(requests)
         while True:
-            room = self._max_queued - self._engine.get_num_unfinished_requests()
-            for request, params in islice(waiting, room):
+            free_slots = self._max_queued - self._engine.get_num_unfinished_requests()
+            for request, params in islice(waiting, free_slots):
                 prompt = {"type": "token", "prompt_token_ids": list(request.token_ids)}
                 self._engine.add_request(str(request.key), prompt, params)
             if not self._engine.has_unfinished_requests():

@@ -1,8 +1,8 @@
 """An optional site restriction on the directories that a config may write to.
 
 With `MEGADISTILL_ROOTS=/home/me:/scratch/me` in the environment, run directories and exports
-outside those roots are rejected. It is a variable so that the site sets it, not the config. If it
-is unset, only file system permissions apply.
+outside those roots are rejected. This is an environment variable so that the site controls it
+rather than the config. If it is unset, only file system permissions apply.
 """
 
 import os

@@ -1,6 +1,6 @@
 """KL divergence restricted to the teacher's or the student's K most probable tokens.
 
-Shape suffixes: W weighted rows, S rows with a divergence weight, D hidden size, K token ids.
+Shape suffixes: W weighted rows, S rows with a divergence weight, D hidden size, K token IDs.
 """
 
 from typing import Literal
@@ -41,7 +41,7 @@ def top_k(
     K. With `tail` (SDPO, arXiv:2601.20802), all other tokens form one extra bucket and nothing is
     renormalized.
 
-    The batch supplies the token ids, the teacher's log-probs and the divergence weights c_t.
+    The batch supplies the token IDs, the teacher's log-probs and the divergence weights c_t.
     """
     counting_W = nonzero_weight_mask(batch)
     if not counting_W.any():

@@ -176,9 +176,11 @@ class Engine:
 
     @_notes_rank_on_error
     def make_room(self) -> None:
-        """Free the GPU memory of teachers and gradients for colocated engines. Collective.
+        """Free the GPU memory of teachers and gradients for colocated engines.
 
         Teachers return when they next score, and the next step reallocates the gradients.
+
+        Must be called on all ranks.
         """
         self._offloader.leave()
         self._student.drop_gradients()
@@ -334,7 +336,10 @@ class Engine:
         return weights_gib(self._scorables.values())
 
     def close(self) -> None:
-        """Finish the checkpoint in progress and disconnect from the other ranks. Collective."""
+        """Finish the checkpoint in progress and disconnect from the other ranks.
+
+        Must be called on all ranks.
+        """
         self.await_save(wait=True)
         disconnect(self.world)
 

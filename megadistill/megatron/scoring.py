@@ -1,6 +1,6 @@
 """Log-probs and divergences of token spans, computed by models that are sharded over all ranks.
 
-Shape legend: R scored tokens of a span, W rows of a micro-batch, D hidden size, K ids.
+Shape legend: R scored tokens of a span, W rows of a micro-batch, D hidden size, K IDs.
 """
 
 import contextlib
@@ -183,7 +183,7 @@ def _support(ids_RK: Int32Array) -> TopK:
 def _columns(
     head: VocabularyHead, hidden_WD: Tensor, batch: MicroBatch, request: ScoreRequest
 ) -> Tensor:
-    """Return fp32 columns: log-prob, entropy, top-K ids, top-K log-probs, log-probs at `ids`."""
+    """Return fp32 columns: log-prob, entropy, top-K IDs, top-K log-probs, log-probs at `ids`."""
     target_W1 = batch.targets_W[:, None]
     ids_WK = target_W1[:, :0] if batch.top_ids_WK is None else batch.top_ids_WK
     num_columns = 1 + request.entropy + 2 * request.top_k + ids_WK.shape[1]
@@ -207,7 +207,7 @@ def _columns(
     if first.entropy_T is not None:
         columns.append(first.entropy_T[:, None])
     if second.top_ids_TK is not None and second.top_logprobs_TK is not None:
-        columns += [second.top_ids_TK, second.top_logprobs_TK]  # Ids below 2^24 are exact in fp32.
+        columns += [second.top_ids_TK, second.top_logprobs_TK]  # IDs below 2^24 are exact in fp32.
     if ids_WK.shape[1]:
         columns.append(second.logprobs_TK[:, -ids_WK.shape[1] :])
     return torch.cat([column.float() for column in columns], 1)

@@ -35,11 +35,13 @@ BLOCK = {"cpu": 1 << 15, "cuda": 1 << 22}
 
 
 def gradient_sketch(student: Student, spec: ModelSpec, *, exact: bool = False) -> FloatArray:
-    """Sketch the reduced gradient in the student's buffers, as fp32 `[M]`. Collective.
+    """Sketch the reduced gradient in the student's buffers, as fp32 `[M]`.
 
     The result is equal on every rank. If `exact`, each entry gets its own bucket and the result is
     `[E]`. An entry is counted only by the rank that owns its reduced value. Raises
     `FloatingPointError` if an entry is not finite.
+
+    Must be called on all ranks.
     """
     world = student.world
     offsets = _parameter_offsets(student, spec) if exact else {}

@@ -59,7 +59,10 @@ class World:
             store.wait([f"meeting/{number}"])
 
     def release_memory(self) -> None:
-        """Release PyTorch's cached GPU memory on all ranks. Collective."""
+        """Release PyTorch's cached GPU memory on all ranks.
+
+        Must be called on all ranks.
+        """
         if self.device.type == "cuda":
             torch.cuda.empty_cache()
             dist.barrier()
@@ -87,11 +90,13 @@ class World:
 def connect(
     parallel: ParallelConfig, *, device: torch.device, seed: int, timeout: timedelta
 ) -> World:
-    """Connect to the other trainer processes and create the parallel groups. Collective.
+    """Connect to the other trainer processes and create the parallel groups.
 
     RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe the job; without them the process runs
     alone. CPUs use Gloo. GPUs use NCCL, and LOCAL_RANK or SLURM_LOCALID selects the device. Raises
     `ValueError` if the layout does not fit the number of processes.
+
+    Must be called on all ranks.
     """
     if device.type == "cuda":
         torch.cuda.set_device(_local_rank())
@@ -123,7 +128,10 @@ def connect(
 
 
 def disconnect(world: World) -> None:
-    """Destroy the process groups that `connect` created. Collective."""
+    """Destroy the process groups that `connect` created.
+
+    Must be called on all ranks.
+    """
     parallel_state.destroy_model_parallel()
     if world.opened_here:
         dist.destroy_process_group()

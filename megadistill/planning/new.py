@@ -89,7 +89,8 @@ def new_run(wishes: NewRunOptions) -> str:
     best = quickest(job)
     if best is None:
         raise ValueError(
-            f"No layout fits in memory. {' '.join(problems(job))} Or increase --nodes or --gpus."
+            f"No layout fits in memory. {' '.join(problems(job))} You can also increase --nodes "
+            "or --gpus."
         )
     chosen = best.config
     return render(

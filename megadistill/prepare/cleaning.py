@@ -99,7 +99,7 @@ class Cleaner:
         except BadRowError as error:
             if not self._count_unusable(part, error.reason):
                 limit = self._config.unusable
-                why = f"{error.why}. That is one more unusable row than `unusable: {limit}` allows"
+                why = f"{error.why}. This exceeds the limit on unusable rows (`unusable: {limit}`)"
                 why += describe_dropped(self.counts.values()) if limit else ""
                 raise BadRowError(error.reason, why, row.place) from None
             return None

@@ -116,11 +116,11 @@ class Rewriter:
         )
         if self.template.has_opening:
             text = f"{self.template.turns[-1]['content']} {text}"
-        fault: str | None = "cut"
+        reason: str | None = "cut"
         if finish_reason != "length":
-            fault = rejection_reason(text, record.raw_answer, rules_of(self.settings))
+            reason = rejection_reason(text, record.raw_answer, rules_of(self.settings))
         values = {"written": written, "num_tokens": len(token_ids)}
-        return row(reason=fault, rewrite=None if fault else text, **values)
+        return row(reason=reason, rewrite=None if reason else text, **values)
 
 
 def rules_of(settings: RewriteConfig) -> Rules:

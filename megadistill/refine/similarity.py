@@ -101,8 +101,8 @@ def similarities(first: Sequence[str], second: Sequence[str], encoder: Encoder) 
     """Compute the cosine similarity of each pair of texts, Eq. (2)."""
     if not first:
         return []
-    both = embed([*first, *second], encoder)
-    cosines = np.einsum("nd,nd->n", both[: len(first)], both[len(first) :])
+    vectors = embed([*first, *second], encoder)
+    cosines = np.einsum("nd,nd->n", vectors[: len(first)], vectors[len(first) :])
     return [float(value) for value in np.clip(cosines, -1.0, 1.0)]
 
 
@@ -123,9 +123,9 @@ class SentenceEncoder:
         # The tokenizer's class depends on the model.
         self._tokenizer = cast(Any, self._model.tokenizer)
         self._batch_size = config.batch_size
-        longest = self._model.max_seq_length or self._tokenizer.model_max_length
-        added = self._tokenizer.num_special_tokens_to_add()
-        self.window = min(config.window or longest, longest) - added
+        max_length = self._model.max_seq_length or self._tokenizer.model_max_length
+        num_special = self._tokenizer.num_special_tokens_to_add()
+        self.window = min(config.window or max_length, max_length) - num_special
 
     def offsets(self, text: str) -> list[tuple[int, int]]:
         """Return the start and end offsets of each token in `text`."""

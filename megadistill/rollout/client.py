@@ -363,7 +363,7 @@ def _check_sequence(
     if is_empty or len(line.token_ids) != len(line.logprobs):
         raise EngineError(
             f"{engine.name}: sequence {line.id}: found {len(line.token_ids)} tokens and "
-            f"{len(line.logprobs)} log-probabilities, expected the same nonzero number"
+            f"{len(line.logprobs)} log-probs, expected the same nonzero number"
         )
 
 

@@ -265,7 +265,7 @@ class VllmEngine:
 
 @dataclass(frozen=True, slots=True)
 class PartialOutput:
-    """The tokens and log-probabilities that vLLM has produced so far for one sequence."""
+    """The tokens and log-probs that vLLM has produced so far for one sequence."""
 
     token_ids: list[int] = field(default_factory=list)
     logprobs: list[float] = field(default_factory=list)
@@ -325,7 +325,7 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         **IN_PROCESS,
         "model": str(settings.model),
         "seed": config.seed,
-        # Return the log-probabilities of the distribution that was actually sampled from.
+        # Return the log-probs of the distribution that was actually sampled from.
         "logprobs_mode": "processed_logprobs",
         # A cached prefix changes how a prompt is batched, which breaks bitwise determinism.
         "enable_prefix_caching": False,

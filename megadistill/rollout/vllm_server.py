@@ -74,8 +74,8 @@ def start_engine(config: RunConfig) -> HostedEngine:
     rollout = config.rollout
     if rollout is None:
         raise ValueError(
-            f"rollout: missing from the config. Algorithm kind {config.algorithm.kind} needs no "
-            "engine."
+            f"rollout: missing from the config. Algorithm kind {config.algorithm.kind} does not "
+            "use a rollout engine."
         )
     threads = rollout.threads or int(os.environ.get("OMP_NUM_THREADS", "1"))
     os.environ.update(vllm_environment(threads, gpu=config.on_gpu))
@@ -89,7 +89,7 @@ def start_engine(config: RunConfig) -> HostedEngine:
 
 
 def announce(run: RunDir, index: int, host: str, port: int, error: str | None = None) -> None:
-    """Write `control/engine-INDEX.json` for the clients."""
+    """Write the engine's address or startup error to `control/engine-INDEX.json`."""
     address = wire.EngineAddress(host=host, port=port, node=socket.gethostname(), error=error)
     write_atomic(run.engine_file(index), address.model_dump_json())
 

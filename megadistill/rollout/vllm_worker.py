@@ -38,7 +38,7 @@ class PublishedInit(WeightTransferInitInfo):  # type: ignore[misc]
 
 @dataclass
 class PublishedUpdate(WeightTransferUpdateInfo):  # type: ignore[misc]
-    """The source of one weight update."""
+    """The source of one weight sync."""
 
     files: list[str] = field(default_factory=list)
     """Safetensors files that hold the whole model under Hugging Face names.

@@ -23,7 +23,7 @@ HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
 def has_saved_results(stage: StageRecord, folder: Path) -> bool:
     """Check whether `folder` holds a run's results.
 
-    Raises `ValueError` if they were produced from different inputs.
+    Raises `ValueError` if the saved results were produced from different inputs.
     """
     saved = folder / stage.name
     record = read_json(saved / BEGUN)

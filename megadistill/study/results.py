@@ -115,7 +115,7 @@ def _check_texts(
         num_expected = len(expected.get(name, ()))
         if num_actual != num_expected:
             raise ValueError(
-                f"{file}: {name}: found values of {num_actual} texts, expected {num_expected} as "
+                f"{file}: {name}: found values for {num_actual} texts, expected {num_expected} as "
                 f"in {other}"
             )
 

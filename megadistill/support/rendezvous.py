@@ -9,7 +9,7 @@ import torch.distributed as dist
 from megadistill.support.listening import listen_address
 
 JOIN_TIMEOUT = timedelta(minutes=20)
-"""Time for all ranks to join. They start together, but their imports can differ by minutes."""
+"""Time for all ranks to join. They start together, but import times can differ by minutes."""
 
 
 def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # type: ignore[name-defined]
@@ -19,7 +19,8 @@ def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # ty
     has no authentication, so it binds only MASTER_ADDR if possible. By default torch binds all
     addresses.
     """
-    host, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    host = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
     local_size = os.environ.get("LOCAL_WORLD_SIZE")
     if local_size == str(size):  # On a single node, keep Gloo's listeners off the network too.
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")

@@ -283,7 +283,7 @@ class OnPolicyCollector:
     def _read_teacher(
         self, teacher: str, spans: Sequence[TokenSpan], student: Sequence[TokenScores]
     ) -> list[TokenScores]:
-        """Score spans with a teacher, also at the student's top-K ids if the algorithm asks."""
+        """Score spans with a teacher, also at the student's top-K IDs if the algorithm asks."""
         plan = self._algorithm.scoring
         ids = (
             [scores.top_k.ids_RK for scores in student if scores.top_k]

@@ -14,14 +14,20 @@ from megadistill.trainer.parts import Parts
 
 
 def export_step(parts: Parts, steps_taken: int) -> None:
-    """Export the student every `checkpoint.export_every` steps before the last. Collective."""
+    """Export the student every `checkpoint.export_every` steps before the last.
+
+    Must be called on all ranks.
+    """
     every = parts.config.checkpoint.export_every
     if every and steps_taken % every == 0 and 0 < steps_taken < parts.config.steps:
         export(parts, parts.run.step_export(steps_taken))
 
 
 def export_final(parts: Parts) -> None:
-    """Export the trained student, unless `checkpoint.export` is off. Collective."""
+    """Export the trained student, unless `checkpoint.export` is off.
+
+    Must be called on all ranks.
+    """
     checkpoint = parts.config.checkpoint
     if not checkpoint.export:
         return
@@ -45,9 +51,11 @@ def check_own_export(parts: Parts, target: Path) -> None:
 
 
 def export(parts: Parts, target: Path) -> None:
-    """Write the student to `target` atomically, one tensor at a time. Collective.
+    """Write the student to `target` atomically, one tensor at a time.
 
     An existing `target` is taken to be this run's and is left as it is.
+
+    Must be called on all ranks.
     """
     student = parts.config.student
     adapter_only = student.lora is not None and student.lora.export == "adapter"

@@ -12,11 +12,13 @@ log = logging.getLogger(__name__)
 
 
 def check_fp8_scores(parts: Parts, state: RunState) -> tuple[RunState, dict[str, float]]:
-    """Compare FP8 scores with bf16 scores every `checks.fp8_every` steps. Collective.
+    """Compare FP8 scores with bf16 scores every `checks.fp8_every` steps.
 
     Returns the run state and the measured errors. If an error exceeds its budget, all models score
     in bf16 for the rest of the run, which the returned state records. With
     `checks.fp8_over_budget: refuse`, this raises `RuntimeError` instead.
+
+    Must be called on all ranks.
     """
     checks = parts.config.checks
     metrics: dict[str, float] = {}

@@ -1,8 +1,8 @@
 """The training loop: collect, step, weight sync, evaluate, log, save.
 
-Every trainer rank runs `train` in lockstep. A function marked "Collective" communicates between
-ranks, so all ranks must call it in the same order. `setup.py` builds what the loop needs, and the
-functions below `train` follow the order of its phases.
+Every trainer rank runs `train` in lockstep. Many functions here use collectives, so all ranks must
+call them in the same order. `setup.py` builds what the loop needs, and the functions below `train`
+follow the order of its phases.
 """
 
 import logging
@@ -33,7 +33,10 @@ log = logging.getLogger(__name__)
 
 
 def train(parts: Parts, state: RunState) -> None:
-    """Train from `state` until the last step, or until the run is asked to stop. Collective."""
+    """Train from `state` until the last step, or until the run is asked to stop.
+
+    Must be called on all ranks.
+    """
     config = parts.config
     engine = parts.engine
 
@@ -98,7 +101,10 @@ def train(parts: Parts, state: RunState) -> None:
 
 
 def collect(parts: Parts, step: int) -> Batch:
-    """Free GPU memory for colocated engines, then collect this step's batch. Collective."""
+    """Free GPU memory for colocated engines, then collect this step's batch.
+
+    Must be called on all ranks.
+    """
     make_room(parts)
     batch = parts.collector.collect(step)
     prefetch_teacher(parts, step + 1)
@@ -131,10 +137,12 @@ def learning_rate(config: OptimizerConfig, step: int, num_steps: int) -> float:
 def take_step(
     parts: Parts, samples: Sequence[Sample], rate: float, accepts: Accepts, state: RunState
 ) -> StepResult:
-    """Take one optimizer step on `samples` at learning rate `rate`. Collective.
+    """Take one optimizer step on `samples` at learning rate `rate`.
 
     If `accepts` aborts the run, the weights are still those of `state`, which is checkpointed
     before the error propagates.
+
+    Must be called on all ranks.
     """
     samples = trainable_samples(samples)
     loss = parts.algorithm.loss(partial(parts.engine.measure, samples))
@@ -175,7 +183,10 @@ def fill_student_logprobs(parts: Parts, batch: Batch, result: StepResult, *, fir
 
 
 def evaluate(parts: Parts, steps_taken: int) -> dict[str, float]:
-    """Compute held-out metrics every `evaluate.every` steps and after the last. Collective."""
+    """Compute held-out metrics every `evaluate.every` steps and after the last.
+
+    Must be called on all ranks.
+    """
     every = parts.config.evaluate.every
     if not parts.heldout.texts or (steps_taken % every and steps_taken != parts.config.steps):
         return {}
@@ -234,7 +245,10 @@ def report_progress(parts: Parts, steps_taken: int, phase: str, done: bool = Fal
 
 
 def finish(parts: Parts) -> None:
-    """Export the student, wait for the last checkpoint, and mark the run as done. Collective."""
+    """Export the student, wait for the last checkpoint, and mark the run as done.
+
+    Must be called on all ranks.
+    """
     export_final(parts)
     parts.engine.await_save(wait=True)
     parts.engine.barrier()

@@ -45,6 +45,9 @@ def shares_gpus(config: RunConfig) -> bool:
 
 
 def make_room(parts: Parts) -> None:
-    """Free GPU memory for colocated engines that are about to wake up. Collective."""
+    """Free GPU memory for colocated engines that are about to wake up.
+
+    Must be called on all ranks.
+    """
     if shares_gpus(parts.config):
         parts.engine.make_room()

@@ -37,9 +37,11 @@ CONFLICT = 1.0
 
 
 def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
-    """Compare the branches' gradients if the algorithm or `evaluate.probe` asks. Collective.
+    """Compare the branches' gradients if the algorithm or `evaluate.probe` asks.
 
     A schedule that adapts to counteracting gradients updates itself here. The probe only reports.
+
+    Must be called on all ranks.
     """
     algorithm = parts.algorithm
     engine = parts.engine
@@ -67,10 +69,12 @@ def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
 def measure(
     engine: Engine, algorithm: Mopd, scored: Sequence[Scored], *, exact: bool = False
 ) -> dict[str, float]:
-    """Compute the `probe/...` metrics of each branch, branch pair and teacher pair. Collective.
+    """Compute the `probe/...` metrics of each branch, branch pair and teacher pair.
 
     `scored` holds responses from all branches. Each response gets its own backward pass, of which a
     sketch is kept, or the full gradient if `exact`. The weights do not change.
+
+    Must be called on all ranks.
     """
     metrics: dict[str, float] = {}
     gradients: dict[str, FloatArray] = {}
@@ -110,7 +114,10 @@ def _conflicts(engine: Engine, algorithm: Mopd, scored: Sequence[Scored]) -> dic
 
 
 def probe(run: RunDir, config: RunConfig, arguments: "ProbeArguments") -> dict[str, float]:
-    """Probe one checkpoint in the layout of `config`; return its step and metrics. Collective."""
+    """Probe one checkpoint in the layout of `config`; return its step and metrics.
+
+    Must be called on all ranks.
+    """
     tokenizer = common_tokenizer(config)
     engine = Engine(config, trains=False)
     state = engine.load(run.checkpoint(arguments.step))

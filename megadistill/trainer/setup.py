@@ -44,7 +44,10 @@ TEXTS_WAIT_S = 3600.0
 
 
 def assemble(run: RunDir) -> tuple[Parts, RunState]:
-    """Load the data and models, connect to the engines, and restore the run. Collective."""
+    """Load the data and models, connect to the engines, and restore the run.
+
+    Must be called on all ranks.
+    """
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
     pools = _read_pools(config, tokenizer)

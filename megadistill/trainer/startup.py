@@ -34,11 +34,11 @@ MASS_TOLERANCE = 1e-3
 
 
 def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
-    """Return the student's tokenizer, after checking that every teacher uses the same token ids.
+    """Return the student's tokenizer, after checking that every teacher uses the same token IDs.
 
-    Probabilities are compared id by id. This raises `ConfigError` if a token that can occur in
-    prompts or responses has a different id, or none, in a teacher, or if the chat template or end
-    token is missing.
+    Distillation compares probabilities by token ID. Raises `ConfigError` if a teacher lacks a token
+    that can occur in prompts or responses, or gives it a different ID, or if the chat template or
+    end token is missing.
     """
     student = load_tokenizer(config.student.path)
     if not student.chat_template:
@@ -67,7 +67,7 @@ def _check_ids(
     student: PreTrainedTokenizerBase,
     unused: Collection[str],
 ) -> None:
-    """Require equal ids for every token that can occur, and log any other differences."""
+    """Require equal IDs for every token that can occur, and log any other differences."""
     teacher_vocab = teacher.get_vocab()
     student_vocab = student.get_vocab()
     try:
@@ -97,9 +97,11 @@ def check_vocabularies(
     pools: Mapping[str, PromptPool],
     read: Callable[[str, Sequence[TokenSpan], ScoreRequest], list[TokenScores]],
 ) -> None:
-    """Check that every model puts all its probability on the shared token ids. Collective.
+    """Check that every model puts all its probability on the shared token IDs.
 
-    Rows that only pad a vocabulary must get none.
+    Embedding rows that only pad the vocabulary must have zero probability.
+
+    Must be called on all ranks.
     """
     prompt = next(iter(pools.values())).train[0]
     span = TokenSpan(token_ids_N=np.asarray(prompt.token_ids, dtype=np.int32), num_scored=1)
@@ -125,10 +127,12 @@ def check_equal_start(
     pools: Mapping[str, PromptPool],
     score: Callable[[str, Sequence[TokenSpan]], list[FloatArray]],
 ) -> None:
-    """Require bitwise identical scores if the student starts as this teacher. Collective.
+    """Require bitwise identical scores if the student starts as this teacher.
 
     Any difference between the two forward passes would become a positive domain score and drive the
     selection (requirement 1 of CaMOPD's implementation).
+
+    Must be called on all ranks.
     """
     teacher_model = config.teachers[branch.teacher]
     paths = [resolve("model", model.path).resolve() for model in (config.student, teacher_model)]
@@ -155,9 +159,8 @@ def check_equal_start(
     max_difference = float(np.abs(student - teacher).max())
     if max_difference != 0:  # Also true for NaN.
         raise RuntimeError(
-            f"The student starts as teacher {branch.teacher!r}, but their log-probabilities differ "
-            f"by up to {max_difference:.3g} (0 allowed). The two models are not running the same "
-            "code."
+            f"The student starts as teacher {branch.teacher!r}, but their log-probs differ by up "
+            f"to {max_difference:.3g} (0 allowed). The two models are not running the same code."
         )
 
 
@@ -199,11 +202,11 @@ def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
 def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writes: bool) -> None:
     """Raise `ConfigError` if the prompts have changed, unless `data.accept_changes` is set.
 
-    `marks` is the current data manifest. The rank that `writes` stores it in the run directory.
+    `marks` is the current data manifest. If `writes` is true, it is saved in the run directory.
     """
     stored: dict[str, str] = read_json(run.data_file) or {}
     changed = changed_values(stored, marks) if stored else {}
-    if all(FILE in key for key in changed):  # At most the files changed, not their prompts.
+    if all(FILE in key for key in changed):  # Changed files are fine if the prompts are the same.
         changed = {}
     if changed and not config.data.accept_changes:
         lines = [f"{key}: {change}" for key, change in changed.items()]

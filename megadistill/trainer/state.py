@@ -58,11 +58,13 @@ AHEAD = "ahead.parquet"
 def save(
     run: RunDir, engine: TrainingEngine, state: RunState, keep: int, ahead: Sequence[Rollout] = ()
 ) -> None:
-    """Start writing a checkpoint atomically in the background. Collective.
+    """Start writing a checkpoint atomically in the background.
 
     This blocks only until the previous checkpoint is finished. Old checkpoints are deleted once the
     new one is complete. `ahead` holds the rollouts that rank 0 has already sampled for upcoming
     steps.
+
+    Must be called on all ranks.
     """
     engine.await_save(wait=True)
     if engine.is_writer:
@@ -80,9 +82,11 @@ def save(
 
 
 def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
-    """Load the latest intact checkpoint, or return the initial state. Collective.
+    """Load the latest intact checkpoint, or return the initial state.
 
     Raises `ValueError` if a teacher or the initial student has changed since the run began.
+
+    Must be called on all ranks.
     """
     directory = _latest_intact_checkpoint(run, engine)
     models = {key: fingerprint(path) for key, path in model_paths(config).items()}

@@ -9,10 +9,12 @@ from megadistill.weight_sync.files import publish_adapter, publish_files, publis
 
 
 def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
-    """Send the student to the engines if a weight sync is due, and return its metrics. Collective.
+    """Send the student to the engines if a weight sync is due, and return its metrics.
 
     With asynchronous rollouts the engines sample `rollout.max_staleness` steps ahead, so they
     need new weights only that often.
+
+    Must be called on all ranks.
     """
     rollout = parts.config.rollout
     if rollout is not None and steps_taken % max(rollout.max_staleness, 1):
@@ -21,11 +23,13 @@ def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
 
 
 def send_student(parts: Parts, version: int) -> dict[str, float]:
-    """Send the student's weights to the engines, and return metrics on rank 0. Collective.
+    """Send the student's weights to the engines, and return metrics on rank 0.
 
     Rollouts in flight finish first. The engines confirm the version and the checksum. This does
     nothing in a run without engines, or in one that trains on reference answers, whose engines
     only ever sample from the initial student.
+
+    Must be called on all ranks.
     """
     config = parts.config
     metrics: dict[str, float] = {}

@@ -236,7 +236,7 @@ def check_probes(folder: Path, cluster: ClusterConfig, in_job: bool) -> Iterator
     for node in range(cluster.nodes):
         file = folder / f"node-{node}.json"
         if not file.exists():
-            advice = f"check that {folder.parent} is on a filesystem that all nodes share"
+            advice = f"check that {folder.parent} is on a file system that all nodes share"
             yield judge(f"node {node}", False, "its results file is missing", advice)
             continue
         yield from check_probe(json.loads(file.read_text()), cluster, in_job)
@@ -248,11 +248,11 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
     yield timed(f"{host}: shared files", probe["canary_s"], MAX_CANARY_S, "use a shared directory")
     found = "working" if probe["locks"] else "not visible to other processes"
     advice = (
-        "have the filesystem mounted with locks (Lustre: -o flock), or never start the same run "
+        "mount the file system with locks (Lustre: -o flock), or never start the same run "
         "twice at once"
     )
     yield judge(f"{host}: file locks", probe["locks"], found, advice, otherwise="warn")
-    advice = "have the node's clock synchronized (NTP); logs and certificates depend on it"
+    advice = "synchronize the node's clock with NTP; logs and certificates depend on it"
     skew = None if probe["skew_s"] is None else abs(probe["skew_s"])
     yield timed(f"{host}: clock", skew, MAX_SKEW_S, advice, otherwise="warn")
     if in_job and not probe.get("can_signal", True):

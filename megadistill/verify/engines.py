@@ -31,7 +31,7 @@ START_TIMEOUT_S = {"cpu": 150, "cuda": 600}
 NUM_PROMPTS = 24
 MAX_TOKENS = 32
 NUM_IDS = 200
-"""Prompts use token ids below this number, which all test models have."""
+"""Prompts use token IDs below this number, which all test models have."""
 MEMORY_FRACTION = 0.3
 """Fraction of GPU memory for a colocated engine."""
 LARGE_STEP = 1e-2

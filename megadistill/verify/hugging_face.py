@@ -22,7 +22,7 @@ def read_model(
 
 
 def token_logprobs(model: torch.nn.Module, span: TokenSpan) -> Tensor:
-    """Compute differentiable fp32 log-probabilities with shape `[N - 1, vocabulary]`."""
+    """Compute differentiable fp32 log-probs with shape `[N - 1, vocabulary]`."""
     ids = torch.from_numpy(span.token_ids_N.astype(np.int64)).to(next(model.parameters()).device)
     rows: Tensor = model(input_ids=ids[None]).logits[0, :-1].float().log_softmax(-1)
     return rows
@@ -61,7 +61,7 @@ def gradients_of(model: torch.nn.Module) -> dict[str, Tensor]:
 def measure_oracle(
     model_dir: Path, samples: Sequence[Sample], dtype: torch.dtype, device: str
 ) -> Measured:
-    """Run each sample without packing. The loss is `-sum(weights * log-probabilities)`."""
+    """Run each sample without packing. The loss is `-sum(weights * log-probs)`."""
     model = read_model(model_dir, dtype, device)
     logprobs = []
     loss = 0.0

@@ -91,7 +91,7 @@ def random_samples(lengths: Sequence[int], vocab_size: int, seed: int = 0) -> li
 def nll(
     head: VocabularyHead, hidden_WD: Tensor, batch: MicroBatch
 ) -> tuple[Tensor, Mapping[str, Tensor]]:
-    """Return the loss `-sum(weights * log-probabilities)` and three metrics."""
+    """Return the loss `-sum(weights * log-probs)` and three metrics."""
     loss, statistics = weighted_nll(head, hidden_WD, batch.targets_W, batch.weights_W)
     return loss, {
         "loss": loss,

@@ -108,7 +108,7 @@ def to_item(row: Fields, category: Category) -> Item | None:
 
 @functools.cache
 def _baseline_answers(model: str) -> dict[str, str]:
-    """Load a baseline model's answers, keyed by question id."""
+    """Load a baseline model's answers, keyed by question ID."""
     file = resolve("data", f"{PACKAGE}{FOLDER}/model_answer/{model}.jsonl")
     answers = {}
     for row in read_rows(file):

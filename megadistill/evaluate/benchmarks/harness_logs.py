@@ -71,7 +71,7 @@ def read_logs(file: Path) -> list[Log]:
         items = {item for item, _, _ in log.scores}
         if duplicates := items & seen:
             raise ValueError(
-                f"{path}: found {min(duplicates)} in an earlier file that matches {name}, too. "
+                f"{path}: {min(duplicates)} also appears in an earlier file that matches {name}. "
                 "Narrow the pattern to the logs of one run, for example by date."
             )
         seen |= items

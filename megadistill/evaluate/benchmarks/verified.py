@@ -95,7 +95,7 @@ def hmmt_score_replies(item: Item, answer: str, replies: Sequence[str]) -> Score
 
 
 def gpqa_item(row: Fields) -> Item:
-    """Convert a row of the official CSV, shuffling the options with the row's id as the seed."""
+    """Convert a row of the official CSV, shuffling the options with the row's ID as the seed."""
     question = row["Question"].strip()
     correct = row["Correct Answer"].strip()
     options = [correct, *(row[f"Incorrect Answer {number}"].strip() for number in (1, 2, 3))]

@@ -58,7 +58,7 @@ def trial(source: str | Path, overrides: Sequence[str], runs_dir: Path) -> Itera
 
 
 def record_steps(source: str | Path, overrides: Sequence[str], count: int) -> Path:
-    """Profile `count` steps after one warm-up step; return the summary file in `RUN.profile`.
+    """Profile `count` steps after one warmup step; return the summary file in `RUN.profile`.
 
     Raises `ValueError` if the run has too few steps.
     """
@@ -68,7 +68,7 @@ def record_steps(source: str | Path, overrides: Sequence[str], count: int) -> Pa
     if config.steps <= count:
         raise ValueError(
             f"--steps: found {count}, expected fewer than the run's {config.steps} steps, because "
-            "the first step is a warm-up"
+            "the first step is a warmup"
         )
     run_path = RunDir.of(config).path
     run_path.parent.mkdir(parents=True, exist_ok=True)

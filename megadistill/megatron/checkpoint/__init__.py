@@ -39,10 +39,12 @@ Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 @calls_megatron
 def plan(student: Student, directory: Path, extra: Extra) -> Plan:
-    """Plan this rank's share of a checkpoint in an empty or new directory. Collective.
+    """Plan this rank's share of a checkpoint in an empty or new directory.
 
     Rank 0's `directory` and `extra` are used. All ranks must be able to reach the directory, and
     `extra` must be JSON-serializable. Most tensors in the plan are the student's own, not copies.
+
+    Must be called on all ranks.
     """
     if student.world.rank == 0:
         directory.mkdir(parents=True, exist_ok=True)
@@ -82,10 +84,12 @@ def plan(student: Student, directory: Path, extra: Extra) -> Plan:
 
 @calls_megatron
 def load(student: Student, directory: Path) -> dict[str, Any]:
-    """Load a checkpoint into the current layout, and return its `extra`. Collective.
+    """Load a checkpoint into the current layout, and return its `extra`.
 
     A student without an optimizer loads only the weights. RNG states are restored only if the
     number of ranks is unchanged; adapter dropout is the only part of a step that uses them.
+
+    Must be called on all ranks.
     """
     if not (directory / "metadata.json").is_file():
         raise ValueError(

@@ -45,7 +45,7 @@ def owned_state(
         if not tensors:
             continue
         model_entry = sharded_by_parameter[parameter]
-        # The last element of a replica id numbers the data-parallel copies.
+        # The last element of a replica ID numbers the data-parallel copies.
         replica = (*model_entry.replica_id[:-1], list(owners).index(rank))
         state[number] = {}
         for kind, flat in tensors.items():

@@ -83,10 +83,12 @@ def replay_routing(
 
 
 def expert_load(choices: Mapping[int, Choice], num_layers: int) -> dict[str, float]:
-    """Compute the step's expert load balance metrics over all ranks. Collective.
+    """Compute the step's expert load balance metrics over all ranks.
 
     - `experts/busiest`: the largest ratio of an expert's tokens to the mean, in any layer.
     - `experts/entropy`: the load's entropy over that of a uniform load, averaged over layers.
+
+    Must be called on all ranks.
     """
     (any_choice, *_) = choices.values()
     tokens_LE = any_choice.tokens_E.new_zeros(num_layers, len(any_choice.tokens_E))
