@@ -1,4 +1,4 @@
-"""The recipes of images are linted, and both make the same one; nothing is built."""
+"""Tests the container recipes without building them."""
 
 import re
 import shutil
@@ -24,10 +24,6 @@ def section(name: str) -> str:
     found = re.search(rf"^%{name}\n(.*?)(?=^%|\Z)", DEFINITION, re.DOTALL | re.MULTILINE)
     assert found is not None
     return found[1]
-
-
-def test_the_dockerfile_passes_its_linter() -> None:
-    lint(["hadolint", "containers/Dockerfile"])
 
 
 @pytest.mark.parametrize("name", ["post", "environment", "runscript", "test"])

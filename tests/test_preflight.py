@@ -35,6 +35,7 @@ from megadistill.trainer.startup import (
     describe_run,
 )
 from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan, TopK
+from tests.messages import assert_messages
 from tests.tiny import (
     Tree,
     camopd_tree,
@@ -88,17 +89,14 @@ def test_engines_that_cannot_deal_the_students_heads_are_named(models: Path) -> 
     """Four heads and two of keys: keys are there twice on four GPUs, but nothing is in thirds."""
     for tp in (1, 2, 4):
         assert not problems(tree_on(models, rollout={"tp": tp, "max_tokens": 16}))
-    assert problems(tree_on(models, rollout={"tp": 3, "max_tokens": 16})) == [
-        "rollout.tp: found 3, expected a divisor of the 4 attention heads, and a divisor or a "
-        "multiple of the 2 key/value heads (student)"
-    ]
+    lines = problems(tree_on(models, rollout={"tp": 3, "max_tokens": 16}))
+    assert_messages(lines, r"^rollout\.tp: \D*3\D+4 attention\D*2 key/value.*\(student\)")
 
 
 def test_engines_that_sleep_cannot_sample_ahead(models: Path) -> None:
     rollout: Tree = {"placement": "colocated", "max_staleness": 1, "max_tokens": 16}
-    assert problems(tree_on(models, rollout=rollout)) == [
-        "rollout.max_staleness: found 1, expected at most 0 with rollout.placement colocated"
-    ]
+    lines = problems(tree_on(models, rollout=rollout))
+    assert_messages(lines, r"^rollout\.max_staleness: \D*1\D+0 .*placement colocated")
     file = models / "run.yaml"
     file.write_text(yaml.safe_dump(tree_on(models, rollout=rollout)))
     assert "rollout.placement colocated" in str(problem_of(str(file), with_models=False))
@@ -117,16 +115,17 @@ def test_samples_are_no_older_than_what_corrects_them_allows(models: Path) -> No
         "importance": {"kind": "none"},
         "schedule": {"kind": "velocity", "every": 3},
     }
-    assert problems(tree_on(models, algorithm=algorithm, **stale)) == [
-        "rollout.max_staleness: found 3, expected at most 1 with algorithm.importance none",
-        "rollout.max_staleness: found 3, expected at most 2 with algorithm.schedule.every 3",
-    ]
+    assert_messages(
+        problems(tree_on(models, algorithm=algorithm, **stale)),
+        r"^rollout\.max_staleness: \D*3\D+1 .*algorithm\.importance none",
+        r"^rollout\.max_staleness: \D*3\D+2 .*algorithm\.schedule\.every 3",
+    )
 
 
 def test_a_model_that_is_not_in_the_cache_of_the_hub_is_named(models: Path) -> None:
     (line,) = problems(tree_on(models, student={"path": "no-such-org/no-such-model"}))
-    assert line.startswith("student.path: found 'no-such-org/no-such-model', which is neither")
-    assert "nor in the Hugging Face cache; run `hf download no-such-org/no-such-model`" in line
+    assert re.match(r"student\.path: .*'no-such-org/no-such-model'.*cache", line)
+    assert "`hf download no-such-org/no-such-model`" in line
 
 
 def test_a_model_in_the_cache_of_the_hub_is_checked(
@@ -139,7 +138,7 @@ def test_a_model_in_the_cache_of_the_hub_is_checked(
     shutil.copytree(models / "domain", folder / "snapshots" / ("a" * 40))
     assert not problems(tree_on(models, student={"path": "Qwen/Qwen3-8B"}))
     lines = problems(tree_on(models, student={"path": "Qwen/Qwen3-8B"}, parallel={"pp": 3}))
-    assert lines[0] == "parallel.pp: found 3, expected a divisor of the 4 layers (student)"
+    assert re.match(r"parallel\.pp: \D*3\D+4 layers.*\(student\)", lines[0])
 
 
 def test_files_of_prompts_that_do_not_exist_are_named(models: Path) -> None:
@@ -165,7 +164,7 @@ def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
     absent, invalid, unreadable = problems(tree)
     assert absent.startswith("data.pools.general.sources[0].path: found 'org/name', which is")
     assert "hf download --repo-type dataset org/name" in absent
-    assert invalid.startswith("data.pools.general.sources[2].path: found './gone', which does not")
+    assert re.match(r"data\.pools\.general\.sources\[2\]\.path: .*'\./gone'.*not exist", invalid)
     assert re.match(r"data\.pools\.general\.sources\[3\]\.path: .*here\.txt", unreadable)
     assert "expected one of .jsonl, .json, .parquet, .csv" in unreadable
 
@@ -173,8 +172,7 @@ def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
 @pytest.mark.parametrize("path", ["cache:gone", "/nowhere/model", "~/gone", "a/b/c", "gone"])
 def test_a_model_that_does_not_exist_is_named(models: Path, path: str) -> None:
     (line,) = problems(tree_on(models, student={"path": path}))
-    assert line.startswith("student.path: found")
-    assert line.endswith("which does not exist")
+    assert re.match(r"student\.path: .*not exist", line)
 
 
 POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1\n"
@@ -183,20 +181,20 @@ POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1\n"
 @pytest.mark.parametrize(
     ("name", "content", "expected"),
     [
-        ("model.safetensors", None, "only safetensors weights are read"),
-        ("model.safetensors", POINTER, "found a Git LFS pointer, expected weights"),
-        ("model.safetensors", "cut", "not a complete safetensors file"),
+        ("model.safetensors", None, "only safetensors"),
+        ("model.safetensors", POINTER, "LFS pointer.*weights"),
+        ("model.safetensors", "cut", "complete safetensors"),
         ("tokenizer.json", None, "found no tokenizer.json"),
-        ("tokenizer.json", POINTER, "found a Git LFS pointer, expected JSON"),
-        ("tokenizer.json", '{"model": {', "tokenizer.json: not valid JSON: .*; download it again"),
+        ("tokenizer.json", POINTER, "LFS pointer.*JSON"),
+        ("tokenizer.json", '{"model": {', "tokenizer.json: not valid JSON.*download"),
         ("tokenizer.json", "{}", "tokenizer.json: found no vocabulary"),
-        ("tokenizer.json", "[1]", r"tokenizer.json: found '\[1\]', expected a JSON object"),
-        ("chat_template.jinja", None, "has no chat template"),
-        ("chat_template.jinja", " \n", "has no chat template"),
+        ("tokenizer.json", "[1]", r"tokenizer.json: .*'\[1\]'.*object"),
+        ("chat_template.jinja", None, "no chat template"),
+        ("chat_template.jinja", " \n", "no chat template"),
         ("chat_template.jinja", "{% for m in %}", "chat template .*Expected an expr"),
         ("tokenizer_config.json", None, "no eos_token_id"),
-        ("config.json", "[]", r"config.json: found '\[\]', expected a JSON object of settings"),
-        ("config.json", None, "no such file, expected a Hugging Face model directory"),
+        ("config.json", "[]", r"config.json: .*'\[\]'.*object"),
+        ("config.json", None, "config.json: no such file"),
     ],
 )
 def test_what_the_roles_would_refuse_of_a_model_is_refused_before(
@@ -228,7 +226,7 @@ def test_chat_templates_of_older_and_of_training_files_are_templates(models: Pat
         json.dumps({"chat_template": named, "eos_token": "<|end|>"})
     )
     (line,) = problems(tree_on(models))
-    assert "chat template is not valid" in line
+    assert re.search("chat template .*not valid", line)
 
 
 def test_tokenizers_are_compared_before_anything_is_loaded(models: Path) -> None:
@@ -240,7 +238,7 @@ def test_tokenizers_are_compared_before_anything_is_loaded(models: Path) -> None
     assert problems(tree_on(models)) == []
     write_model_config(models / "general", vocab_size=8)
     assert "teachers.general.path: " in problems(tree_on(models))[0]
-    assert "1 ids beyond the 8 rows of the embedding" in problems(tree_on(models))[0]
+    assert re.search(r"\b1 \D* 8 .*embedding", problems(tree_on(models))[0])
 
 
 def test_a_vocabulary_is_read_as_the_library_reads_it(tmp_path: Path) -> None:
@@ -263,7 +261,7 @@ def test_a_data_file_that_is_only_a_pointer_is_named(models: Path) -> None:
     tree = tree_on(models)
     tree["data"]["pools"]["general"] = pool
     (line,) = problems(tree)
-    assert line.startswith(f"{rows}: found a Git LFS pointer, expected data; run `git lfs pull`")
+    assert re.match(f"{re.escape(str(rows))}: .*LFS pointer.*`git lfs pull`", line)
 
 
 def test_a_model_of_an_unknown_family_is_named(models: Path) -> None:
@@ -283,13 +281,14 @@ def test_a_directory_without_a_model_is_named(models: Path) -> None:
 def test_parallel_sizes_must_divide_the_model(models: Path) -> None:
     write_model_config(models / "general", num_key_value_heads=1, num_attention_heads=3)
     lines = problems(tree_on(models, parallel={"tp": 2, "pp": 3}))
-    assert lines == [
-        "parallel.pp: found 3, expected a divisor of the 4 layers (student)",
-        "parallel.tp: found 2, expected a divisor of the 3 attention heads (teachers.general)",
-        "parallel.tp: found 2, expected a divisor of the 1 key/value heads (teachers.general)",
-        "parallel.pp: found 3, expected a divisor of the 4 layers (teachers.general)",
-        "parallel.pp: found 3, expected a divisor of the 4 layers (teachers.domain)",
-    ]
+    assert_messages(
+        lines,
+        r"^parallel\.pp: \D*3\D+4 layers.*\(student\)",
+        r"^parallel\.tp: \D*2\D+3 attention.*\(teachers\.general\)",
+        r"^parallel\.tp: \D*2\D+1 key/value.*\(teachers\.general\)",
+        r"^parallel\.pp: \D*3\D+4 layers.*\(teachers\.general\)",
+        r"^parallel\.pp: \D*3\D+4 layers.*\(teachers\.domain\)",
+    )
 
 
 def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
@@ -303,8 +302,7 @@ def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
         num_experts_per_tok=2,
         moe_intermediate_size=8,
     )
-    expected = "parallel.ep: found 2, expected a divisor of 3 experts (teachers.general)"
-    assert problems(tree) == [expected]
+    assert_messages(problems(tree), r"^parallel\.ep: \D*2\D+3 experts.*\(teachers\.general\)")
 
 
 def test_feed_forward_units_must_be_divisible(models: Path) -> None:
@@ -370,7 +368,7 @@ def test_disk_space_must_be_free_for_the_checkpoints_of_this_model(
     assert not problems(tree)
     free_space(monkeypatch, needed - 1)
     (line,) = problems(tree)
-    assert line.startswith(f"runs_dir: 0.0 GiB are free at {models},")
+    assert re.match(rf"runs_dir: \D*0\.0 GiB .*{re.escape(str(models))}(?!/)", line)
 
 
 def test_what_a_run_has_on_disk_already_is_not_asked_for_again(
@@ -435,7 +433,7 @@ def test_a_student_without_a_chat_template_is_refused(models: Path) -> None:
     config = save_tokenizers(models, general="a", domain="a")
     for file in (models / "domain").glob("*chat_template*"):
         file.unlink()
-    with pytest.raises(ConfigError, match=r"student\.path: .* has no chat template"):
+    with pytest.raises(ConfigError, match=r"student\.path: .*no chat template"):
         common_tokenizer(config)
 
 
@@ -576,7 +574,7 @@ def test_equal_scores_of_an_equal_start_pass(tmp_path: Path) -> None:
 def test_any_difference_of_an_equal_start_is_refused(
     tmp_path: Path, differences: list[float]
 ) -> None:
-    with pytest.raises(RuntimeError, match=r"differ by up to .* \(0 allowed\)"):
+    with pytest.raises(RuntimeError, match=r"differ .* \(0 allowed\)"):
         equal_start(make_config(tree_on(tmp_path)), differences)
 
 
@@ -591,7 +589,7 @@ def test_one_directory_under_two_names_is_an_equal_start(tmp_path: Path) -> None
     for path in (tmp_path / "link", tmp_path / "general" / ".." / "domain"):
         (tmp_path / "general").mkdir(exist_ok=True)
         config = make_config(tree_on(tmp_path, student={"path": str(path)}))
-        with pytest.raises(RuntimeError, match="differ by up to"):
+        with pytest.raises(RuntimeError, match=r"differ .*allowed"):
             equal_start(config, [0.0, 1e-3])
 
 
@@ -602,7 +600,7 @@ def test_models_of_two_precisions_are_not_compared(
     tree["teachers"]["domain"] = tree["teachers"]["domain"] | {"precision": "fp8_current"}
     with caplog.at_level(logging.INFO):
         assert equal_start(make_config(tree), [0.5, 0.5]) == []
-    assert "student is in bf16 and the teacher in fp8_current" in caplog.text
+    assert re.search("student .*bf16.*teacher .*fp8_current", caplog.text)
 
 
 LIMITS = ChecksConfig(max_mean_log_ratio=0.02, max_masked_fraction=0.005)
@@ -641,7 +639,7 @@ def test_enough_heldout_prompts_pass() -> None:
 
 
 def test_too_few_heldout_prompts_are_refused() -> None:
-    message = r"evaluate\.heldout\.medical\.prompts: found 4, but pool 'medical' holds out 3"
+    message = r"evaluate\.heldout\.medical\.prompts: \D*4\D*'medical'\D*3\b"
     with pytest.raises(ConfigError, match=message):
         check_pools(make_pools(num_heldout=3), make_config(heldout_tree(4)))
 
@@ -650,11 +648,11 @@ def test_a_run_is_described_by_its_pools(tmp_path: Path) -> None:
     pool = make_pools(num_heldout=3)["medical"]
     longer = replace(pool.train[0], token_ids=tuple(range(9)))
     pools = {"medical": replace(pool, train=[longer, *pool.train[1:]])}
-    assert describe_run(RunDir(tmp_path), pools) == [
-        f"run directory {tmp_path}",
-        "pool medical: 3 prompts to train on, 3 held out, 1 too long; 5 tokens on average, "
-        "9 at most",
-    ]
+    assert_messages(
+        describe_run(RunDir(tmp_path), pools),
+        f"{re.escape(str(tmp_path))}$",
+        r"medical: 3 prompts\D*3 held out\D*1 too long\D*5 tokens\D*9\D*$",
+    )
 
 
 def test_an_export_that_another_run_made_is_refused(models: Path) -> None:

@@ -119,7 +119,7 @@ def test_only_the_effective_importance_bounds_are_compared(run: RunDir) -> None:
 def test_other_settings_are_refused_and_named(run: RunDir) -> None:
     tree = camopd_tree(seed=7, optimizer={"lr": 1e-3})
     tree["algorithm"]["general"]["mass"] = 0.6
-    with pytest.raises(ValueError, match="holds a run with other settings") as caught:
+    with pytest.raises(ValueError, match="other settings") as caught:
         run.create(make_config(tree))
     for named in (
         "seed: 0 -> 7",

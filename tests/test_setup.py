@@ -157,10 +157,8 @@ def test_a_python_without_venv_is_said_to_lack_it(tmp_path: Path) -> None:
     lacks = 'case "$2" in *ensurepip*) exit 1 ;; *print*) echo python3.12-venv ;; esac'
     write_command(tmp_path / "bin/python3.12", lacks)
     done = set_up(tmp_path, tmp_path / "bin")
-    assert (
-        f"found {tmp_path}/bin/python3.12 without its venv module. Install python3.12-venv"
-        in done.stderr
-    )
+    python = re.escape(f"{tmp_path}/bin/python3.12")
+    assert re.search(rf"{python} .*python3\.12-venv", done.stderr)
 
 
 def test_set_up_takes_the_newest_python_that_works(tmp_path: Path) -> None:

@@ -98,5 +98,5 @@ def test_a_profile_is_merged_and_its_mistakes_are_named(tmp_path: Path) -> None:
     found = load_cluster(str(run), str(site))
     assert (found.nodes, found.partition, found.environment) == (2, "gpu", {"A": "a", "B": "b"})
     site.write_text("cluster:  # nodes: 2")
-    with pytest.raises(ConfigError, match="cluster: found null, expected a mapping of settings"):
+    with pytest.raises(ConfigError, match=r"cluster: .*null.*mapping"):
         load_cluster(None, str(site))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import resource
 import subprocess
 import sys
@@ -29,6 +30,7 @@ from megadistill.config import (
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
 from megadistill.config.data import FileSource, PackagedSource
 from megadistill.config.schema import scores_student
+from tests.messages import assert_messages
 from tests.study.made import study_tree
 from tests.tiny import Tree, camopd_tree, sft_tree
 
@@ -273,9 +275,9 @@ def test_a_missing_include_is_an_error_that_names_it(tmp_path: Path) -> None:
             r"bad\.yaml: not valid YAML: while parsing a flow sequence \(line 1, column 4\): .*",
         ),
         ("a: \t- x\n@", r"bad\.yaml: not valid YAML: .*\(line 1, column .*\)"),
-        ("- 1\n- 2", r"found \[1, 2\], expected a mapping of settings"),
-        ("", "found nothing, expected a mapping of settings"),
-        ("words", 'found "words", expected a mapping of settings'),
+        ("- 1\n- 2", r"\[1, 2\].*mapping.*"),
+        ("", "nothing.*mapping.*"),
+        ("words", '"words".*mapping.*'),
     ],
 )
 def test_a_file_that_is_no_mapping_is_an_error(tmp_path: Path, text: str, message: str) -> None:
@@ -297,7 +299,7 @@ def test_a_file_that_is_no_mapping_is_an_error(tmp_path: Path, text: str, messag
 def test_a_section_that_is_no_mapping_is_named(tmp_path: Path, change: str, key: str) -> None:
     file = tmp_path / "run.yaml"
     file.write_text(yaml.safe_dump(camopd_tree()))
-    with pytest.raises(ConfigError, match=f"{key}: found .*, expected a mapping of settings"):
+    with pytest.raises(ConfigError, match=f"{key}: .*mapping"):
         load(RunConfig, file, [change])
 
 
@@ -362,7 +364,7 @@ def test_the_last_of_two_overrides_wins(tmp_path: Path) -> None:
     [
         ("steps", "expected key.path=value"),
         ("=3", "expected key.path=value"),
-        ("steps.more=3", "'steps' is not a section"),
+        ("steps.more=3", "'steps'.*section"),
         ("steps=[1", "not valid YAML"),
         ("steps=!!bool few", "steps=.*not valid YAML"),
         (
@@ -544,15 +546,15 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ({"importance": {"kind": "mis", "veto": 1.0}}, "importance.veto: found 1.0"),
         (
             {"schedule": {"kind": "cycle", "order": ["general"]}},
-            "schedule: no step draws ['medical']",
+            r"schedule: no step.*\['medical'\]",
         ),
         (
             {"schedule": {"kind": "mixed", "shares": {"general": 1.0, "medical": 0.0}}},
-            "schedule: no step draws ['medical']",
+            r"schedule: no step.*\['medical'\]",
         ),
         (
             {"schedule": {"kind": "cycle", "order": ["general", "medical", "law"]}},
-            "schedule: found ['law']",
+            r"schedule: .*\['law'\]",
         ),
         (
             {
@@ -563,7 +565,7 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ),
         (
             {"advantage": {"reference": "base"}},
-            "advantage.reference: found 'base', expected one of ['domain', 'general']",
+            r"advantage.reference: .*'base'.*\['domain', 'general'\]",
         ),
         (
             {"advantage": {"floor": 0.3}, "loss": {"kind": "reverse_kl"}},
@@ -573,7 +575,7 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ({"importance": {"low": 1.5}}, "importance.low, high: found 1.5 and 2.0"),
         (
             {"branches": BRANCHES | {"law": {"pool": "law", "teacher": "general"}}},
-            "branches.law.pool: found 'law', expected one of ['general', 'medical']",
+            r"branches.law.pool: .*'law'.*\['general', 'medical'\]",
         ),
         (
             {"schedule": {"kind": "mixed", "shares": {"general": 0.0}}},
@@ -582,19 +584,19 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ({"loss": {"kind": "top_k", "size": 0}}, "loss.size: found 0"),
         (
             {"importance": {"veto": 0.1}},
-            "importance.veto: found 0.1 with kind mask",
+            r"importance.veto: \D*0\.1 .*mask",
         ),
         (
             {"importance": {"kind": "none", "high": 2.0}},
-            "importance.low, high: found 0.0 and 2.0 with kind none",
+            r"importance.low, high: \D*0\.0\D*2\.0 .*none",
         ),
         (
             {"importance": {"kind": "truncate"}, "loss": {"kind": "jsd"}},
-            "importance: found kind with loss.kind jsd",
+            "importance: .*kind .*loss.kind jsd",
         ),
         (
             {"importance": {"kind": "none"}, "loss": {"kind": "jsd", "importance": True}},
-            "loss.importance: found true with importance.kind none",
+            "loss.importance: .*true .*importance.kind none",
         ),
         (
             {
@@ -627,7 +629,7 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
 )
 def test_decisions_that_do_not_fit_together_are_one_line(settings: Tree, expected: str) -> None:
     (line,) = error_lines(family_tree(**settings))
-    assert line.startswith(f"  algorithm.{expected}")
+    assert re.match(f"  algorithm.{expected}", line), line
 
 
 def test_a_weight_that_nothing_reads_is_refused() -> None:
@@ -645,21 +647,20 @@ def test_graphs_are_kept_where_nothing_loses_them() -> None:
             algorithm=algorithm, parallel=parallel, student={"path": "student", "lora": lora}
         )
     )
-    assert lines == [
-        "  parallel.pp: found 2 with selection kept_graph, expected 1",
-        "  parallel.ep: found 2 with selection kept_graph, expected 1",
-        "  parallel.recompute: found full with selection kept_graph, expected none or selective",
-        "  student.lora.dropout: found 0.1 with selection kept_graph, expected 0",
-    ]
+    assert_messages(
+        lines,
+        r"^  parallel\.pp: \D*2 .*kept_graph\D*1$",
+        r"^  parallel\.ep: \D*2 .*kept_graph\D*1$",
+        r"^  parallel\.recompute: .*full .*kept_graph.*none.*selective",
+        r"^  student\.lora\.dropout: \D*0\.1 .*kept_graph\D*0$",
+    )
 
 
 def test_a_kept_graph_with_recorded_experts_computes_nothing_again() -> None:
     algorithm = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
     changes = {"parallel": {"recompute": "selective"}, "rollout": {"replay_routing": True}}
     (line,) = error_lines(camopd_tree(algorithm=algorithm, **changes))
-    assert line.startswith(
-        "  parallel.recompute: found selective with selection kept_graph and rollout."
-    )
+    assert re.match(r"  parallel\.recompute: .*selective .*kept_graph.*rollout\.", line), line
 
 
 def test_the_student_is_scored_apart_only_where_the_step_comes_too_late() -> None:
@@ -709,18 +710,18 @@ def test_a_misspelt_setting_is_answered_by_the_nearest_of_its_section() -> None:
     [
         ({"targets": "everything"}, "targets: found \"everything\", expected 'all', 'att"),
         ({"targets": ["q_proj", "c_proj"]}, 'targets.1: found "c_proj", expected '),
-        ({"targets": []}, "targets: found none, expected at least one"),
-        ({"experts": True}, "experts: found true, expected false: adapters on experts"),
+        ({"targets": []}, "targets: .*none.*at least"),
+        ({"experts": True}, "experts: .*true.*false"),
     ],
 )
 def test_adapters_that_cannot_be_had_are_one_line(settings: Tree, expected: str) -> None:
     lora = {"rank": 8, "alpha": 16} | settings
     (line,) = error_lines(camopd_tree(student={"path": "student", "lora": lora}))
-    assert line.startswith(f"  student.lora.{expected}")
+    assert re.match(f"  student.lora.{expected}", line), line
 
 
 def test_a_file_of_another_kind_is_one_line() -> None:
-    with pytest.raises(ConfigError, match=r"^config: found .*another kind of file"):
+    with pytest.raises(ConfigError, match=r"^config: .*another kind"):
         parse(StudyConfig, camopd_tree())
 
 

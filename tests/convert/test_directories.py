@@ -109,7 +109,7 @@ def test_weights_that_would_be_misread_are_refused(
         (text("chat_template.jinja", POINTER), "chat_template.jinja: .*Git LFS pointer"),
         (byte_order_mark("chat_template.jinja"), "jinja: .*byte order mark"),
         (byte_order_mark("tokenizer.json"), "tokenizer.json: .*byte order mark"),
-        (settings(vocab_size=7), "its tokenizer has 1 ids beyond the 7 rows of the embedding"),
+        (settings(vocab_size=7), r"tokenizer\D* 1 \D* 7 .*embedding"),
         (
             lambda model: (
                 (model / "additional_chat_templates").mkdir(),
@@ -131,7 +131,7 @@ def test_tokenizers_that_would_be_misread_are_refused(
 def test_a_tokenizer_that_the_library_refuses_is_named(model: Path) -> None:
     settings("tokenizer.json", model={"type": "New", "vocab": {"a": 0}})(model)
     check_model(model)  # which does not load it
-    with pytest.raises(ValueError, match=f"{model}: its tokenizer cannot be read: "):
+    with pytest.raises(ValueError, match=f"{model}: .*tokenizer.* read: "):
         load_tokenizer(model)
 
 

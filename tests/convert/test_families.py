@@ -1,5 +1,6 @@
 import dataclasses
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from megadistill.convert.families import (
     read_spec,
 )
 from megadistill.convert.positions import LayerAttention, Llama3Scaling, Rotary
+from tests.messages import assert_messages
 
 LLAMA3_ROPE = {
     "rope_type": "llama3",
@@ -116,7 +118,7 @@ def test_rope_settings_are_read_in_both_forms() -> None:
         ),
         (
             {"rope_scaling": {"type": "longrope", "short_factor": 1.0, "long_factor": [1.0]}},
-            "rope_scaling.short_factor: found 1.0, expected a list of numbers",
+            r"rope_scaling.short_factor: \D*1\.0.*list",
         ),
         (
             {"partial_rotary_factor": 0.5},
@@ -128,15 +130,15 @@ def test_rope_settings_are_read_in_both_forms() -> None:
         ),
         (
             {"rope_parameters": {"full_attention": {"rope_type": "default"}}},
-            "found separate settings for",
+            "separate .*full_attention",
         ),
         ({"layer_types": ["full_attention"]}, "layer_types: found 1 "),
         ({"layer_types": ["chunked_attention"] * 4}, r"layer_types: found \['chunked_attention'\]"),
         (
             {"use_sliding_window": True, "sliding_window": 32, "max_window_layers": 2},
-            "sliding_window: found 32 for layers from 2",
+            r"sliding_window: \D*32\D+2\b",
         ),
-        ({"sliding_window": 32}, "sliding_window: found 32 for layers from 0"),
+        ({"sliding_window": 32}, r"sliding_window: \D*32\D+0\b"),
     ],
 )
 def test_unsupported_settings_are_named(changes: dict[str, Any], message: str) -> None:
@@ -232,11 +234,10 @@ def test_the_vocabulary_is_padded_to_the_ranks() -> None:
 def test_ranks_must_share_heads_and_feed_forward_rows() -> None:
     spec, two = parse_spec(config()), ParallelConfig(tp=2)
     assert not [*parallel_problems(spec, two, gpu=False)]
-    assert [*parallel_problems(spec, ParallelConfig(tp=4), gpu=False)] == [
-        "parallel.tp: found 4, expected a divisor of the 2 key/value heads"
-    ]
+    problems = parallel_problems(spec, ParallelConfig(tp=4), gpu=False)
+    assert_messages(problems, r"^parallel\.tp: \D*4\D+2 key/value")
     (problem,) = parallel_problems(dataclasses.replace(spec, ffn_size=49), two, gpu=False)
-    assert problem == "parallel.tp: found 2, expected a divisor of the 49 feed-forward units"
+    assert re.match(r"parallel\.tp: \D*2\D+49 feed-forward", problem)
     windowed, cut = (
         parse_spec(config(model_type="ministral", sliding_window=8)),
         ParallelConfig(cp=2),

@@ -149,7 +149,7 @@ def test_an_index_may_not_lead_out_of_the_directory(tmp_path: Path) -> None:
     (tmp_path / "model").mkdir()
     index = {"weight_map": {"a": f"../other/{SINGLE_FILE}"}}
     (tmp_path / "model" / INDEX_FILE).write_text(json.dumps(index))
-    with pytest.raises(ValueError, match="expected plain file names"):
+    with pytest.raises(ValueError, match=r"index.*file names"):
         SafetensorsReader(tmp_path / "model")
 
 

@@ -168,7 +168,7 @@ def test_a_tensor_of_another_shape_is_refused(models: dict[str, Path]) -> None:
 def test_unknown_parameters_are_refused() -> None:
     spec = parse_spec(config())
     for name in ("decoder.layers.4.mlp.linear_fc2.weight", "decoder.layers.0.x", "x"):
-        with pytest.raises(ValueError, match="no such parameter in a llama model of 4 layers"):
+        with pytest.raises(ValueError, match=r"parameter.* llama\D* 4 layers"):
             find_entry(spec, name)
     assert [entry.megatron for entry in outer_entries(spec)][-1] == "output_layer.weight"
 

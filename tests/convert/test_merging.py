@@ -159,7 +159,7 @@ def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
     for wrong in ({"keep": 0.0}, {"keep": 1.1}, {"scale": 0.0}):
         with pytest.raises(ValueError, match=f"{next(iter(wrong))}: found"):
             merge_ties([first, first], first, out, **wrong)
-    with pytest.raises(ValueError, match="found 1 model, expected at least two"):
+    with pytest.raises(ValueError, match=r"1 model.* two"):
         merge_linear([first], out)
     assert not out.exists()
 
@@ -178,7 +178,7 @@ def test_what_is_no_number_is_not_merged(tmp_path: Path, number: float) -> None:
     tensors["layer.weight"][3, 2] = number
     broken = write(tmp_path / "broken", tensors)
     out = tmp_path / "out"
-    named = r"^layer\.weight: found NaN or infinity in .*broken$"
+    named = r"^layer\.weight: .*NaN.*broken$"
     with pytest.raises(ValueError, match=named):
         merge_linear([good, broken], out)
     with pytest.raises(ValueError, match=named):
@@ -191,7 +191,7 @@ def test_what_is_no_number_is_not_merged(tmp_path: Path, number: float) -> None:
 def test_a_sum_that_the_type_does_not_hold_is_not_written(tmp_path: Path) -> None:
     base = write(tmp_path / "base", {"norm.weight": torch.zeros(8).half()})
     model = write(tmp_path / "model", {"norm.weight": torch.full((8,), 6e4).half()})
-    with pytest.raises(ValueError, match=r"^norm\.weight: found NaN or infinity in the merged"):
+    with pytest.raises(ValueError, match=r"^norm\.weight: .*NaN.* merged"):
         merge_ties([model], base, tmp_path / "out", keep=1.0, scale=2.0)
     assert not (tmp_path / "out").exists()
 

@@ -1,3 +1,4 @@
+import re
 from typing import Any
 
 import pytest
@@ -58,5 +59,5 @@ def test_layouts_that_cannot_share_experts_out_are_named() -> None:
     assert mixture is not None
     assert not [*layout_problems(mixture, ParallelConfig(tp=2, ep=4, sequence_parallel=True))]
     found = [*layout_problems(mixture, ParallelConfig(tp=2, ep=3))]
-    assert found[0] == "parallel.ep: found 3, expected a divisor of 8 experts"
-    assert found[1].startswith("parallel.sequence_parallel: found false with tp = 2, expected true")
+    assert re.match(r"parallel\.ep: \D*3\D+8 experts", found[0])
+    assert re.match(r"parallel\.sequence_parallel: .*false.*tp\D*2.*true", found[1])

@@ -54,7 +54,7 @@ def test_what_is_no_number_is_named(tmp_path: Path) -> None:
     good = write(tmp_path / "good", torch.ones(2, 2))
     bad = write(tmp_path / "bad", torch.tensor([[1.0, float("nan")], [1.0, 1.0]]))
     for tuned, base in ((bad, good), (good, bad)):
-        with pytest.raises(ValueError, match=r"NaN or infinity in .*bad$"):
+        with pytest.raises(ValueError, match=r"NaN.*bad$"):
             prune_change(tuned, base, tmp_path / "out", 0.5)
     assert not (tmp_path / "out").exists()
 

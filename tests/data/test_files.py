@@ -150,7 +150,7 @@ def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Pat
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("gone.jsonl", "input.path: found '.*gone.jsonl', which does not exist"),
+        ("gone.jsonl", "input.path: .*gone.jsonl'.*not exist"),
         ("*.jsonl", r"input.path: .*no data file .*\*\.jsonl'"),
         ("empty", "input.path: .*no data file .*empty'"),
         (
@@ -185,7 +185,7 @@ def test_a_file_in_the_place_of_a_directory_is_called_one(
         ("template", "packaged:none", "template: found 'packaged:none', expected .*fuse-v1"),
         ("model", "org/none@v1", "model: found .*hf download org/none --revision v1`"),
         ("data", "package:no_such/file.jsonl", "data: found 'package:no_such/file.jsonl', which"),
-        ("model", "./none", "model: found './none', which does not exist"),
+        ("model", "./none", "model: .*'./none'.*not exist"),
         ("dataset", "org/none", "dataset: found 'org/none', .*hf download --repo-type dataset org"),
     ],
 )

@@ -123,7 +123,7 @@ def test_only_a_pool_goes_on_from_a_question_behind_an_answer() -> None:
         ([ANSWER], "no_question", "user turn.*'messages'"),
         ([USER, ANSWER, ANSWER], "no_question", "user turn.*'messages'"),
         ([], "no_answer", "has no turns"),
-        (["text"], "bad_messages", "has no list of turns"),
+        (["text"], "bad_messages", "list.* turns"),
     ],
 )
 @pytest.mark.parametrize("reader", READERS)

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -80,8 +81,8 @@ def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: Wo
     after = world.file.stat().st_size
     file = f"  data.pools.general.sources[0] file {world.file}: {before} bytes, "
     assert any(line.startswith(file) and f"-> {after} bytes, " in line for line in lines)
-    pool = "  data.pools.general: 35 prompts to train on, 4 held out, 0 too long, 0 unusable, "
-    assert any(line.startswith(pool) for line in lines)
+    pool = r"  data\.pools\.general: 35 \D*4 held out\D*0 too long\D*0 unusable"
+    assert any(re.match(pool, line) for line in lines)
     assert "data.accept_changes=true" in lines[-1]
     world.write(WORDS[:39])
     world.start()

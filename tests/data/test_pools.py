@@ -290,7 +290,7 @@ def test_a_record_that_can_only_be_read_as_a_control_token_is_refused_or_counted
     tokenizer = make_tokenizer(["a b"])
     with pytest.raises(ValueError, match=r"^data\.pools\.mine: record '1': .*'<\|") as e:
         make_pools(config, tokenizer, 0, ["mine"], max_answered=99)
-    assert "can only read as a control token" in str(e.value)
+    assert "control token" in str(e.value)
     lenient = config.model_copy(update={"unusable": 1})
     pool = make_pools(lenient, tokenizer, 0, ["mine"], max_answered=99)["mine"]
     assert ids(list(pool.train)) == ["0", "2"]
@@ -303,9 +303,7 @@ def test_a_chat_that_its_template_refuses_is_named(tmp_path: Path) -> None:
     (tmp_path / "rows.jsonl").write_text('{"id": "x", "prompt": "a"}\n')
     source = FileSource(path=str(tmp_path / "rows.jsonl"))
     config = DataConfig(pools={"mine": PoolConfig(sources=[source])})
-    expected = (
-        r"^data\.pools\.mine: record 'x': refused by the chat template: roles must alternate$"
-    )
+    expected = r"^data\.pools\.mine: record 'x': .*chat template.*roles must alternate$"
     with pytest.raises(ValueError, match=expected):
         make_pools(config, tokenizer, 0, ["mine"])
 

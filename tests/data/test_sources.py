@@ -203,7 +203,7 @@ def test_files_of_one_name_give_their_rows_names_of_their_own(tmp_path: Path) ->
 def test_a_row_may_lack_answer_and_options_but_not_all_rows(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "rows.jsonl", {"prompt": "x", "answer": "1"}, {"prompt": "y"})
     assert [one.answer for one in read(FileSource(path=path, answer="answer"))] == ["1", None]
-    with pytest.raises(ValueError, match=r"rows\.jsonl: no row has a field 'response'"):
+    with pytest.raises(ValueError, match=r"rows\.jsonl: no row .*'response'"):
         read(FileSource(path=path, answer="response"))
 
 
@@ -223,11 +223,9 @@ def test_rows_that_name_their_teacher_feed_a_pool_each(tmp_path: Path) -> None:
 
 def test_a_value_that_no_row_has_is_an_error_with_those_there_are(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "all.jsonl", {"prompt": "a", "teacher": "law"}, {"prompt": "b"})
-    with pytest.raises(
-        ValueError, match=r"all\.jsonl: where: no row has .*'med'.*teacher: \['law'\]$"
-    ):
+    with pytest.raises(ValueError, match=r"all\.jsonl: where: no row .*'med'.*teacher: \['law'\]$"):
         read(FileSource(path=path, where={"teacher": "med"}))
-    with pytest.raises(ValueError, match=r"where: no row has .*; found tutor: none$"):
+    with pytest.raises(ValueError, match=r"where: no row .*tutor: none$"):
         read(FileSource(path=path, where={"tutor": "med"}))
 
 
@@ -248,7 +246,7 @@ def test_a_pool_of_files_without_rows_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "empty.jsonl").touch()
     pool = PoolConfig(sources=[FileSource(path=str(tmp_path / "empty.jsonl"))])
     for empty in (pool, PoolConfig(sources=[])):
-        with pytest.raises(ValueError, match=r"^data\.pools\.law: its sources have no record"):
+        with pytest.raises(ValueError, match=r"^data\.pools\.law: .*no record"):
             check_pool(empty, "law")
 
 
@@ -370,13 +368,13 @@ def test_a_data_set_that_was_saved_is_read_as_a_file_is(hub: Path) -> None:
         ({"subset": "hard"}, "data set .*rows: cannot be read: BuilderConfig 'hard' not found"),
         (
             {"revision": "main"},
-            "path: found .*rows', a directory, and revision 'main', expected none",
+            "path: .*rows'.*directory.*revision 'main'",
         ),
         ({"path": "org/absent"}, "path: found 'org/absent', .*hf download --repo-type dataset"),
-        ({"path": "./gone"}, "path: found './gone', which does not exist"),
+        ({"path": "./gone"}, "path: .*'./gone'.*not exist"),
         ({"prompt": "question"}, "data set .*rows/train: row 1 has no field 'question'"),
         ({"path": "SAVED", "split": "dev"}, r"subset None and split 'dev', .* one of \['train'\]"),
-        ({"path": "SAVED", "subset": "a"}, "found subset a and split 'train', expected no subset"),
+        ({"path": "SAVED", "subset": "a"}, "subset a .*'train'.*no subset"),
         ({"path": "BAD"}, "data set .*bad: cannot be read: .*: .*JSON"),
     ],
 )
@@ -415,19 +413,19 @@ def test_rows_are_counted_to_the_last_of_them(tmp_path: Path) -> None:
         ({"question": "x"}, r"row 2 has no field 'prompt'.*\['question'\]"),
         ({"prompt": " ", "a": 1, "o": {}}, "row 2 has no text .*'prompt'"),
         ({"prompt": 3, "a": 1, "o": {}}, "row 2 has no text .*'prompt'"),
-        ({"prompt": [], "a": 1, "o": {}}, "row 2 has no turns in 'prompt'"),
-        ({"prompt": [{"role": "user"}], "a": 1, "o": {}}, "row 2 has a turn in 'prompt' whose `c"),
-        ({"prompt": ["text"], "a": 1, "o": {}}, "row 2 has no list of turns in 'prompt'"),
+        ({"prompt": [], "a": 1, "o": {}}, "row 2 .*no turns .*'prompt'"),
+        ({"prompt": [{"role": "user"}], "a": 1, "o": {}}, "row 2 .*'prompt'.*`content`"),
+        ({"prompt": ["text"], "a": 1, "o": {}}, "row 2 .*list.* turns .*'prompt'"),
         (
             {"prompt": [{"role": "user", "content": [{"type": "text"}]}], "a": 1, "o": {}},
             "row 2 .*'prompt'.*`content`",
         ),
         (
             {"prompt": [{"role": "assistant", "content": "x"}], "a": 1, "o": {}},
-            "row 2 has no user turn",
+            "row 2 .*user turn",
         ),
         ({"prompt": "x", "a": 1, "o": 3}, "row 2 has the options 3, .* 10"),
-        ({"prompt": "x", "a": ["b"], "o": {}}, "row 2 has a list in 'a', expected text"),
+        ({"prompt": "x", "a": ["b"], "o": {}}, "row 2 .*list .*'a'.*text"),
         (["x"], "row 2 is a list"),
     ],
 )
@@ -446,7 +444,7 @@ def test_a_row_that_is_not_json_is_named(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match=r"path: found '.*gone\.jsonl', which does not exist"):
+    with pytest.raises(ValueError, match=r"path: .*gone\.jsonl'.*not exist"):
         read(FileSource(path=str(tmp_path / "gone.jsonl")))
 
 

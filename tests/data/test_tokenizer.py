@@ -79,9 +79,7 @@ def test_an_ordinary_chat_has_the_ids_of_its_rendered_text() -> None:
 def test_what_a_tokenizer_adds_to_a_text_is_no_part_of_the_text() -> None:
     tokenizer = make_tokenizer(["a b"])
     assert text_ids("a b", tokenizer, add_special_tokens=True) == tokenizer.encode("a b")
-    with pytest.raises(
-        UnreadableTextError, match=r"'<\|end\|>', which the tokenizer can only read"
-    ):
+    with pytest.raises(UnreadableTextError, match=r"'<\|end\|>'.*control token"):
         text_ids("a <|end|> b", tokenizer, add_special_tokens=True)
 
 

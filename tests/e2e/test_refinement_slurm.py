@@ -92,10 +92,9 @@ def test_a_refinement_on_slurm_makes_what_it_makes_here(
     command = (sys.executable, "-m", "megadistill")
     printed = cluster.call(*command, "refine", str(config))
     jobs = {stage: list(read_jobs(root / "stages" / stage)) for stage in STAGES}
-    assert printed.splitlines() == [
-        *(f"{stage}: job {job}" for stage, (job,) in jobs.items()),
-        f"follow it with: megadistill status {root}",
-    ]
+    *submitted, hint = printed.splitlines()
+    assert submitted == [f"{stage}: job {job}" for stage, (job,) in jobs.items()]
+    assert hint.endswith(f"megadistill status {root}")
     waits = cluster.call("squeue", "--noheader", "--format=%F %E")
     for (before,), (job,) in zip(list(jobs.values())[:-1], list(jobs.values())[1:], strict=True):
         assert any(

@@ -1,6 +1,7 @@
 """Whole jobs on a real Slurm of four nodes that this module starts; the roles are fakes."""
 
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -171,9 +172,9 @@ def test_the_same_crash_at_the_same_step_ends_the_job_with_its_last_words(job: J
     job.play("engine-0", "crash 0.1 trainer-0")
     job.sbatch()
     job.cluster.wait_for_state(job.id, "FAILED")
-    assert "engine-0 ended with exit code 3 on node 3 (node4)" in job.log
+    assert re.search(r"engine-0 .*exit code 3 .*node 3 \(node4\)", job.log)
     assert "NoLuckError" in job.log
-    assert "at step 0 as in attempt 0" in job.log
+    assert re.search(r"same error.* step 0 .*attempt 0", job.log)
     assert "attempt 2" not in job.log
 
 

@@ -1,6 +1,7 @@
 """CoSER's scenes: who sees what, turn by turn, and judged, with scripted endpoints over real HTTP."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -133,7 +134,7 @@ def test_a_system_is_asked_as_chosen_and_who_says_nothing_has_no_score(
     endpoints["actor"].script = lambda *_: "<think>hm</think>"
     system = {"actor": world.tree["systems"]["actor"] | {"model": "another"}}
     table = world.run(systems=system, benchmarks={"coser": chosen})
-    assert "no score, 1 of 1 answers are missing: 1 no line" in table
+    assert re.search(r"no score\D*1 of 1\D*1 no line", table)
 
 
 def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has_no_score(
@@ -150,7 +151,7 @@ def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has
     table = world.run(systems=system, benchmarks={"coser": chosen})
     (row,) = world.results("actor", "coser")
     assert (row["weight"], row["finish_reason"]) == (0.0, "endpoint_refused")
-    assert "| actor | no score, 1 of 1 answers are missing: 1 endpoint refused |" in table
+    assert re.search(r"\| actor \| no score\D*1 of 1\D*1 endpoint refused \|", table)
 
 
 def test_a_verdict_that_cannot_be_read_takes_the_scene_out(file: Path) -> None:

@@ -204,7 +204,7 @@ def test_results_of_several_runs_and_seeds_are_compared_by_the_command(
     summary.write_text(summary.read_text().replace('"temperature": 0', '"temperature": 1'))
     with pytest.raises(SystemExit):
         main(["eval", "--compare", f"{results}/base", f"{results}/stubborn", f"--output={output}"])
-    assert "MedQA-USMLE: sampling settings differ between the systems" in capsys.readouterr().out
+    assert re.search("MedQA-USMLE: sampling .*differ", capsys.readouterr().out)
     with pytest.raises(SystemExit) as ended:
         main(["eval", "--compare", str(world.path)])
     assert ended.value.code == 2
@@ -293,7 +293,7 @@ def test_a_judge_that_fails_leaves_no_score_and_is_counted(world: World, judge: 
     )
     (found,) = world.results("base", "hmmt25")
     assert (found["value"], found["hole"]) == (0.0, "judge_endpoint_refused")
-    assert "no score, 1 of 1 answers are missing: 1 judge endpoint refused" in table
+    assert re.search(r"no score\D*1 of 1\D*1 judge endpoint refused", table)
 
 
 def test_what_an_official_evaluator_judged_stands_in_the_same_table(world: World) -> None:
@@ -351,7 +351,7 @@ def test_a_chat_that_the_template_refuses_has_no_answer(world: World) -> None:
         "{% if messages[-1].content | length > 9 %}{{ raise_exception('long') }}{% endif %}a"
     )
     table = world.run(systems={"base": world.tree["systems"]["base"]})
-    assert "| base | no score, 12 of 12 answers are missing: 12 unreadable |" in table
+    assert re.search(r"\| base \| no score\D*12 of 12\D*12 unreadable \|", table)
 
 
 def test_what_cannot_work_is_said_before_any_work(world: World) -> None:
@@ -360,7 +360,7 @@ def test_what_cannot_work_is_said_before_any_work(world: World) -> None:
         world.run(benchmarks=benchmarks)
     with pytest.raises(ValueError, match="Arena-Hard v2 HP needs a judge"):
         world.run(benchmarks={"arena_hard_hp": {}})
-    with pytest.raises(ValueError, match="LiveBench 2024-11-25 is judged by its own command"):
+    with pytest.raises(ValueError, match=r"LiveBench 2024-11-25 .*own command"):
         world.run(benchmarks={"livebench": {"path": "x"}})
     with pytest.raises(ValueError, match="expected one of ifeval"):
         world.run(benchmarks={"unknown": {"path": "x"}})

@@ -210,7 +210,7 @@ def test_a_pattern_puts_the_tasks_of_a_group_together(tmp_path: Path) -> None:
     assert items == ["mmlu_law/0", "mmlu_law/1", "mmlu_virology/0"]
     old = next(tmp_path.glob("samples_mmlu_law_*"))
     old.with_name("samples_mmlu_law_2024-01-01T00-00-00.0.jsonl").write_text(old.read_text())
-    with pytest.raises(ValueError, match=r"found mmlu_law/0/.* in an earlier file"):
+    with pytest.raises(ValueError, match=r"mmlu_law/0/.* earlier"):
         read_recorded("mmlu", tmp_path / "samples_mmlu_*.jsonl#exact_match,strict")
     with pytest.raises(ValueError, match=r"no file .*samples_hellaswag"):
         read_recorded("hellaswag", tmp_path / "samples_hellaswag_*.jsonl")

@@ -121,9 +121,7 @@ def test_more_holes_than_allowed_are_no_number_and_stay_out_of_averages_and_test
     world = medqa(tmp_path, {"good": good, "bad": bad, "too": good})
     table = world.run()
     assert "| good | **50.0 [35.2, 64.8]** | 50.0 |" in table
-    assert (
-        "| bad | no score, 3 of 40 answers are missing: 3 endpoint refused | \N{EN DASH} |" in table
-    )
+    assert re.search(r"\| bad \| no score\D*3 of 40\D*3 endpoint refused \| \N{EN DASH} \|", table)
     row = table_rows(world)["bad"]
     assert (row["score"], row["low"], row["high"], row["p_adjusted"], row["mark"]) == ("",) * 5
     assert table_rows(world)["too"]["p_adjusted"] == "1"
@@ -299,7 +297,7 @@ def test_a_value_that_is_no_number_is_a_hole_and_no_interval_is_nan() -> None:
 
     none = estimated(found, 0.05)
     assert none.interval is None
-    assert none.remark.startswith("no score, 2 of 4 answers are missing: ")
+    assert re.match(r"no score\D*2 of 4 ", none.remark)
     assert estimated(found, 0.5).interval == stats.wilson(1, 2)
     empty = summarise([scored("q", math.nan, "all")], "none")
     assert estimated(empty, 1.0).interval is None

@@ -363,5 +363,5 @@ def test_without_its_code_nothing_begins(tmp_path: Path) -> None:
     benchmarks = {"livecodebench_v5": {"path": "x.jsonl", "checkout": str(tmp_path)}}
     systems = {"a": endpoint_tree("http://localhost:1/v1")}
     config = parse(EvaluateConfig, {"name": "t", "systems": systems, "benchmarks": benchmarks})
-    with pytest.raises(ValueError, match=r"expected a directory with lcb_runner/.*concatenated"):
+    with pytest.raises(ValueError, match=r"lcb_runner/.*concatenated"):
         check(config)

@@ -1,6 +1,7 @@
 """RAFT's two judged benchmarks, with three scripted judges over real HTTP."""
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -92,7 +93,7 @@ def test_the_majority_of_three_judges_decides(
     assert "D-Acc (n=6)" in table
     # Where the two others differ, the third one's yes would decide.
     is_open = mute in judges
-    assert ("no score, 3 of 6 answers are missing: 3 verdict unreadable" in table) == is_open
+    assert bool(re.search(r"no score\D*3 of 6\D*3 verdict unreadable", table)) == is_open
     rows = world.results("student", "d_acc")
     assert sum(row["value"] for row in rows) == right
     details = [json.loads(row["details"]) for row in rows]
@@ -163,5 +164,5 @@ def test_ms_bench_is_the_same_two_hundred_dialogues_in_any_order(tmp_path: Path)
     assert found[0] == found[1]
     assert len(set(found[0])) == 200
     file.write_text(json.dumps({"conversations": "[{"}))
-    with pytest.raises(ValueError, match="row 1: conversations: neither JSON nor a Python list"):
+    with pytest.raises(ValueError, match=r"row 1: conversations: .*JSON.*list"):
         list(read_items("ms_bench", str(file)))

@@ -203,7 +203,7 @@ def test_livebench_is_a_mean_of_means_of_means(tmp_path: Path) -> None:
     found = summarise(read_recorded("livebench", file).rows, "mean_of_means")
     assert 100 * np.average(found.values_I, weights=found.weights_I) == pytest.approx(56.25)
     file.write_text("".join(json.dumps(rows[0] | {"model": name}) + "\n" for name in ("a", "b")))
-    with pytest.raises(ValueError, match="row 2: found judgments of a, b, expected those of one"):
+    with pytest.raises(ValueError, match=r"row 2: .*judgments .*a, b"):
         read_recorded("livebench", file)
     file.write_text('{"question_id": "q", "category": "math", "task": "a", "score": 57}')
     with pytest.raises(ValueError, match="row 1 has the score 57"):

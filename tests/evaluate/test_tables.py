@@ -67,7 +67,7 @@ def test_markdown_has_blocks_averages_marks_and_the_best(table: Table) -> None:
         "| best | – | – | **90.0 [45.0, 99.0] +** | 90.0 "  # noqa: RUF001 - a dash
         "| 0.500 [0.250, 0.550] - |"
     )
-    assert "KL and NLL in nats" in table.note
+    assert "nats" in table.note
 
 
 def test_the_radar_has_what_all_systems_have_and_more_of_is_better(
@@ -131,5 +131,5 @@ def test_systems_have_names_and_paths_of_sweeps(
 
 def test_a_file_without_scored_answers_is_named(tmp_path: Path) -> None:
     write_rows(tmp_path / "mine.parquet", [{"item": "a"}], {"item": "string"})
-    with pytest.raises(ValueError, match=r"mine\.parquet: found no scored answers"):
+    with pytest.raises(ValueError, match=r"mine\.parquet: .*no scored"):
         load_scores(tmp_path / "mine.parquet", "all")

@@ -66,7 +66,7 @@ def test_exits_come_in_their_order_with_the_last_lines(tmp_path: Path) -> None:
     processes.close()
     assert [exited.name for exited in exits if exited] == ["early", "late"]
     assert exits[0] is not None
-    assert exits[0].describe() == "early ended with exit code 5"
+    assert re.fullmatch("early .*exit code 5", exits[0].describe())
     assert exits[0].tail() == "a\nb\nc"
 
 

@@ -187,7 +187,7 @@ def test_engines_of_a_suggested_layout_can_deal_the_heads() -> None:
     assert best.config.rollout.tp == 4
     placed = best.config.rollout.model_copy(update={"tp": 8, "engines": 1})
     (problem,) = problems(replace(best, config=best.config.model_copy(update={"rollout": placed})))
-    assert problem.startswith("rollout.tp: found 8, expected a divisor of the 28 attention heads")
+    assert re.match(r"rollout\.tp: \D*8\D+28 attention", problem)
 
 
 def test_keys_that_are_there_twice_take_room_twice() -> None:
@@ -300,9 +300,7 @@ def test_a_file_without_prompts_is_named(files: Path, capsys: pytest.CaptureFixt
     (files / "other.jsonl").write_text('{"name": "x"}')
     arguments = [f"--student={files / 'base'}", f"--domain-prompts={files / 'other.jsonl'}"]
     assert run_cli("new", "sft", *arguments) == 2
-    assert (
-        "other.jsonl has the fields ['name'], expected one of messages" in capsys.readouterr().err
-    )
+    assert re.search(r"other\.jsonl .*\['name'\].*messages", capsys.readouterr().err)
 
 
 def test_a_file_of_one_prompt_makes_batches_of_one(
@@ -342,13 +340,13 @@ def test_instructions_keep_their_input(
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        ("--domain-prompts=", "--domain-prompts: found '', expected a file"),
-        ("--student=", "--student: found '', expected a path or a name"),
-        ("--domain-prompts=twice.jsonl", "twice.jsonl: two records have the id 'a'"),
+        ("--domain-prompts=", "--domain-prompts: .*''.*file"),
+        ("--student=", "--student: .*''.*path"),
+        ("--domain-prompts=twice.jsonl", "twice.jsonl: two .*id 'a'"),
         ("--domain-prompts=head.csv", "head.csv has no records"),
-        ("--hardware=h100", "--gpus: found 0, expected at least 1 with --hardware h100"),
-        ("--gpus=8 --hardware=cpu", "--gpus: found 8, expected 0 with --hardware cpu"),
-        ("--general=other", "--general: other has 900 token ids, expected the student's"),
+        ("--hardware=h100", r"--gpus: \D*0\D+1 .*h100"),
+        ("--gpus=8 --hardware=cpu", r"--gpus: \D*8\D+0 .*cpu"),
+        ("--general=other", r"--general: other\D* 900 .*student"),
     ],
 )
 def test_wishes_that_cannot_be_are_one_line_with_their_option(
@@ -365,7 +363,7 @@ def test_wishes_that_cannot_be_are_one_line_with_their_option(
     arguments = ["--student=base", "--domain-prompts=mine.jsonl", *words.split()]
     assert run_cli("new", "camopd", *arguments) == 2
     (line,) = capsys.readouterr().err.splitlines()
-    assert problem in line
+    assert re.search(problem, line), line
 
 
 def test_kept_graphs_hold_the_activations_of_a_whole_step() -> None:

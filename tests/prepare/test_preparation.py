@@ -1,6 +1,7 @@
 """Preparations from end to end, on small files of every kind."""
 
 import json
+import re
 import resource
 from collections.abc import Sequence
 from pathlib import Path
@@ -115,7 +116,7 @@ def test_dropped_rows_are_replaced_by_others_that_were_not_drawn_at_first(tmp_pa
     file = write_jsonl(tmp_path / "in.jsonl", rows)
     run_preparation(parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}, count=40)))
     assert len({row["question"] for row in prepared(tmp_path)}) == 40
-    with pytest.raises(ValueError, match="found 40 usable records among 400 rows, expected 41"):
+    with pytest.raises(ValueError, match=r"\b40 usable\D*400\D+41\b"):
         run_preparation(
             parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}, count=41))
         )
@@ -215,11 +216,11 @@ BAD_ROWS: dict[str, tuple[bytes, str]] = {
     "missing field": (b'{"question": "q", "options": ["a", "b"]}', "row 2 has no field 'answer'"),
     "letters": (
         b'{"question": "q", "options": {"A": "a", "C": "c"}, "answer": "A"}',
-        "row 2 has options with the letters 'AC'",
+        "row 2 .*options .*'AC'",
     ),
     "answer": (
         b'{"question": "q", "options": ["a", "b"], "answer": "E"}',
-        "row 2 has the answer 'E'",
+        "row 2 .*answer 'E'",
     ),
     "id": (
         b'{"id": "one", "question": "q", "options": ["a", "b"], "answer": "A"}',
@@ -231,8 +232,8 @@ BAD_ROWS: dict[str, tuple[bytes, str]] = {
         "0xd800",
     ),
     "json": (b'{"id": "two", "question', "row 2 is not JSON"),
-    "list": (b'["two"]', "row 2 is a list, expected an object"),
-    "long": (b'{"id": "' + b"x" * (1 << 20) + b'"}', "row 2 is longer than 1 MiB"),
+    "list": (b'["two"]', "row 2 .*list.*object"),
+    "long": (b'{"id": "' + b"x" * (1 << 20) + b'"}', "row 2 .* 1 MiB"),
 }
 
 
@@ -245,7 +246,7 @@ def test_a_bad_row_is_named_and_nothing_is_written(tmp_path: Path, name: str) ->
     tree = tree_of(tmp_path / "out", [tmp_path / "in.jsonl"], row) | {"max_line_mib": 1}
     with pytest.raises(ValueError, match="row 2") as error:
         run_preparation(parse(PrepareConfig, tree))
-    assert message in str(error.value)
+    assert re.search(message, str(error.value))
     assert list((tmp_path / "out").iterdir()) == []
 
 

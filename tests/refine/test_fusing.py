@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -208,15 +209,15 @@ def test_a_record_that_failed_is_fused_by_the_next_call_and_no_other(
     summary = world.run(most_holes=0.1)
     assert summary["decisions"] == {"fused": 9, "original": 1}
     assert summary["kept_original"] == {reason: 1}
-    again = "1 answers could not be fused"
-    assert again in describe(summary, world.root)
+    unfused = r"\b(\d+) answers? .*not .*fused"
+    assert re.findall(unfused, describe(summary, world.root)) == ["1"]
     server.script = good_model
     sent = len(server.bodies)
     summary = world.run()
     assert summary["decisions"] == {"fused": 10}
     assert len(server.bodies) == sent + 2
     assert world.runs == ["fusion 0", "diagnose 0"]
-    assert again not in describe(summary, world.root)
+    assert not re.search(unfused, describe(summary, world.root))
     report = json.loads((world.root / "report/refinement.json").read_text())
     assert report["changed"] == 10
     assert sorted(row["id"] for row in world.refined()) == sorted(f"q{n}" for n in range(10))

@@ -349,20 +349,16 @@ def test_a_chat_that_the_template_refuses_keeps_its_answer(
 def test_mistakes_are_told_before_any_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = make_world(tmp_path, monkeypatch)
     rewrite = world.tree["rewrite"]
-    with pytest.raises(
-        ValueError, match=r"template: .*'packaged:absent'.*rewrite-v1"
-    ):
+    with pytest.raises(ValueError, match=r"template: .*'packaged:absent'.*rewrite-v1"):
         world.run(rewrite={**rewrite, "template": "packaged:absent"})
     with pytest.raises(ValueError, match=r"input.path: .*/absent.jsonl"):
         world.run(input={"path": "/absent.jsonl"})
     with pytest.raises(ValueError, match=r"filter.encoder: .*no/such-encoder.*hf download"):
         world.run(filter={"encoder": "no/such-encoder"})
-    with pytest.raises(
-        ValueError, match=r"rewrite.model: .*\./absent"
-    ):
+    with pytest.raises(ValueError, match=r"rewrite.model: .*\./absent"):
         world.run(rewrite={**rewrite, "model": "./absent"})
     (tmp_path / "empty.jsonl").touch()
-    with pytest.raises(ValueError, match=r"input.path: .*empty.jsonl has no usable record"):
+    with pytest.raises(ValueError, match=r"input.path: .*empty.jsonl .*no usable"):
         world.run(input={"path": str(tmp_path / "empty.jsonl")})
     (tmp_path / "template.txt").write_text("=== user ===\n{question} für", encoding="latin-1")
     with pytest.raises(ValueError, match=r"template.txt: .*UTF-8"):
@@ -379,9 +375,7 @@ def test_other_work_of_the_same_name_stays_as_it_is(
     world = make_world(tmp_path, monkeypatch)
     world.root.mkdir(parents=True)
     (world.root / name).write_text("steps: 3\nstudent: {path: a}\n")
-    with pytest.raises(
-        ValueError, match=r"`name`"
-    ):
+    with pytest.raises(ValueError, match=r"`name`"):
         world.run()
     (kept,) = world.root.iterdir()
     assert kept.read_text() == "steps: 3\nstudent: {path: a}\n"

@@ -109,7 +109,7 @@ def test_bad_chats_are_rejected(tmp_path: Path, messages: Any, reason: str) -> N
 
 def test_an_input_without_records_is_an_error(tmp_path: Path) -> None:
     config = write(tmp_path / "rows.jsonl", [{"a": 1}])
-    with pytest.raises(ValueError, match="no usable record among 1 rows; 1 "):
+    with pytest.raises(ValueError, match=r"no usable\D* 1 rows\D* 1 "):
         read_records(config)
     (tmp_path / "rows.txt").write_text("x")
     with pytest.raises(ValueError, match=r"expected one of \.jsonl, \.json, \.parquet, \.csv"):

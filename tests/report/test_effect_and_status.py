@@ -284,7 +284,7 @@ def test_watching_a_finished_run_shows_it_and_ends(run: RunDir) -> None:
 
 def test_watching_gives_up_on_a_silent_run(run: RunDir) -> None:
     console, _ = text_console()
-    with pytest.raises(ValueError, match="nothing was written for 0 s"):
+    with pytest.raises(ValueError, match=r"written.* 0 s"):
         watch(run, console, interval_s=0.01, give_up_s=0.05)
 
 
@@ -297,7 +297,7 @@ def test_watching_is_patient_while_any_role_writes(run: RunDir, clock: Clock) ->
             os.utime(engine, (clock.time(), clock.time()))
 
     clock.meanwhile = load
-    with pytest.raises(ValueError, match="nothing was written for 25 s"):
+    with pytest.raises(ValueError, match=r"written.* 25 s"):
         watch(run, text_console()[0], interval_s=10, give_up_s=25)
     assert clock.slept_s == 130
 

@@ -168,7 +168,7 @@ def test_the_tokenizer_of_a_student_of_the_hub_is_in_its_cache(
 def test_a_run_without_rollouts_has_a_page(run: RunDir, rows: list[Row]) -> None:
     write_rows(run, rows)
     page = page_of(run)
-    assert "The run has no rollouts." in page
+    assert "no rollouts" in page
     assert_needs_nothing(page)
 
 
@@ -206,7 +206,7 @@ def test_rollouts_cut_short_are_left_out(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     run.rollout_file(1).write_bytes(run.rollout_file(1).read_bytes()[:100])
-    assert "The run has no rollouts." in page_of(run)
+    assert "no rollouts" in page_of(run)
 
 
 def test_a_long_run_with_long_rollouts_has_a_page_of_bounded_size(run: RunDir) -> None:

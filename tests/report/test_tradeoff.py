@@ -82,6 +82,7 @@ def test_the_page_and_the_table_show_it(tmp_path: Path, runs: list[RunDir]) -> N
     page = write_comparison(runs, tmp_path / "page.html").read_text()
     for text in ("NLL gain", "0.7500", "quick0, quick1", "gain on answers"):
         assert text in page
+    assert "forgetting" in page.lower()
     shown = io.StringIO()
     table = trade_table(forgetting_curves(runs))
     Console(file=shown, width=200).print(terminal_table(table, "[title]", num_texts=3))
@@ -95,7 +96,8 @@ def test_runs_without_answers_have_no_trade(tmp_path: Path) -> None:
     write_rows(run, [step_row(1, "domain", **measured("general", 0.5, 0.5))])
     assert forgetting_curves([run]) == []
     page = write_comparison([run], tmp_path / "page.html").read_text()
-    assert "What was gained" not in page
+    assert "NLL gain" not in page
+    assert "forgetting" not in page.lower()
 
 
 def test_seeds_that_began_on_other_days_and_machines_are_one_group(

@@ -86,7 +86,7 @@ def test_as_many_seeds_as_prompts_are_expected() -> None:
 def test_a_wrong_token_is_refused() -> None:
     with serving(EchoEngine()) as port:
         wrong = pool_of(port, token="wrong")
-        with pytest.raises(EngineError, match=f"{NAMED}.*missing or wrong token"):
+        with pytest.raises(EngineError, match=f"{NAMED}.*wrong token"):
             wrong.generate([prompt(1)], [0], expected_version=0)
 
 
@@ -388,7 +388,7 @@ def test_an_engine_that_does_not_come_up_is_named_with_its_log(tmp_path: Path) -
 def test_an_engine_that_could_not_start_ends_the_waiting(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     write_address(run.engine_file(0), address(0, error="ValueError: no such model"))
-    with pytest.raises(EngineError, match=r"engine 0 on node7 could not start: .*no such model"):
+    with pytest.raises(EngineError, match=r"engine 0 on node7 .*start: .*no such model"):
         EnginePool.connect(run, RolloutConfig())
 
 

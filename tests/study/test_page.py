@@ -56,8 +56,8 @@ def test_the_table_has_means_tests_and_what_is_not_finished(
         ('{"a/nll": [1, NaN]}', "a/nll: .*NaN"),
         ('{"a/nll": ["x"]}', ".*a/nll.0: .*'x'"),
         ('{"a/nll": []}', "(damaged|corrupt).*a/nll: "),
-        ("{}", "general/forward_kl: found values of 0 texts, expected 12 as in .*000000.json"),
-        ('{"general/forward_kl": [1]}', "general/forward_kl: found values of 1 texts, expected 12"),
+        ("{}", r"general/forward_kl: \D*0\D+12 .*000000\.json"),
+        ('{"general/forward_kl": [1]}', r"general/forward_kl: \D*1\D+12\b"),
     ],
 )
 def test_held_out_values_that_cannot_be_are_named(
@@ -71,7 +71,7 @@ def test_held_out_values_that_cannot_be_are_named(
 
 def test_seeds_on_other_texts_are_named(study: tuple[Path, StudyConfig]) -> None:
     finish_run(RunDir(study[0] / "runs/vanilla-low-s1"), 1, 0.4, 0.1, num_texts=9)
-    with pytest.raises(ValueError, match=r"low-s1: .* of 9 texts, expected 12 as in .*low-s0"):
+    with pytest.raises(ValueError, match=r"low-s1: .* 9\D+12 .*low-s0"):
         write_study(*study)
 
 
@@ -96,7 +96,7 @@ def test_the_page_links_every_number_to_its_runs(tmp_path: Path) -> None:
         finish_run(RunDir(root / "runs" / f"{name}-s0"), 0, *MEANS[name])
     assert "| vanilla-low |" in write_study(root, config)
     page = (root / "report/study.html").read_text()
-    assert "2 of 4 runs are finished" in page
+    assert "2 of 4 runs" in page
     assert "0 of 1 runs" in page
     links = set(re.findall(r'<a href="([^"]+)"', page))
     assert {link for link in links if link.startswith("..")} == {
@@ -168,19 +168,17 @@ def test_one_run_of_each_tells_no_method_from_its_seed(tmp_path: Path) -> None:
 
 def test_runs_that_began_elsewhere_are_named(study: tuple[Path, StudyConfig]) -> None:
     root, _ = study
-    assert "started from different" not in write_study(*study)
+    warning = "different held-out"
+    assert warning not in write_study(*study)
     other = RunDir(root / "runs/camopd-low-s1").heldout_file(0)
     values = json.loads(other.read_text())
     other.write_text(json.dumps(values | {TRADE[0]: [one + 0.1 for one in values[TRADE[0]]]}))
-    assert (
-        "camopd-low-s1 started from different held-out values than vanilla-low-s0"
-        in write_study(*study)
-    )
+    assert re.search(f"camopd-low-s1 .*{warning} .*vanilla-low-s0", write_study(*study))
 
 
 def test_a_study_without_a_finished_run_has_a_page(tmp_path: Path) -> None:
     config = make_study(tmp_path)
-    assert "No run has finished" in write_study(tmp_path / "runs" / "small", config)
+    assert re.search("No run .*finished", write_study(tmp_path / "runs" / "small", config))
     assert "not started" in (tmp_path / "runs/small/report/study.html").read_text()
 
 

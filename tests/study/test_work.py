@@ -1,6 +1,7 @@
 """A study at work on this machine, its runs done by hand: in parts, and on machines that do not last."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -78,9 +79,7 @@ def test_another_study_of_the_same_name_is_left_alone(tmp_path: Path, trained: l
     study_of(make_study(tmp_path, seeds=[0])).run_here()
     page = (tmp_path / "runs/small/report/study.html").read_bytes()
     tree = study_tree(tmp_path, seeds=[0], methods={"sft": [str(tmp_path / "run.yaml")]})
-    with pytest.raises(
-        ValueError, match="small: holds another study, with runs such as camopd-high"
-    ):
+    with pytest.raises(ValueError, match=r"small: .*another study.*camopd-high"):
         study_of(parse(StudyConfig, tree)).run_here()
     assert (tmp_path / "runs/small/report/study.html").read_bytes() == page
     assert study_of(make_study(tmp_path, seeds=[0, 1])).run_here()
@@ -95,7 +94,7 @@ def test_figures_alone_make_the_page(tmp_path: Path, trained: list[str]) -> None
     assert write_report(file) == text
     assert len(trained) == count
     plan = {one: one.read_text() for one in (tmp_path / "runs/small").glob("*.*")}
-    assert "No run has finished" in write_report(file, ["seeds=[9]"])
+    assert re.search("No run .*finished", write_report(file, ["seeds=[9]"]))
     assert {one: one.read_text() for one in plan} == plan, "a report changes no plan"
     with pytest.raises(ValueError, match=r"figures: .*study.yaml"):
         write_report(tmp_path / "figures")
@@ -137,7 +136,7 @@ def test_a_changed_study_is_not_reported_with_the_old_runs(
     with pytest.raises(ValueError, match=r"low-s0.* (other|different) inputs"):
         write_report(file, ["factors.lr.low=[optimizer.lr=1e-7]"])
     for change in ("factors.lr.low=[optimizer.lr=1e-7]", "args=[optimizer.lr=1e-7]"):
-        with pytest.raises(ValueError, match=r"lr=1e-7\]` changes the runs of \w+-\w+"):
+        with pytest.raises(ValueError, match=r"lr=1e-7\]` changes .* \w+-\w+"):
             write_report(tmp_path / "runs/small", [change])
     assert "vanilla-low" in write_report(tmp_path / "runs/small", ["seeds=[0,1]"])
 
@@ -215,11 +214,11 @@ def test_a_part_ends_in_time(
     config = make_study(tmp_path)
     study_of(config).run_here(minutes=110)
     assert trained == list(config.runs())[:2]
-    assert "1 of 8 stages are done" in capsys.readouterr().out
+    (unfinished,) = re.findall(r"\b1 of 8 (stages.*)", capsys.readouterr().out)
     # The rest fits, and with the last stage there is nothing to go on with.
     study_of(config).run_here(minutes=330)
     assert sorted(set(trained)) == sorted(config.runs())
-    assert "goes on" not in capsys.readouterr().out
+    assert unfinished not in capsys.readouterr().out
 
 
 def test_the_page_comes_after_all_runs_whatever_else_nobody_waits_for(tmp_path: Path) -> None:

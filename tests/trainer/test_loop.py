@@ -228,7 +228,7 @@ def test_a_run_that_ends_by_bad_steps_has_saved_its_state_and_goes_on_from_there
     checks = {"max_skipped_steps": 1}
     stage = attempt(tmp_path, checks=checks)
     stage.trainer.norms = dict.fromkeys((2, 3), math.inf)
-    with pytest.raises(FloatingPointError, match="gradient norm before clipping is inf") as ended:
+    with pytest.raises(FloatingPointError, match=r"gradient norm .* inf") as ended:
         stage.train()
     (note,) = ended.value.__notes__
     assert re.search(r"\b1 .*checks\.max_skipped_steps", note)

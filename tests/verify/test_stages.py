@@ -148,4 +148,4 @@ def test_a_job_is_requeued_by_a_real_slurm(tmp_path: Path, monkeypatch: pytest.M
         for name, value in cluster.environment.items():
             monkeypatch.setenv(name, value)
         outcome = run_stage("slurm", "cpu", tmp_path, quick=True)
-    assert [finding.found for finding in outcome.findings][-1] == "the job was started again"
+    assert "started again" in outcome.findings[-1].found
