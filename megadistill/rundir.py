@@ -232,7 +232,7 @@ class RunDir:
 
     def step_exports(self) -> list[Path]:
         """List the intermediate exports, oldest first."""
-        return of_steps(self.exports)
+        return step_entries(self.exports)
 
     @property
     def report(self) -> Path:
@@ -308,7 +308,7 @@ class RunDir:
 
     def checkpoints(self) -> list[Path]:
         """List all checkpoint directories, complete or not, newest first."""
-        return of_steps(self.path / "checkpoints")[::-1]
+        return step_entries(self.path / "checkpoints")[::-1]
 
     def whole_checkpoints(self) -> list[tuple[int, Path]]:
         """List the step and directory of every complete checkpoint, oldest first."""
@@ -387,7 +387,7 @@ def is_whole(directory: Path) -> bool:
         return False
 
 
-def was_whole(directory: Path) -> bool:
+def was_completed(directory: Path) -> bool:
     """Return whether a checkpoint was ever completed, even if it has been damaged since."""
     return (directory / WHOLE).exists()
 
@@ -426,7 +426,7 @@ def changed_values(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, 
     }
 
 
-def of_steps(directory: Path) -> list[Path]:
+def step_entries(directory: Path) -> list[Path]:
     """List the entries named `step-NUMBER` in step order, skipping copies that users renamed."""
     paths = (
         path for path in directory.glob("step-*") if path.name.removeprefix("step-").isdecimal()

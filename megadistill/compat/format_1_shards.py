@@ -228,7 +228,7 @@ def _filter_rows(new: Any, shards: list[_OldShard]) -> Rows:
 
 
 def _fusion_rows(new: Any, shards: list[_OldShard]) -> Rows:
-    from megadistill.refine.fusing import RETRYABLE_REASONS, chosen_work
+    from megadistill.refine.fusing import RETRYABLE_REASONS, pairs_to_fuse
 
     dumped = new.model_dump(mode="json")
     rows: dict[tuple[str, str | None], Row] = {}
@@ -242,7 +242,7 @@ def _fusion_rows(new: Any, shards: list[_OldShard]) -> Rows:
             records, rewrites = shard.records(), shard.rewrites()
             usable = [row for row in shard.rows() if row["reason"] not in RETRYABLE_REASONS]
             rows |= {(records[row["index"]], rewrites[row["index"]]): row for row in usable}
-    return _lookup(rows, [(_record_id(record), rewrite) for record, rewrite in chosen_work(new)])
+    return _lookup(rows, [(_record_id(record), rewrite) for record, rewrite in pairs_to_fuse(new)])
 
 
 def _diagnose_files(new: Any, shard: _OldShard) -> list[Path]:

@@ -30,7 +30,9 @@ def begin(config: StagedConfig, *verb: str) -> StagedWork:
     config_file = config.root / "config.yaml"
     is_other_kind = config_file.exists() and KINDS[kind_of(config_file)] is not type(config)
     if is_other_kind or (config.root / "campaign.yaml").exists():
-        raise ValueError(f"{config.root}: holds other work. Change `name` to use a new directory.")
+        raise ValueError(
+            f"{config.root}: holds another kind of work. Change `name` to use a new directory."
+        )
     config.root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_format(config.root)
     write_atomic(config_file, dump(config))

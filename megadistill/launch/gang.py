@@ -13,7 +13,7 @@ from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.node import gpus_per_node, run_node
 from megadistill.launch.runtime.node_context import slurm_context
 from megadistill.launch.runtime.stopping import DONE, STOPPED
-from megadistill.launch.slurm import batch_executor, gone_if_refused, submit_task
+from megadistill.launch.slurm import batch_executor, delete_if_rejected, submit_task
 from megadistill.rundir import RunDir
 
 
@@ -39,7 +39,7 @@ def submit_gang(
     conditions = [("afterok", after), ("afterany", behind)]
     dependency = ",".join(f"{how}:{':'.join(jobs)}" for how, jobs in conditions if jobs)
     executor = batch_executor(name or config.name, config.cluster, run.path, dependency)
-    with gone_if_refused(run.path, is_new=not run.path.exists()):
+    with delete_if_rejected(run.path, is_new=not run.path.exists()):
         create_run(run, config)
         return submit_task(executor, node_task, run.path)
 

@@ -150,7 +150,7 @@ def submission() -> Iterator[None]:
 
 
 @contextmanager
-def gone_if_refused(root: Path, *, is_new: bool) -> Iterator[None]:
+def delete_if_rejected(root: Path, *, is_new: bool) -> Iterator[None]:
     """Delete a newly created `root` if Slurm accepts none of the jobs submitted in the block."""
     try:
         yield

@@ -209,7 +209,7 @@ def _candidate_row(candidate: Candidate) -> Row:
 
 def fuse(directory: Path, arguments: FuseArguments) -> None:
     """Run a fusion shard on the rewrites that passed the filter."""
-    work = chosen_work(arguments)
+    work = pairs_to_fuse(arguments)
     key_of = RowNamer(arguments)
     labels = [
         {"index": r.index, KEY: key_of(r.id, r.messages, r.raw_answer, rewrite)}
@@ -240,7 +240,7 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
         run_each(fuse_one, positions, models.values(), concurrency)
 
 
-def chosen_work(arguments: FuseArguments) -> list[tuple[Record, str]]:
+def pairs_to_fuse(arguments: FuseArguments) -> list[tuple[Record, str]]:
     """Return the (record, rewrite) pairs that passed the similarity filter, in order."""
     rewrites = read_blocks(arguments.rewrites.outputs)
     measured = read_blocks(arguments.similarities.outputs)

@@ -17,8 +17,8 @@ from megadistill.config.campaign import StageConfig
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.slurm import gone_if_refused
-from megadistill.launch.workflow.campaign import Campaign, load_begun
+from megadistill.launch.slurm import delete_if_rejected
+from megadistill.launch.workflow.campaign import Campaign, load_file_or_directory
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.staged_work import (
     Stage,
@@ -100,7 +100,7 @@ class Study:
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
         """Load a study from a config file or from its directory."""
-        config = load_begun(StudyConfig, source, overrides, FILE)
+        config = load_file_or_directory(StudyConfig, source, overrides, FILE)
         return cls(config=config, campaign=Campaign.of(campaign_of(config)))
 
     @property
@@ -162,7 +162,7 @@ class Study:
 
     def submit(self) -> dict[str, list[str]]:
         """Submit the stages that are neither done nor queued, and the report after them."""
-        with gone_if_refused(self.root, is_new=not self.root.exists()):
+        with delete_if_rejected(self.root, is_new=not self.root.exists()):
             *others, page = self.begin()
             assert isinstance(page, ShardedStage)
             if page.record.state(None).status == "submitted":

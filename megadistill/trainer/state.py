@@ -10,7 +10,7 @@ from megadistill.config import RunConfig
 from megadistill.preflight import model_paths
 from megadistill.resolve import resolve
 from megadistill.rollout.store import read_rollouts, write_rollouts
-from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_whole
+from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Rollout, TrainingEngine
 
@@ -147,7 +147,7 @@ def _latest_intact_checkpoint(run: RunDir, engine: TrainingEngine) -> Path | Non
         # A kill can interrupt only the latest checkpoint, because each one is finished before the
         # next begins. Any other incomplete checkpoint was damaged later.
         steps_since = run.read_progress().step - step_of(directory)
-        was_lost |= was_whole(directory) or bool(problems) or steps_since > every
+        was_lost |= was_completed(directory) or bool(problems) or steps_since > every
         problems.append(f"{problem}: {', '.join(damaged)}")
     if was_lost and not run.load_config().checkpoint.start_over:
         raise ValueError(

@@ -28,7 +28,7 @@ from megadistill.config.loading import Kind
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.slurm import JOBS, gone_if_refused
+from megadistill.launch.slurm import JOBS, delete_if_rejected
 from megadistill.launch.workflow.commands import CommandArguments, with_resources, work_shards
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.shards import Shard
@@ -188,7 +188,9 @@ def inherit(own: ClusterConfig, site: ClusterConfig) -> ClusterConfig:
     return site.model_copy(update={name: getattr(own, name) for name in explicit})
 
 
-def load_begun(kind: type[Kind], source: str | Path, overrides: Sequence[str], name: str) -> Kind:
+def load_file_or_directory(
+    kind: type[Kind], source: str | Path, overrides: Sequence[str], name: str
+) -> Kind:
     """Load a config from a file, or from the file `name` in an existing directory.
 
     For a directory, this also changes to the working directory of the original submission, which
@@ -231,7 +233,7 @@ class Campaign:
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
         """Load a campaign from its config file or from its directory."""
-        return cls.of(load_begun(CampaignConfig, source, overrides, "campaign.yaml"))
+        return cls.of(load_file_or_directory(CampaignConfig, source, overrides, "campaign.yaml"))
 
     @property
     def was_submitted(self) -> bool:
@@ -278,7 +280,7 @@ class Campaign:
                 "image needs Slurm's commands. Otherwise, request their GPUs in `resources` and "
                 "add cluster=null to `args`."
             )
-        with gone_if_refused(self.root, is_new=not self.root.exists()):
+        with delete_if_rejected(self.root, is_new=not self.root.exists()):
             self.begin()
             return submit_stages(list(self.stages.values()))
 

@@ -379,7 +379,7 @@ class Worker:
             say(f"{exited.name}: done")
             return []
         if self.may_wait and exited.code == STOPPED and (jobs := folder.waits()[0]):
-            say(f"{exited.name}: resumes after job {', '.join(jobs)}")
+            say(f"{exited.name}: will resume after job {', '.join(jobs)}")
             return []
         folder.add_failure(exited)
         left = self.tries - len(folder.failures())

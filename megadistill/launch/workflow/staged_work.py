@@ -42,7 +42,7 @@ from megadistill.launch.slurm import (
     SQUEUE_PATIENCE_S,
     WAIT_POLL_S,
     SlurmSilentError,
-    gone_if_refused,
+    delete_if_rejected,
     live_jobs,
     settled_jobs,
 )
@@ -106,7 +106,7 @@ def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[s
         for lane in stage.lanes:
             lanes[lane] += [job for job in read_jobs(stage.root) if job in live]
     if afresh:
-        live = without_doomed(unfinished, live)
+        live = cancel_blocked_jobs(unfinished, live)
     for stage in unfinished:
         after = [job for need in stage.needs for job in jobs.get(need, ())]
         behind = list(dict.fromkeys(job for lane in stage.lanes for job in lanes[lane]))
@@ -118,7 +118,7 @@ def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[s
     return jobs
 
 
-def without_doomed(stages: Sequence[Stage], live: Mapping[str, str]) -> dict[str, str]:
+def cancel_blocked_jobs(stages: Sequence[Stage], live: Mapping[str, str]) -> dict[str, str]:
     """Cancel the pending jobs that depend on a job with a failed shard, and return the other jobs.
 
     That job will fail, and Slurm would then cancel its dependents anyway. Canceling them now lets
@@ -254,7 +254,7 @@ class StagedWork:
                 sys.exit(STOPPED)
             if not wait and not output:
                 return self.submit_result(jobs)
-            say(f"waits for job {', '.join(jobs)}")
+            say(f"waiting for job {', '.join(jobs)}")
             while set(jobs) & live_jobs().keys():
                 time.sleep(WAIT_POLL_S)
         return finish()
@@ -265,7 +265,7 @@ class StagedWork:
             s.status == "failed" for stage in self.stages for s in stage.states()
         ):
             return []
-        with gone_if_refused(self.root, is_new=self.is_new):
+        with delete_if_rejected(self.root, is_new=self.is_new):
             jobs = submit_stages(self.stages, afresh=afresh)
         return [job for stage_jobs in jobs.values() for job in stage_jobs]
 

@@ -334,20 +334,20 @@ def work_off(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_
         finally:
             clear_scratch()
         if stop.reason is not None:
-            leave_to_resume(f"asked to stop ({stop.reason})")
+            requeue_and_exit(f"asked to stop ({stop.reason})")
         unfinished = [folder for folder in folders if folder.has_work(tries)]
         if waits := [job for folder in unfinished for job in folder.waits()[0]]:
-            leave_to_resume("waits for other jobs", behind=waits)
+            requeue_and_exit("waiting for other jobs", behind=waits)
     failed = [folder.path.name for folder in folders if not folder.done_file.exists()]
     if failed:
         raise RuntimeError(f"shards failed {tries} times: {', '.join(failed)}")
     # Slurm would fail the job despite the successful retry, and cancel its dependents.
     if ran_out_of_memory():
-        leave_to_resume("done, but a try ran out of memory")
+        requeue_and_exit("done, but an attempt ran out of memory")
     return DONE
 
 
-def leave_to_resume(reason: str, behind: Sequence[str] = ()) -> None:
+def requeue_and_exit(reason: str, behind: Sequence[str] = ()) -> None:
     """Requeue this task and exit without a result, which submitit would take for completion."""
     problem: str | None = f"it was requeued {MAX_RESTARTS} times"
     if int(os.environ.get("SLURM_RESTART_COUNT", "0")) < MAX_RESTARTS:
