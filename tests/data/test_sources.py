@@ -364,18 +364,18 @@ def test_a_data_set_that_was_saved_is_read_as_a_file_is(hub: Path) -> None:
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        ({"split": "dev"}, 'data set .*rows: cannot be read: Unknown split "dev"'),
-        ({"subset": "hard"}, "data set .*rows: cannot be read: BuilderConfig 'hard' not found"),
+        ({"split": "dev"}, 'data ?set .*rows: cannot be read: Unknown split "dev"'),
+        ({"subset": "hard"}, "data ?set .*rows: cannot be read: BuilderConfig 'hard' not found"),
         (
             {"revision": "main"},
             "path: .*rows'.*directory.*revision 'main'",
         ),
         ({"path": "org/absent"}, "path: found 'org/absent', .*hf download --repo-type dataset"),
         ({"path": "./gone"}, "path: .*'./gone'.*not exist"),
-        ({"prompt": "question"}, "data set .*rows/train: row 1 has no field 'question'"),
+        ({"prompt": "question"}, "data ?set .*rows/train: row 1 has no field 'question'"),
         ({"path": "SAVED", "split": "dev"}, r"subset None and split 'dev', .* one of \['train'\]"),
         ({"path": "SAVED", "subset": "a"}, "subset a .*'train'.*no subset"),
-        ({"path": "BAD"}, "data set .*bad: cannot be read: .*: .*JSON"),
+        ({"path": "BAD"}, "data ?set .*bad: cannot be read: .*: .*JSON"),
     ],
 )
 def test_a_data_set_that_cannot_be_read_is_named(

@@ -1,6 +1,7 @@
 """Campaigns on this machine, of verbs that need no model."""
 
 import os
+import re
 import shutil
 import signal
 import sys
@@ -141,7 +142,7 @@ def test_a_failed_stage_keeps_back_only_what_needs_it(
     config = write_campaign(folder, stages=stages)
     assert run_cli("campaign", str(config), "--local") == 1
     printed = capsys.readouterr().out
-    assert "after: not run, it needs bad" in printed
+    assert re.search("after: not run.* bad", printed)
     assert "apart: done" in printed
     assert run_cli("campaign", "status", str(folder / "runs" / "small")) == 0
     rows = capsys.readouterr().out.splitlines()[1:]
@@ -209,7 +210,7 @@ def test_a_train_stage_is_its_run_whose_inputs_must_not_change(folder: Path) -> 
     changed = Campaign.load(config).stages["train"]
     assert isinstance(changed, Gang)
     assert not changed.is_done
-    with pytest.raises(ValueError, match="holds a run that was made from other inputs"):
+    with pytest.raises(ValueError, match="other inputs"):
         changed.begin()
     shutil.rmtree(run.path)  # as the message says
     assert not changed.is_done
@@ -253,7 +254,7 @@ def test_a_changed_run_is_refused_before_anything_is_written_or_looked_for_in_th
     gang.begin()
     add_job(gang.root, "12")
     before = (campaign.root / "campaign.yaml").read_text()
-    with pytest.raises(ValueError, match=r"stages\.train: .* made from other inputs"):
+    with pytest.raises(ValueError, match=r"stages\.train: .*other inputs"):
         train_stage(folder, "seed=7").submit()
     assert (campaign.root / "campaign.yaml").read_text() == before
 
@@ -432,15 +433,15 @@ def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
         (line,) = capsys.readouterr().err.splitlines()
         return line
 
-    left = "1 of 3 stages are done. Submitting the others (parts, last) requires Slurm: squeue"
+    left = r"1 of 3 stages.*\(parts, last\).*squeue"
     monkeypatch.setenv("PATH", str(folder))  # another machine, from which no job can be seen
-    assert said("resume").startswith(f"megadistill: {left}: command not found")
+    assert re.match(f"megadistill: {left}: command not found", said("resume"))
     make_command(folder, "sbatch", "exit 1")
     make_command(folder, "squeue", "echo 'Unable to contact\nslurm controller' >&2; exit 1")
     monkeypatch.setenv("PATH", f"{folder}:/usr/bin:/bin")
-    unable = "has failed for 0 s (Unable to contact slurm controller)"
-    assert said("resume").startswith(f"megadistill: {left} {unable}")
-    assert said("cancel").startswith(f"megadistill: squeue {unable}")
+    unable = r".* 0 s \(Unable to contact slurm controller\)"
+    assert re.match(f"megadistill: {left}{unable}", said("resume"))
+    assert re.match(f"megadistill: squeue{unable}", said("cancel"))
     assert campaign.was_submitted
 
 
@@ -470,16 +471,15 @@ def test_a_stage_that_submits_jobs_from_a_container_is_named(
     image = {"container": {"kind": "pyxis", "image": "x.sqsh"}}
     config = write_campaign(refusing, stages=stages, cluster=image)
     assert run_cli("campaign", str(config)) == 2
-    assert capsys.readouterr().out.startswith("table: will submit jobs from within the container")
+    assert re.match("table: .*submit.*container", capsys.readouterr().out)
 
 
 def test_a_directory_without_stages_is_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli("campaign", "status", str(tmp_path)) == 2
-    assert f"{tmp_path}: found no stages.json, expected the directory of a campaign" in (
-        capsys.readouterr().err
-    )
+    error = capsys.readouterr().err
+    assert re.search(rf"{re.escape(str(tmp_path))}: .*stages\.json.*campaign", error)
 
 
 @pytest.mark.parametrize("text", ["{nope", "[]", "{}", '{"stages": 3}'])

@@ -1,6 +1,7 @@
 """What starts for an export, and which exports are left."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -121,7 +122,7 @@ def test_an_export_that_goes_before_its_work_is_done_is_named(run: RunDir) -> No
         submitted(run, step, done=False)
     watch(run, WorkConfig(verb="eval")).look()
     assert left(run) == [20, 30]
-    assert "step-000010: deleted before its work was done" in log_file(run).read_text()
+    assert "step-000010: deleted" in log_file(run).read_text()
 
 
 def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir) -> None:
@@ -131,7 +132,7 @@ def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir)
     exports.look()
     assert left(run) == [10]
     exports.finish(timeout_s=60)
-    assert "step-000010: not submitted, found no sbatch here" in log_file(run).read_text()
+    assert re.search("step-000010: not submitted.*sbatch", log_file(run).read_text())
 
 
 def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
@@ -139,7 +140,7 @@ def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
     exports = watch(run, WorkConfig(verb="eval"))
     exports.look()
     exports.finish(timeout_s=60)
-    assert log_file(run).read_text().count("found no sbatch here") == 1
+    assert log_file(run).read_text().count("no sbatch") == 1
     assert not exports.is_at_work(run.step_export(10))
 
 

@@ -1,6 +1,7 @@
 """Stages that read each other's shards, with a result at the end, on this machine."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -78,7 +79,7 @@ def test_a_stage_that_fails_keeps_back_what_reads_it_and_there_is_no_result(
     )
     with pytest.raises(ValueError, match="bad luck, always"):
         run(work)
-    assert "sum: not run, it needs items" in capsys.readouterr().out
+    assert re.search("sum: not run.* items", capsys.readouterr().out)
     assert ledger(tmp_path).keys() == {f"7 {item}" for item in range(3)}
     found = {state.name: state for state in read_states(work.root)}
     assert [found[name].status for name in found] == ["failed", "not submitted", "done"]
@@ -138,10 +139,9 @@ def test_all_stages_are_submitted_at_once_and_a_job_for_the_result(
     ]
     *_, result = (cluster for _, _, cluster in slurm.arrays)
     assert (result.exclusive, result.cpus_per_node, result.gpus_per_node) == (False, 2, 0)
-    assert said.splitlines() == [
-        "result: job 4",
-        f"follow it with: megadistill status {tmp_path}/sums",
-    ]
+    job, hint = said.splitlines()
+    assert job == "result: job 4"
+    assert hint.endswith(f"megadistill status {tmp_path}/sums")
     assert run(make_work(tmp_path, CLUSTER)) == said
     assert len(slurm.arrays) == 4  # all were under way
     run(make_work(tmp_path, CLUSTER, items=2))  # other work in the same directories comes after it

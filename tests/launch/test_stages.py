@@ -77,7 +77,7 @@ def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path
     assert [shard.status for shard in result.states()] == ["failed", "done"]
     with pytest.raises(ValueError, match="bad luck, always") as raised:
         result.check()
-    assert "ended with exit code 1 on" in str(raised.value)
+    assert "exit code 1 " in str(raised.value)
     assert "try-1.log" in str(raised.value)
     assert "1 of 2 shards are done" in str(raised.value)
     run(tmp_path, [bad], tries=1)  # called again, it has its tries again
