@@ -21,7 +21,8 @@ _PREFIX = "megadistill."
 def install() -> None:
     """Add the hook to `sys.meta_path`, unless it is already there."""
     if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
+        # Just ahead of the standard finder, so that other tools' hooks still see every import.
+        sys.meta_path.insert(sys.meta_path.index(importlib.machinery.PathFinder), _Finder())
 
 
 class _Finder:

@@ -173,3 +173,19 @@ assert "torch" not in sys.modules
 def test_an_old_module_path_runs_as_a_program():
     command = [sys.executable, "-m", "megadistill.launch.guard"]
     subprocess.run(command, input=b"", check=True, timeout=60)
+
+
+@pytest.mark.integration
+def test_an_import_hook_of_another_tool_sees_modules_that_have_old_names():
+    code = """
+import sys
+seen = []
+class Hook:
+    def find_spec(self, name, path, target=None):
+        seen.append(name)
+sys.meta_path.insert(0, Hook())
+import megadistill.config.core_yaml
+assert "megadistill.config.core_yaml" in seen
+"""
+    assert "config.core_yaml" in NAMES
+    subprocess.run([sys.executable, "-c", code], check=True)
