@@ -1,5 +1,6 @@
-"""What every test gets: quiet libraries, a cache of its own, and skips by what the machine has."""
+"""Setup for all tests: a quiet environment, a private cache, and skips for missing software."""
 
+import gc
 import importlib.util
 import os
 import shutil
@@ -15,7 +16,10 @@ from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
 from megadistill.resolve import resolve
 from tests.emulator.environment import missing as missing_emulator
 
+pytest_plugins = ["tests.tiers"]
+
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
+SITE = str(Path(__file__).with_name("site"))
 
 
 # Before any other module of the tests, a folder's conftest.py included, imports torch, transformers or wandb.
@@ -23,6 +27,16 @@ os.environ |= {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "WANDB_MODE": "off
 if not Path("/dev/nvidiactl").exists():
     # Read when Triton is first imported, which any library may do.
     os.environ["TRITON_INTERPRET"] = "1"
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [SITE, os.environ.get("PYTHONPATH")]))
+gc.set_threshold(200_000)  # As in site/sitecustomize.py, which gives the reason.
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()
+
+
+def pytest_sessionfinish() -> None:
+    gc.unfreeze()  # Triton would report its frozen objects as leaks.
 
 
 def pytest_configure() -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[1]
 DOCKERFILE = (ROOT / "containers/Dockerfile").read_text(encoding="utf-8")
 DEFINITION = (ROOT / "containers/megadistill.def").read_text(encoding="utf-8")

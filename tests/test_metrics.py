@@ -128,6 +128,7 @@ def test_a_resume_that_fails_leaves_the_metrics_whole(
     assert steps_in(file) == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.integration
 def test_a_run_goes_on_where_weights_and_biases_lets_nobody_in(file: Path) -> None:
     code = (
         "import sys, pathlib, logging\n"
@@ -149,6 +150,7 @@ def test_a_run_goes_on_where_weights_and_biases_lets_nobody_in(file: Path) -> No
     assert steps_in(file) == [1]
 
 
+@pytest.mark.integration
 def test_offline_runs_are_recorded_for_a_later_upload(file: Path) -> None:
     """In a process of its own: wandb starts a service and hooks into the interpreter's exit."""
     code = (

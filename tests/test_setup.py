@@ -106,6 +106,7 @@ def test_megatron_is_the_newest_that_a_python_has(python: str, megatron: str) ->
     assert pins(python, "cpu")["megatron-core"] == megatron
 
 
+@pytest.mark.integration
 def test_the_sets_are_what_the_resolver_makes_of_the_dependencies() -> None:
     pytest.importorskip("uv")
     command = [sys.executable, str(ROOT / "tools" / "lock.py"), "--check"]
@@ -139,6 +140,7 @@ def write_command(file: Path, text: str) -> None:
     file.chmod(0o755)
 
 
+@pytest.mark.integration
 def test_without_a_python_set_up_names_the_command_that_makes_one(tmp_path: Path) -> None:
     done = set_up(tmp_path, tmp_path / "bin")
     assert done.returncode == 1
@@ -146,6 +148,7 @@ def test_without_a_python_set_up_names_the_command_that_makes_one(tmp_path: Path
     assert f"uv venv --seed --python=3.13 {tmp_path}/.venv" in done.stderr
 
 
+@pytest.mark.integration
 def test_without_a_python_uv_makes_the_environment_where_it_is_there(tmp_path: Path) -> None:
     write_command(tmp_path / "bin/uv", 'echo "$@"; exit 7')
     done = set_up(tmp_path, tmp_path / "bin")
@@ -153,6 +156,7 @@ def test_without_a_python_uv_makes_the_environment_where_it_is_there(tmp_path: P
     assert done.stdout == f"venv --quiet --seed --python=3.13 {tmp_path}/.venv\n"
 
 
+@pytest.mark.integration
 def test_a_python_without_venv_is_said_to_lack_it(tmp_path: Path) -> None:
     lacks = 'case "$2" in *ensurepip*) exit 1 ;; *print*) echo python3.12-venv ;; esac'
     write_command(tmp_path / "bin/python3.12", lacks)
@@ -161,6 +165,7 @@ def test_a_python_without_venv_is_said_to_lack_it(tmp_path: Path) -> None:
     assert re.search(rf"{python} .*python3\.12-venv", done.stderr)
 
 
+@pytest.mark.integration
 def test_set_up_takes_the_newest_python_that_works(tmp_path: Path) -> None:
     write_command(tmp_path / "bin/python3.13", "exit 127")  # as a shim without its interpreter
     is_venv = '[[ $1 != -m ]] || { echo "3.12 $*"; exit 7; }'
@@ -209,6 +214,7 @@ def write_toolkit(root: Path, release: str) -> None:
     (root / "bin/nvcc").symlink_to(root / "cuda/bin/nvcc")
 
 
+@pytest.mark.integration
 def test_an_environment_keeps_its_kind(tmp_path: Path, pip_log: Path) -> None:
     """vLLM's CPU and CUDA builds install the same files."""
     venv, path = tmp_path / ".venv", tmp_path / "bin"
@@ -227,6 +233,7 @@ def test_an_environment_keeps_its_kind(tmp_path: Path, pip_log: Path) -> None:
     assert "transformer-engine" in pip_log.read_text()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("pip_log")
 def test_transformer_engine_is_compiled_with_pips_headers_once_for_each_torch(
     tmp_path: Path,
@@ -248,6 +255,7 @@ def test_transformer_engine_is_compiled_with_pips_headers_once_for_each_torch(
     assert variables["CUDA_HOME"] == str(tmp_path / "cuda")
 
 
+@pytest.mark.integration
 def test_a_wrong_toolkit_is_reported_before_anything_is_installed(
     tmp_path: Path, pip_log: Path
 ) -> None:
@@ -260,6 +268,7 @@ def test_a_wrong_toolkit_is_reported_before_anything_is_installed(
     assert not pip_log.exists()
 
 
+@pytest.mark.integration
 def test_the_tools_do_not_replace_the_triton_of_the_gpu_lock(tmp_path: Path, pip_log: Path) -> None:
     assert set_up(tmp_path, tmp_path / "bin", "--gpu", "--dev").returncode == 0
     installed = pip_log.read_text()
@@ -269,12 +278,14 @@ def test_the_tools_do_not_replace_the_triton_of_the_gpu_lock(tmp_path: Path, pip
     assert "emulator" not in installed.replace(str(tmp_path), "")
 
 
+@pytest.mark.integration
 def test_the_emulator_is_installed_beside_the_environment(tmp_path: Path, pip_log: Path) -> None:
     assert set_up(tmp_path, tmp_path / "bin", "--dev").returncode == 0
     (line,) = [line for line in pip_log.read_text().splitlines() if "emulator.txt" in line]
     assert f"--target={tmp_path}/.venv/emulator" in line.split()
 
 
+@pytest.mark.integration
 def test_torch_comes_from_the_index_that_the_user_names(tmp_path: Path) -> None:
     """Everything that would install is recorded: which index each is asked for."""
     venv = tmp_path / ".venv/bin"

@@ -16,6 +16,8 @@ import pytest
 
 import megadistill
 
+pytestmark = pytest.mark.integration
+
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "megadistill"
 NOT_SOURCES = {"build", "data", "dist", "runs", "wandb"}

@@ -5,19 +5,25 @@ import os
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Literal
 
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 
 
-def run_ranks(function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240) -> Any:
+def run_ranks(
+    function: Callable[..., Any],
+    size: int,
+    *args: Any,
+    timeout_s: float = 240,
+    start_method: Literal["spawn", "forkserver"] = "spawn",
+) -> Any:
     """Run `function(*args)` on `size` processes and return its result on rank 0.
 
     `function` must be importable, and its result picklable. RANK, LOCAL_RANK, MASTER_PORT and
     related variables are set. Raises `RuntimeError` on a timeout, or with the traceback of the
     first rank that fails. No process is left running.
     """
-    context = multiprocessing.get_context("spawn")
+    context = multiprocessing.get_context(start_method)
     queue = context.SimpleQueue()
     environment = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size)}
     environment |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(free_port())}

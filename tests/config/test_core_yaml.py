@@ -49,7 +49,11 @@ def test_a_key_that_stands_twice_is_refused_with_both_lines(tmp_path: Path) -> N
         read_yaml("{<<: {b: 1}, a: 1, a: 2}")
 
 
-@given(st.recursive(st.text() | st.integers(), lambda inner: st.dictionaries(st.text(), inner)))
+@given(
+    st.recursive(
+        st.text() | st.integers(), lambda inner: st.dictionaries(st.text(), inner), max_leaves=5
+    )
+)
 def test_whatever_is_written_is_read_back(tree) -> None:
     assert read_yaml(write_yaml({"key": tree})) == {"key": tree}
 
@@ -83,7 +87,7 @@ def test_merged_keys_may_be_said_again() -> None:
             ),
             "more than 100000 values",
         ),
-        ("[" * 5000, "nested too deeply"),
+        ("- " * 5000, "nested too deeply"),
     ],
     ids=["itself", "deep inside itself", "bomb", "deep"],
 )

@@ -420,6 +420,7 @@ def test_the_schema_is_json_and_describes_fields() -> None:
     assert "learning rate" in schema["$defs"]["OptimizerConfig"]["properties"]["lr"]["description"]
 
 
+@pytest.mark.integration
 def test_importing_the_configuration_takes_a_second_or_two_and_no_torch() -> None:
     code = (
         "import sys, megadistill.config;"

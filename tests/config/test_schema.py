@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import cache
 from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
@@ -48,12 +49,17 @@ def tree_classes() -> set[type[Config]]:
     return found
 
 
+@cache
+def validator(file: Path) -> jsonschema.Draft202012Validator:
+    schema = json.loads(file.read_text())
+    jsonschema.Draft202012Validator.check_schema(schema)
+    return jsonschema.Draft202012Validator(schema)
+
+
 def errors(file: Path, text: str) -> list[str]:
     """What an editor would say about a file with this text: the kinds of the errors."""
     (name,) = re.findall(r"^# yaml-language-server: \$schema=(\S+)\n", text)
-    schema = json.loads((file.parent / name).read_text())
-    jsonschema.Draft202012Validator.check_schema(schema)
-    found = jsonschema.Draft202012Validator(schema).iter_errors(read_yaml(text))
+    found = validator((file.parent / name).resolve()).iter_errors(read_yaml(text))
     return [f"{'.'.join(map(str, error.path))} {error.validator}" for error in found]
 
 

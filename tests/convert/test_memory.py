@@ -17,6 +17,8 @@ from megadistill.convert.families import parse_spec
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.mapping import entries
 
+pytestmark = pytest.mark.integration
+
 SHAPES: dict[str, dict[str, Any]] = {
     "Llama-3.3-70B": {
         "model_type": "llama",

@@ -118,6 +118,7 @@ def test_an_adapter_of_the_head_is_merged(base: Path, tmp_path: Path) -> None:
     torch.testing.assert_close(merged.state_dict(), expected)
 
 
+@pytest.mark.integration
 def test_peft_loads_what_we_write_and_the_directory_is_a_model_of_ours(
     base: Path, tmp_path: Path
 ) -> None:

@@ -12,6 +12,8 @@ from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_holes import serve, write  # noqa: F401 - a fixture
 from tests.inference.scripted import completion, endpoint_tree
 
+pytestmark = pytest.mark.integration
+
 RAMBLING = "Let me think again. " * 600
 YES = "<extracted_answer>it</extracted_answer><decision>yes</decision>"
 

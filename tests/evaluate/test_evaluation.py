@@ -25,6 +25,8 @@ from tests.inference.test_serving import stand_in
 from tests.launch.in_process import shards_in_process
 from tests.tiny import make_tokenizer, set_today, write_model_config
 
+pytestmark = pytest.mark.integration
+
 QUESTIONS = 12
 
 

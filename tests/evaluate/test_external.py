@@ -16,6 +16,8 @@ from tests.inference.scripted import Endpoint, endpoint_tree
 from tests.inference.test_serving import stand_in
 from tests.tiny import write_model_config
 
+pytestmark = pytest.mark.integration
+
 COMMAND = """
 import json, os, shutil, sys, urllib.error, urllib.request
 from pathlib import Path

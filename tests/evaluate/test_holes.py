@@ -20,6 +20,8 @@ from tests.evaluate.test_coser import act, direct, scene_row
 from tests.evaluate.test_evaluation import World, medqa_row
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
 
+pytestmark = pytest.mark.integration
+
 Script = Callable[[int, dict[str, Any]], Any]
 Serve = Callable[[Script], Endpoint]
 MANY = 40

@@ -10,6 +10,8 @@ from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.ifeval import checker, score
 from megadistill.evaluate.protocol import Item, benchmark_file
 
+pytestmark = pytest.mark.integration
+
 pytest.importorskip("eval_framework")
 
 FILLERS = (

@@ -19,6 +19,8 @@ from megadistill.evaluate.sandbox import missing
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import Endpoint, endpoint_tree
 
+pytestmark = pytest.mark.integration
+
 boxed = pytest.mark.skipif(bool(missing()), reason="no bubblewrap on this machine")
 TESTING = '''
 import io, json, signal, sys

@@ -13,7 +13,10 @@ import pytest
 from megadistill.evaluate import sandbox
 from megadistill.evaluate.sandbox import Limits, Outcome, missing, run_python
 
-pytestmark = pytest.mark.skipif(bool(missing()), reason="no bubblewrap on this machine")
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(bool(missing()), reason="no bubblewrap on this machine"),
+]
 PATIENT = Limits(wall_s=20.0, cpu_s=3)
 
 

@@ -159,7 +159,7 @@ def test_a_checkpoint_moves_from_cpus_to_gpus_and_back(measured, models, monkeyp
         with pytest.raises(ValueError, match=r"gpu\.checkpoint.*Python 3\.12"):
             jobs.continue_on_cpu(models)
         monkeypatch.syspath_prepend(NEWEST_MEGATRON)
-    assert run_world(jobs.continue_on_cpu, 1, models) == pytest.approx(third, abs=1e-5)
+    assert run_world(jobs.continue_on_cpu, 1, models, fresh=True) == pytest.approx(third, abs=1e-5)
 
 
 def test_megatron_loads_a_converted_checkpoint_into_transformer_engine_layers(measured):

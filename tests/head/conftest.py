@@ -6,7 +6,9 @@ import pytest
 import torch
 
 
-@pytest.fixture(scope="module", params=["torch", "triton"])
+@pytest.fixture(
+    scope="module", params=["torch", pytest.param("triton", marks=pytest.mark.integration)]
+)
 def backend(request: pytest.FixtureRequest) -> Iterator[str]:
     """Name of a backend; new tensors lie where it computes."""
     if request.param == "triton":

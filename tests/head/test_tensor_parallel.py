@@ -22,6 +22,7 @@ from megadistill.head import (
 )
 from megadistill.head.divergence import FORWARD_KL, JSD, REVERSE_KL
 from tests.head.dense import Case, assert_near, make_case
+from tests.megatron.worlds import FORKED
 
 NUM_RANKS = 2
 TOLERANCE = 1e-6
@@ -156,5 +157,8 @@ def compare_one_rank_with_two(rank: int, meeting: str, backend: str) -> None:
 @pytest.mark.parametrize("backend", ["torch", "triton"])
 def test_two_ranks_equal_one(tmp_path: Path, backend: str) -> None:
     start_processes(  # type: ignore[no-untyped-call]
-        compare_one_rank_with_two, args=(str(tmp_path / "meeting"), backend), nprocs=NUM_RANKS
+        compare_one_rank_with_two,
+        args=(str(tmp_path / "meeting"), backend),
+        nprocs=NUM_RANKS,
+        start_method=FORKED,
     )

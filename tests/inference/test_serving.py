@@ -49,6 +49,7 @@ def config(tmp_path: Path) -> ServedConfig:
     return ServedConfig(path=str(write_model_config(tmp_path / "model")), tries=1)
 
 
+@pytest.mark.integration
 def test_models_are_served_for_the_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: ServedConfig
 ) -> None:
@@ -79,6 +80,7 @@ def test_models_are_served_for_the_block(
             httpx2.get(url, timeout=5, trust_env=False)
 
 
+@pytest.mark.integration
 def test_a_server_that_ends_is_reported_with_its_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: ServedConfig
 ) -> None:

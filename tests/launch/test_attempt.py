@@ -87,6 +87,7 @@ def failure(node: int, what: str, when: float) -> Failure:
     return Failure(node=node, what=what, when=when)
 
 
+@pytest.mark.integration
 def test_place_comes_from_slurms_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_command(tmp_path, "scontrol", 'echo "$3" >"$0.asked"; printf "n1\\nn2\\n"')
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
@@ -112,6 +113,7 @@ HETEROGENEOUS = {
 }
 
 
+@pytest.mark.integration
 def test_a_heterogeneous_jobs_nodes_come_in_the_order_of_its_components(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -104,6 +104,7 @@ def run_cli(*words: str) -> int:
     return ended.value.code
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(1800)
 def test_a_campaign_runs_here_and_does_nothing_twice(
     folder: Path, capsys: pytest.CaptureFixture[str]
@@ -131,6 +132,7 @@ def test_a_campaign_runs_here_and_does_nothing_twice(
     assert counts(folder) == once | {"run": 2}  # its input changed; what it needs did not
 
 
+@pytest.mark.integration
 def test_a_failed_stage_keeps_back_only_what_needs_it(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -242,6 +244,7 @@ def test_a_finished_run_stays_done_when_only_how_it_computes_changes(folder: Pat
         assert same.stages["train"].is_done
 
 
+@pytest.mark.integration
 def test_a_changed_run_is_refused_before_anything_is_written_or_looked_for_in_the_queue(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -275,6 +278,7 @@ def test_what_a_run_computes_has_each_part_that_changes_it() -> None:
     assert computed(make_config(student=student | {"lora": adapter})) == found[1]
 
 
+@pytest.mark.integration
 def test_a_run_here_is_saved_when_the_campaign_is_interrupted(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -373,6 +377,7 @@ def test_a_sweep_is_an_array_of_runs_with_names_of_their_own(folder: Path) -> No
     assert [state.status for state in read_states(campaign.root)] == ["not submitted"]
 
 
+@pytest.mark.integration
 def test_status_and_resume_work_from_any_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -398,6 +403,7 @@ def test_status_and_resume_work_from_any_directory(
     assert list((folder / "elsewhere").iterdir()) == []
 
 
+@pytest.mark.integration
 def test_when_slurm_does_not_answer_the_files_do(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -418,6 +424,7 @@ def test_when_slurm_does_not_answer_the_files_do(
     assert "Unable to contact slurm controller" in rows[4]
 
 
+@pytest.mark.integration
 def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -445,6 +452,7 @@ def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
     assert campaign.was_submitted
 
 
+@pytest.mark.integration
 def test_a_campaign_of_which_slurm_takes_no_job_leaves_no_directory(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -460,6 +468,7 @@ def test_a_campaign_of_which_slurm_takes_no_job_leaves_no_directory(
     assert (refusing / "runs" / "small" / "campaign.yaml").exists()  # a job may work there
 
 
+@pytest.mark.integration
 def test_a_stage_that_submits_jobs_from_a_container_is_named(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -43,6 +43,7 @@ def test_a_run_begins_though_a_lost_machine_left_files_of_the_attempt_empty(tmp_
     assert read_ended(run)[0].status == "interrupted"
 
 
+@pytest.mark.integration
 def test_two_calls_at_once_submit_everything_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,6 +63,7 @@ def test_two_calls_at_once_submit_everything_once(
     assert said[0] == said[1]
 
 
+@pytest.mark.integration
 def test_a_job_is_known_though_its_submission_was_killed_before_it_was_noted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +85,7 @@ def test_a_job_is_known_though_its_submission_was_killed_before_it_was_noted(
     assert (tmp_path / "asked").read_text() == "x\n"
 
 
+@pytest.mark.integration
 def test_a_job_that_waits_is_released_when_the_controller_answers_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -112,6 +115,7 @@ Worker(slots=1, tries=1).work([ShardFolder(Path(sys.argv[1]))])
 """
 
 
+@pytest.mark.integration
 def test_a_shard_waits_for_the_orphan_of_a_killed_worker(tmp_path: Path) -> None:
     """Killed right after it had started a shard, before the guard knew of that."""
     shard = items_shard(tmp_path, 0, pause_s=1.0)
@@ -139,6 +143,7 @@ Campaign.load(sys.argv[1]).stages["train"].run_here()
 """
 
 
+@pytest.mark.integration
 def test_a_killed_campaign_leaves_no_run_at_work_that_would_refuse_the_next(
     tmp_path: Path,
 ) -> None:

@@ -102,6 +102,7 @@ def test_ranks_engines_and_weights_find_the_network_between_the_nodes(
     assert seen == {"sum": 3.0, "bytes": 4, "store": FABRIC[0], "engine": FABRIC[1]}
 
 
+@pytest.mark.integration
 def test_an_interface_that_leads_nowhere_fails_the_run_instead_of_hanging_it(
     nodes: list[int], tmp_path: Path
 ) -> None:
@@ -112,6 +113,7 @@ def test_an_interface_that_leads_nowhere_fails_the_run_instead_of_hanging_it(
     assert "GLOO_SOCKET_IFNAME" in output
 
 
+@pytest.mark.integration
 def test_the_doctor_tests_the_addresses_that_a_run_would_use(
     nodes: list[int], tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -21,6 +21,8 @@ from megadistill.rundir import RunDir
 from tests.launch.configs import write_config
 from tests.launch.fake_node import QUICK, fake_command, place_of
 
+pytestmark = pytest.mark.integration
+
 PATIENCE_S = 200.0
 ROOT = Path(__file__).parents[2]
 

@@ -101,6 +101,7 @@ def test_a_run_that_gets_more_steps_has_its_new_student_evaluated_and_the_old_on
     assert exports.new_exports() == [run.export]
 
 
+@pytest.mark.integration
 def test_an_export_is_measured_as_the_configuration_was_when_its_work_was_submitted(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,6 +126,7 @@ def test_an_export_that_goes_before_its_work_is_done_is_named(run: RunDir) -> No
     assert "step-000010: deleted" in log_file(run).read_text()
 
 
+@pytest.mark.integration
 def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir) -> None:
     write_exports(run, 10, 20)
     exports = watch(run, WorkConfig(verb="eval"), keep=1)
@@ -135,6 +137,7 @@ def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir)
     assert re.search("step-000010: not submitted.*sbatch", log_file(run).read_text())
 
 
+@pytest.mark.integration
 def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
     write_exports(run, 10)
     exports = watch(run, WorkConfig(verb="eval"))

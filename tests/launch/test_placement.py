@@ -139,6 +139,7 @@ def test_an_option_that_cannot_work_is_refused(option: str, hint: str) -> None:
             make_config(cluster=section)
 
 
+@pytest.mark.integration
 def test_sbatch_and_squeue_reach_the_controller_that_the_user_has_chosen(
     refusing: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

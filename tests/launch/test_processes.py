@@ -12,6 +12,8 @@ import pytest
 from megadistill.launch.runtime import processes
 from megadistill.launch.runtime.processes import LogFollower, Processes
 
+pytestmark = pytest.mark.integration
+
 SLEEP = [sys.executable, "-S", "-c", "import time; print('up', flush=True); time.sleep(600)"]
 
 

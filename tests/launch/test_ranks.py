@@ -3,8 +3,12 @@
 import sys
 from pathlib import Path
 
+import pytest
+
 from megadistill.launch.runtime.ranks import run_ranks
 from tests.launch.configs import make_config
+
+pytestmark = pytest.mark.integration
 
 
 def test_ranks_that_share_the_cores_out_have_their_part_of_them(tmp_path: Path) -> None:

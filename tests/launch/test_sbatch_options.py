@@ -81,6 +81,7 @@ def image_python(recipe: str) -> str:
     return re.search(r'PATH="?(/[^:]+/bin):', text)[1] + "/python"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["_pyxis", "_apptainer"])
 def test_a_container_finds_the_users_models_and_can_write_its_caches(
     name: str, tmp_path: Path, caches: tuple[Path, Path]

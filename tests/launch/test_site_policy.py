@@ -18,6 +18,8 @@ from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.stages import ShardedStage
 from tests.launch.test_submit import make_command
 
+pytestmark = pytest.mark.integration
+
 PARTITIONS = """\
 PartitionName=main AllowQos=ALL Default=YES QoS=N/A GraceTime=15 Hidden=NO PreemptMode=REQUEUE DefMemPerNode=UNLIMITED
 PartitionName=high AllowQos=ALL Default=NO QoS=N/A GraceTime=0 Hidden=NO PreemptMode=OFF DefMemPerNode=UNLIMITED

@@ -20,6 +20,8 @@ from tests.launch.fake_shard import LedgerArguments, SumArguments, add_up, alway
 from tests.launch.test_stages import items_shard, ledger
 from tests.launch.test_submit import REFUSED
 
+pytestmark = pytest.mark.integration
+
 
 def make_work(directory: Path, cluster: ClusterConfig | None = None, **changed: Any) -> StagedWork:
     """Two shards of items, a sum of what they did, and a stage apart."""

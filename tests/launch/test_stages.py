@@ -55,6 +55,7 @@ def run(directory: Path, shards: list[Shard[Any]], **limits: int) -> ShardedStag
     return found
 
 
+@pytest.mark.integration
 def test_shards_that_fail_once_complete_and_nothing_is_done_twice(tmp_path: Path) -> None:
     shards: list[Shard[Any]] = [items_shard(tmp_path, part) for part in range(2)]
     shards.append(items_shard(tmp_path, 2, fail_once_after=2))
@@ -69,6 +70,7 @@ def test_shards_that_fail_once_complete_and_nothing_is_done_twice(tmp_path: Path
     assert ledger(tmp_path) == every
 
 
+@pytest.mark.integration
 def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path) -> None:
     arguments = LedgerArguments(ledger=tmp_path / "bad")
     bad = Shard(function=always_fails, arguments=arguments, label="bad")
@@ -84,6 +86,7 @@ def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path
     assert (tmp_path / "bad").read_text() == "tried\n" * 3
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(120)
 def test_a_shard_at_work_is_heard_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked, said = tmp_path / "asked", []
@@ -116,6 +119,7 @@ def test_a_shard_is_named_by_what_it_computes_not_by_how(tmp_path: Path) -> None
     assert command_shard(["x"]).key != command_shard(["x"], depends="input").key
 
 
+@pytest.mark.integration
 def test_a_shard_is_told_what_it_was_made_with_or_says_what_is_wrong(tmp_path: Path) -> None:
     found = run(tmp_path, [items_shard(tmp_path, 0, pause_s=0.25)])
     (folder,) = found.folders.values()
@@ -129,6 +133,7 @@ def test_a_shard_is_told_what_it_was_made_with_or_says_what_is_wrong(tmp_path: P
         run_shard(folder.path)
 
 
+@pytest.mark.integration
 def test_directories_are_for_their_owner_only(tmp_path: Path) -> None:
     result = run(tmp_path, [items_shard(tmp_path, 0)])
     output = result.outputs[0]
@@ -136,6 +141,7 @@ def test_directories_are_for_their_owner_only(tmp_path: Path) -> None:
         assert directory.stat().st_mode & 0o777 == 0o700, directory
 
 
+@pytest.mark.integration
 def test_shards_share_the_gpus_on_offer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
     shards: list[Shard[Any]] = [
@@ -155,6 +161,7 @@ def test_shards_share_the_gpus_on_offer(tmp_path: Path, monkeypatch: pytest.Monk
     assert [(directory / "own").read_text() for directory in result.outputs] == ["0", "1", "2"]
 
 
+@pytest.mark.integration
 def test_no_more_shards_run_at_once_than_there_are_gpus(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +211,7 @@ def test_slurms_group_tells_whether_memory_ran_out(
     assert not node_checks.ran_out_of_memory()
 
 
+@pytest.mark.integration
 def test_a_command_shard_is_a_megadistill_command_line(tmp_path: Path) -> None:
     words = (["config", "schema"], ["status", "nowhere $(id)"])
     result = run(tmp_path, [command_shard(some) for some in words], tries=1)
@@ -213,12 +221,14 @@ def test_a_command_shard_is_a_megadistill_command_line(tmp_path: Path) -> None:
     assert "nowhere $(id): found no config.yaml" in result.states()[1].detail
 
 
+@pytest.mark.integration
 def test_a_shard_that_is_done_is_not_run_by_hand_either(tmp_path: Path) -> None:
     result = run(tmp_path, [items_shard(tmp_path, 0)])
     run_shard(result.outputs[0].parent)
     assert ledger(tmp_path) == {f"0 {item}": 1 for item in range(3)}
 
 
+@pytest.mark.integration
 def test_two_processes_do_not_work_on_one_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +247,7 @@ def test_two_processes_do_not_work_on_one_shard(
     run(tmp_path, [shard]).check()
 
 
+@pytest.mark.integration
 def test_a_killed_stage_leaves_no_process_and_goes_on(tmp_path: Path) -> None:
     shards: list[Shard[Any]] = [
         items_shard(tmp_path, part, items=4, pause_s=0.5) for part in range(2)

@@ -8,6 +8,8 @@ import pytest
 from megadistill.launch.runtime.trial import Trial
 from megadistill.rundir import RunDir
 
+pytestmark = pytest.mark.integration
+
 
 def test_a_run_that_ends_too_soon_is_an_error_that_the_command_line_shows(tmp_path: Path) -> None:
     begun = Trial(run=RunDir(tmp_path), process=subprocess.Popen(["false"]))

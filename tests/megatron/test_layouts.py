@@ -178,7 +178,7 @@ def test_other_layouts_go_on_to_rounding(model: str, measured: Measured, models:
 
 
 def test_the_newest_megatron_agrees_and_resumes_too(models: Path, newest_megatron: str) -> None:
-    found = run_world(run_newest, 2, models, timeout_s=1100)
+    found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
     assert found["parity"].keys() == set(NEWEST)
     for gaps in found["parity"].values():

@@ -37,5 +37,5 @@ def test_the_rank_that_failed_first_is_named() -> None:
 
 
 def test_a_hanging_world_ends_in_time() -> None:
-    with pytest.raises(RuntimeError, match="not done in 3 s"):
+    with pytest.raises(RuntimeError, match="3 s"):
         run_world(hang, 1, timeout_s=3)

@@ -1,5 +1,6 @@
 """Runs a function on several real processes that meet over gloo, and brings back what it returns."""
 
+import multiprocessing
 import os
 import tempfile
 from collections.abc import Callable, Sequence
@@ -16,14 +17,23 @@ COLLECTIVE_TIMEOUT = timedelta(seconds=60)
 STORE = "TEST_WORLD_STORE"
 """Names the file in which the ranks meet next."""
 
+FORKED = "forkserver"
+"""The start method whose processes need not import torch and Megatron-Core again."""
+multiprocessing.set_forkserver_preload(["megadistill.megatron.engine"])
 
-def run_world(function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240) -> Any:
-    """What `function(*args)` returns on rank 0 of `size` processes in one process group.
 
-    As `run_ranks`, which raises `RuntimeError` when a rank fails or is not done in time.
+def run_world(
+    function: Callable[..., Any], size: int, *args: Any, timeout_s: float = 240, fresh: bool = False
+) -> Any:
+    """Run `function(*args)` on `size` processes in one process group, and return rank 0's result.
+
+    Raises `RuntimeError` if a rank fails or times out. The ranks are forked from a server that has
+    already imported Megatron-Core. Pass `fresh` if they need the test's environment or import path.
     """
+    method = "spawn" if fresh or NUM_GPUS in os.environ else FORKED
     with tempfile.TemporaryDirectory() as name:
-        return run_ranks(_join, size, f"{name}/store", function, args, timeout_s=timeout_s)
+        arguments = (f"{name}/store", function, args)
+        return run_ranks(_join, size, *arguments, timeout_s=timeout_s, start_method=method)
 
 
 def renew_world() -> None:

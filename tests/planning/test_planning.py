@@ -36,6 +36,8 @@ from megadistill.types import Sample, TokenSpan
 from tests.test_cli import run_cli
 from tests.tiny import Tree, camopd_tree, write_model, write_model_config
 
+pytestmark = pytest.mark.integration
+
 LLAMA_8B: Tree = {
     "model_type": "llama",
     "num_hidden_layers": 32,

@@ -19,6 +19,8 @@ from tests.prepare import published
 from tests.prepare.mock_hub import README_RECIPES, RECIPES, fill_cache, offline, serve
 from tests.prepare.published import GOLD, NEMOTRON, question
 
+pytestmark = pytest.mark.integration
+
 
 def prepare(recipe: str, directory: Path, *overrides: str) -> SimpleNamespace:
     config = load(

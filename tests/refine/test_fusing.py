@@ -36,6 +36,8 @@ from tests.inference.scripted import Endpoint, completion, endpoint_tree
 from tests.refine.test_pipeline import fusion_changes, good_model, whole
 from tests.refine.world import is_judged, make_world
 
+pytestmark = pytest.mark.integration
+
 RECORD = Record(
     index=0, id="r", prompt=({"role": "user", "content": "What is it?"},), answer="It is a fig."
 )

@@ -21,6 +21,8 @@ from tests.launch.in_process import shards_in_process
 from tests.refine.world import PAIRS, WordEncoder, World, is_judged, make_world
 from tests.tiny import CHAT_TEMPLATE, set_today
 
+pytestmark = pytest.mark.integration
+
 
 def good_model(_: int, body: dict[str, Any]) -> str:
     """Fuses to the answer with `truly` before it, judges everything 0.9."""

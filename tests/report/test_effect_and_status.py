@@ -339,6 +339,7 @@ def test_watching_says_at_once_what_a_run_waits_for(run: RunDir, tmp_path: Path)
     assert f"megadistill train {run.path}" in line
 
 
+@pytest.mark.integration
 def test_watching_a_failed_run_ends_at_once_unless_a_job_takes_it_up(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

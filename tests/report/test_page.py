@@ -28,6 +28,8 @@ from tests.report.runs import (
 )
 from tests.tiny import camopd_tree, raft_tree
 
+pytestmark = pytest.mark.integration
+
 HOSTILE = "<script>alert('x')</script><img src=http://evil.example/x onerror=alert(1)>"
 
 

@@ -1,9 +1,12 @@
 import subprocess
 import sys
 
+import pytest
+
 from megadistill.rollout.seeds import seed_for
 
 
+@pytest.mark.integration
 def test_a_seed_is_the_same_in_every_process() -> None:
     code = "from megadistill.rollout.seeds import seed_for; print(seed_for(1, 2, 'p', 3))"
     printed = subprocess.run(

@@ -154,6 +154,7 @@ def test_results_are_sent_as_they_finish_and_a_failure_is_the_last_line() -> Non
         assert rest == [wire.Failure(message="no more", status=400)]
 
 
+@pytest.mark.integration
 def test_a_signal_ends_an_engine_in_the_middle_of_a_batch() -> None:
     code = (
         "import signal, sys\n"
@@ -199,6 +200,7 @@ def test_more_requests_without_a_batch_are_refused() -> None:
         assert (status, b"no batch" in content) == (409, True)
 
 
+@pytest.mark.integration
 def test_an_idle_engine_heeds_a_signal_that_another_thread_took() -> None:
     """As any may, where a stopped process is signalled and then goes on."""
     code = (

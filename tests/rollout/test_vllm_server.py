@@ -24,6 +24,7 @@ def make_run(directory: Path) -> RunDir:
     return run
 
 
+@pytest.mark.integration
 def test_a_failed_start_is_announced_and_ends_the_process(tmp_path: Path) -> None:
     run = make_run(tmp_path)
     command = [sys.executable, "-m", "megadistill.rollout.vllm_server", str(run.path)]
@@ -35,6 +36,7 @@ def test_a_failed_start_is_announced_and_ends_the_process(tmp_path: Path) -> Non
     assert announced.port == 0
 
 
+@pytest.mark.integration
 def test_a_process_follows_its_parent_into_death(tmp_path: Path) -> None:
     child = (
         "import time; from megadistill.rollout import vllm_server as s; s.PARENT_POLL_S = 0.05;"

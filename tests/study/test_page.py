@@ -15,6 +15,8 @@ from megadistill.study.page import curves, write_study
 from tests.report.runs import step_row, write_rows
 from tests.study.made import STEPS, TRADE, finish_run, make_study
 
+pytestmark = pytest.mark.integration
+
 MEANS = {"vanilla-low": (0.40, 0.02), "vanilla-high": (0.30, 0.10), "camopd-low": (0.2, 0.05)}
 """The fourth cell is not finished."""
 

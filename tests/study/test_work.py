@@ -21,6 +21,8 @@ from tests.study.made import STEPS, TRADE, finish_run, make_study, study_tree
 from tests.test_cli import run_cli
 from tests.tiny import make_config
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def trained(monkeypatch: pytest.MonkeyPatch) -> list[str]:

@@ -116,6 +116,7 @@ def test_a_directory_is_replaced_only_where_that_is_asked_for(tmp_path: Path) ->
     assert list(tmp_path.iterdir()) == [target]
 
 
+@pytest.mark.integration
 def test_what_killed_writers_left_can_be_removed_by_name(tmp_path: Path) -> None:
     killed = (
         "import os, pathlib\nfrom megadistill.support.atomic import atomic_directory, atomic_file\n"

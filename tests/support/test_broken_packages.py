@@ -8,6 +8,8 @@ import pytest
 
 from tests.broken_packages import break_media_packages, write_package
 
+pytestmark = pytest.mark.integration
+
 LIKE_TRANSFORMERS = """
 import importlib.util
 found = [name for name in ("torchvision", "torchaudio") if importlib.util.find_spec(name)]

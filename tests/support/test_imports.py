@@ -46,6 +46,7 @@ def test_quick_imports_restores_everything_after_an_exception() -> None:
     assert importlib.metadata.packages_distributions is original
 
 
+@pytest.mark.integration
 def test_a_worker_forked_inside_quick_imports_collects_garbage_and_can_import() -> None:
     script = """
 import gc, multiprocessing
@@ -95,7 +96,9 @@ def test_a_command_names_the_library_that_failed_to_import(
     kind: str, packages: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_package(packages, "native_library", f"raise {kind}('undefined symbol: nms')")
-    monkeypatch.setattr("megadistill.rundir.RunDir", lambda _: __import__("native_library"))
+    monkeypatch.setattr(
+        "megadistill.api.inputs.existing_run", lambda _: __import__("native_library")
+    )
     with pytest.raises(SystemExit) as raised:
         cli.main(["status", str(packages)])
     assert raised.value.code == 1

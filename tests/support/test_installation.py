@@ -32,6 +32,7 @@ def write_wheel(folder: Path, name: str, files: dict[str, str]) -> Path:
     return wheel
 
 
+@pytest.mark.integration
 def test_files_that_pip_let_one_package_overwrite_are_found(tmp_path: Path) -> None:
     wheels = [
         write_wheel(tmp_path, "old", {"cuda/runtime.py": "version = 12", "cuda/same.py": "x = 1"}),
@@ -87,6 +88,7 @@ def set_linker_cache(folder: Path, listing: str) -> None:
     (folder / "ldconfig").chmod(0o755)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("place", ["CUDNN_HOME", "CUDA_HOME", "LD_LIBRARY_PATH", "ldconfig"])
 def test_a_second_cudnn_is_reported_with_both_folders(
     place: str, pip_cudnn: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -105,6 +107,7 @@ def test_a_second_cudnn_is_reported_with_both_folders(
     assert str(other) in copies.found
 
 
+@pytest.mark.integration
 def test_two_ways_to_the_same_cudnn_are_one_copy(
     pip_cudnn: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +116,7 @@ def test_two_ways_to_the_same_cudnn_are_one_copy(
     assert installation.cudnn_folders() == [pip_cudnn]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("pip_cudnn")
 @pytest.mark.parametrize(
     ("number", "found", "verdict"),

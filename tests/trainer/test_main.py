@@ -5,8 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from megadistill.rundir import RunDir
 from tests.tiny import make_config, make_tokenizer, sft_tree, write_model_config
+
+pytestmark = pytest.mark.integration
 
 
 def test_a_mistake_is_one_line_and_its_traceback_lies_beside_the_log(tmp_path: Path) -> None:

@@ -45,6 +45,7 @@ def test_a_good_slurm_passes_and_a_poor_one_is_told_why() -> None:
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("gpu_type", "gpus", "verdict"),
     [(None, 8, "pass"), ("h100", 8, "pass"), ("a100", 8, "fail"), (None, 16, "fail")],

@@ -98,6 +98,7 @@ def test_an_engine_that_hangs_is_given_up_with_its_log(
         list(engines.findings(context))
 
 
+@pytest.mark.integration
 def test_a_run_that_breaks_off_shows_its_last_words(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +115,7 @@ def test_a_refused_requeue_is_told_in_slurms_words(tmp_path: Path) -> None:
     assert "see JobRequeue" in found.advice
 
 
+@pytest.mark.integration
 def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path) -> None:
     slow = run_stage("environment", "cpu", tmp_path, quick=True, limit_s=0.1)
     broken = run_stage("weather", "cpu", tmp_path, quick=True, limit_s=100)
@@ -126,6 +128,7 @@ def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path
     assert "megadistill verify --only weather" in broken.findings[-1].advice
 
 
+@pytest.mark.integration
 def test_an_interrupted_stage_is_ended() -> None:
     process = subprocess.Popen(HANG, start_new_session=True)
     Timer(0.2, signal.raise_signal, [signal.SIGINT]).start()

@@ -75,6 +75,7 @@ def test_a_failure_midway_leaves_the_old_versions_and_nothing_else(tmp_path: Pat
     assert [path.name for path in tmp_path.iterdir()] == ["version-000001"]
 
 
+@pytest.mark.integration
 def test_what_a_killed_publisher_left_goes_with_the_next_version(tmp_path: Path) -> None:
     code = (
         "import os, sys, pathlib, torch\n"
