@@ -274,7 +274,7 @@ def _array(file: Path, _longest: Longest, _wanted: set[int] | None) -> _Rows:
 
 
 def _csv(file: Path, longest: Longest, _wanted: set[int] | None) -> _Rows:
-    csv.field_size_limit(longest.size)
+    previous_limit = csv.field_size_limit(longest.size)
     number = 0
     with _open_text(file, newline="") as stream:
         reader = csv.DictReader(_limited_lines(stream, longest), strict=True)
@@ -290,6 +290,9 @@ def _csv(file: Path, longest: Longest, _wanted: set[int] | None) -> _Rows:
             is_too_long = "limit" in str(error)
             why = f"is longer than {longest}" if is_too_long else f"is not valid CSV: {error}"
             raise ValueError(f"{file}: row {number + 1} {why}") from None
+        finally:
+            # The limit applies to the whole process, so a lower one would break other CSV readers.
+            csv.field_size_limit(max(previous_limit, longest.size))
 
 
 def _limited_lines(stream: TextIO, longest: Longest) -> Iterator[str]:

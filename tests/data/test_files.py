@@ -1,6 +1,7 @@
 """Files as users have them: encodings, compressions, directories; each is read, or named."""
 
 import codecs
+import csv
 import gzip
 import json
 from collections.abc import Callable
@@ -128,6 +129,7 @@ def test_no_more_of_a_table_is_read_than_is_allowed(tmp_path: Path, text: str) -
     file.write_text(text)
     with pytest.raises(ValueError, match=r"rows\.csv: row 2 is longer than 0 MiB \(some_key\)"):
         list(read_rows(file, Longest(12, "some_key")))
+    assert next(csv.reader(["b" * 20])) == ["b" * 20]  # other readers keep their limit
 
 
 def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Path) -> None:
