@@ -140,7 +140,7 @@ class RunDir:
     def look_at_config(self) -> RunConfig:
         """Load the config for display, ignoring keys that another version wrote."""
         tree = read_tree(self.config_file)
-        return parse(RunConfig, tree, str(self.config_file), unknown="ignore")
+        return parse(RunConfig, tree, str(self.config_file), unknown="ignore", stored=True)
 
     def has_done(self, config: RunConfig) -> bool:
         """Return whether the run is finished and `config` asks for no further work."""

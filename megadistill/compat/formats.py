@@ -13,6 +13,8 @@ FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
 """The names under which a directory stores its resolved config."""
+ACCEPTED_BY_0_1 = ("signal_seconds:", "optimizer.warmup_steps:", "checkpoint.export_every:")
+"""The conflicts between settings that 0.1 did not reject, so that its runs may have them."""
 
 
 class FormatError(ValueError):
@@ -52,6 +54,11 @@ def check_stored_config(file: Path) -> None:
     """Check the directory of a stored config, before its unknown keys are reported as typos."""
     if file.name in STORED_CONFIGS:
         check_format(file.parent)
+
+
+def is_config_of_run(file: Path) -> bool:
+    """Return whether a file is the config that a run directory stores."""
+    return file.name == "config.yaml" and (file.parent / "state").is_dir()
 
 
 def write_format(directory: Path) -> None:

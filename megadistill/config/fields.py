@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Self, get_args
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
 
@@ -82,8 +82,9 @@ class Config(BaseModel):
         return ()
 
     @model_validator(mode="after")
-    def _reject_contradictions(self) -> Self:
-        if problems := list(self.contradictions()):
+    def _reject_contradictions(self, info: ValidationInfo) -> Self:
+        tolerated = (info.context or {}).get("tolerated", ())
+        if problems := [text for text in self.contradictions() if not text.startswith(tolerated)]:
             raise ValueError("\n".join(problems))
         return self
 

@@ -12,7 +12,7 @@ from typing import Any, Literal, Self, TypeVar
 import yaml
 from pydantic import ValidationError
 
-from megadistill.compat.formats import check_stored_config
+from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_config_of_run
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
 from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.fields import Config
@@ -43,7 +43,8 @@ def load(kind: type[Kind], path: str | Path, overrides: Sequence[str] = ()) -> K
     An override is either `key.path=value` or another YAML file to merge on top. Raises
     `ConfigError`, which lists all problems at once.
     """
-    return parse(kind, read_tree(path, overrides), source=str(path))
+    stored = not overrides and is_config_of_run(Path(path))
+    return parse(kind, read_tree(path, overrides), source=str(path), stored=stored)
 
 
 def parse(
@@ -52,14 +53,17 @@ def parse(
     source: str = "config",
     *,
     unknown: Literal["forbid", "ignore"] = "forbid",
+    stored: bool = False,
 ) -> Kind:
     """Validate a plain mapping as a configuration of class `kind`.
 
-    Raises `ConfigError` for invalid values and, unless `unknown` is `ignore`, for unknown keys.
+    Raises `ConfigError` for invalid values and, unless `unknown` is `ignore`, for unknown keys. The
+    `stored` config of an existing run may have conflicts that only later releases reject.
     """
     tree = _resolve(tree, source)
+    context = {"tolerated": ACCEPTED_BY_0_1 if stored else ()}
     try:
-        return kind.model_validate(tree, extra=unknown)
+        return kind.model_validate(tree, extra=unknown, context=context)
     except ValidationError as error:
         foreign_keys = [str(key) for key in tree if key not in kind.model_fields]
         if len(foreign_keys) >= max(4, len(tree) / 2):

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config import KINDS, RunConfig, kind_of, load, read_tree
+from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
+from megadistill.config.core_yaml import write_yaml
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
 from megadistill.refine.blocks import read_rows_of
@@ -245,3 +246,21 @@ def test_a_study_is_resumed_without_training(work, started):
     assert run_cli("study study.yaml --local") == 0
     assert started == []
     assert list(work.glob("runs/study/report/*.html"))
+
+
+@only_0_1
+@pytest.mark.parametrize(
+    "override",
+    ["cluster.time_minutes=5", "optimizer.warmup_steps=100", "checkpoint.export_every=100"],
+)
+def test_a_run_opens_with_settings_that_only_0_1_accepted(work, override):
+    stored = (file.parent for file in sorted(work.glob("runs/*/metrics.jsonl")))
+    run = next(run for run in map(RunDir, stored) if run.read_progress().done)
+    text = write_yaml(read_tree(run.config_file, [override]))
+    run.config_file.write_text(text)
+    assert run_cli(f"status {run.path}") == 0
+    assert run_cli(f"train {run.path}") == 0
+
+    Path("config.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=override.partition("=")[0].partition(".")[0]):
+        load(RunConfig, "config.yaml")
