@@ -23,7 +23,7 @@ def run_ranks(
     related variables are set. Raises `RuntimeError` on a timeout, or with the traceback of the
     first rank that fails. No process is left running.
     """
-    context = multiprocessing.get_context(start_method)
+    context: Any = multiprocessing.get_context(start_method)  # Its type depends on the method.
     queue = context.SimpleQueue()
     environment = {"WORLD_SIZE": str(size), "LOCAL_WORLD_SIZE": str(size)}
     environment |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(free_port())}
