@@ -569,7 +569,7 @@ def test_report_writes_the_picture_where_it_is_told(
     assert (run.report / "effect.png").exists()
     assert run_cli("report", str(run.path), "--picture", str(tmp_path / "mine.png")) == 0
     assert (tmp_path / "mine.png").exists()
-    assert "nats per token" in capsys.readouterr().out
+    assert str(tmp_path / "mine.png") in capsys.readouterr().out
 
 
 @pytest.mark.integration

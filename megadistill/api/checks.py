@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
-from megadistill.api.inputs import ConfigSource, Overrides, load_run, source_name
+from megadistill.api.inputs import ConfigSource, load_run, source_name
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
-from megadistill.config.loading import FILES
+from megadistill.config.loading import FILES, Overrides
 from megadistill.config.work import WorkConfig
 from megadistill.data.sources import check_pool
 from megadistill.launch.allowed_paths import check_run_roots

@@ -1,21 +1,16 @@
 """Turn the `config` and `overrides` arguments of the API into a config and a run directory."""
 
-import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-
-from pydantic_core import to_jsonable_python
 
 from megadistill.config import ConfigError, RunConfig, load, parse
 from megadistill.config.fields import Config
-from megadistill.config.loading import apply_overrides
+from megadistill.config.loading import Overrides, apply_overrides, override_strings
 from megadistill.rundir import RunDir
 
 ConfigSource = RunConfig | str | os.PathLike[str]
 """A config object, or the path of a YAML file or of a run directory."""
-Overrides = Sequence[str] | Mapping[str, object]
-"""Either `key=value` strings and YAML files, as on the command line, or dotted keys and values."""
 
 
 def load_run(source: ConfigSource, overrides: Overrides = ()) -> tuple[RunConfig, RunDir]:
@@ -49,19 +44,6 @@ def _unknown_keys(value: object, prefix: str = "") -> Iterator[str]:
     elif isinstance(value, list | tuple):
         for index, child in enumerate(value):
             yield from _unknown_keys(child, f"{prefix}{index}.")
-
-
-def override_strings(overrides: Overrides) -> list[str]:
-    """Return overrides in the form that the command line takes."""
-    if isinstance(overrides, str):
-        return [overrides] if overrides else []
-    if isinstance(overrides, Mapping):
-        # JSON is valid YAML, and its quotes keep a string such as "007" from becoming a number.
-        return [
-            f"{key}={json.dumps(to_jsonable_python(value), ensure_ascii=False)}"
-            for key, value in overrides.items()
-        ]
-    return list(overrides)
 
 
 def source_name(source: ConfigSource) -> str:

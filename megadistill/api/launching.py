@@ -6,9 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from megadistill.api.checks import check_run
-from megadistill.api.inputs import ConfigSource, Overrides, load_run, override_strings
+from megadistill.api.inputs import ConfigSource, load_run
 from megadistill.api.run import Run
 from megadistill.config import RunConfig
+from megadistill.config.loading import Overrides, override_strings
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.layout import describe, layout

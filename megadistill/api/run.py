@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from megadistill.api.inputs import ConfigSource, Overrides, existing_run, load_run
+from megadistill.api.inputs import ConfigSource, existing_run, load_run
 from megadistill.config import RunConfig, resolve_path
+from megadistill.config.loading import Overrides
 from megadistill.launch.runtime.attempts import (
     State,
     last_error,

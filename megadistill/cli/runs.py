@@ -50,7 +50,11 @@ def submit(
     overrides: Overrides = None,
     dry_run: Annotated[
         bool,
-        Option("--dry-run", help="Print the sbatch script and process layout without submitting."),
+        Option(
+            "--dry-run",
+            help="Print the sbatch script and process layout without submitting. Models and data "
+            "are not checked; use `config check --models` for that.",
+        ),
     ] = False,
 ) -> None:
     """Submit a training run to Slurm.

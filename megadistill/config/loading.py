@@ -11,6 +11,7 @@ from typing import Any, Literal, Self, TypeVar
 
 import yaml
 from pydantic import ValidationError
+from pydantic_core import to_jsonable_python
 
 from megadistill.compat.formats import ACCEPTED_BY_0_1, check_stored_config, is_config_of_run
 from megadistill.config.aliases import ALIASES, add_to_schema, alias_at, resolve_aliases
@@ -20,6 +21,8 @@ from megadistill.config.fields import Config
 Kind = TypeVar("Kind", bound=Config)
 FILES = (".yaml", ".yml")
 """An override with one of these suffixes is a file to merge."""
+Overrides = Sequence[str] | Mapping[str, object]
+"""Either `key=value` strings and YAML files, as on the command line, or dotted keys and values."""
 
 
 class ConfigError(ValueError):
@@ -37,11 +40,11 @@ class ConfigError(ValueError):
         return error
 
 
-def load(kind: type[Kind], path: str | Path, overrides: Sequence[str] = ()) -> Kind:
+def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     """Read the file at `path`, merge its includes, apply the overrides, and validate the result.
 
-    An override is either `key.path=value` or another YAML file to merge on top. Raises
-    `ConfigError`, which lists all problems at once.
+    Overrides are a dict of dotted keys, or a list of `key.path=value` strings and YAML files to
+    merge on top. Raises `ConfigError`, which lists all problems at once.
     """
     stored = not overrides and is_config_of_run(Path(path))
     return parse(kind, read_tree(path, overrides), source=str(path), stored=stored)
@@ -93,22 +96,35 @@ def json_schema(kind: type[Config]) -> dict[str, Any]:
     return schema | {"properties": {"include": include} | schema["properties"]}
 
 
-def read_tree(path: str | Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
+def read_tree(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     """Read a configuration file with its includes and overrides, without validating it."""
     check_stored_config(Path(path))
     return apply_overrides(_read_tree(Path(path), parents=()), overrides)
 
 
-def apply_overrides(tree: Mapping[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
+def apply_overrides(tree: Mapping[str, Any], overrides: Overrides) -> dict[str, Any]:
     """Return a copy of the settings with each `key.path=value` or YAML file applied in turn."""
     result: dict[str, Any] = _resolve(tree, "config")
-    for override in overrides:
+    for override in override_strings(overrides):
         is_file = override.endswith(FILES) and ("=" not in override or Path(override).exists())
         if is_file:
             result = _merge(result, _read_tree(Path(override), parents=()))
         else:
             _apply_override(result, override)
     return result
+
+
+def override_strings(overrides: Overrides) -> list[str]:
+    """Return overrides in the form that the command line takes."""
+    if isinstance(overrides, str):
+        return [overrides] if overrides else []
+    if isinstance(overrides, Mapping):
+        # JSON is valid YAML, and its quotes keep a string such as "007" from becoming a number.
+        return [
+            f"{key}={json.dumps(to_jsonable_python(value), ensure_ascii=False)}"
+            for key, value in overrides.items()
+        ]
+    return list(overrides)
 
 
 def first_day(file: Path, *keys: str) -> datetime.date | None:

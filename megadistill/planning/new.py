@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.config import RunConfig, parse
+from megadistill.config.aliases import ALIASES
 from megadistill.config.core_yaml import read_yaml
 from megadistill.config.data import FileSource, PoolConfig
 from megadistill.config.fields import Config
@@ -204,5 +205,9 @@ def _read_prompts(key: str, path: str) -> Pool:
 def _flow_style(section: Config, **kind: str) -> str:
     """Format a config section as one line of YAML, omitting default values."""
     settings = kind | section.model_dump(mode="json", exclude_defaults=True)
-    texts = (f"{key}: {json.dumps(value, ensure_ascii=False)}" for key, value in settings.items())
+    names = {alias.key: alias.name for alias in ALIASES}
+    texts = (
+        f"{names.get(key, key)}: {json.dumps(value, ensure_ascii=False)}"
+        for key, value in settings.items()
+    )
     return "{" + ", ".join(texts) + "}"

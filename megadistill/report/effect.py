@@ -22,14 +22,17 @@ HEADS = ("held out", "nats per token", "before", "after", "change")
 
 
 def effects(run: RunDir) -> pd.DataFrame:
-    """Tabulate the held-out metrics that the first and the last evaluation both have."""
+    """Tabulate the held-out metrics that the first and the last evaluation both have.
+
+    The table is empty until there has been a second evaluation to compare the first with.
+    """
     rows = measured_rows(read_metrics(run.metrics_file))
     columns = ["name", "direction", "before", "before_error", "after", "after_error"]
     records = [
         (name, label, *(row[f"{key}{part}"] for row in (rows[0], rows[-1]) for part in PARTS))
         for name in heldout_names(rows)
         for quantity, label in QUANTITIES.items()
-        if (key := f"heldout/{name}/{quantity}") in rows[0] and key in rows[-1]
+        if len(rows) > 1 and (key := f"heldout/{name}/{quantity}") in rows[0] and key in rows[-1]
     ]
     return pd.DataFrame(records, columns=columns)
 

@@ -12,6 +12,7 @@ from rich.table import Table
 
 from megadistill.metrics import read_metrics
 from megadistill.report.compare import write_comparison
+from megadistill.report.curves import measured_rows
 from megadistill.report.effect import effect_picture, effect_table, effects
 from megadistill.report.page import write_page
 from megadistill.report.tradeoff import forgetting_curves, trade_picture, trade_table
@@ -36,8 +37,13 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
                 f"{run.path}: the run has no metrics yet; check it with `megadistill status`"
             )
         run.report.mkdir(mode=0o700, exist_ok=True)
-        title = f"{run.path.name}: held-out metrics, nats per token"
-        console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
+        steps = [row["step"] for row in measured_rows(read_metrics(run.metrics_file))]
+        if len(steps) > 1:
+            title = f"{run.path.name}: held-out metrics at steps {steps[0]} and {steps[-1]}"
+            console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
+        else:
+            message = f"{run.path.name}: no held-out evaluation after training yet"
+            console.print(message, markup=False)
     if len(runs) > 1:
         curves = forgetting_curves(runs)
         if curves:

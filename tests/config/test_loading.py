@@ -736,3 +736,10 @@ def test_targets_of_adapters_are_groups_and_names() -> None:
     student = parse(RunConfig, camopd_tree(student={"path": "student", "lora": lora})).student
     assert student.lora is not None
     assert student.lora.modules == ("q_proj", "k_proj", "v_proj", "o_proj")
+
+
+@pytest.mark.parametrize("overrides", [{"batch.size": 40}, "batch.size=40", ["batch.size=40"]])
+def test_load_takes_overrides_in_every_form_that_submit_does(tmp_path, overrides) -> None:
+    file = tmp_path / "run.yaml"
+    file.write_text(yaml.safe_dump(camopd_tree()))
+    assert load(RunConfig, file, overrides).batch.size == 40

@@ -22,6 +22,7 @@ from megadistill.report.curves import heldout_names
 from megadistill.report.effect import effect_picture, effect_table, effects
 from megadistill.report.page import write_page
 from megadistill.report.status import show, watch
+from megadistill.report.writing import write_report
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.rollout_log import store_rollouts
@@ -417,3 +418,12 @@ def test_likelihoods_of_answers_are_shown_beside_divergences(run: RunDir, tmp_pa
     shown = shown_effect(run)
     assert ["answers", "reference answers", "2.0000 ± 0.2500", "1.5000 ± 0.2500", "-25%"] in shown
     assert effect_picture(run, tmp_path / "effect.png").exists()
+
+
+def test_the_baseline_alone_is_not_shown_as_an_effect(run: RunDir, capsys) -> None:
+    baseline = {"heldout/general/reverse_kl": 0.4584, "heldout/general/reverse_kl_stderr": 0.03}
+    write_rows(run, [{"step": 0, "branch": "start", **baseline}, step_row(1, "general")])
+    assert effects(run).empty
+    write_report([run], None, None)
+    assert "0.4584" not in capsys.readouterr().out
+    write_report([run, run], None, None)
