@@ -58,7 +58,7 @@ class RunStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cancelled:
-    """What `Run.cancel` did. Both fields are empty if the run was neither queued nor running."""
+    """The result of `Run.cancel`. Both fields are empty if the run was not queued or running."""
 
     jobs: tuple[str, ...] = ()
     """The IDs of the Slurm jobs that were cancelled."""

@@ -152,7 +152,7 @@ class DistillationConfig(BaseAlgorithmConfig):
     all selected tokens of the step. `share` is like `token`, but reweights the branches so that
     each one's share of the tokens equals its share of the prompts (Open-MOPD)."""
     selection: Literal["scored", "rollout", "kept_graph"] = "scored"
-    """Where the student log-probs for selection by `mass` come from. `scored` runs a separate
+    """Source of the student log-probs for selection by `mass`. `scored` runs a separate
     forward pass. `rollout` uses the rollout engine's log-probs, which are free but slightly off.
     `kept_graph` is deprecated but still works: it reuses the scoring pass for the backward pass, so
     the activations of a whole batch must fit in memory."""
@@ -360,7 +360,7 @@ class RaftConfig(BaseAlgorithmConfig):
     sft: bool = True
     """Whether to train on the reference answers as well as on the distillation loss."""
     context: Literal["answer", "none", "other"] = "answer"
-    """What the teacher sees with the question: its reference answer, nothing, or another
+    """The teacher's context for a question: its reference answer, nothing, or another
     question's answer (an ablation)."""
     teacher_prompt_style: Literal["chat", "raw"] = "chat"
     """Whether the teacher's prompt is rendered with the chat template or used as raw text."""

@@ -341,7 +341,7 @@ class ImportanceConfig(Config):
     """Importance weights, which correct for the mismatch between rollout engine and trainer."""
 
     kind: Literal["mask", "truncate", "icepop", "mis", "sequence", "none"] = "mask"
-    """What to do with a token whose probability ratio (trainer / rollout engine) is out of bounds.
+    """Handling of a token whose probability ratio (trainer / rollout engine) is out of bounds.
     `mask` and `icepop` give it weight 0 but still count it in the response length. `mis` also
     removes it from the length. `truncate` clips the ratio. `sequence` drops a whole response if the
     geometric mean of its ratios is out of bounds. `none` disables the correction."""

@@ -54,7 +54,7 @@ class LoraConfig(Config):
     experts: bool = False
     """Adapt the experts of an MoE model. This is not implemented and must be false."""
     publish: Form = "merged"
-    """What weight sync sends to the rollout engines: the full `merged` weights, or only the
+    """Weights to sync to the rollout engines: the full `merged` weights, or only the
     `adapter`, which the engines apply on top of the frozen weights. Alias: `weight_sync`.
     """
     export: Form = "merged"

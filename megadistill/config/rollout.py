@@ -39,7 +39,7 @@ class RolloutConfig(EngineConfig):
     threads: NaturalInt = 1
     """CPU threads per engine in CPU runs. 0 divides a node's cores among its engines."""
     placement: Literal["dedicated", "split", "colocated"] = "dedicated"
-    """Where the engines run: on their own nodes (`dedicated`), on their own GPUs of the trainers'
+    """Engine placement: on their own nodes (`dedicated`), on their own GPUs of the trainers'
     nodes (`split`), or on the trainers' GPUs using vLLM's sleep mode (`colocated`).
     """
     max_tokens: PositiveInt = 32768
@@ -72,7 +72,7 @@ class RolloutConfig(EngineConfig):
     to n steps off-policy.
     """
     tail: Literal["wait", "carry"] = "wait"
-    """What to do about the longest responses of a step. `wait` waits for them. `carry` enables
+    """Handling of a step's longest responses. `wait` waits for them. `carry` enables
     partial rollouts: they continue, with newer weights, in the next step that draws from their
     pool, and each token keeps the log-prob that it was sampled with.
     """

@@ -254,7 +254,7 @@ class ChecksConfig(Config):
     fp8_rank_flips: Fraction = 0.1
     """Maximum fraction of a branch's response pairs that FP8 and bf16 rank in opposite order."""
     fp8_over_budget: Literal["bf16", "refuse"] = "bf16"
-    """What to do when an FP8 limit is exceeded: log it and score in `bf16` from then on, or
+    """Action when an FP8 limit is exceeded: log it and score in `bf16` from then on, or
     `refuse` to continue. The training pass stays in FP8.
     """
     max_skipped_steps: NaturalInt = 0

@@ -25,7 +25,7 @@ from megadistill.convert.positions import (
 from megadistill.resolve import read_settings, resolve
 
 Norms = Literal["before", "after", "both"]
-"""Where a layer normalizes: at the inputs of attention and the MLP, at their outputs, or both."""
+"""Norm placement: at the inputs of attention and the MLP, at their outputs, or both."""
 Activation = Literal["silu", "gelu_pytorch_tanh"]
 
 
@@ -125,7 +125,7 @@ WINDOWS = Positions(windows=True)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Family:
-    """What a family's modeling code hardcodes, and its defaults for `config.json`."""
+    """A family's hardcoded architecture choices, and its defaults for `config.json`."""
 
     name: str
     """`model_type` in `config.json`."""
