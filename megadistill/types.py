@@ -7,6 +7,7 @@ rows of one rank, L layers, E experts per token.
 
 from __future__ import annotations
 
+import datetime
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.config.rows import Message
+from megadistill.config.rows import Message, Tool
 
 if TYPE_CHECKING:
     import torch
@@ -25,6 +26,26 @@ Int64Array = npt.NDArray[np.int64]
 FloatArray = npt.NDArray[np.float32]
 Routing = npt.NDArray[np.uint16]
 """`[N, L, E]`: the experts to which each MoE layer routes each token."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChatOptions:
+    """The inputs of a chat template other than the messages."""
+
+    tools: tuple[Tool, ...] = ()
+    variables: Mapping[str, Any] = field(default_factory=dict)
+    """Template variables, such as `enable_thinking`."""
+    date: datetime.date | None = None
+    """The date that the template sees as today. None means the real date."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Target:
+    """The part of a rendered conversation from its first trained token to its last."""
+
+    token_ids: tuple[int, ...]
+    weights: tuple[float, ...]
+    """Each token's turn weight, usually 1. It is 0 for the context between two trained turns."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +60,12 @@ class Prompt:
     """The reference answer, used by SFT, RAFT and the held-out NLL. It is never part of `messages`
     or `token_ids`.
     """
+    answer_fields: Mapping[str, Any] = field(default_factory=dict)
+    """The answer turn's other keys, such as its reasoning, tool calls and weight."""
+    chat: ChatOptions = field(default_factory=ChatOptions)
+    """The chat template's inputs besides the messages."""
+    target: Target | None = None
+    """The tokens to train on, which follow `token_ids`. It is set by `data.targets.with_target`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

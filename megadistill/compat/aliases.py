@@ -229,6 +229,7 @@ NAMES: dict[str, dict[str, str]] = {
     "convert.hf_files": {"copy_companions": "copy_auxiliary_files"},
     "convert.peft_files": {"BELOW": "BASE_LAYER"},
     "data.formats": {"lettered": "normalize_option_letters"},
+    "data.pools": {"TURN": "data.records:TURN", "is_heldout": "data.split:is_heldout"},
     "evaluate.results": {"stacked": "stack_seeds"},
     "evaluate.sandbox": {"limited": "prlimit_prefix"},
     "evaluate.shortening": {"shares_to_try": "truncation_fractions"},

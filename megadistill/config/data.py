@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from megadistill.config.custom import CustomConfig
-from megadistill.config.fields import Config, NaturalInt, PositiveInt
+from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
 from megadistill.config.rows import Location, RowConfig
 
 
@@ -124,6 +124,12 @@ class PoolConfig(Config):
     """The pool's sources, concatenated in this order."""
     template: Literal["plain", "medical"] = "plain"
     """`plain` uses each prompt as it is. `medical` wraps it in CaMOPD's medical prompt (Fig. 7)."""
+    turns: Literal["last", "all"] | None = added_setting(None)
+    """The assistant turns of a conversation that are trained on (SFT) or sampled (distillation).
+
+    If unset, only the last one is, except in conversations that mark turns with a `weight`, where
+    all are. Turns of weight 0 never are.
+    """
 
 
 class DataConfig(Config):
@@ -136,7 +142,11 @@ class DataConfig(Config):
     does not fit is dropped and counted.
     """
     heldout_fraction: Annotated[float, Field(ge=0, lt=1)] = 0.1
-    """Fraction of each pool that is held out from training, chosen by a hash of the record ID."""
+    """Fraction of each pool that is held out from training."""
+    split: Literal["content", "id"] | None = added_setting(None)
+    """Whether a hash of a record's text or of its ID decides if it is held out. If unset, it is the
+    text, except in runs that version 0.1 or 0.2 started.
+    """
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode. If unset, the template's default
     applies.

@@ -5,11 +5,13 @@ import os
 import re
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Self, get_args
+from typing import Annotated, Self, TypeVar, get_args
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, model_validator
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticCustomError
+
+T = TypeVar("T")
 
 _VARIABLE = re.compile(r"\$\{?(\w+)", re.ASCII)
 _UNKNOWN = "cannot expand {path} because {what} is not defined here"
@@ -53,6 +55,15 @@ Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]*$", max_length=
 """A string that is safe as the name of a file, a directory or a job."""
 Folder = Annotated[str, AfterValidator(resolve_path)]
 """A path whose `~` and `$VARIABLES` are expanded when the configuration is read."""
+
+
+def added_setting(default: T) -> T:
+    """Declare a setting that earlier releases lack. It is not serialized while it has its default.
+
+    Shard keys are hashes of serialized configs, so a plain field would change the key of stored
+    work, which would then be done again.
+    """
+    return Field(default, exclude_if=lambda value: value == default)
 
 
 class Config(BaseModel):

@@ -1,12 +1,25 @@
 """The settings for reading a row of a user's data, shared by runs, `prepare` and `refine`."""
 
 from collections.abc import Mapping
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from megadistill.config.fields import Config
 
-Message = Mapping[str, str]
-"""One chat turn: `{"role": ..., "content": ...}`."""
+Message = Mapping[str, Any]
+"""One chat turn, in the form that chat templates expect. All values are JSON values.
+
+`role` is system, user, assistant or tool, and `content` is a string, which may be empty. The other
+keys are present only if the data has them:
+
+- `name`: the speaker, or the function that a tool result came from.
+- `reasoning_content`: an assistant turn's reasoning.
+- `tool_calls`: an assistant turn's calls, a list of `{"type": "function", "function": {"name":
+  ..., "arguments": {...}}}` with an optional `id`.
+- `tool_call_id`: the call that a tool result belongs to.
+- `weight`: an assistant turn's loss weight. A turn of weight 0 is masked and never trained on.
+"""
+Tool = Mapping[str, Any]
+"""A tool definition: `{"type": "function", "function": {"name": ..., "parameters": {...}}}`."""
 RowFormat = Literal["auto", "messages", "pairs", "instruction", "choices", "medmcqa"]
 
 

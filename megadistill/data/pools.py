@@ -6,8 +6,6 @@ run therefore needs only one integer per pool to continue exactly where it stopp
 
 from __future__ import annotations
 
-import hashlib
-import json
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -19,14 +17,12 @@ import numpy as np
 from megadistill.config.data import DataConfig
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
+from megadistill.data.split import Splitter, stable_hash
 from megadistill.data.tokenizer import UnreadableTextError, answer_end, chat_ids, text_ids
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
-
-TURN = "::turn-"
-"""Separator in a record ID between the conversation's ID and the answer's turn number."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,8 +90,7 @@ def _make_pool(
 ) -> PromptPool:
     train: list[Prompt] = []
     heldout: list[Prompt] = []
-    # Records with the same text are split by the first one's ID, so they land on the same side.
-    first_id_by_text: dict[int, str] = {}
+    splitter = Splitter(config)
     num_dropped = num_unusable = 0
     for record in read_pool(config.pools[name], f"data.pools.{name}"):
         try:
@@ -109,8 +104,7 @@ def _make_pool(
         if prompt is None or is_too_long:
             num_dropped += 1
             continue
-        text_hash = stable_hash(json.dumps(prompt.messages))
-        if is_heldout(first_id_by_text.setdefault(text_hash, record.id), config.heldout_fraction):
+        if splitter.holds_out(record, prompt.messages):
             heldout.append(prompt)
         else:
             train.append(prompt)
@@ -131,20 +125,6 @@ def _make_pool(
         num_unusable=num_unusable,
         seed=seed,
     )
-
-
-def is_heldout(record_id: str, fraction: float) -> bool:
-    """Return whether a record is held out from training.
-
-    The split depends only on a hash of the ID, so it is stable when the dataset grows. All turns of
-    a conversation land on the same side, because each one contains the earlier ones.
-    """
-    return stable_hash(record_id.partition(TURN)[0]) % 10_000 < fraction * 10_000
-
-
-def stable_hash(text: str) -> int:
-    """Return a 63-bit hash that, unlike `hash`, is the same in every process."""
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
 
 
 def answer_ids(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> list[int]:

@@ -1,9 +1,13 @@
-"""The `Record` type, an untokenized prompt with its answer, and its conversion to chat messages."""
+"""The `Record` type, the untokenized conversation that training, prepare, refine and eval read."""
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
 
-from megadistill.config.rows import Message
+from megadistill.config.rows import Message, Tool
+
+TURN = "::turn-"
+"""Separator in a record ID between the conversation's ID and the answer's turn number."""
 
 MEDICAL_SYSTEM = (
     "You are a careful medical reasoning assistant. You give educational information, say what is "
@@ -20,7 +24,7 @@ MEDICAL_OPEN = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
-    """An untokenized prompt and its optional answer."""
+    """A conversation: a prompt, and an optional answer, which is never a masked turn."""
 
     id: str
     prompt: str | tuple[Message, ...]
@@ -34,6 +38,46 @@ class Record:
     """Position in the input of a refinement."""
     problem: str | None = None
     """The reason the record is not refined, if any."""
+    tools: tuple[Tool, ...] = ()
+    """Definitions of the tools that the assistant may call."""
+    answer_fields: Mapping[str, Any] = field(default_factory=dict)
+    """The answer turn's keys other than `role` and `content`, such as its `reasoning_content`,
+    `tool_calls` and a positive `weight`. An answer that only calls tools is the empty string.
+    """
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """The row's own variables for the chat template, such as `enable_thinking`."""
+    masked: bool = False
+    """Whether `answer` is None because all of the row's answers are masked or marked as bad."""
+    split_key: str | None = None
+    """The text whose hash decides whether the record is held out, if that is not the record's own
+    (see `data.split`). Records that are derived from this one inherit it.
+    """
+
+    @property
+    def answer_turn(self) -> Message | None:
+        """The answer as an assistant turn, or None if there is no answer."""
+        if self.answer is None:
+            return None
+        return {"role": "assistant", "content": self.answer, **self.answer_fields}
+
+    @property
+    def conversation(self) -> tuple[Message, ...]:
+        """The chat messages, followed by the answer if there is one."""
+        answer = self.answer_turn
+        return self.messages if answer is None else (*self.messages, answer)
+
+    def at_turn(self, index: int) -> "Record":
+        """Return the record whose answer is the assistant turn at `index` of the conversation."""
+        turns = self.conversation
+        others = {key: v for key, v in turns[index].items() if key not in ("role", "content")}
+        return replace(
+            self,
+            id=f"{self.id}{TURN}{index}",
+            prompt=turns[:index],
+            options=None,
+            answer=turns[index]["content"],
+            answer_fields=others,
+        )
 
     @property
     def messages(self) -> tuple[Message, ...]:
@@ -64,7 +108,7 @@ class Record:
         """The prompt as one string: its only message, or a transcript if there are several."""
         turns = self.messages
         if len(turns) == 1:
-            return turns[0]["content"]
+            return str(turns[0]["content"])
         return "\n\n".join(f"{turn['role']}: {turn['content']}" for turn in turns)
 
     @property
@@ -77,3 +121,20 @@ class Record:
     def _lines(self) -> list[str]:
         assert isinstance(self.prompt, str)
         return [self.prompt, *(f"{key}. {text}" for key, text in (self.options or {}).items())]
+
+
+def trainable_turns(conversation: Sequence[Message]) -> list[int]:
+    """List the indices of the assistant turns that are neither masked nor empty.
+
+    A greeting that precedes the first user turn has no prompt, so it is only context.
+    """
+    roles = [turn["role"] for turn in conversation]
+    first = roles.index("user") if "user" in roles else len(roles)
+    return [
+        index
+        for index, turn in enumerate(conversation)
+        if index > first
+        and turn["role"] == "assistant"
+        and turn.get("weight", 1) > 0
+        and (turn["content"].strip() or turn.get("tool_calls"))
+    ]

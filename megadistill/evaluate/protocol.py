@@ -11,7 +11,7 @@ from megadistill.config.rows import Location, Message
 from megadistill.data import hub
 from megadistill.data.files import BadRowError, Longest, files_of, read_all
 from megadistill.data.files import Row as FileRow
-from megadistill.data.pools import stable_hash
+from megadistill.data.split import stable_hash
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.sandbox import Mode
 from megadistill.inference.requests import ChatRequest, SamplingParams

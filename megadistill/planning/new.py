@@ -17,9 +17,9 @@ from megadistill.config.rows import RowConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.model_card import render
 from megadistill.data.files import files_of, read_all
-from megadistill.data.pools import is_heldout
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
+from megadistill.data.split import is_heldout
 from megadistill.planning.hardware import HardwareName
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems, quickest

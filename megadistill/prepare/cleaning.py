@@ -12,8 +12,8 @@ from megadistill.config.prepare import MixtureConfig, RowFilterConfig
 from megadistill.config.rows import Message, RowConfig
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.formats import to_record
-from megadistill.data.pools import is_heldout
 from megadistill.data.records import Record
+from megadistill.data.split import is_heldout
 from megadistill.data.tokenizer import UnreadableTextError
 from megadistill.prepare.filters import check_prompt, exclusion_of
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates

@@ -9,8 +9,8 @@ from megadistill.config import PrepareConfig
 from megadistill.config.prepare import ConversationsConfig
 from megadistill.config.rows import RowConfig
 from megadistill.data.files import BadRowError, Row, read_all
-from megadistill.data.pools import TURN, stable_hash
-from megadistill.data.records import Record
+from megadistill.data.records import TURN, Record
+from megadistill.data.split import stable_hash
 from megadistill.prepare.cleaning import Cleaner, read_record
 from megadistill.prepare.files import files_of, line_length_limit
 from megadistill.prepare.filters import exclusion_of

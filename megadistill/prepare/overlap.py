@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from datasketch import LeanMinHash, MinHash, MinHashLSH
 
-from megadistill.data.pools import stable_hash
+from megadistill.data.split import stable_hash
 from megadistill.refine.answer_measures import words_of
 
 NUM_HASHES = 64

@@ -11,8 +11,8 @@ from typing import Any
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
-from megadistill.data.pools import is_heldout
 from megadistill.data.records import Record
+from megadistill.data.split import is_heldout
 from megadistill.data.tokenizer import chat_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from megadistill.data.pools import stable_hash
+from megadistill.data.split import stable_hash
 
 _Keys = npt.NDArray[np.uint64]
 

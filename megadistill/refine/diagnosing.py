@@ -17,8 +17,8 @@ import pandas as pd
 
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
-from megadistill.data.pools import stable_hash
 from megadistill.data.records import Record
+from megadistill.data.split import stable_hash
 from megadistill.data.tokenizer import (
     UnreadableTextError,
     answer_opening,
