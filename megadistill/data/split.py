@@ -1,12 +1,36 @@
-"""The held-out split, which decides for each record whether it is trained on."""
+"""The held-out split, which decides for each record whether it is trained on.
+
+Every record has a split key, and a hash of the key decides its side. The key comes from the text of
+the row, so it does not depend on the row's ID, file or position, or on how the row is read.
+"""
 
 import hashlib
 import json
-from collections.abc import Sequence
+import logging
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from importlib import resources
+from string import ascii_uppercase
+from typing import Any
 
 from megadistill.config.data import DataConfig
 from megadistill.config.rows import Message
 from megadistill.data.records import TURN, Record
+
+log = logging.getLogger(__name__)
+
+SPLIT_KEY = "split_key"
+"""The column that overrides a row's split key. Rows with the same value land on the same side."""
+TEXT_KEY = "text-"
+"""Prefix of the keys that are hashes of text."""
+LARGE_GROUP = 100
+"""Number of different prompts with one text key at which the user is warned."""
+PACKAGED_SETS = ("general_prompts", "health_answers", "medical_questions")
+"""The packaged sets that are split by ID. Adding one would move users' rows with its texts."""
+_OPTION = re.compile(r"\s*\(?([A-Z])\s*[.):]\s*\S")
 
 
 class Splitter:
@@ -14,27 +38,132 @@ class Splitter:
 
     def __init__(self, config: DataConfig) -> None:
         self._fraction = config.heldout_fraction
+        self._by_id = config.split == "id"
         self._first_id_by_text: dict[int, str] = {}
+        self._seen: set[int] = set()
+        self._group_sizes: Counter[str] = Counter()
 
     def holds_out(self, record: Record, prompt: Sequence[Message]) -> bool:
         """Return whether a record is held out. Call it once per usable record, in reading order.
 
         `prompt` is the record's last prompt, after it was shortened to the length limit.
         """
-        # Records with the same text are split by the first one's ID, so they land on the same side.
-        first_id = self._first_id_by_text.setdefault(stable_hash(json.dumps(prompt)), record.id)
-        return is_heldout(first_id, self._fraction)
+        key = record.id if self._by_id else record_key(record)
+        if key == record.id:
+            # Records with the same text are split by the first one's ID, to land on the same side.
+            text = json.dumps([[turn["role"], turn["content"]] for turn in prompt])
+            key = self._first_id_by_text.setdefault(stable_hash(text), key)
+        elif key.startswith(TEXT_KEY):
+            self._warn_of_large_group(key, record)
+        return is_heldout(key, self._fraction)
+
+    def _warn_of_large_group(self, key: str, record: Record) -> None:
+        prompt_hash = hash((key, record.messages[-1]["content"]))
+        if prompt_hash in self._seen:
+            return
+        self._seen.add(prompt_hash)
+        self._group_sizes[key] += 1
+        if self._group_sizes[key] == LARGE_GROUP:
+            log.warning(
+                "Record %r and at least %d others differ only in their options, answers or tool "
+                "results, so they are all trained on or all held out. To split them, give each row "
+                "its own value in a `%s` column.",
+                record.id,
+                LARGE_GROUP - 1,
+                SPLIT_KEY,
+            )
+
+
+def row_key(values: Mapping[str, Any], turns: Iterable[Message]) -> str:
+    """Return the split key of a row, given its columns and its whole conversation."""
+    group = values.get(SPLIT_KEY)
+    if isinstance(group, float):  # Tables store integers as floats, and empty cells as NaN.
+        group = None if group != group else int(group) if group.is_integer() else group
+    if group is not None and (key := _normalized(str(group))):
+        return key
+    # Version 0.2 of `prepare` wrote one row per turn, and only the IDs tie them together.
+    conversation, is_turn, _ = str(values.get("id")).partition(TURN)
+    return conversation if is_turn else text_key(turns)
+
+
+def record_key(record: Record) -> str:
+    """Return the split key that a record was read with, or else that of its text."""
+    if record.split_key is not None:
+        return record.split_key
+    return text_key(_as_turns(record.prompt))
+
+
+def text_key(turns: Iterable[Message]) -> str:
+    """Return the split key of a conversation's system prompt and user turns.
+
+    The text of a packaged record has that record's ID as its key, wherever it is read from.
+    """
+    key = _text_hash(turns)
+    return _packaged_ids().get(key, key)
+
+
+def split_column(record: Record, row: Mapping[str, Any]) -> dict[str, str]:
+    """Return the column that keeps `row`, which is written from `record`, on the record's side.
+
+    The result is empty if the row's `messages` and `question` have the record's key without it.
+    """
+    key = record_key(record)
+    prompts = [row[name] for name in ("messages", "question") if row.get(name)]
+    is_implied = all(row_key(row, _as_turns(prompt)) == key for prompt in prompts)
+    return {} if is_implied else {SPLIT_KEY: key}
 
 
 def is_heldout(record_id: str, fraction: float) -> bool:
-    """Return whether a record is held out from training.
+    """Return whether the records with this split key, or this ID, are held out from training.
 
-    The split depends only on a hash of the ID, so it is stable when the dataset grows. All turns of
-    a conversation land on the same side, because each one contains the earlier ones.
+    The result depends only on a hash of the key, so it is stable when the dataset grows. All turns
+    of a conversation land on the same side, because each one contains the earlier ones.
     """
     return stable_hash(record_id.partition(TURN)[0]) % 10_000 < fraction * 10_000
 
 
 def stable_hash(text: str) -> int:
     """Return a 63-bit hash that, unlike `hash`, is the same in every process."""
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big") >> 1
+    digest = hashlib.sha256(text.encode(errors="surrogatepass")).digest()
+    return int.from_bytes(digest[:8], "big") >> 1
+
+
+def _as_turns(prompt: str | Sequence[Message]) -> Sequence[Message]:
+    return [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
+
+
+def _text_hash(turns: Iterable[Message]) -> str:
+    texts = (_without_options(t["content"]) for t in turns if t["role"] in ("system", "user"))
+    return f"{TEXT_KEY}{stable_hash(_normalized(' '.join(texts))):016x}"
+
+
+def _normalized(text: str) -> str:
+    """Remove the differences in whitespace and Unicode form that saving a file can introduce."""
+    return " ".join(unicodedata.normalize("NFKC", text).split())
+
+
+def _without_options(text: str) -> str:
+    """Remove the multiple-choice options (A, B, ...) from the last lines of a question.
+
+    A source may read the options, omit them or shuffle them, and it is still the same question.
+    """
+    # In MedQA, a stray quotation mark may follow the last option.
+    lines = [line for line in text.splitlines() if line.strip() not in ("", '"')]
+    while lines and (last := _OPTION.match(lines[-1])):
+        letters = ascii_uppercase[: ascii_uppercase.index(last[1]) + 1]
+        matches = [_OPTION.match(line) for line in lines[-len(letters) :]]
+        if not 1 < len(letters) < len(lines) or [m and m[1] for m in matches] != list(letters):
+            break
+        del lines[-len(letters) :]
+    return "\n".join(lines)
+
+
+@cache
+def _packaged_ids() -> dict[str, str]:
+    """Map the text hash of each packaged record to its ID, on which published results depend."""
+    ids: dict[str, str] = {}
+    for name in PACKAGED_SETS:
+        file = resources.files("megadistill.data") / "sets" / f"{name}.jsonl"
+        for row in map(json.loads, file.read_bytes().splitlines()):
+            ids.setdefault(_text_hash(_as_turns(row.get("prompt") or row["question"])), row["id"])
+    return ids
