@@ -410,6 +410,8 @@ def changed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
 
 def _effective_settings(config: RunConfig) -> dict[str, Any]:
     settings = leaves(config.model_dump(mode="json"))
+    for name, teacher in config.teachers.items():  # Setting `student` only silences a warning.
+        settings[f"teachers.{name}.chat_template"] = teacher.chat_template or "student"
     # Version 0.1 stored the default bounds as numbers, whereas later versions store None.
     if isinstance(config.algorithm, DistillationConfig):
         low, high = config.algorithm.importance.bounds

@@ -105,6 +105,8 @@ class TokenSpan:
     num_scored: int
     routing_NLE: Routing | None = None
     """MoE routing for the student to replay on the leading tokens, or None to route normally."""
+    for_teacher: TokenSpan | None = None
+    """The same scored tokens after another prompt, which the teacher of a divergence reads."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

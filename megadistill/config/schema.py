@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
 from megadistill.config.cluster import ClusterConfig
@@ -16,6 +16,7 @@ from megadistill.config.fields import (
     NaturalInt,
     PositiveFloat,
     PositiveInt,
+    added_setting,
 )
 from megadistill.config.lora import LoraConfig
 from megadistill.config.rollout import RolloutConfig
@@ -49,6 +50,23 @@ class StudentConfig(ModelConfig):
 
     lora: LoraConfig | None = None
     """Train LoRA adapters and freeze the model. By default, all weights are trained."""
+
+
+class TeacherConfig(ModelConfig):
+    """A frozen model that scores the student's responses."""
+
+    chat_template: Literal["student", "own"] | None = added_setting(None)
+    """The chat template in which this teacher reads a prompt: the `student`'s, or its `own`. If
+    unset, it reads the student's, with a warning if its own renders the prompts differently.
+    """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_model_config(cls, value: object) -> object:
+        """Accept a plain `ModelConfig`, which is how version 0.2 described a teacher."""
+        if isinstance(value, ModelConfig) and not isinstance(value, cls):
+            return {"path": value.path, "precision": value.precision}
+        return value
 
 
 class ParallelConfig(Config):
@@ -300,7 +318,7 @@ class RunConfig(Config):
     otherwise.
     """
     student: StudentConfig
-    teachers: dict[str, ModelConfig] = Field(default_factory=dict)
+    teachers: dict[str, TeacherConfig] = Field(default_factory=dict)
     """The frozen teacher models, by name."""
     algorithm: AlgorithmConfig
     data: DataConfig

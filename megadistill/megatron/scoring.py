@@ -21,6 +21,7 @@ from megadistill.data.packing import (
     PackingRules,
     empty_micro_batch,
     micro_batches,
+    pack,
     shares,
     unweighted,
 )
@@ -44,6 +45,9 @@ from megadistill.types import (
 
 SLAB_ELEMENTS = 2**26
 """The maximum number of elements in one all-reduce of a batch's results."""
+
+MAX_EXCHANGED_ELEMENTS = 2**29
+"""The number of a teacher's hidden-state values that a divergence gathers on a host at a time."""
 
 Forward = Callable[[Sequence[MicroBatch], Callable[[Tensor, MicroBatch], Any]], list[Any]]
 """`(micro-batches, visit) -> visit(hidden_WD, micro-batch)` for each micro-batch."""
@@ -233,22 +237,66 @@ def token_divergences(
 ) -> list[FloatArray]:
     """Compute KL(teacher || student), KL(student || teacher) and sum_v min(student, teacher).
 
-    The result is fp32 `[R, 3]` per span, over the full vocabulary.
+    The result is fp32 `[R, 3]` per span, over the full vocabulary. The teacher reads a span's
+    `for_teacher` if it has one.
     """
+    if any(span.for_teacher for span in spans):
+        max_rows = MAX_EXCHANGED_ELEMENTS // teacher.model.config.hidden_size
+        by_index: dict[int, FloatArray] = {}
+        for indices in pack([span.num_scored for span in spans], max_rows):
+            tables = _divergences_across_prompts(
+                student, teacher, [spans[index] for index in indices], rules
+            )
+            by_index |= zip(indices, tables, strict=True)
+        return [by_index[index] for index in range(len(spans))]
     world = student.world
     batches = local_micro_batches([unweighted(span) for span in spans], rules, world)
     # Keep the batch's hidden states on the host, since they can take tens of gigabytes.
     hidden = [model.forward(batches, lambda rows, _: rows.cpu()) for model in (student, teacher)]
-    values = []
-    for pair in zip(*hidden, strict=True):
-        student_WD, teacher_WD = (rows_WD.to(world.device) for rows_WD in pair)
-        columns = student_WD.new_zeros(len(student_WD), 3, dtype=torch.float32)
-        if len(student_WD):
-            result = divergences(student.head(), student_WD, teacher.head(), teacher_WD)
-            columns = torch.stack((result.forward_kl_T, result.reverse_kl_T, result.overlap_T), 1)
-        values.append(columns.float())
+    values = [_compare(student, teacher, *pair) for pair in zip(*hidden, strict=True)]
+    return [
+        table.numpy()
+        for table in _gather_by_span(spans, batches, values, (3, torch.float32), world)
+    ]
+
+
+def _divergences_across_prompts(
+    student: Scorable, teacher: Scorable, spans: Sequence[TokenSpan], rules: PackingRules
+) -> list[FloatArray]:
+    """Compute `token_divergences` when the two models read different prompts.
+
+    Their sequences differ in length, so a token's two hidden states may be computed in different
+    micro-batches or on different ranks. Every rank therefore gathers all of the teacher's.
+    """
+    world = student.world
+    teacher_spans = [span.for_teacher or span for span in spans]
+    batches = local_micro_batches([unweighted(span) for span in teacher_spans], rules, world)
+    hidden = teacher.forward(batches, lambda rows, _: rows.cpu())
+    width = teacher.model.config.hidden_size, teacher.model.config.params_dtype
+    gathered = torch.cat(_gather_by_span(teacher_spans, batches, hidden, width, world))
+    starts = _first_rows(spans)
+
+    def visit(student_WD: Tensor, batch: MicroBatch) -> Tensor:
+        teacher_WD = gathered[_table_rows(spans, starts, batch).cpu()]
+        return _compare(student, teacher, student_WD, teacher_WD)
+
+    batches = local_micro_batches([unweighted(span) for span in spans], rules, world)
+    values = student.forward(batches, visit)
     tables = _gather_by_span(spans, batches, values, (3, torch.float32), world)
     return [table.numpy() for table in tables]
+
+
+def _compare(
+    student: Scorable, teacher: Scorable, student_WD: Tensor, teacher_WD: Tensor
+) -> Tensor:
+    """Return the fp32 `[W, 3]` columns of `token_divergences` for one micro-batch."""
+    device = student.world.device
+    if not len(student_WD):
+        return torch.zeros(0, 3, dtype=torch.float32, device=device)
+    result = divergences(
+        student.head(), student_WD.to(device), teacher.head(), teacher_WD.to(device)
+    )
+    return torch.stack((result.forward_kl_T, result.reverse_kl_T, result.overlap_T), 1).float()
 
 
 def mean_divergences(tables: Sequence[FloatArray]) -> tuple[FloatArray, FloatArray]:
@@ -288,7 +336,7 @@ def _gather_by_span(
     table is on the device at a time.
     """
     lengths = [span.num_scored for span in spans]
-    starts = np.concatenate([[0], np.cumsum(lengths)]).astype(np.int64)
+    starts = _first_rows(spans)
     num_columns, dtype = columns
     num_rows = int(starts[-1])
     table = torch.zeros(num_rows, num_columns, dtype=dtype)
@@ -300,6 +348,11 @@ def _gather_by_span(
         dist.all_reduce(moved)
         slab.copy_(moved)
     return list(torch.split(table, lengths)) if spans else []
+
+
+def _first_rows(spans: Sequence[TokenSpan]) -> npt.NDArray[np.int64]:
+    """Return each span's first row in the table of all scored tokens, then the number of rows."""
+    return np.cumsum([0, *(span.num_scored for span in spans)], dtype=np.int64)
 
 
 def _table_rows(
