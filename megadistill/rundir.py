@@ -29,6 +29,8 @@ from typing import Any
 from megadistill.compat.formats import CURRENT_FORMAT, check_format, check_number, write_format
 from megadistill.config import RunConfig, dump, first_day, load, parse, read_tree, resolve_path
 from megadistill.config.algorithm import DistillationConfig
+from megadistill.config.loading import with_released_split
+from megadistill.config.stored_split import stored_split, with_split
 from megadistill.support.atomic import move_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
 
@@ -107,7 +109,7 @@ class RunDir:
         Raises `ValueError` if the directory holds a run with other settings.
         """
         self.make_directories()
-        config = self._with_start_date(config)
+        config = self.as_begun(config)
         changed: dict[str, str] = {}
         if self.config_file.exists():
             changed = changed_settings(self.load_config(), config)
@@ -139,14 +141,14 @@ class RunDir:
 
     def look_at_config(self) -> RunConfig:
         """Load the config for display, ignoring keys that another version wrote."""
-        tree = read_tree(self.config_file)
+        tree = with_released_split(read_tree(self.config_file))
         return parse(RunConfig, tree, str(self.config_file), unknown="ignore", stored=True)
 
     def has_done(self, config: RunConfig) -> bool:
         """Return whether the run is finished and `config` asks for no further work."""
         if not (self.read_progress().done and self.config_file.exists()):
             return False
-        changed = changed_settings(self.load_config(), self._with_start_date(config))
+        changed = changed_settings(self.load_config(), self.as_begun(config))
         return "steps" not in changed and not self._forbidden_changes(changed, config)
 
     def note_event(self, what: str, details: Mapping[str, Any]) -> None:
@@ -155,10 +157,11 @@ class RunDir:
         with (self.path / "state" / "events.jsonl").open("a", encoding="utf-8") as stream:
             stream.write(json.dumps(line) + "\n")
 
-    def _with_start_date(self, config: RunConfig) -> RunConfig:
-        """Set `data.date` to the day on which the run started, unless the config sets it."""
+    def as_begun(self, config: RunConfig) -> RunConfig:
+        """Set `data.date` and `data.split` to those the run began with, unless they are set."""
         date = config.data.date or first_day(self.config_file, "data", "date")
-        return config.model_copy(update={"data": config.data.model_copy(update={"date": date})})
+        data = with_split(config.data, stored_split(self.config_file))
+        return config.model_copy(update={"data": data.model_copy(update={"date": date})})
 
     def _forbidden_changes(self, changed: Mapping[str, str], config: RunConfig) -> list[str]:
         """Return the changes that a started run cannot accept, as `key: old -> new`."""
@@ -405,7 +408,10 @@ def damaged_files(directory: Path, part: int = 0, num_parts: int = 1) -> list[st
 
 def changed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
     """Return dotted key -> `old -> new` for every setting that differs."""
-    return changed_values(_effective_settings(old), _effective_settings(new))
+    changed = changed_values(_effective_settings(old), _effective_settings(new))
+    if None in (old.data.split, new.data.split):  # An unset split means the run's own.
+        changed.pop("data.split", None)
+    return changed
 
 
 def _effective_settings(config: RunConfig) -> dict[str, Any]:

@@ -7,6 +7,7 @@
 # Long questions are skipped, so that a rank's share of the batch fits into one micro-batch.
 batch: {micro_batch_tokens: 2048}
 data:
+  split: id  # as in the published studies and the specialists that they use
   max_prompt_tokens: 168
   pools:
     medical:

@@ -3,6 +3,7 @@
 #
 #   curl -L -o data/gpteacher_roleplay.json https://raw.githubusercontent.com/teknium1/GPTeacher/main/Roleplay/roleplay-simple-deduped-roleplay-instruct.json
 data:
+  split: id  # as in the published studies and the specialists that they use
   pools:
     roleplay:
       sources: [{kind: file, path: ./data/gpteacher_roleplay.json, prompt: instruction, answer: response}]

@@ -60,6 +60,7 @@ def check_run(
     elif not is_done:
         problems += machine_problems(config)
         # Reading all of the data is slow, so do it only once everything else has passed.
+        config = run.as_begun(config)
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
     if problems:
         raise ConfigError.listing(source_name(source), problems)

@@ -46,8 +46,17 @@ def load(kind: type[Kind], path: str | Path, overrides: Overrides = ()) -> Kind:
     Overrides are a dict of dotted keys, or a list of `key.path=value` strings and YAML files to
     merge on top. Raises `ConfigError`, which lists all problems at once.
     """
-    stored = not overrides and is_config_of_run(Path(path))
-    return parse(kind, read_tree(path, overrides), source=str(path), stored=stored)
+    tree = read_tree(path, overrides)
+    is_of_run = is_config_of_run(Path(path))
+    if is_of_run:
+        tree = with_released_split(tree)
+    return parse(kind, tree, source=str(path), stored=is_of_run and not overrides)
+
+
+def with_released_split(stored: dict[str, Any]) -> dict[str, Any]:
+    """Add `data.split: id` to a run's stored config if it has no split, as in 0.1 and 0.2."""
+    data = stored.get("data")
+    return stored | {"data": {"split": "id", **data}} if isinstance(data, dict) else stored
 
 
 def parse(

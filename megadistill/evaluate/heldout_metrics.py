@@ -18,6 +18,7 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
 from megadistill.config.inference import ServedConfig
+from megadistill.config.stored_split import with_split
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.sources import pool_fingerprints
 from megadistill.data.tokenizer import load_tokenizer
@@ -51,7 +52,7 @@ class TextsArguments(ShardArguments):
 
     signal: SignalConfig
     data: DataConfig
-    """The data config, reduced to the metric's pool."""
+    """The data config, reduced to the metric's pool. As in 0.2, an unset `split` means `id`."""
     files: tuple[str, ...]
     """Content hashes of the pool's source files."""
     writer: ModelArgument
@@ -88,6 +89,7 @@ def text_arguments(
     signal_overrides = {} if signal.teacher is None else {"kind": "forward_kl"}
     pool = config.data.pools[signal.pool]
     data_overrides = {"pools": {signal.pool: pool}, "date": config.data.date or config.date}
+    data_overrides |= {"split": None if config.data.split == "id" else "content"}
     return TextsArguments(
         signal=signal.model_copy(update=signal_overrides),
         data=config.data.model_copy(update=data_overrides),
@@ -112,7 +114,7 @@ def title_of(signal: SignalConfig) -> str:
 def write_texts(directory: Path, arguments: TextsArguments) -> None:
     """Write the texts of one held-out metric (shard function)."""
     signal = arguments.signal
-    data = arguments.data
+    data = with_split(arguments.data, "id")
     tokenizer = load_tokenizer(arguments.writer.served.path)
     pool = make_pools(data, tokenizer, 0, [signal.pool])[signal.pool]
     prompts = pool.heldout[: signal.prompts]

@@ -26,6 +26,7 @@ from megadistill.evaluate import (
 from megadistill.evaluate.benchmarks import custom, locate_files, recorded
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Fields
+from megadistill.evaluate.splits import with_begun_split
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
@@ -51,6 +52,7 @@ class Evaluation:
     def of(cls, config: EvaluateConfig, *, gpu: bool) -> "Evaluation":
         """Create an evaluation, skipping optional benchmarks whose files are missing."""
         config = requirements.without_missing(config, download=True).begun()
+        config = with_begun_split(config)
         systems = {name: ModelArgument.of(name, model) for name, model in config.systems.items()}
         models = {name: ModelArgument.of(name, model) for name, model in config.models.items()}
         return cls(config=config, shard=ShardMaker(gpu=gpu), systems=systems, models=models)

@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load
+from megadistill.config import CampaignConfig, RunConfig, StudyConfig, dump, load, read_tree
 from megadistill.config.campaign import StageConfig
+from megadistill.config.stored_split import Split
 from megadistill.config.study import METHOD, PAGE, cell_name
 from megadistill.config.work import ResourcesConfig
 from megadistill.launch.runtime.processes import say
@@ -72,6 +73,12 @@ def campaign_of(config: StudyConfig) -> CampaignConfig:
     )
 
 
+def _saved_split(config: StudyConfig) -> Split | None:
+    """Return `id` if a release saved results of the study, so that further runs are comparable."""
+    saved = Path(config.kept).glob("*/config.yaml") if config.kept is not None else ()
+    return "id" if any("split" not in read_tree(file).get("data", {}) for file in saved) else None
+
+
 def check_trade(config: StudyConfig) -> None:
     """Raise `ValueError` unless every run measures the `trade` metrics, which the report needs."""
     config = config.model_copy(update={"seeds": config.seeds[:1]})
@@ -101,7 +108,7 @@ class Study:
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Study":
         """Load a study from a config file or from its directory."""
         config = load_file_or_directory(StudyConfig, source, overrides, FILE)
-        return cls(config=config, campaign=Campaign.of(campaign_of(config)))
+        return cls(config=config, campaign=Campaign.of(campaign_of(config), _saved_split(config)))
 
     @property
     def root(self) -> Path:

@@ -1,6 +1,7 @@
 """Campaigns: stages of different sizes that run as dependent Slurm jobs, or locally in order.
 
     RUNS/NAME/FORMAT                the directory's format number
+    RUNS/NAME/SPLIT_BY_ID           exists if an unset `data.split` means `id` in the stages
     RUNS/NAME/campaign.yaml         the resolved campaign, which is itself a valid input
     RUNS/NAME/configs/STAGE-*.yaml  the stages' configs at the time of submission
     RUNS/NAME/stages/STAGE/         the stage's shards (see `stages.py`), or for a training stage,
@@ -25,6 +26,7 @@ from megadistill.config.campaign import StageConfig, in_order
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import Kind
+from megadistill.config.stored_split import SPLIT_BY_ID, Split, campaign_split, with_split
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
@@ -67,6 +69,8 @@ class StagePlan:
     root: Path
     campaign: CampaignConfig
     needs: list["StagePlan"] = field(default_factory=list)
+    split: Split = "content"
+    """The held-out split of the campaign's stages, unless their configs set another."""
 
     @cached_property
     def digest(self) -> str:
@@ -89,9 +93,16 @@ class StagePlan:
         For a training run, these are only the settings that affect its results.
         """
         if self.is_gang:
-            settings: dict[str, Any] = computed(self.open_run()[0])
+            return self._without_split(computed(self.open_run()[0]))
+        file = self.config.config
+        return None if file is None else self._without_split(read_tree(file))
+
+    def _without_split(self, settings: dict[str, Any]) -> dict[str, Any]:
+        """Remove a `data.split` that equals the campaign's, since stored hashes do not have it."""
+        data = settings.get("data")
+        if not isinstance(data, dict) or data.get("split") != self.split:
             return settings
-        return None if self.config.config is None else read_tree(self.config.config)
+        return settings | {"data": {key: v for key, v in data.items() if key != "split"}}
 
     def input_path(self, path: str) -> Path:
         if not Path(path).exists():
@@ -145,7 +156,9 @@ class StagePlan:
         assert self.config.config is not None
         config, run = open_run(self.config.config, self.config.args)
         site = inherit(config.cluster, self.campaign.cluster)
-        return config.model_copy(update={"cluster": with_resources(site, self.config)}), run
+        data = config.data if run.config_file.exists() else with_split(config.data, self.split)
+        changes = {"cluster": with_resources(site, self.config), "data": data}
+        return config.model_copy(update=changes), run
 
     def shards(self) -> list[Shard[CommandArguments]]:
         """Return the shards of a stage that is not a single run. They read the stored config."""
@@ -216,19 +229,23 @@ class Campaign:
     root: Path
     plans: dict[str, StagePlan]
     """The stages, in dependency order."""
+    split: Split = "content"
+    """The held-out split of the stages, unless their configs set another."""
 
     @classmethod
-    def of(cls, config: CampaignConfig) -> "Campaign":
+    def of(cls, config: CampaignConfig, split: Split | None = None) -> "Campaign":
+        """Plan a campaign. By default, `split` is the one that its directory began with."""
         root = (Path(config.runs_dir) / config.name).absolute()
         check_format(root)
+        split = split or campaign_split(root)
         plans: dict[str, StagePlan] = {}
         for name in in_order(config.stages):
             stage = config.stages[name]
             needs = [plans[need] for need in stage.needs]
             plans[name] = StagePlan(
-                name=name, config=stage, root=root, campaign=config, needs=needs
+                name=name, config=stage, root=root, campaign=config, needs=needs, split=split
             )
-        return cls(config=config, root=root, plans=plans)
+        return cls(config=config, root=root, plans=plans, split=split)
 
     @classmethod
     def load(cls, source: str | Path, overrides: Sequence[str] = ()) -> "Campaign":
@@ -257,6 +274,8 @@ class Campaign:
             if isinstance(stage, Gang):
                 stage.check_inputs()
         self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self.split == "id":  # The new format number would hide that a release began it.
+            write_atomic(self.root / SPLIT_BY_ID, "")
         write_format(self.root)
         for name in ("configs", "stages"):
             (self.root / name).mkdir(mode=0o700, exist_ok=True)

@@ -37,6 +37,7 @@ from pydantic import (
 )
 
 from megadistill.compat import format_1_shards
+from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import STOPPED, StopRequest
@@ -52,7 +53,7 @@ REPORT_CHARS = 160
 GRACE_S = 30.0
 """The default time that a try has to save its work after SIGINT."""
 LOCK_WAIT_S = 30.0
-OUTPUT = "MEGADISTILL_SHARD_OUTPUT"
+OUTPUT = SHARD_OUTPUT
 """The environment variable that holds a shard's output directory."""
 MAY_WAIT = "MEGADISTILL_SHARD_MAY_WAIT"
 """An environment variable. If it is not empty, the shard may exit with `STOPPED` to wait for other
