@@ -17,7 +17,14 @@ import openai
 from pydantic import Field, TypeAdapter, ValidationError
 
 from megadistill.config.inference import EndpointConfig, ServedConfig
-from megadistill.inference.requests import ChatRequest, ChatResponse, open_thought, without_thinking
+from megadistill.inference.openai_format import openai_messages
+from megadistill.inference.requests import (
+    ChatRequest,
+    ChatResponse,
+    ToolCall,
+    open_thought,
+    without_thinking,
+)
 
 log = logging.getLogger(__name__)
 
@@ -45,9 +52,22 @@ NO_KEY = "none"
 
 
 @dataclass(frozen=True, slots=True)
+class _Function:
+    name: str | None = None
+    arguments: Any = None
+    """A JSON string according to the API, but some servers return an object."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    function: _Function = field(default_factory=_Function)
+
+
+@dataclass(frozen=True, slots=True)
 class _Message:
     content: str | None = None
     """None if the model wrote only reasoning and the server returns that separately."""
+    tool_calls: list[_Call] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +76,8 @@ class _Choice:
     finish_reason: str | None = None
 
     def __post_init__(self) -> None:
-        if self.message.content is None and self.finish_reason is None:
+        is_empty = self.message.content is None and not self.message.tool_calls
+        if is_empty and self.finish_reason is None:
             raise ValueError("the choice has neither content nor a finish reason")
 
 
@@ -215,10 +236,12 @@ class ChatModel:
             usage.failed += 1
             raise ChatError("endpoint_filtered")
         truncated = choice.finish_reason == "length"
+        functions = [call.function for call in choice.message.tool_calls or ()]
         return ChatResponse(
             text=open_thought(self.opening, choice.message.content or ""),
             cut=truncated,
             out_of_context=truncated and num_written < min(max_tokens or num_prompt, num_prompt),
+            tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),
         )
 
     async def _post(self, body: Mapping[str, Any], usage: Usage) -> _Completion:
@@ -285,14 +308,19 @@ class ChatModel:
             max_tokens = min(max_tokens, self.config.max_model_len)
         body: dict[str, Any] = {
             "model": self.model,
-            "messages": list(request.messages),
+            "messages": openai_messages(request.messages),
             "temperature": sampling.temperature,
             "top_p": sampling.top_p,
             "max_tokens": max_tokens,
             **({} if request.seed is None else {"seed": request.seed}),
             **self.config.extra_body,
         }
+        if request.tools:
+            body["tools"] = list(request.tools)
         # OpenAI's API lacks these parameters, so they are sent under vLLM's names.
+        if request.template_kwargs:
+            configured = body.get("chat_template_kwargs", {})
+            body["chat_template_kwargs"] = {**configured, **request.template_kwargs}
         if sampling.top_k:
             body["top_k"] = sampling.top_k
         if sampling.repetition_penalty != 1.0:

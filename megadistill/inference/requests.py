@@ -1,12 +1,55 @@
 """The request and response types of offline and HTTP generation."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Literal
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Literal, NoReturn, Self
 
-from megadistill.config.rows import Message
+from megadistill.config.rows import Message, Tool
 
 THOUGHT = "<think>"
+
+
+def _reject_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a JSON value")
+
+
+STRICT_JSON = json.JSONDecoder(parse_constant=_reject_constant)
+"""A decoder that rejects NaN and Infinity, which Python's accepts by default."""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall:
+    """A call of a tool. It is never executed."""
+
+    name: str
+    arguments: Mapping[str, Any] | str
+    """The arguments by name, or the text that the model wrote if the call is malformed."""
+
+    @classmethod
+    def of(cls, name: str, arguments: Any) -> Self:
+        """Create a call from arguments that are a mapping, a JSON string, or absent."""
+        value = {} if arguments in (None, "") else arguments
+        if isinstance(value, str):
+            with suppress(ValueError, RecursionError):
+                value = STRICT_JSON.decode(value)
+        return cls(name, value if isinstance(value, Mapping) else str(arguments))
+
+    @property
+    def is_malformed(self) -> bool:
+        return not self.name or isinstance(self.arguments, str)
+
+    def __str__(self) -> str:
+        text = json.dumps({"name": self.name, "arguments": self.arguments}, ensure_ascii=False)
+        # A model can write the escape of a lone surrogate, which cannot be stored as UTF-8.
+        return text.encode(errors="backslashreplace").decode()
+
+
+def calls_of(turn: Message) -> tuple[ToolCall, ...]:
+    """Return the tool calls of a recorded turn."""
+    functions = (call["function"] for call in turn.get("tool_calls") or ())
+    return tuple(ToolCall.of(function["name"], function.get("arguments")) for function in functions)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -30,6 +73,9 @@ class ChatRequest:
     messages: Sequence[Message]
     sampling: SamplingParams
     seed: int | None = None
+    tools: Sequence[Tool] = ()
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """Variables for the server's chat template. They override those in the model's config."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +87,8 @@ class ChatResponse:
     """Whether the reply was truncated by a length limit."""
     out_of_context: bool = False
     """Whether it was truncated below its cap because the prompt took most of the context."""
+    tool_calls: tuple[ToolCall, ...] = ()
+    """The calls that the server parsed out of the text."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
