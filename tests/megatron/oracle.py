@@ -29,6 +29,7 @@ from tests.megatron.reference import (
     random_spans,
     reversed_top_k,
     teacher_of,
+    with_other_prompts,
 )
 
 NUM_STEPS = 2
@@ -233,6 +234,12 @@ def reference(model_dir: Path, lengths: Sequence[int], teachers: Mapping[str, Pa
             reverse_with_tail(model, sample, common_logprobs(frozen["shallow"], sample.span))
             for sample in samples
         )
+        across_prompts = []
+        for rows, span in zip(scores, with_other_prompts(spans), strict=False):
+            assert span.for_teacher is not None
+            teacher = common_logprobs(frozen["shallow"], span.for_teacher)[-span.num_scored :]
+            forward_kl = (teacher.exp() * (teacher - rows[-span.num_scored :])).sum(-1)
+            across_prompts.append(forward_kl.numpy())
     divergence = torch.stack(
         [jensen_shannon(model, s, rows) for s, rows in zip(samples, taught, strict=True)]
     ).sum()
@@ -265,6 +272,7 @@ def reference(model_dir: Path, lengths: Sequence[int], teachers: Mapping[str, Pa
             answered(common_logprobs(frozen["shallow"], span), ids_RK)
             for span, ids_RK in zip(spans, asked_ids(spans), strict=True)
         ],
+        across_prompts=across_prompts,
         distilled=divergence.item(),
         supported=supported,
         distilled_gradients=distilled_gradients,

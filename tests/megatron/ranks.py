@@ -56,6 +56,7 @@ from tests.megatron.reference import (
     random_samples,
     reversed_top_k,
     teacher_of,
+    with_other_prompts,
 )
 from tests.megatron.worlds import renew_world
 
@@ -251,7 +252,10 @@ def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
     supported = _supported(engine, reference)
     tail = partial(top_k, direction="reverse", tail=True, temperature=TEMPERATURE)
     on_own_ids = engine.measure(supported, tail)["divergence/loss"]
+    tables = engine.token_divergences(STUDENT, "shallow", with_other_prompts(reference.spans))
+    forward_kl = [table[:, 0] for table in tables]
     return {
+        "kl across prompts": _largest_of(zip(forward_kl, reference.across_prompts, strict=True)),
         "own top-k": abs(on_own_ids - reference.supported),
         "teacher entropy": _largest_of((a.entropy_R, b.entropy_R) for a, b in pairs),
         "teacher at ids": _largest_of((a.at_ids_RK, b.at_ids_RK) for a, b in pairs),

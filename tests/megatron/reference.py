@@ -4,7 +4,7 @@ Apart from the oracle, so that the ranks of a test world need not import transfo
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from torch import Tensor
@@ -40,6 +40,8 @@ class Reference:
     """At TEMPERATURE."""
     teacher: list[TokenScores]
     """Of the shallow teacher, about the ids of `asked_ids`."""
+    across_prompts: list[FloatArray]
+    """KL(shallow teacher || model) at each scored token of `with_other_prompts`."""
     distilled: float
     """What the divergence of the test adds to the loss, each sample from its own teacher."""
     supported: float
@@ -82,6 +84,17 @@ def asked_ids(spans: Sequence[TokenSpan]) -> list[Int32Array]:
     """Three ids for each scored token."""
     rng = np.random.default_rng(5)
     return [rng.integers(0, VOCAB_SIZE, (span.num_scored, 3), dtype=np.int32) for span in spans]
+
+
+def with_other_prompts(spans: Sequence[TokenSpan]) -> list[TokenSpan]:
+    """Three spans whose teacher's prompts have lengths that pack and shard differently."""
+    rng = np.random.default_rng(6)
+    paired = []
+    for span, length in zip(spans, (37, 2, 9), strict=False):
+        prompt = rng.integers(0, VOCAB_SIZE, length, dtype=np.int32)
+        token_ids_N = np.concatenate([prompt, span.token_ids_N[-span.num_scored :]])
+        paired.append(replace(span, for_teacher=replace(span, token_ids_N=token_ids_N)))
+    return paired
 
 
 def reversed_top_k(top: TopK) -> TopK:

@@ -43,6 +43,7 @@ LIMITS = {
     "teacher entropy": 1e-5,
     "teacher at ids": 1e-5,
     "own top-k": 1e-5,
+    "kl across prompts": 1e-5,
     "jsd": 1e-5,
     "jsd gradient": 1e-5,
     "gap to itself": 0.0,
