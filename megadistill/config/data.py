@@ -8,7 +8,7 @@ from pydantic import Field
 
 from megadistill.config.custom import CustomConfig
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
-from megadistill.config.rows import Location, RowConfig
+from megadistill.config.rows import Location, RowConfig, SidecarConfig
 
 
 class SourceConfig(Config):
@@ -45,13 +45,15 @@ class ReasoningGymSource(SourceConfig):
     """Random seed of the task generators."""
 
 
-class RowsSource(SourceConfig):
+class RowsSource(SourceConfig, SidecarConfig):
     """Base class of the sources that read rows, with the names of the rows' fields."""
 
     prompt: str = "prompt"
-    """Field with the user's text, or with chat turns (`role`/`content` or `from`/`value`)."""
+    """Field with the user's text, or with chat turns. By default, the rows' layout is detected."""
     answer: str | None = None
-    """Field with the reference answer. If unset, a chat's final assistant turn is the answer."""
+    """Field with the reference answer. If unset, it is a chat's final assistant turn, or it is
+    detected along with the prompt.
+    """
     options: str | None = None
     """Field with multiple-choice options: a mapping from letter to text, a list, or lines such as
     `A. text`.

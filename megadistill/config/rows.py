@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple
 
-from megadistill.config.fields import Config
+from megadistill.config.fields import Config, added_setting
 
 Message = Mapping[str, Any]
 """One chat turn, in the form that chat templates expect. All values are JSON values.
@@ -31,7 +31,18 @@ class Location(NamedTuple):
     revision: str | None = None
 
 
-class RowConfig(Config):
+class SidecarConfig(Config):
+    """The settings for the fields that accompany a row's prompt and answer."""
+
+    context: str | None = added_setting(None)
+    """Field with a passage, or a list of passages, to put before the question."""
+    tools: str = added_setting("tools")
+    """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
+    ignore: tuple[str, ...] = added_setting(())
+    """Fields that are neither read nor named in the warning about unused fields."""
+
+
+class RowConfig(SidecarConfig):
     """The format of a row and the names of its fields."""
 
     format: RowFormat = "messages"
@@ -41,7 +52,8 @@ class RowConfig(Config):
     assistant turn is the answer. `pairs` has a question and an answer. `instruction` has an
     instruction, an input and an output. `choices` has a question, lettered options (a mapping, a
     list, or lines such as `A. ...`) and the correct letter or text. `medmcqa` has the fields `opa`
-    to `opd` and `cop`. `auto` picks among the first three from the row's fields.
+    to `opd` and `cop`. `auto` detects the layout of each row, as does `messages` for a row that
+    has no such field.
     """
     id: str | None = None
     """Field that identifies a row. Without one, the ID is the file name and row number."""
@@ -60,6 +72,8 @@ class RowConfig(Config):
     output: str = "output"
     """Field with the instruction's output."""
     letters_from: Literal[0, 1] = 0
-    """The value of `cop` that means option A: 0 in the Hub's files, 1 in MIRAGE's."""
+    """The number that means option A. For `cop`, it is 0 in the Hub's files and 1 in MIRAGE's."""
+    numbered: bool = added_setting(False)
+    """The answer is the correct option's position, counted from `letters_from` (`choices` only)."""
     open_ended: bool = False
     """Omit the options from the prompt (`choices` and `medmcqa` only)."""

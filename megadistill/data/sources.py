@@ -1,7 +1,7 @@
 """Read a pool's records from packaged sets, generated tasks, files, datasets or user code."""
 
 import json
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import islice
@@ -10,15 +10,17 @@ from typing import Any
 from megadistill.config.data import (
     CustomSource,
     DatasetSource,
-    FileSource,
     PackagedSource,
     PoolConfig,
     ReasoningGymSource,
     RowsSource,
 )
+from megadistill.config.rows import RowConfig, SidecarConfig
+from megadistill.data.cells import Cells
 from megadistill.data.files import Row, files_of, read_all
-from megadistill.data.formats import to_record
+from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.records import Record
+from megadistill.data.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
 from megadistill.support.hashing import content_hash, fingerprint, hash_of
 from megadistill.support.imports import explained_imports
@@ -32,21 +34,41 @@ NUM_REPEATED = 100
 def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
-    Raises `ValueError` with the file and row of a bad record, or with `key` for a duplicate ID.
+    A repeated ID gets the suffix `~2`, `~3` and so on. Raises `ValueError` with the file and row of
+    a bad record. Each source warns once, under `key`, of the fields that it does not use.
     """
-    seen: set[str] = set()
+    counts: Counter[str] = Counter()
+    is_medical = config.template == "medical"
     for index, source in enumerate(config.sources):
-        with under_key(f"{key}.sources[{index}]"):
-            for record in _READERS[type(source)](source):
-                if record.id in seen:
-                    raise ValueError(
-                        f"{key}: two records have the id {record.id!r}. Make the ids unique, or "
-                        "set `row: {format: auto}` to identify records by file and row."
-                    )
-                seen.add(record.id)
-                is_medical = config.template == "medical"
+        source_key = f"{key}.sources[{index}]"
+        with under_key(source_key):
+            if isinstance(source, RowsSource):
+                records = _read_rows(source, source_key, medical=is_medical)
+            elif isinstance(source, PackagedSource):
+                records = _read_packaged(source)
+            else:
+                records = _read_reasoning_gym(source)
+            for record in records:
+                name = _unique_id(record.id, counts)
                 turns = record.medical_messages if is_medical else record.messages
-                yield replace(record, prompt=turns, options=None)
+                is_final = name == record.id and turns is record.prompt
+                yield record if is_final else replace(record, id=name, prompt=turns, options=None)
+
+
+def _unique_id(name: str, counts: Counter[str]) -> str:
+    counts[name] += 1
+    return name if counts[name] == 1 else _unique_id(f"{name}~{counts[name]}", counts)
+
+
+def source_rows(source: RowsSource) -> Iterator[Row]:
+    """Yield the raw rows of a file, dataset or custom source, after `where` and `limit`."""
+    if isinstance(source, CustomSource):
+        rows = _custom_rows(source)
+    elif isinstance(source, DatasetSource):
+        rows = _dataset_rows(source)
+    else:
+        rows = read_all(files_of(source.location))
+    return islice(_matching_rows(source, rows) if source.where else rows, source.limit)
 
 
 def check_pool(config: PoolConfig, name: str) -> None:
@@ -62,8 +84,18 @@ def pool_fingerprints(config: PoolConfig, name: str) -> tuple[str, ...]:
         hashes += map(fingerprint, files_of(source.location))
         if isinstance(source, CustomSource):
             with under_key(f"data.pools.{name}.sources[{index}]"):
-                hashes.append(hash_of(repr(record).encode() for record in _read_custom(source)))
+                hashes.append(hash_of(map(_record_bytes, _read_rows(source))))
     return tuple(hashes)
+
+
+def _record_bytes(record: Record) -> bytes:
+    """Describe a record. Stored shard keys depend on this text, so it must not change."""
+    text = (
+        f"Record(id={record.id!r}, prompt={record.prompt!r}, options={record.options!r}, "
+        f"answer={record.answer!r}, part='', index=0, problem=None)"
+    )
+    others = extra_columns(record)
+    return (f"{text}{others!r}" if others else text).encode()
 
 
 def load_source(source: CustomSource) -> Callable[[], Any]:
@@ -74,13 +106,16 @@ def load_source(source: CustomSource) -> Callable[[], Any]:
 def _read_packaged(source: PackagedSource) -> Iterator[Record]:
     for row in read_all(files_of(source.location)):
         values = row.values
+        name = values["id"]
         if source.name == "general":
-            yield Record(id=values["id"], prompt=values["prompt"])
+            yield Record(id=name, prompt=values["prompt"], split_key=name)
             continue
         letter = values["answer"]
         options = values["options"]
         answer = f"{values['explanation']}\n\nFinal answer: {letter}. {options[letter]}"
-        yield Record(id=values["id"], prompt=values["question"], options=options, answer=answer)
+        yield Record(
+            id=name, prompt=values["question"], options=options, answer=answer, split_key=name
+        )
 
 
 def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
@@ -97,37 +132,61 @@ def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
         for index in range(per_task):
             entry = data[index]
             answer = entry["answer"]
+            name = f"{task}-{source.seed}-{index}"
             yield Record(
-                id=f"{task}-{source.seed}-{index}",
+                id=name,
+                split_key=name,
                 prompt=entry["question"],
                 answer=None if answer is None else str(answer),
             )
 
 
-def _read_files(source: FileSource) -> Iterator[Record]:
-    return _to_records(source, read_all(files_of(source.location)))
+def _read_rows(source: RowsSource, key: str = "", *, medical: bool = False) -> Iterator[Record]:
+    """Yield a source's records. Given its `key`, warn of the fields that they do not use."""
+    unused = UnusedFields(key, known=source.where) if key else None
+    records = _to_records(source, unused, medical=medical)
+    if isinstance(source, CustomSource):
+        # The function is called again at every start, and must give the same rows.
+        expected = list(islice(_to_records(source, None, medical=medical), NUM_REPEATED))
+        if list(islice(records, NUM_REPEATED)) != expected:
+            raise ExtensionError(
+                f"import_path: {source.import_path} yielded different rows when it was called "
+                "again. It must be deterministic; use a generator with a fixed seed, such as "
+                "random.Random(0)."
+            )
+        yield from expected
+    yield from records
+    if unused is not None:
+        unused.warn()
 
 
-def _read_dataset(source: DatasetSource) -> Iterator[Record]:
+def _to_records(
+    source: RowsSource, unused: UnusedFields | None, *, medical: bool
+) -> Iterator[Record]:
+    fields: RowConfig | RowsSource = source
+    named = [source.answer, source.options]
+    if source.row is not None:
+        shared = source.model_dump(include=set(SidecarConfig.model_fields))  # Only if they are set.
+        fields = source.row.model_copy(update=shared)
+        named = []
+    unseen = {name for name in (*named, fields.context) if name is not None}
+    row = None
+    for row in source_rows(source):
+        record = to_record(row, fields, medical=medical, unused=unused)
+        if unseen:
+            cells = Cells(row.values)
+            unseen = {name for name in unseen - row.values.keys() if cells.peek(name) is None}
+        yield record
+    if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
+        raise ValueError(f"{row.source}: no row has a field {min(unseen)!r}")
+
+
+def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
-    rows = (
+    return (
         Row(source=f"dataset {name}", stem=name, number=number, content=values)
         for number, values in enumerate(_load_dataset(source), start=1)
     )
-    return _to_records(source, rows)
-
-
-def _read_custom(source: CustomSource) -> Iterator[Record]:
-    # Every trainer rank calls the function at every start, and all must get the same rows.
-    expected = list(islice(_to_records(source, _custom_rows(source)), NUM_REPEATED))
-    records = _to_records(source, _custom_rows(source))
-    if list(islice(records, NUM_REPEATED)) != expected:
-        raise ExtensionError(
-            f"import_path: {source.import_path} yielded different rows when it was called again. "
-            "It must be deterministic; use a generator with a fixed seed, such as random.Random(0)."
-        )
-    yield from expected
-    yield from records
 
 
 def _custom_rows(source: CustomSource) -> Iterator[Row]:
@@ -144,18 +203,6 @@ def _custom_rows(source: CustomSource) -> Iterator[Row]:
         for number, values in enumerate(rows, start=1):
             content = dict(values) if isinstance(values, Mapping) else values
             yield Row(source=source.import_path, stem=stem, number=number, content=content)
-
-
-def _to_records(source: RowsSource, rows: Iterable[Row]) -> Iterator[Record]:
-    selected = _matching_rows(source, rows) if source.where else rows
-    unseen = {source.answer, source.options} - {None} if source.row is None else set()
-    row = None
-    for row in islice(selected, source.limit):
-        record = to_record(row, source.row or source)
-        unseen -= row.values.keys()
-        yield record
-    if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
-        raise ValueError(f"{row.source}: no row has a field {min(map(str, unseen))!r}")
 
 
 def _matching_rows(source: RowsSource, rows: Iterable[Row]) -> Iterator[Row]:
@@ -205,12 +252,3 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
             f"expected no subset and one of {sorted(splits)}"
         )
     return splits[source.split]
-
-
-_READERS: Mapping[type, Callable[[Any], Iterator[Record]]] = {
-    PackagedSource: _read_packaged,
-    ReasoningGymSource: _read_reasoning_gym,
-    FileSource: _read_files,
-    DatasetSource: _read_dataset,
-    CustomSource: _read_custom,
-}

@@ -1,0 +1,153 @@
+"""Reads the values of a row's fields, and keeps track of which fields were read.
+
+A table cell may hold a list as JSON or as a Python or NumPy repr. Values are typed `Any` because
+users' files can hold any JSON.
+"""
+
+import ast
+import io
+import json
+import tokenize
+import warnings
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+
+from megadistill.data.files import BadRowError
+
+Values = Mapping[str, Any]
+_UNREADABLE = (ValueError, SyntaxError, RecursionError, MemoryError, tokenize.TokenError)
+_BOOLEANS = {"true": True, "false": False}
+
+
+class Cells:
+    """The fields of one row. A name such as `extra_info.answer` refers to a nested field."""
+
+    __slots__ = ("is_padded", "notes", "used", "values")
+
+    def __init__(self, values: Values, *, is_padded: bool = False) -> None:
+        self.values = values
+        self.is_padded = is_padded
+        """Whether a null in an object stands for a missing key, as in Parquet and Arrow."""
+        self.used: set[str] = set()
+        self.notes: list[str] = []
+        """Sentences that tell the user what else of the row is not used."""
+
+    def peek(self, name: str) -> Any:
+        """Return a field's value, or None, without marking the field as used."""
+        value = self.values.get(name)
+        if value is None and "." in name:
+            parent, _, key = name.rpartition(".")
+            holder = parsed(self.peek(parent))
+            value = holder.get(key) if isinstance(holder, dict) else None
+        return None if is_absent(value) else value
+
+    def take(self, name: str) -> Any:
+        """Return a field's value, or None, and mark the field as used."""
+        self.used.add(name)
+        return self.peek(name)
+
+    def find(self, names: Iterable[str]) -> str | None:
+        """Return the first of `names` that has a value and is not used yet."""
+        for name in names:
+            is_candidate = (name in self.values or "." in name) and name not in self.used
+            if is_candidate and not is_blank(self.peek(name)):
+                return name
+        return None
+
+    def require(self, name: str) -> Any:
+        """Take a field's value. Raises `BadRowError` if there is none."""
+        value = self.take(name)
+        if value is None:
+            raise missing(self.values, name)
+        return value
+
+    def text(self, name: str, empty: str) -> str:
+        """Take a field's text. Raises `BadRowError`, with the reason `empty` if it is blank."""
+        text = as_text(self.require(name), name)
+        if is_blank(text):
+            raise BadRowError(empty, f"has no text in {name!r}")
+        return text
+
+
+def text_of(values: Values, name: str, empty: str) -> str:
+    """Return a field's text. Raises `BadRowError`, with the reason `empty` if the text is blank."""
+    return Cells(values).text(name, empty)
+
+
+def as_text(value: Any, name: str) -> str:
+    """Return a string or a number as text. Raises `BadRowError` for any other value."""
+    if not isinstance(value, str | int | float):
+        kind = type(value).__name__
+        raise BadRowError("not_text", f"has a {kind} in {name!r}, expected text")
+    return str(value)
+
+
+def as_scalar(value: Any) -> Any:
+    """Convert the text of a boolean or a number, as CSV stores them. Other values are unchanged."""
+    if not isinstance(value, str):
+        return value
+    with suppress(ValueError):
+        return float(value)
+    return _BOOLEANS.get(value.strip().lower(), value)
+
+
+def is_absent(value: Any) -> bool:
+    """Return whether a value is None or NaN, which pandas uses for missing values."""
+    return value is None or (isinstance(value, float) and value != value)
+
+
+def is_blank(value: Any) -> bool:
+    """Return whether a value is absent, whitespace, or an empty list or object."""
+    if isinstance(value, str):
+        return not value or value.isspace()
+    return not value if isinstance(value, list | dict) else is_absent(value)
+
+
+def has_keys(value: Any, *names: str) -> bool:
+    return isinstance(value, dict) and all(name in value for name in names)
+
+
+def missing(values: Values, name: str) -> BadRowError:
+    """Build the error for a required field that has no value."""
+    if name in values:
+        return BadRowError("missing_fields", f"has no value in {name!r}")
+    return BadRowError(
+        "missing_fields", f"has no field {name!r}; its fields are {sorted(map(str, values))}"
+    )
+
+
+def json_value(value: Any, *, is_padded: bool) -> Any:
+    """Copy a value as JSON values. With `is_padded`, the keys whose value is null are dropped."""
+    if isinstance(value, dict):
+        return {
+            str(key): json_value(item, is_padded=is_padded)
+            for key, item in value.items()
+            if item is not None or not is_padded
+        }
+    if isinstance(value, list | tuple):
+        return [json_value(item, is_padded=is_padded) for item in value]
+    return value if value is None or isinstance(value, str | int | float) else str(value)
+
+
+def parsed(value: Any) -> Any:
+    """Parse a string that holds a list or a mapping. Return any other value unchanged."""
+    text = value.strip() if isinstance(value, str) else ""
+    if text[:1] + text[-1:] in ("[]", "{}"):
+        with suppress(*_UNREADABLE):
+            return json.loads(text)
+        with warnings.catch_warnings(action="ignore"), suppress(TypeError, *_UNREADABLE):
+            return _from_python(text)
+    return value
+
+
+def _from_python(text: str) -> Any:
+    """Parse a Python repr, or a NumPy repr, which has no commas between elements.
+
+    pandas writes NumPy reprs when it saves list columns from Parquet as CSV.
+    """
+    tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
+    tokens = [word for word in tokens if word.strip()]
+    commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*tokens, ","])]
+    return ast.literal_eval("".join(w + ", " * c for w, c in zip(tokens, commas, strict=True)))

@@ -1,0 +1,260 @@
+"""Normalizes a list of chat turns to `Message`s, and finds the turn that is the answer."""
+
+import json
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from megadistill.config.rows import Message
+from megadistill.data.cells import Cells, as_scalar, is_absent, is_blank, json_value, parsed
+from megadistill.data.files import BadRowError
+from megadistill.data.tool_calls import read_call_turn, read_calls
+from megadistill.data.unused import looks_meaningful
+
+Turn = dict[str, Any]
+Turns = tuple[Message, ...]
+
+_CALL = "call"
+ROLES = {
+    **dict.fromkeys(("system", "developer"), "system"),
+    **dict.fromkeys(("user", "human", "prompter"), "user"),
+    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai", "bing"), "assistant"),
+    **dict.fromkeys(("function_call", "tool_call"), _CALL),
+    **dict.fromkeys(("tool", "function", "observation", "observations", "ipython"), "tool"),
+    **dict.fromkeys(("tool_response", "function_response"), "tool"),
+}
+REASONING = ("reasoning_content", "thinking", "reasoning")
+"""The names of an answer's reasoning, in a turn or in a row."""
+_SWITCHES = ("loss", "train", "training")
+_WEIGHTS = ("weight", "loss_scale", "loss_weight", *_SWITCHES)
+_COMMON_KEYS = frozenset(("role", "from", "content", "value", "name"))
+_KEYS = {
+    "system": _COMMON_KEYS | {*_WEIGHTS},
+    "user": _COMMON_KEYS | {*_WEIGHTS},
+    "tool": _COMMON_KEYS | {*_WEIGHTS, "tool_call_id"},
+    "assistant": _COMMON_KEYS | {*_WEIGHTS, *REASONING, "tool_calls", "function_call", "refusal"},
+}
+"""The keys that are read from a turn of each role."""
+_MEDIA = ("image", "audio", "video", "file", "document")
+_USER_KEYS = ("human", "user", "input")
+_ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
+
+
+def is_chat(value: Any) -> bool:
+    """Return whether a parsed value is a turn, or a list of turns."""
+    turns = value if isinstance(value, list) else [value]
+    return bool(turns) and all(
+        isinstance(turn, dict) and ("role" in turn or "from" in turn) for turn in map(parsed, turns)
+    )
+
+
+def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
+    """Parse the chat in the field `name`, noting in `cells` what it omits. Raises `BadRowError`."""
+    value = parsed(value)
+    if isinstance(value, dict) and is_chat(value):
+        value = [value]
+    if isinstance(value, list) and value and isinstance(value[0], str):
+        value = list(map(parsed, value))  # A `datasets` column of type `Json`.
+    if not isinstance(value, list) or not all(isinstance(raw, dict) for raw in value):
+        raise BadRowError("bad_messages", f"has no list of turns in {name!r}")
+    # A JSON export of a Parquet file keeps its padding, which shows on the first turn.
+    is_padded = cells.is_padded or bool(value and value[0].get("tool_calls", ()) is None)
+    turns: list[Turn] = []
+    previous: Turn = {}
+    for raw in value:
+        role = raw.get("role")
+        is_plain = len(raw) == 2 and isinstance(raw.get("content"), str)
+        if is_plain and role in ("user", "assistant", "system"):
+            new = [{"role": role, "content": raw["content"]}]
+        else:
+            new = _normalize(raw, name, cells, is_padded=is_padded)
+        if turns and _continues(turns[-1], new[0], previous, raw):
+            turns[-1] = join_turns(turns[-1], new.pop(0), cells)
+        turns += new
+        previous = raw
+    return turns
+
+
+def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[Turn]:
+    """Convert one entry of a chat, which may stand for several turns."""
+    # In Parquet, every turn has the union of all turns' fields, with nulls for missing ones.
+    raw = {key: value for key, value in raw.items() if not is_absent(value)}
+    given = raw.get("role") or raw.get("from")
+    if given is None and (pair := _read_pair(raw, name, cells)):
+        return pair
+    role = ROLES.get(str(given).strip().lower())
+    if role is None:
+        why = f"has a turn with the unknown role {str(given)!r} in {name!r}, expected one of "
+        raise BadRowError("bad_messages", why + ", ".join(ROLES))
+    content = raw.get("content", raw.get("value"))
+    results: list[Turn] = []
+    if role == _CALL:
+        turn = read_call_turn(content, name, is_padded=is_padded)
+    elif role == "tool":
+        turn = {"role": role, "content": _result_text(content, name, is_padded=is_padded)}
+    else:
+        turn = {"role": role, "content": content}
+        if isinstance(content, list):
+            results = _read_parts(turn, name, is_padded=is_padded)
+    if turn["role"] == "assistant":
+        _add_answer_fields(turn, raw, name, is_padded=is_padded)
+    turn["content"] = _text(turn["content"], name)
+    for key in ("name", "tool_call_id") if role == "tool" else ("name",):
+        if not is_blank(raw.get(key)):
+            turn[key] = str(raw[key])
+    _note_other_keys(raw, _KEYS[turn["role"]], name, cells)
+    return results if results and not turn["content"] else [*results, turn]
+
+
+def _read_pair(raw: Turn, name: str, cells: Cells) -> list[Turn]:
+    """Convert a round that is written as `{"human": ..., "assistant": ...}`."""
+    if not any(key in raw for key in _USER_KEYS):
+        return []
+    _note_other_keys(raw, frozenset(("system", *_USER_KEYS, *_ASSISTANT_KEYS)), name, cells)
+    keys = {"system": ("system",), "user": _USER_KEYS, "assistant": _ASSISTANT_KEYS}
+    texts = {role: next((raw[k] for k in keys[role] if k in raw), None) for role in keys}
+    return [
+        {"role": role, "content": _text(text, name)}
+        for role, text in texts.items()
+        if role == "user" or not is_blank(text)
+    ]
+
+
+def _note_other_keys(raw: Turn, known: frozenset[str], name: str, cells: Cells) -> None:
+    for key, value in raw.items():
+        if key not in known and looks_meaningful(key, value):
+            cells.notes.append(f"The key {key!r} in the turns of {name!r} is not used.")
+
+
+def _add_answer_fields(turn: Turn, raw: Turn, name: str, *, is_padded: bool) -> None:
+    for key in REASONING:
+        if not is_blank(raw.get(key)):
+            turn["reasoning_content"] = _text(raw[key], name, key)
+            break
+    calls = raw.get("tool_calls") or raw.get("function_call")
+    if not is_blank(calls) and (calls := read_calls(calls, name, is_padded=is_padded)):
+        turn["tool_calls"] = calls
+    if is_blank(turn["content"]) and not is_blank(raw.get("refusal")):
+        turn["content"] = raw["refusal"]
+    if turn["content"] is None and len(turn) > 2:
+        turn["content"] = ""
+    weights = {key: _weight(raw[key], key, name) for key in _WEIGHTS if key in raw}
+    if weights:
+        turn["weight"] = 0 if 0 in weights.values() else next(iter(weights.values()))
+
+
+def _weight(value: Any, key: str, name: str) -> float:
+    number = as_scalar(value)
+    if not isinstance(number, int | float) or not 0 <= number < math.inf:
+        why = (
+            f"has a turn with `{key}: {str(value)[:40]}` in {name!r}, expected true, false or a "
+            "number that is not negative"
+        )
+        raise BadRowError("bad_weight", why)
+    return int(number) if number == int(number) else number
+
+
+def _read_parts(turn: Turn, name: str, *, is_padded: bool) -> list[Turn]:
+    """Replace a turn's content parts by their text. Return the tool results among them."""
+    texts: list[str] = []
+    results: list[Turn] = []
+    parts = turn["content"]
+    for item in parts:
+        part = item if isinstance(item, dict) else {"text": item}
+        kind = str(part.get("type") or "text")
+        keys = ("text", "value", "refusal", "thinking")
+        value = next((part[key] for key in keys if part.get(key) is not None), None)
+        if _is_media(part):
+            why = (
+                f"has a turn in {name!r} whose `content` has a part of type {kind!r}. Only text is "
+                "supported, not images, audio or video"
+            )
+            raise BadRowError("not_text", why)
+        if kind in ("tool_use", "tool_call") and turn["role"] == "assistant":
+            calls = read_calls(value or part, name, is_padded=is_padded)
+            turn.setdefault("tool_calls", []).extend(calls)
+        elif kind == "tool_result":
+            text = _result_text(part.get("content"), name, is_padded=is_padded)
+            identity = {"tool_call_id": str(part["tool_use_id"])} if part.get("tool_use_id") else {}
+            results.append({"role": "tool", "content": text, **identity})
+        elif kind in ("thinking", "reasoning") and turn["role"] == "assistant":
+            turn["reasoning_content"] = turn.get("reasoning_content", "") + _text(value, name)
+        else:
+            texts.append(_text(value, name))
+    turn["content"] = "\n".join(texts) if parts else None
+    return results
+
+
+def _is_media(part: Turn) -> bool:
+    return str(part.get("type")).removeprefix("input_").removesuffix("_url") in _MEDIA
+
+
+def _result_text(value: Any, name: str, *, is_padded: bool) -> str:
+    """Return a tool result as text. A structured result becomes JSON."""
+    if value is None or isinstance(value, str):
+        return value or ""
+    parts = value if isinstance(value, list) else []
+    if parts and all(
+        isinstance(p, dict) and (p.get("type") == "text" or _is_media(p)) for p in parts
+    ):
+        turn: Turn = {"role": "tool", "content": parts}
+        _read_parts(turn, name, is_padded=is_padded)
+        return str(turn["content"])
+    return json.dumps(json_value(value, is_padded=is_padded), ensure_ascii=False)
+
+
+def _text(value: Any, name: str, key: str = "content") -> str:
+    if isinstance(value, dict):  # One content part.
+        value = value.get("text")
+    if not isinstance(value, str | int | float) or is_absent(value):
+        raise BadRowError("not_text", f"has a turn in {name!r} whose `{key}` is not text")
+    return str(value)
+
+
+def _continues(first: Turn, second: Turn, *raws: Turn) -> bool:
+    """Return whether two entries are pieces of one assistant turn, as ms-swift writes them."""
+    if not first["role"] == second["role"] == "assistant":
+        return False
+    has_own_loss = any(raw.get(key) is not None for raw in raws for key in ("loss", "loss_scale"))
+    return "tool_calls" in second or (has_own_loss and "tool_calls" not in first)
+
+
+def join_turns(first: Turn, second: Turn, cells: Cells) -> Turn:
+    """Join two pieces of one assistant turn. It gets the lower of their weights."""
+    turn = first | second
+    for key in ("content", "reasoning_content", "tool_calls"):
+        if key in first and key in second:
+            turn[key] = first[key] + second[key]
+    weights = [first.get("weight", 1), second.get("weight", 1)]
+    if "tool_calls" in first and "weight" not in second:
+        weights.pop()  # In ms-swift, the first of several calls sets the weight of all.
+    if len(set(weights)) > 1:
+        turn["weight"] = min(weights)
+        cells.notes.append("An assistant turn whose pieces differ in weight gets the lowest one.")
+    return turn
+
+
+def split_turns(
+    turns: Sequence[Message], name: str, *, is_open: bool
+) -> tuple[Turns, Message | None, bool]:
+    """Return a chat's prompt, its last unmasked assistant turn, and whether all are masked.
+
+    With `is_open`, a chat that does not end with an assistant turn is a prompt without an answer.
+    Raises `BadRowError` if there is no question.
+    """
+    if not turns:
+        raise BadRowError("no_answer", f"has no turns in {name!r}")
+    asked = (i for i, t in enumerate(turns) if t["role"] == "user" and not is_blank(t["content"]))
+    first = next(asked, len(turns))
+    answers = [index for index, turn in enumerate(turns) if turn["role"] == "assistant"]
+    unmasked: list[int] = []
+    end = len(turns)
+    has_answer = bool(answers) and (not is_open or answers[-1] == end - 1)
+    if has_answer:
+        unmasked = [i for i in answers if i > first and turns[i].get("weight", 1) > 0]
+        end = (unmasked or answers)[-1]
+    if end <= first or (
+        turns[end - 1]["role"] == "assistant" and "tool_calls" not in turns[end - 1]
+    ):
+        raise BadRowError("no_question", f"has no user turn to answer in {name!r}")
+    return tuple(turns[:end]), turns[end] if unmasked else None, has_answer and not unmasked

@@ -1,0 +1,296 @@
+"""Finds a row's prompt and answer, in the fields that the settings name or by detection.
+
+Detection follows the dataset formats of OpenAI, TRL, ShareGPT, Alpaca, LLaMA-Factory, ms-swift and
+verl. `sidecars` adds the fields that can accompany any layout.
+"""
+
+import re
+from dataclasses import dataclass, field
+from os.path import commonprefix
+from typing import Any
+
+from megadistill.config.data import RowsSource
+from megadistill.config.rows import RowConfig
+from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
+from megadistill.data.chats import Turn, is_chat, join_turns, read_turns
+from megadistill.data.choices import read_choice, read_options, read_question
+from megadistill.data.files import BadRowError
+from megadistill.data.records import Record
+
+SHAREGPT = "conversations"
+CHATS = ("messages", SHAREGPT, "conversation", "input.messages")
+"""The fields that hold a whole chat, in order of precedence."""
+PROMPTS = ("prompt", "question", "query", "problem", "instruction", "input", "extra_info.question")
+"""The fields that hold a prompt, in order of precedence."""
+CHOSEN = ("chosen", "preferred_output")
+REJECTED = ("rejected", "non_preferred_output", "rejected_response", "rejected_messages")
+STEPS = "completions"
+ANSWERS = (
+    *("completion", STEPS, "answer", "response", "output", "solution", "target", "targets"),
+    *("answer_key", "answers", "reward_model.ground_truth", "extra_info.answer"),
+)
+"""The fields that hold an answer, in order of precedence."""
+TEXTS = ("text", "content")
+"""The fields that are the answer next to ms-swift's `query`, and otherwise plain text."""
+_DEFAULTS = RowConfig(format="auto")
+_SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
+
+
+@dataclass(slots=True)
+class Draft:
+    """A row's conversation while it is being read."""
+
+    name: str
+    """The field that the prompt came from."""
+    turns: list[Turn]
+    is_question: bool = False
+    """Whether the prompt is plain text, which is then the first turn."""
+    options: dict[str, str] = field(default_factory=dict)
+    is_open: bool = True
+    """Whether turns after the last assistant turn are a prompt, rather than left over."""
+    answer_name: str | None = None
+    """The field that the answer came from, if it has its own."""
+    num_context: int = 0
+    """Number of leading turns that the format defines as context, which is not trained on."""
+    is_bad: bool = False
+
+
+def read_source(cells: Cells, source: RowsSource) -> Draft:
+    """Read a row by a source's `prompt`, `answer` and `options`, detecting what they leave open."""
+    is_default = source.prompt == "prompt"
+    cells.used.update(name for name in (source.answer, source.options, source.context) if name)
+    is_mixed = is_default and cells.peek("prompt") is None and cells.find((*CHATS, *PROMPTS))
+    if is_mixed or (is_default and "prompt" not in cells.values):
+        draft = _detect_prompt(cells, _DEFAULTS) or _read_text(cells)
+    elif source.prompt in cells.values or cells.peek(source.prompt) is not None:
+        draft = _read_prompt(cells, source.prompt)
+    else:
+        raise missing(cells.values, source.prompt)
+    if source.answer is not None:
+        _set_answer(draft, cells, source.answer)
+    else:
+        _detect_answer(draft, cells, ANSWERS if is_default else ())
+    if source.options and draft.is_question:
+        draft.options = read_options(cells.take(source.options))
+    elif source.options:
+        cells.used.discard(source.options)
+    return draft
+
+
+def read_format(cells: Cells, fields: RowConfig, *, prompt_only: bool = False) -> Draft:
+    """Read a row in a named format. With `prompt_only`, its answer's field is not looked at."""
+    kind = fields.format
+    if kind == "messages" and fields.messages == "messages" and "messages" not in cells.values:
+        kind = "auto"  # `messages` is the default format.
+    if kind == "auto":
+        return _detect(cells, fields, prompt_only=prompt_only)
+    if kind == "messages":
+        draft = _read_chat(cells, fields.messages, is_open=prompt_only)
+        if not prompt_only:
+            _detect_answer(draft, cells, (fields.answer, *ANSWERS))
+        return draft
+    if kind in ("choices", "medmcqa"):
+        question, options = read_question(cells, fields)
+        draft = _question(fields.question, question)
+        draft.options = {} if fields.open_ended else options
+        if not prompt_only:
+            draft.turns.append(_assistant(read_choice(cells, fields, options)))
+            draft.answer_name = fields.answer
+        return draft
+    if kind == "instruction":
+        draft = _read_instruction(cells, fields)
+    else:
+        draft = _question(fields.question, cells.text(fields.question, "empty_question"))
+    if not prompt_only:
+        _require_answer(draft, cells, fields.output if kind == "instruction" else fields.answer)
+    return draft
+
+
+def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
+    """Read a row in the format `auto`."""
+    draft = _detect_prompt(cells, fields, is_open=prompt_only)
+    if draft is None:
+        for name in (fields.question, fields.instruction):
+            if name in cells.values:
+                cells.text(name, "empty_question")
+        draft = _read_text(cells, fields.question if fields.format == "auto" else fields.messages)
+    if prompt_only:
+        return draft
+    own = {fields.question: fields.answer, fields.instruction: fields.output}.get(draft.name)
+    _detect_answer(draft, cells, (own or fields.answer, fields.answer, *ANSWERS))
+    if own and draft.is_question and len(draft.turns) == 1:  # These two formats have an answer.
+        _require_answer(draft, cells, own)
+    return draft
+
+
+def _detect_prompt(cells: Cells, fields: RowConfig, *, is_open: bool = True) -> Draft | None:
+    if name := cells.find((fields.messages, *CHATS)):
+        if name != "conversation" or isinstance(parsed(cells.peek(name)), list):
+            cells.used.add(name.partition(".")[0])
+            return _read_chat(cells, name, is_open=is_open)
+    pairs = {fields.question: fields.answer, fields.instruction: fields.output}
+    complete = [name for name, answer in pairs.items() if cells.peek(answer) is not None]
+    name = cells.find((*complete, fields.question, *PROMPTS, fields.instruction))
+    has_only_input = name == fields.instruction_input and fields.instruction in cells.values
+    if has_only_input or (name == fields.instruction and not is_chat(cells.peek(name))):
+        return _read_instruction(cells, fields)
+    if name == fields.question and isinstance(cells.peek(name), int | float):
+        return _question(name, cells.text(name, "empty_question"))
+    if name is not None:
+        return _read_prompt(cells, name)
+    return _read_implicit_prompt(cells) if cells.find(CHOSEN) else None
+
+
+def _read_chat(cells: Cells, name: str, *, is_open: bool) -> Draft:
+    return Draft(name, read_turns(cells.require(name), name, cells), is_open=is_open)
+
+
+def _read_prompt(cells: Cells, name: str) -> Draft:
+    """Read a field that holds text or a chat."""
+    value = cells.take(name)
+    chat = parsed(value)
+    if has_keys(chat, "messages") and not isinstance(value, str):  # OpenAI's preference format.
+        return _read_chat(cells, f"{name}.messages", is_open=True)
+    if isinstance(value, list) or (isinstance(chat, list) and (is_chat(chat) or name in CHATS[1:])):
+        return Draft(name, read_turns(chat, name, cells))
+    if not isinstance(value, str) or is_blank(value):
+        raise BadRowError("empty_question", f"has no text or chat messages in {name!r}")
+    if name != "messages" and is_chat(chat := parsed(cells.peek("messages"))):
+        # `refine` writes a chat twice: as `messages`, and as a transcript in `question`.
+        try:
+            turns = read_turns(chat, "messages", Cells(cells.values, is_padded=cells.is_padded))
+        except BadRowError:
+            return _question(name, value)
+        if Record(id="", prompt=tuple(turns)).question == value:
+            cells.used.add("messages")
+            if len(turns) > 1:
+                return Draft("messages", turns)
+    return _question(name, value)
+
+
+def _read_instruction(cells: Cells, fields: RowConfig) -> Draft:
+    names = (fields.instruction, fields.instruction_input)
+    parts = [as_text(cells.take(name), name) for name in names if not is_blank(cells.peek(name))]
+    if not parts:
+        raise BadRowError("empty_question", f"has no text in {fields.instruction!r}")
+    return _question(fields.instruction, "\n\n".join(parts))
+
+
+def _read_implicit_prompt(cells: Cells) -> Draft:
+    """Read a preference row whose prompt is the start of both `chosen` and `rejected`."""
+    name = cells.find(CHOSEN)
+    assert name is not None
+    value = parsed(cells.peek(name))
+    if isinstance(value, list):
+        return _read_chat(cells, name, is_open=True)
+    text = as_text(cells.take(name), name)
+    before, *pieces = _SPEAKER.split(text)
+    if pieces and not before.strip():  # A transcript, as in Anthropic's HH-RLHF.
+        pairs = zip(pieces[::2], pieces[1::2], strict=True)
+        return Draft(name, read_turns([{"from": a, "value": b} for a, b in pairs], name, cells))
+    shared = commonprefix([text, as_text(cells.require("rejected"), "rejected")])
+    # The prompt ends before the first word that differs.
+    end = max(shared.rfind(" "), shared.rfind("\n"))
+    prompt = shared[:end] if end > 0 else "" if shared.isascii() else shared
+    if is_blank(prompt):
+        why = (
+            f"has no prompt: there is no `prompt` field, and {name!r} and 'rejected' share no start"
+        )
+        raise BadRowError("empty_question", why)
+    draft = _question(name, prompt)
+    draft.turns.append(_assistant(text[len(prompt) :]))
+    return draft
+
+
+def _read_text(cells: Cells, expected: str = "prompt") -> Draft:
+    """Read a row that has no prompt field, as in TRL's language modeling format."""
+    name = cells.find(TEXTS)
+    if name is None:
+        error = missing(cells.values, expected)
+        known = ", ".join(name for name in (*CHATS, *PROMPTS, *CHOSEN, *TEXTS) if "." not in name)
+        why = (
+            f"{error.why}. Name the prompt's field in the settings, or rename it to one of {known}"
+        )
+        raise BadRowError(error.reason, why)
+    cells.notes.append(f"The text in {name!r} is read as a prompt, not as an answer to train on.")
+    return _read_prompt(cells, name)
+
+
+def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
+    """Add the chosen answer, or else the first of `names`, unless the chat has its own answer."""
+    is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
+    chosen = cells.find(CHOSEN)
+    if chosen and (not is_answered or cells.find(REJECTED)):
+        _set_answer(draft, cells, chosen)
+    elif is_answered and draft.name == "prompt" and is_chat(parsed(cells.peek("completion"))):
+        start = draft.turns[-1]  # In TRL, the completion continues the prompt's last turn.
+        del draft.turns[-1]
+        _set_answer(draft, cells, "completion")
+        index = draft.num_context
+        draft.turns[index] = join_turns(start, draft.turns[index], cells)
+    elif not is_answered and names:
+        for name in (*names, *TEXTS) if draft.name == "query" else names:
+            if cells.find((name,)) and _is_answer(cells.peek(name), name):
+                _set_answer(draft, cells, name)
+                break
+            if f"{name}_fields" in cells.values and cells.find((f"{name}_fields",)):
+                _set_answer(draft, cells, name)  # An answer that only calls tools has no text.
+                break
+
+
+def _is_answer(value: Any, name: str) -> bool:
+    if name == STEPS:
+        return isinstance(steps := parsed(value), list) and all(isinstance(s, str) for s in steps)
+    return isinstance(value, str | int | float) or is_chat(value)
+
+
+def _require_answer(draft: Draft, cells: Cells, name: str) -> None:
+    if not cells.find((f"{name}_fields",)) and not is_chat(parsed(cells.peek(name))):
+        cells.text(name, "empty_answer")
+    _set_answer(draft, cells, name)
+
+
+def _set_answer(draft: Draft, cells: Cells, name: str) -> None:
+    """Make the field `name` the answer, in place of a chat's own final assistant turn."""
+    turns = draft.turns
+    if turns and turns[-1]["role"] == "assistant":
+        own = turns.pop()
+        if own["content"] != cells.peek(name) and name not in CHOSEN:
+            cells.notes.append(f"{name!r} replaces the last assistant turn of {draft.name!r}.")
+    draft.is_open = True
+    draft.answer_name = name
+    answer = _read_answer(draft, cells, name)
+    if answer and answer[0]["role"] in ("system", "user"):  # The field repeats the prompt.
+        has_own_system = answer[0]["role"] == "system"
+        turns[:] = [turn for turn in turns[:1] if turn["role"] == "system" and not has_own_system]
+        draft.is_question = False
+    elif name == "completion" or name in CHOSEN:  # TRL computes no loss on the prompt.
+        draft.num_context = len(turns)
+    turns += answer
+
+
+def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
+    """Read an answer field: text, turns or steps. `NAME_fields` holds the turn's other keys."""
+    value = cells.take(name)
+    structure = parsed(value)
+    # An answer may be JSON text that happens to have a `role`, so text counts only in these fields.
+    if is_chat(structure if name in ("completion", *CHOSEN, *REJECTED) else value):
+        return read_turns(structure, name, cells)
+    if name == STEPS and _is_answer(value, name):
+        labels = parsed(cells.take("labels"))
+        draft.is_bad = isinstance(labels, list) and not all(map(as_scalar, labels))
+        value = "\n".join(structure)
+    text = "" if value is None else as_text(value, name)
+    others = parsed(cells.take(f"{name}_fields"))
+    if isinstance(others, dict) and not all(map(is_blank, others.values())):
+        return read_turns([others | _assistant(text)], f"{name}_fields", cells)
+    # An empty CSV cell counts as a missing answer.
+    return [] if is_blank(text) else [_assistant(text)]
+
+
+def _question(name: str, text: str) -> Draft:
+    return Draft(name, [{"role": "user", "content": text}], is_question=True)
+
+
+def _assistant(text: str) -> Turn:
+    return {"role": "assistant", "content": text}

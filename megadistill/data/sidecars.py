@@ -1,0 +1,166 @@
+"""Reads the fields that can accompany any row layout: system prompt, history, tools and labels.
+
+These names are also ordinary words. A `history` that is a patient's history, or a `label` that is a
+topic, does not have the expected shape, so it stays unused and the user is told.
+"""
+
+import re
+from typing import Any
+
+from megadistill.config.rows import Tool
+from megadistill.data.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
+from megadistill.data.chats import REASONING, Turn, is_chat, read_turns
+from megadistill.data.files import BadRowError
+from megadistill.data.layouts import CHOSEN, REJECTED, Draft
+from megadistill.data.tool_calls import read_tools
+from megadistill.data.unused import is_switch
+
+SYSTEMS = ("system", "system_prompt")
+TEMPLATE_KWARGS = "chat_template_kwargs"
+_MEDIA = ("images", "image", "videos", "video", "audios", "audio")
+_PLACEHOLDER = re.compile(r"<(image|video|audio)>")
+_LABELS = {"good": True, "desirable": True, "bad": False, "undesirable": False, "rejected": False}
+
+
+def add_context(draft: Draft, cells: Cells, name: str) -> None:
+    """Put the text of the field `name` before the last question."""
+    value = cells.take(name)
+    parts = value if isinstance(value, list) else [value]
+    texts = [as_text(part, name) for part in parts if not is_blank(part)]
+    for turn in reversed(draft.turns):
+        if turn["role"] == "user":
+            turn["content"] = "\n\n".join([*texts, turn["content"]])
+            return
+
+
+def add_system_and_history(draft: Draft, cells: Cells) -> None:
+    """Put the row's system prompt and history before its turns. A chat's own system turn wins."""
+    turns = draft.turns
+    count = len(turns)
+    if cells.find(("history",)):
+        start = 1 if turns and turns[0]["role"] == "system" else 0
+        turns[start:start] = _read_history(cells)
+    name = cells.find(SYSTEMS)
+    has_own = bool(turns) and turns[0]["role"] == "system"
+    if name and isinstance(text := cells.peek(name), str):
+        if has_own and is_blank(turns[0]["content"]):
+            turns[0] = turns[0] | {"content": cells.take(name)}
+        elif not has_own:
+            cells.used.add(name)
+            turns.insert(0, {"role": "system", "content": text})
+    if draft.num_context:
+        draft.num_context += len(turns) - count
+
+
+def _read_history(cells: Cells) -> list[Turn]:
+    history = parsed(cells.peek("history"))
+    if not isinstance(history, list) or any(isinstance(item, str) for item in history):
+        return []
+    cells.used.add("history")
+    if is_chat(history) or all(isinstance(item, dict) for item in history):
+        return read_turns(history, "history", cells)
+    if not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in history):
+        why = f"has {str(history)[:60]} in 'history', expected pairs of a question and its answer"
+        raise BadRowError("bad_messages", why)
+    return [
+        {"role": role, "content": as_text(text, "history")}
+        for pair in history
+        for role, text in zip(("user", "assistant"), pair, strict=True)
+    ]
+
+
+def add_reasoning(draft: Draft, cells: Cells) -> None:
+    """Give the row's reasoning to its answer, unless the answer has its own."""
+    name = cells.find(REASONING)
+    answer = draft.turns[-1] if name and draft.turns else {}
+    if name is None or answer.get("role") != "assistant":
+        return
+    text = cells.peek(name)
+    has_own = "reasoning_content" in answer or "</think>" in answer["content"]
+    if isinstance(text, str) and not is_switch(text) and not has_own:
+        answer["reasoning_content"] = cells.take(name)
+
+
+def apply_preference(draft: Draft, cells: Cells) -> None:
+    """Mask the turns that must not be trained on: bad answers, and the context of a chosen one."""
+    turns = draft.turns
+    rejected = cells.find(REJECTED)
+    is_pair = rejected is not None and not isinstance(as_scalar(cells.peek(rejected)), int | float)
+    if is_pair:
+        cells.used.update(REJECTED)
+        cells.notes.append(f"Only the chosen answers are used, and never those in {rejected!r}.")
+    is_rejected = draft.name in REJECTED or draft.answer_name in REJECTED
+    draft.is_bad |= _is_labeled_bad(draft, cells) or is_rejected
+    if not (is_pair or draft.is_bad or draft.num_context or draft.name in CHOSEN):
+        return
+    # A rated answer is everything after the last question, including its tool calls.
+    asked = max((i + 1 for i, turn in enumerate(turns) if turn["role"] == "user"), default=0)
+    if draft.is_bad:
+        cells.notes.append("Answers that are rejected or labeled as bad are not used.")
+        del turns[asked:]
+        draft.is_open = True
+    for turn in turns[: draft.num_context or asked]:
+        if turn["role"] == "assistant":
+            turn.setdefault("weight", 0)
+            turn["weight"] *= not draft.is_bad
+
+
+def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
+    name = cells.find(("kto_tag", "label"))
+    if name is None:
+        return False
+    label = as_scalar(cells.peek(name))
+    # Next to a question and its answer, a number is more likely a class or an option's index.
+    has_own_answer = draft.answer_name is None and draft.turns[-1:] != [] and not draft.is_question
+    is_rating = name == "kto_tag" or draft.answer_name == "completion"
+    is_rating |= has_own_answer and draft.turns[-1]["role"] == "assistant"
+    if is_rating and isinstance(label, str):
+        label = _LABELS.get(label.lower(), label)
+    if isinstance(label, bool) or (is_rating and label in (0, 1, -1)):
+        cells.used.add(name)
+        return bool(label <= 0)
+    if name == "kto_tag":
+        why = f"has {cells.peek(name)!r} in 'kto_tag', expected true or false"
+        raise BadRowError("bad_label", why)
+    return False
+
+
+def read_row_tools(cells: Cells, name: str) -> tuple[Tool, ...]:
+    """Read the tool definitions in the field `name`, or in one of OpenAI's fields."""
+    found = cells.find((name, "functions", "input.tools"))
+    if found is None:
+        return ()
+    value = cells.peek(found)
+    if name == "tools" and "{" not in str(value[:1] if isinstance(value, list) else value):
+        if parsed(value) == [] or value == "null":
+            cells.used.add(found)
+        return ()
+    return read_tools(cells.take(found), found, is_padded=cells.is_padded)
+
+
+def read_template_kwargs(cells: Cells) -> dict[str, Any]:
+    """Read the row's variables for the chat template, including verl's `enable_thinking`."""
+    variables = {}
+    if cells.find(("enable_thinking",)):
+        value = as_scalar(cells.take("enable_thinking"))
+        if value not in (True, False):
+            why = f"has {value!r} in 'enable_thinking', expected true or false"
+            raise BadRowError("bad_template_kwargs", why)
+        variables["enable_thinking"] = bool(value)
+    if cells.find((TEMPLATE_KWARGS,)):
+        value = parsed(cells.take(TEMPLATE_KWARGS))
+        if not isinstance(value, dict):
+            why = f"has {str(value)[:60]!r} in {TEMPLATE_KWARGS!r}, expected an object"
+            raise BadRowError("bad_template_kwargs", why)
+        variables |= json_value(value, is_padded=True)
+    return variables
+
+
+def reject_media(draft: Draft, cells: Cells) -> None:
+    """Raise `BadRowError` if the text refers to images, audio or video that the row carries."""
+    name = cells.find(_MEDIA)
+    if name is None or parsed(cells.peek(name)) == []:
+        return
+    if any(_PLACEHOLDER.search(turn["content"]) for turn in draft.turns):
+        why = f"has media in {name!r}. Only text is supported, not images, audio or video"
+        raise BadRowError("not_text", why)

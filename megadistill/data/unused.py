@@ -1,0 +1,109 @@
+"""Tells the user which fields of their rows look meaningful but are not used."""
+
+import logging
+import re
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
+
+from megadistill.data.cells import Cells, is_blank
+
+log = logging.getLogger(__name__)
+
+MAX_NAMED = 20
+"""The most fields, and the most other remarks, in one warning."""
+MIN_PROSE = 30
+"""Length in characters from which a text with spaces, under an unknown name, counts as content."""
+_CONTENT = re.compile(
+    r"(.*_)?(system|prompt|instruction|question|query|problem|input|context|passage|paragraph"
+    r"|article|document|evidence|hint|history|message|conversation|dialogue|choice|option|answer"
+    r"|response|output|completion|solution|target|truth|reference|text|content|explanation"
+    r"|rationale|reasoning|thinking|thought|cot|chosen|rejected|tool|function|call|weight|loss"
+    r"|mask|scale|image|audio|video)s?|labels?|kto_tag|(op|option|choice)_?[a-j0-9]"
+)
+_METADATA = re.compile(
+    r"(.*_)?(u?u?id|idx|index|key|hash|source|dataset|license|licence|category|categories|topic"
+    r"|subject|domain|task|type|tag|lang|language|split|part|subset|url|link|path|file|filename"
+    r"|name|title|author|date|time|timestamp|at|version|model|generator|difficulty|level|ability"
+    r"|style|count|length|token|score|rating|meta|metadata|info|annotation|header|moderation"
+    r"|decision|original|rewrite|filtered)s?|(num|n|is|has)_.*|_.*|unnamed.*"
+)
+"""Names that describe a row. They include the columns that `prepare` and `refine` add."""
+_SWITCH_VALUES = ("on", "off", "low", "medium", "high", "true", "false")
+_CONTAINERS = ("extra_info", "reward_model")
+"""verl's fields that hold other fields."""
+
+
+class UnusedFields:
+    """Collects what the rows of one source lose in `to_record`, for a single warning.
+
+    Pass it to `to_record` as `unused`, and call `warn` after the last row.
+    """
+
+    def __init__(self, source: str, known: Iterable[str] = ()) -> None:
+        """`source` starts the warning. `known` names the fields that the caller uses itself."""
+        self._source = source
+        self._known = set(known)
+        self._fields: dict[str, None] = {}
+        self._notes: dict[str, None] = {}
+
+    def add(self, cells: Cells, texts: Iterable[Any] = ()) -> None:
+        """Inspect a row that was read. A field that only repeats one of `texts` is not lost."""
+        self._notes.update(dict.fromkeys(cells.notes))
+        names = [str(name) for name in cells.values if name not in _CONTAINERS]
+        for name in _CONTAINERS:
+            if name not in cells.used and isinstance(cells.values.get(name), dict):
+                names += (f"{name}.{key}" for key in cells.values[name])
+        for name in names:
+            if name in cells.used or name in self._known or name in self._fields:
+                continue
+            value = cells.peek(name)
+            if looks_meaningful(name.rpartition(".")[2], value) and value not in texts:
+                self._fields[name] = None
+
+    def warn(self) -> None:
+        """Log one warning, if anything was lost."""
+        sentences = list(self._notes)[:MAX_NAMED]
+        if self._fields:
+            names = ", ".join(map(repr, list(self._fields)[:MAX_NAMED]))
+            sentences.insert(
+                0,
+                f"These fields are not used: {names}. Name a field in a setting such as `answer`, "
+                "`context` or `options` to use it, or list it in `ignore`.",
+            )
+        if sentences:
+            log.warning("%s: %s", self._source, " ".join(sentences))
+
+
+def looks_meaningful(name: str, value: Any) -> bool:
+    """Return whether a field seems to hold part of the conversation, by its name or its value."""
+    is_content = _is_content(str(name))
+    if is_content is False or is_blank(value) or is_switch(value):
+        return False
+    items = value.values() if isinstance(value, dict) else value if isinstance(value, list) else []
+    if is_content:
+        return not items or not all(map(is_blank, items))
+    return any(isinstance(item, dict | list) or _is_prose(item) for item in items or [value])
+
+
+def is_switch(value: Any) -> bool:
+    """Return whether a value sets a mode, as Nemotron's `reasoning: on` does."""
+    return isinstance(value, str) and len(value) < 7 and value.lower() in _SWITCH_VALUES
+
+
+def _is_prose(value: Any) -> bool:
+    if not isinstance(value, str):
+        return False
+    # Some scripts have no spaces, and need fewer characters.
+    return len(value.encode(errors="replace")) >= MIN_PROSE and (
+        " " in value or not value.isascii()
+    )
+
+
+@lru_cache(maxsize=1024)
+def _is_content(name: str) -> bool | None:
+    """Classify a name as content or as metadata. Return None if it is neither."""
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[ -]", "_", name).lower()
+    if words != "parallel_tool_calls" and _CONTENT.fullmatch(words):
+        return True
+    return False if _METADATA.fullmatch(words) else None
