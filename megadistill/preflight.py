@@ -8,17 +8,21 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from megadistill.config import RunConfig, resolve_path
-from megadistill.config.algorithm import SAMPLED, DistillationConfig
+from megadistill.config import ConfigError, RunConfig, resolve_path
+from megadistill.config.algorithm import SAMPLED, TEACHER_WORDS, DistillationConfig
 from megadistill.config.data import FileSource
 from megadistill.config.distillation import CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
+from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig
 from megadistill.convert.families import ModelSpec, parallel_problems, read_spec
-from megadistill.convert.weight_files import check_weights
+from megadistill.convert.shapes import check_lora
+from megadistill.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.data.files import files_of
 from megadistill.data.tokenizer_files import (
     check_chat_template,
     check_same,
+    check_same_end,
+    end_token,
     read_vocabulary,
     unused_tokens,
 )
@@ -41,11 +45,30 @@ ADVICE = (
 
 
 def machine_problems(config: RunConfig) -> list[str]:
-    """Check paths, model shapes, lengths and disk space. Return each problem with its key."""
+    """Check the models, data files and disk space. Return each problem with its key."""
+    specs, problems = _open_models(config)
+    return [
+        *problems,
+        *_fit_problems(specs, config),
+        *data_problems(config),
+        *_disk_problems(specs, config),
+        *_export_problems(config),
+    ]
+
+
+def model_problems(config: RunConfig) -> list[str]:
+    """Check the models and how they fit the settings. The trainer repeats this when it starts."""
+    specs, problems = _open_models(config)
+    return [*problems, *_fit_problems(specs, config)]
+
+
+def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
+    """Return the architectures that could be read, and the problems of the models' files."""
     problems: list[str] = []
     specs: dict[str, ModelSpec] = {}
-    student_vocabulary: dict[str, int] = {}
-    unused: set[str] = set()
+    student: Path | None = None
+    passed: set[Path] = set()
+    resuming = bool(RunDir.of(config).whole_checkpoints())
     for key, path in model_paths(config).items():
         try:
             directory = resolve("model", path, key=f"{key}.path", download=False)
@@ -54,13 +77,42 @@ def machine_problems(config: RunConfig) -> list[str]:
             continue
         try:
             specs[key] = read_spec(directory)
-            vocabulary = check_model(directory, is_asked=key == "student")
-            if not student_vocabulary:  # the student comes first
-                student_vocabulary = vocabulary
-                unused = unused_tokens(directory)
-            check_same(vocabulary or student_vocabulary, student_vocabulary, unused)
+            if directory in passed:
+                continue
+            check_model_weights(directory, resuming=resuming)
+            if key == "student":
+                _check_student_tokenizer(directory)
+                student = directory
+            else:
+                _check_teacher_tokenizer(directory, student)
+            passed.add(directory)
         except ValueError as error:
             problems.append(f"{key}.path: {error}")
+    return specs, problems
+
+
+def _check_student_tokenizer(directory: Path) -> None:
+    _check_tokenizer(directory, is_asked=True)
+    if end_token(directory) == "":
+        raise ValueError(
+            f"{directory}: its tokenizer has no end token. Set eos_token in tokenizer_config.json."
+        )
+
+
+def _check_teacher_tokenizer(directory: Path, student: Path | None) -> None:
+    """Check a teacher's tokenizer, and compare it with the student's if both can be read."""
+    vocabulary = read_vocabulary(directory)
+    if student is None or not vocabulary or not (expected := read_vocabulary(student)):
+        return
+    check_same(vocabulary, expected, unused_tokens(student))
+    end, student_end = end_token(directory), end_token(student)
+    if end is not None and student_end is not None:
+        check_same_end(vocabulary.get(end), expected.get(student_end))
+
+
+def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    """Check the run's settings against the models' architectures."""
+    problems: list[str] = []
     for key, spec in specs.items():
         layout_problems = parallel_problems(spec, config.parallel, gpu=config.on_gpu)
         problems += [f"{problem} ({key})" for problem in layout_problems]
@@ -73,14 +125,13 @@ def machine_problems(config: RunConfig) -> list[str]:
         problems += _unshared_problems(specs)
     return [
         *problems,
-        *data_problems(config),
         *_length_problems(specs, config),
         *_support_problems(specs, config),
         *setting_problems(config),
+        *_device_problems(config),
+        *_lora_problems(specs, config),
         *_replay_problems(specs, config),
         *_heldout_problems(specs, config),
-        *_disk_problems(specs, config),
-        *_export_problems(config),
     ]
 
 
@@ -109,12 +160,16 @@ def engine_problems(spec: ModelSpec, tp: int) -> list[str]:
 
 
 def check_model(directory: Path, *, is_asked: bool = True) -> dict[str, int]:
-    """Check a model's weights and tokenizer, and return as much of its vocabulary as is readable.
+    """Check a served model's files, and return as much of its vocabulary as is readable.
 
     With `is_asked`, the model will be prompted, so its chat template and EOS tokens are checked
     too. Raises `ValueError`.
     """
-    check_weights(directory)
+    check_served_weights(directory)
+    return _check_tokenizer(directory, is_asked=is_asked)
+
+
+def _check_tokenizer(directory: Path, *, is_asked: bool) -> dict[str, int]:
     vocabulary = read_vocabulary(directory)
     if is_asked:
         check_chat_template(directory)
@@ -153,15 +208,97 @@ def data_problems(config: RunConfig) -> list[str]:
     return problems
 
 
+def longest_answered(config: RunConfig) -> int | None:
+    """Return the token limit for a prompt plus its answer, or None if answers are not used.
+
+    Both must fit in the student's context. RAFT's teacher reads the prompt, one or more answers, a
+    short instruction and a response. Raises `ConfigError` if the response leaves no room for the
+    rest.
+    """
+    algorithm = config.algorithm
+    if algorithm.longest_answered is None:
+        return None
+    longest = min(algorithm.longest_answered, _context(config, config.student))
+    if not algorithm.answers_in_context:
+        return longest
+    assert config.rollout is not None
+    (teacher,) = algorithm.teachers.values()
+    context = _context(config, config.teachers[teacher])
+    room = context - config.rollout.max_tokens - TEACHER_WORDS
+    if room <= 0:
+        raise ConfigError(
+            f"rollout.max_tokens: {config.rollout.max_tokens} leaves no room for the prompt and "
+            f"answer in the context of teachers.{teacher} ({context} tokens). Lower it."
+        )
+    return min(longest, room // algorithm.answers_in_context)
+
+
+def _context(config: RunConfig, model: ModelConfig) -> int:
+    return read_spec(resolve("model", model.path)).for_context(config.context).max_positions
+
+
+def check_heldout_sizes(config: RunConfig, sizes: Mapping[str, int]) -> None:
+    """Raise `ConfigError` if an evaluation asks for more prompts than its pool holds out.
+
+    `sizes` holds the number of held-out prompts by pool.
+    """
+    for key, section in heldout_sections(config).items():
+        if (available := sizes[section.pool]) < section.prompts:
+            raise ConfigError(
+                f"{key}.prompts: found {section.prompts}, but pool {section.pool!r} holds out "
+                f"{available}. Raise data.heldout_fraction or ask for fewer prompts."
+            )
+
+
+def heldout_sections(config: RunConfig) -> dict[str, HeldoutConfig | AnswersConfig]:
+    """Return the evaluations that use held-out prompts, by config key."""
+    evaluate = config.evaluate
+    return {
+        **{f"evaluate.heldout.{name}": section for name, section in evaluate.heldout.items()},
+        **{f"evaluate.answers.{name}": section for name, section in evaluate.answers.items()},
+    }
+
+
+def _device_problems(config: RunConfig) -> list[str]:
+    """Report the settings that need a GPU, in a run without one."""
+    if config.device == "cuda" or config.on_gpu:
+        return []
+    models = (config.student, *config.teachers.values())
+    precisions = {model.precision or config.precision for model in models}
+    problems = [
+        f"precision: {precision!r} needs a GPU. Use 'bf16', 'fp32' or 'fp8_emulated' on a CPU."
+        for precision in sorted(precisions & {"fp8_current", "fp8_blockwise"})
+    ]
+    if config.head == "triton":
+        problems.append("head: 'triton' needs a GPU. Use 'auto' or 'torch' on a CPU.")
+    return problems
+
+
+def _lora_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    if config.student.lora is None or "student" not in specs:
+        return []
+    try:
+        check_lora(specs["student"], config.student.lora.modules, config.parallel.tp)
+    except ValueError as error:
+        return [str(error)]
+    return []
+
+
 def _length_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
     if config.rollout is None:
         return []
-    return [
+    problems = [
         f"{key}: its context is {spec.max_positions} tokens, expected at least {config.context} "
         "(data.max_prompt_tokens + rollout.max_tokens)"
         for key, spec in specs.items()
         if spec.max_positions < config.context
     ]
+    if not problems and specs.keys() == model_paths(config).keys():
+        try:
+            longest_answered(config)
+        except ConfigError as error:
+            problems.append(str(error))
+    return problems
 
 
 def _unshared_problems(specs: Mapping[str, ModelSpec]) -> list[str]:

@@ -2,12 +2,13 @@
 
 A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hub repository
 `org/name`. Hub repositories are stored in the Hugging Face cache ($HF_HOME), and
-`org/name@REVISION` pins a revision.
+`org/name@REVISION` pins a revision. `ADAPTER::BASE` names a PEFT adapter and its base model.
 """
 
 import hashlib
 import importlib.util
 import json
+import logging
 import re
 import subprocess
 import sys
@@ -20,12 +21,21 @@ from megadistill import __version__
 from megadistill.config import cache_dir, resolve_path
 from megadistill.support.locks import held_lock
 
+log = logging.getLogger(__name__)
+
 Kind = Literal["model", "dataset", "data", "template"]
 PACKAGED = "packaged:"
 PACKAGE = "package:"
 """The prefix of `package:NAME/PATH`, a file inside an installed Python package."""
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 """The files of a PEFT adapter directory."""
+BASE_SEPARATOR = "::"
+BASE_ADVICE = (
+    "Name the unquantized base model with `megadistill convert adapter --base MODEL`, or write "
+    f"ADAPTER{BASE_SEPARATOR}MODEL wherever a model is expected."
+)
+MERGE_VERSION = 2
+"""Part of a merged adapter's cache key. Raise it when the merge or its checks change."""
 LFS_POINTER = b"version https://git-lfs"
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")
 _HUB_PATTERNS: Mapping[Kind, list[str] | None] = {
@@ -145,28 +155,61 @@ def resolve(
     written to the cache on first use.
     """
     path = locate(kind, name, key=key, revision=revision, files=files, download=download)
-    if kind != "model" or not (path / ADAPTER_CONFIG).is_file():
+    if kind != "model":
         return path
-    return _merged_adapter(path, download=download)
+    _, base = split_adapter_name(name)
+    if (path / ADAPTER_CONFIG).is_file():
+        return _merged_adapter(path, base, download=download)
+    if base is not None:
+        raise ValueError(
+            f"{key or kind}: found {name!r}, but {path} has no {ADAPTER_CONFIG}. Only an adapter "
+            "takes a base model."
+        )
+    return path
 
 
-def base_of_adapter(directory: Path, *, download: bool = True) -> Path:
-    """Return the directory of an adapter's base model. Raises `ValueError`."""
+def split_adapter_name(name: str) -> tuple[str, str | None]:
+    """Split `ADAPTER::BASE` into its two models. Any other name has no base."""
+    adapter, separator, base = name.partition(BASE_SEPARATOR)
+    return (adapter, base) if separator and local("model", name) is None else (name, None)
+
+
+def base_of_adapter(directory: Path, *, download: bool = True, base: str | None = None) -> Path:
+    """Return the directory of `base`, by default the model that the adapter's config names.
+
+    Raises `ValueError` if it cannot be found, or if the adapter's directory also holds a model.
+    """
     file = directory / ADAPTER_CONFIG
+    if weights := min(directory.glob("model*.safetensors"), default=None):
+        raise ValueError(
+            f"{directory}: found both an adapter and full weights ({weights.name}). If the adapter "
+            f"is already merged into them, move {ADAPTER_CONFIG} and {ADAPTER_WEIGHTS} elsewhere. "
+            "Otherwise, move the full model to a directory of its own."
+        )
     settings = read_settings(file)
-    name = settings.get("base_model_name_or_path")
-    key = f"{file}: base_model_name_or_path"
+    name = settings.get("base_model_name_or_path") if base is None else base
+    revision = settings.get("revision") if base is None else None
+    key = f"{file}: base_model_name_or_path" if base is None else f"{directory}: base model"
     if not isinstance(name, str) or not name:
-        raise ValueError(f"{key}: found {name!r}, expected a model")
-    return resolve("model", name, key=key, revision=settings.get("revision"), download=download)
+        raise ValueError(f"{key}: found {name!r}, expected a model. {BASE_ADVICE}")
+    try:
+        path = locate("model", name, key=key, revision=revision, download=download)
+    except ValueError as error:
+        if base is None:
+            error.args = (f"{str(error).rstrip('.')}. {BASE_ADVICE}",)
+        raise
+    if path.samefile(directory):
+        raise ValueError(f"{key}: found {name!r}, which is the adapter itself. {BASE_ADVICE}")
+    return resolve("model", name, key=key, revision=revision, download=download)
 
 
-def _merged_adapter(directory: Path, *, download: bool) -> Path:
+def _merged_adapter(directory: Path, base: str | None, *, download: bool) -> Path:
     """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
-    base = base_of_adapter(directory, download=download)
-    files = [file for folder in (directory, base) for file in sorted(folder.glob("*.*"))]
+    folders = (directory, base_of_adapter(directory, download=download, base=base))
+    files = [file for folder in folders for file in sorted(folder.glob("*.*"))]
     file_stats = [(str(f.resolve()), f.stat().st_size, f.stat().st_mtime_ns) for f in files]
-    digest = hashlib.sha256(repr([__version__, file_stats]).encode()).hexdigest()[:16]
+    identity = repr([__version__, MERGE_VERSION, file_stats])
+    digest = hashlib.sha256(identity.encode()).hexdigest()[:16]
     model = cache_dir() / "merged" / f"{directory.name}-{digest}"
     if model.is_dir():
         return model
@@ -177,11 +220,15 @@ def _merged_adapter(directory: Path, *, download: bool) -> Path:
         if not model.is_dir():
             # Merge in a subprocess, so that the caller does not have to import torch.
             command = [sys.executable, "-m", "megadistill", "convert", "adapter"]
+            command += [] if base is None else [f"--base={base}"]
             result = subprocess.run(
                 [*command, directory, model], capture_output=True, text=True, check=False
             )
+            output = result.stderr.strip()
             if result.returncode and not model.is_dir():  # another process may have made it
-                raise ValueError(result.stderr.strip().removeprefix("megadistill: "))
+                raise ValueError(f"\n{output}".rpartition("\nmegadistill: ")[2].strip())
+            if output and not result.returncode:
+                log.warning("%s", output)
     return model
 
 
@@ -222,8 +269,10 @@ def locate(
 
     `revision` and the patterns in `files` select what to take from a Hub repository. With
     `HF_HUB_OFFLINE=1` or `download=False`, only the cache is searched. Raises `ValueError` with a
-    message that says what to do.
+    message that says what to do. For `ADAPTER::BASE`, this returns the adapter's directory.
     """
+    if kind == "model":
+        name, _ = split_adapter_name(name)
     where = f"{key or kind}: found {name!r}"
     if not name:
         raise ValueError(f"{where}, expected a path or a name")

@@ -25,6 +25,8 @@ from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.algorithms.schedules import Cycle
 from megadistill.config import RunConfig, parse
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
+from megadistill.convert.families import read_spec
+from megadistill.convert.shapes import tensor_shapes
 from megadistill.types import FloatArray, Prompt, Rollout, Scored, TokenScores
 from megadistill.verify.small_run import CHAT_TEMPLATE as CHAT_TEMPLATE  # tests take both from here
 from megadistill.verify.small_run import make_tokenizer as make_tokenizer
@@ -177,9 +179,10 @@ def write_model_config(directory: Path, **changes: Any) -> Path:
 
 
 def write_model(directory: Path, **changes: Any) -> Path:
-    """The same with a tokenizer, a chat template and a file of weights, of one tensor."""
-    write_model_config(directory, **changes)
-    save_file({"weight": np.zeros(1, np.float32)}, directory / "model.safetensors")
+    """The same with a tokenizer, a chat template and weights that are all zero."""
+    shapes = tensor_shapes(read_spec(write_model_config(directory, **changes)))
+    weights = {name: np.zeros(shape, np.float16) for name, shape in shapes.items()}
+    save_file(weights, directory / "model.safetensors")
     make_tokenizer(["a b c"]).save_pretrained(directory)
     return directory
 

@@ -7,13 +7,21 @@ from megadistill.api.inputs import ConfigSource, load_run, source_name
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.work import WorkConfig
-from megadistill.data.sources import check_pool
+from megadistill.data.records import trainable_turns
+from megadistill.data.sources import check_pool, read_pool
+from megadistill.data.split import Splitter
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.commands import fill
-from megadistill.preflight import machine_problems, setting_problems, used_pools
+from megadistill.preflight import (
+    check_heldout_sizes,
+    heldout_sections,
+    machine_problems,
+    setting_problems,
+    used_pools,
+)
 from megadistill.support.extensions import extension_problems
 
 Check = Callable[[], object]
@@ -61,7 +69,11 @@ def check_run(
         problems += machine_problems(config)
         # Reading all of the data is slow, so do it only once everything else has passed.
         config = run.as_begun(config)
+        if prompts:
+            problems = problems or collect_problems([partial(_check_tokenizers, config)])
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
+        if not prompts:
+            problems = problems or collect_problems([partial(_check_heldout_records, config)])
     if problems:
         raise ConfigError.listing(source_name(source), problems)
 
@@ -123,6 +135,27 @@ def work_overrides(work: WorkConfig) -> list[str]:
     values = {"{shard}": "0", "{shards}": str(work.array), "{export}": "export", "{step}": "0"}
     words = [fill(word, values) for word in work.args if not word.startswith("-")]
     return [word for word in words if "=" in word or word.endswith(FILES)]
+
+
+def _check_tokenizers(config: RunConfig) -> None:
+    """Load and compare the tokenizers as the trainer will. This imports transformers."""
+    from megadistill.trainer.startup import common_tokenizer  # noqa: PLC0415
+
+    common_tokenizer(config)
+
+
+def _check_heldout_records(config: RunConfig) -> None:
+    """Check the held-out sizes without tokenizing, as if no record were too long."""
+    sizes: dict[str, int] = {}
+    for name in {section.pool for section in heldout_sections(config).values()}:
+        pool = config.data.pools[name]
+        splitter = Splitter(config.data)
+        sizes[name] = sum(
+            max(1, len(trainable_turns(record.conversation))) if pool.turns == "all" else 1
+            for record in read_pool(pool, f"data.pools.{name}")
+            if splitter.holds_out(record, record.messages)
+        )
+    check_heldout_sizes(config, sizes)
 
 
 def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:

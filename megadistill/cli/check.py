@@ -1,6 +1,6 @@
 """`megadistill config check`: find the problems of a config file of any kind."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from megadistill.config.campaign import SiteConfig
 from megadistill.config.fields import Config
 from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.rows import Location
+from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.files import files_of
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
@@ -50,7 +51,7 @@ def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -
             elif with_models:
                 problems += collect_problems(_input_checks(config))
             if problems:
-                raise ConfigError.listing(path, problems)
+                raise ConfigError.listing(path, [*dict.fromkeys(problems)])
     except ValueError as error:
         text = str(error)
         return text if text.startswith(path) else f"{path}: {text}"
@@ -66,6 +67,7 @@ def _input_checks(config: Config) -> Iterator[Check]:
         case EvaluateConfig():
             yield from _served_model_checks("systems", config.systems)
             yield from _served_model_checks("models", config.models)
+            yield from _measured_model_checks(config)
             yield lambda: requirements.check(requirements.without_missing(config))
         case RefineConfig():
             yield partial(files_of, Location("data", config.input.path), key="input.path")
@@ -105,6 +107,16 @@ def _served_model_checks(section: str, models: Mapping[str, ChatModelConfig]) ->
             yield partial(_open_model, f"{section}.{name}.path", model.path)
 
 
+def _measured_model_checks(config: EvaluateConfig) -> Iterator[Check]:
+    """Yield checks of the models that held-out metrics load themselves, without vLLM."""
+    teachers = {signal.teacher for signal in config.signals.values() if signal.kind != "nll"}
+    models = {f"systems.{name}": model for name, model in config.systems.items()}
+    models |= {f"models.{name}": model for name, model in config.models.items() if name in teachers}
+    for key, model in models.items():
+        if config.signals and isinstance(model, ServedConfig):
+            yield partial(_open_model, f"{key}.path", model.path, check_model_weights)
+
+
 def _open_tokenizer(model: str) -> None:
     """Check the tokenizer of a preparation, which does not need the model's weights."""
     from megadistill.data.tokenizer_files import check_chat_template, read_vocabulary
@@ -118,9 +130,9 @@ def _open_tokenizer(model: str) -> None:
         raise ValueError(f"tokenizer: {error}") from None
 
 
-def _open_model(key: str, path: str) -> None:
+def _open_model(key: str, path: str, check: Callable[[Path], object] = check_model) -> None:
     directory = resolve("model", path, key=key, download=False)
     try:
-        check_model(directory)
+        check(directory)
     except ValueError as error:
         raise ValueError(f"{key}: {error}") from None

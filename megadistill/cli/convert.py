@@ -95,14 +95,24 @@ def adapter(
         str, Argument(metavar="SOURCE", help="A PEFT adapter directory or Hub name.")
     ],
     target: Target,
+    base: Annotated[
+        str | None,
+        Option(
+            "--base",
+            "--model",
+            metavar="MODEL",
+            help="The model to merge into, such as the unquantized base of a QLoRA adapter. By "
+            "default, the one that the adapter's config names.",
+        ),
+    ] = None,
 ) -> None:
     """Merge a LoRA adapter into its base model.
 
-    The base model is the one that the adapter's config names. It does not have to fit in memory.
+    The base model does not have to fit in memory.
     """
     from megadistill.convert.peft_files import merge_adapter
 
-    print(merge_adapter(source, claim_target(target)))
+    print(merge_adapter(source, claim_target(target), base))
 
 
 @command(convert, example="convert fapm runs/sft/export pruned/ --model Qwen/Qwen3-8B --keep 0.1")

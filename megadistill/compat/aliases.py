@@ -156,6 +156,7 @@ OLD_EXPORTS = {
 """Module -> name that 0.1 exported and 0.2.0 dropped -> its replacement. These join `__all__`."""
 
 NAMES: dict[str, dict[str, str]] = {
+    "algorithms.raft": {"TEACHER_WORDS": "config.algorithm:TEACHER_WORDS"},
     **OLD_EXPORTS,
     "algorithms.gaps": {"mean_of_later": "future_mean"},
     "algorithms.mopd": _wrapped("Camopd", "make_mopd", "make_camopd"),
@@ -228,6 +229,11 @@ NAMES: dict[str, dict[str, str]] = {
     "config.work": {"names_each": "has_per_task_name"},
     "convert.hf_files": {"copy_companions": "copy_auxiliary_files"},
     "convert.peft_files": {"BELOW": "BASE_LAYER"},
+    "convert.weight_files": {
+        "EMBEDDING": "convert.shapes:EMBEDDING",
+        "HEAD": "convert.shapes:HEAD",
+        "check_weights": "convert.weight_checks:check_weights",
+    },
     "data.formats": {"lettered": "normalize_option_letters"},
     "data.pools": {"TURN": "data.records:TURN", "is_heldout": "data.split:is_heldout"},
     "evaluate.results": {"stacked": "stack_seeds"},

@@ -24,6 +24,9 @@ from megadistill.config.distillation import (
 )
 from megadistill.config.fields import Config, Fraction, Name, PositiveFloat, PositiveInt
 
+TEACHER_WORDS = 64
+"""Upper bound on the template tokens around the question and answer in RAFT's teacher prompt."""
+
 
 class ScheduleConfig(Config):
     """CaMOPD's alternating schedule, Eq. (5)."""

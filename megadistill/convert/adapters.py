@@ -13,11 +13,11 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
-from megadistill.config.lora import GROUPS
 from megadistill.convert import mapping
 from megadistill.convert.families import ModelSpec
 from megadistill.convert.layouts import Replicated, Sharded
 from megadistill.convert.mapping import Entry
+from megadistill.convert.shapes import check_lora
 
 PART = ".adapters."
 """Substring that distinguishes adapter parameters from base weights in Megatron names."""
@@ -47,8 +47,8 @@ def adapted_linears(spec: ModelSpec) -> tuple[AdaptedLinear, ...]:
     Raises `ValueError` if a LoRA target does not exist in the model.
     """
     assert spec.adapters is not None
+    check_lora(spec, spec.adapters.modules)
     linears = []
-    known: set[str] = set()
     for weight in mapping.layer_entries(spec):
         if len(weight.dims) != 2 or (spec.mixture and ".mlp." in weight.megatron):
             continue  # Biases, norms, routers and experts have no adapters.
@@ -61,14 +61,8 @@ def adapted_linears(spec: ModelSpec) -> tuple[AdaptedLinear, ...]:
             for row in _lora_entries(weight, module, part.shape, spec.adapters.rank)
         ]
         num_outputs = {_leaf_name(m): part.shape[0] for m, part in zip(modules, parts, strict=True)}
-        known |= num_outputs.keys() & set(GROUPS["all"])  # Excludes fused projections.
         if rows:
             linears.append(AdaptedLinear(weight=weight, num_outputs=num_outputs, rows=tuple(rows)))
-    if missing := sorted(set(spec.adapters.modules) - known):
-        raise ValueError(
-            f"student.lora.targets: {missing} cannot be adapted in {spec.family} models. "
-            f"Choose from {sorted(known)}."
-        )
     return tuple(linears)
 
 

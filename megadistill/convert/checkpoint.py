@@ -9,7 +9,9 @@ loader adds the padding.
 
 import io
 import json
-from collections.abc import Callable, Iterator, Sequence
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import product
 from operator import ge
@@ -67,6 +69,8 @@ _STATEFUL_QK_NORM = ("self_attention.q_layernorm", "self_attention.k_layernorm")
 _STATEFUL_SHARED = ("mlp.shared_experts.linear_fc1", "mlp.shared_experts.linear_fc2")
 _STATEFUL_EXPERT = ("mlp.experts.experts.linear_fc1", "mlp.experts.experts.linear_fc2")
 """Layer modules that may request an FP8 state on load. An empty state is stored as `None`."""
+_TRAINING_STATE = ("optimizer", "rng_state", "rerun_state", "_extra_state")
+"""Substrings of the keys that hold no parameters."""
 _EMPTY_STATE_BYTES = 2048
 """Upper bound on the size of a pickled `[None]`. Only used to size the save plan."""
 
@@ -171,6 +175,23 @@ class CheckpointReader:
         with self._reporting_corruption():
             self._storage.read_data(LoadPlan(items), _IntoTensor(target)).wait()
         return target.view(shape)
+
+    def check_only(self, names: Iterable[str]) -> None:
+        """Raise `ValueError` if the checkpoint has parameters besides `names`, as in `read`."""
+        places = [self._locate(name) for name in names]
+        counts = Counter(key for key, _, _ in places)
+        stacks = {key: tuple(stored.size[: len(index)]) for key, stored, index in places}
+        unread = [
+            f"{key} ({counts[key]} used of {stacks[key]})" if counts[key] else key
+            for key in sorted(self._tensors)
+            if counts[key] < math.prod(stacks.get(key, ()))
+            and not any(part in key for part in _TRAINING_STATE)
+        ]
+        if unread:
+            raise ValueError(
+                f"{self.directory}: {len(unread)} tensors have parameters that config.json does "
+                f"not describe: {unread[:3]}. Pass the model that was trained with --model."
+            )
 
     @contextmanager
     def _reporting_corruption(self) -> Iterator[None]:

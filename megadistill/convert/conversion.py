@@ -11,9 +11,9 @@ from rich.progress import DownloadColumn, Progress
 from megadistill.convert.checkpoint import CheckpointReader, write_checkpoint
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.hf_files import SafetensorsReader, copy_auxiliary_files, writing_model
-from megadistill.convert.mapping import Entry, check_names, entries
+from megadistill.convert.mapping import Entry, entries
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card, shown
-from megadistill.convert.weight_files import check_weights
+from megadistill.convert.weight_checks import check_model_weights
 from megadistill.resolve import resolve
 from megadistill.rundir import check_checkpoint
 from megadistill.support.atomic import atomic_directory, remove_torn
@@ -31,9 +31,8 @@ def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 
     tensors in memory at a time. Raises `ValueError` if the model is unsupported or `dst` exists.
     """
     reader = SafetensorsReader(src)
-    check_weights(reader.directory)
+    check_model_weights(reader.directory)
     spec = read_spec(reader.directory)
-    check_names(spec, reader.names)
     dst = Path(dst).absolute()
     remove_torn(dst.parent, dst.name)
     with atomic_directory(dst) as staging:
@@ -72,6 +71,7 @@ def megatron_to_hf(
     spec = read_spec(source)
     reader = CheckpointReader(src)
     total = sum(_num_bytes(spec, entry, reader.dtype(entry.megatron)) for entry in entries(spec))
+    reader.check_only(entry.megatron for entry in entries(spec))
     with (
         writing_model(dst, max_shard_bytes) as writer,
         _progress_bar(f"{spec.family} to Hugging Face", total) as advance,

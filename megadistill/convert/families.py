@@ -22,6 +22,7 @@ from megadistill.convert.positions import (
     position_problems,
     read_attention,
 )
+from megadistill.convert.quantization import QuantizedModelError, declared_quantization
 from megadistill.resolve import read_settings, resolve
 
 Norms = Literal["before", "after", "both"]
@@ -244,6 +245,8 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
     file = Path(model_dir) / "config.json"
     if not file.is_file():
         raise ValueError(f"{file}: no such file, expected a Hugging Face model directory")
+    if evidence := declared_quantization(file.parent):
+        raise QuantizedModelError(evidence)
     config = read_settings(file)
     try:
         return parse_spec(config)

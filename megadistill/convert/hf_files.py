@@ -12,7 +12,14 @@ from typing import Any
 import torch
 
 from megadistill.convert.model_card import CARD_FILE, Origin, model_card
-from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, open_weights, weight_map
+from megadistill.convert.quantization import check_unquantized
+from megadistill.convert.weight_files import (
+    INDEX_FILE,
+    SINGLE_FILE,
+    StoredTensor,
+    open_weights,
+    stored_tensors,
+)
 from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
 
@@ -42,22 +49,18 @@ class SafetensorsReader:
     def __init__(self, model: str | Path) -> None:
         """Open a model, given its path or name as in a config.
 
-        Raises `ValueError` if it has no safetensors weights or is quantized.
+        Raises `ValueError` if it has no safetensors weights or is quantized. Whether the
+        directory holds anything else is up to the caller to check, with `weight_checks`.
         """
         self.directory = resolve("model", str(model))
-        file = self.directory / "config.json"
-        if quantization := read_settings(file).get("quantization_config"):
-            raise ValueError(
-                f"{file}: quantization_config: found {quantization!r}, but quantized models are "
-                "not supported. Use the unquantized model."
-            )
-        self._files = weight_map(self.directory)
+        self._tensors = {name: copies[0] for name, copies in stored_tensors(self.directory).items()}
+        check_unquantized(self.directory, {name: t.dtype for name, t in self._tensors.items()})
         self._open_name: str | None = None
         self._open: Any = None  # A `safe_open` handle, which is untyped.
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(self._files)
+        return tuple(self._tensors)
 
     def read(self, name: str) -> torch.Tensor:
         """Read a tensor. Raises `ValueError` if the model has none of that name."""
@@ -68,7 +71,7 @@ class SafetensorsReader:
 
     def shape(self, name: str) -> tuple[int, ...]:
         """Return a tensor's shape without reading its data."""
-        return tuple(self._file_of(name).get_slice(name).get_shape())
+        return self._stored(name).shape
 
     def dtype(self, name: str) -> torch.dtype:
         """Return a tensor's dtype without reading its data."""
@@ -76,12 +79,15 @@ class SafetensorsReader:
         sample: torch.Tensor = piece[...] if not piece.get_shape() else piece[:0]
         return sample.dtype
 
-    def _file_of(self, name: str) -> Any:
-        if name not in self._files:
+    def _stored(self, name: str) -> StoredTensor:
+        if name not in self._tensors:
             raise ValueError(
-                f"{self.directory}: no tensor {name!r} among the model's {len(self._files)} tensors"
+                f"{self.directory}: no tensor {name!r} among the model's {len(self._tensors)}"
             )
-        file = self._files[name]
+        return self._tensors[name]
+
+    def _file_of(self, name: str) -> Any:
+        file = self._stored(name).file.name
         if self._open is None or file != self._open_name:
             self._open = open_weights(self.directory / file, "pt")
             self._open_name = file

@@ -26,6 +26,7 @@ from megadistill.convert.layouts import (
     Vocabulary,
 )
 from megadistill.convert.mixtures import renumbered
+from megadistill.convert.shapes import compare_names, describe_mismatch
 
 Read = Callable[[str], torch.Tensor]
 """A function that returns a Hugging Face tensor by name."""
@@ -202,27 +203,15 @@ def hf_names(spec: ModelSpec) -> tuple[str, ...]:
     return tuple(name for entry in entries(spec) for name in entry.hf)
 
 
-_BUFFERS = ("self_attn.bias", "self_attn.masked_bias", ".position_ids")
-
-
 def check_names(spec: ModelSpec, names: Sequence[str]) -> None:
     """Raise `ValueError` unless `names` are exactly the model's tensors.
 
     A tied model may also store its LM head. The buffers in older checkpoints are allowed too:
     attention masks and the rotary embedding's frequencies, cosines and sines.
     """
-    expected = set(hf_names(spec))
-    missing = sorted(expected.difference(names))
-    extra = sorted(
-        name
-        for name in set(names) - expected
-        if name not in _OUTPUT.hf and not name.endswith(_BUFFERS) and "rotary_emb." not in name
-    )
-    if missing or extra:
-        raise ValueError(
-            f"the weights do not match a {spec.family} model of {spec.num_layers} layers: "
-            f"{len(missing)} missing {missing[:3]}, {len(extra)} unexpected {extra[:3]}"
-        )
+    missing, unexpected = compare_names(spec, names)
+    if missing or unexpected:
+        raise ValueError(describe_mismatch(spec, missing, unexpected))
 
 
 def load_shard(  # noqa: PLR0913 - six values define a rank's position

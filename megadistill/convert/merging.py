@@ -20,6 +20,7 @@ from torch import Tensor
 from megadistill.convert.hf_files import SafetensorsReader, writing_model
 from megadistill.convert.model_card import Origin
 from megadistill.convert.positions import FULL, WINDOWED
+from megadistill.convert.weight_checks import check_weights
 from megadistill.data.tokenizer_files import TOKENIZER, read_vocabulary
 from megadistill.resolve import read_settings
 
@@ -123,6 +124,8 @@ def _open_compatible(models: Sequence[str | Path]) -> list[SafetensorsReader]:
     if len(models) < 2:
         raise ValueError(f"merge: found {len(models)} model, expected at least two")
     first, *others = readers = [SafetensorsReader(model) for model in models]
+    for reader in readers:
+        check_weights(reader.directory)
     settings = [_computation_settings(reader.directory) for reader in readers]
     for other, other_settings in zip(others, settings[1:], strict=True):
         for key, value in other_settings.items():

@@ -5,12 +5,10 @@
 """
 
 import json
+import logging
 import math
-import re
-from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any
 
 from safetensors.torch import save_file
 from torch import Tensor
@@ -19,61 +17,37 @@ from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, merged
 from megadistill.convert.hf_files import SafetensorsReader, writing_model
 from megadistill.convert.model_card import Origin
-from megadistill.convert.weight_files import EMBEDDING, HEAD, open_weights
+from megadistill.convert.peft_checks import (
+    DOWN,
+    MAGNITUDE,
+    UP,
+    Settings,
+    check_adapter,
+    checked_settings,
+    module_setting,
+    replacing_keys,
+)
+from megadistill.convert.quantization import QuantizedModelError
+from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.weight_checks import check_weights
+from megadistill.convert.weight_files import open_weights
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
+    BASE_ADVICE,
     base_of_adapter,
     local,
     locate,
-    read_settings,
     resolve,
+    split_adapter_name,
     split_hub_name,
 )
 
-_IGNORED_SETTINGS = {
-    "task_type",
-    "peft_version",
-    "auto_mapping",
-    "inference_mode",
-    "lora_dropout",
-    "target_modules",
-    "exclude_modules",
-    "layers_to_transform",
-    "layers_pattern",
-    "loftq_config",
-    "eva_config",
-    "corda_config",
-    "lora_ga_config",
-    "runtime_config",
-    "megatron_core",
-    "qalora_group_size",
-    "ensure_weight_tying",
-}
-"""Settings that only matter during training and do not change how saved tensors are applied."""
-_SUPPORTED_SETTINGS = {
-    "base_model_name_or_path",
-    "revision",
-    "peft_type",
-    "bias",
-    "init_lora_weights",
-    "r",
-    "lora_alpha",
-    "alpha_pattern",
-    "rank_pattern",
-    "use_rslora",
-    "use_dora",
-    "modules_to_save",
-}
-# Suffixes of the tensors that an adapter may store for one weight.
+log = logging.getLogger(__name__)
+
 WHOLE = "weight"
-DOWN = "lora_A.weight"
-UP = "lora_B.weight"
-MAGNITUDE = "lora_magnitude_vector"
 BASE_LAYER = "base_layer.weight"
 """Suffix of the full base weight, which peft saves for an adapted embedding or LM head."""
-_BASE_CHANGING_INITS = ("pissa", "olora", "corda", "loftq", "lora_ga")
-"""Prefixes of the `init_lora_weights` methods that also modify the base model's weights."""
 
 
 def write_adapter(
@@ -105,112 +79,88 @@ def write_adapter(
     save_file(copies, directory / ADAPTER_WEIGHTS, metadata={"format": "pt"})
 
 
-def merge_adapter(source: str | Path, target: str | Path) -> Path:
+def merge_adapter(source: str | Path, target: str | Path, base: str | Path | None = None) -> Path:
     """Merge the adapter at a directory or Hub name into its base model, and write the result.
 
+    `base`, or a source written as `ADAPTER::BASE`, replaces the base model that the adapter names.
     Supports LoRA, rsLoRA, DoRA and fully trained modules (`modules_to_save`). Tensors are read,
-    merged and written one at a time. Raises `ValueError` if the adapter uses any other feature.
+    merged and written one at a time. Raises `ValueError` if the adapter uses any other feature, is
+    incomplete, or does not fit the base model.
     """
-    directory = locate("model", str(source))
+    source, named_base = split_adapter_name(str(source))
+    base = named_base if base is None else str(base)
+    directory = locate("model", source)
     if not (directory / ADAPTER_CONFIG).is_file():
         raise ValueError(
             f"{directory}: found no {ADAPTER_CONFIG}. Pass an adapter saved by the peft library."
         )
-    settings = _checked_settings(directory / ADAPTER_CONFIG)
-    base = SafetensorsReader(base_of_adapter(directory))
-    if not (directory / ADAPTER_WEIGHTS).is_file():
-        raise ValueError(
-            f"{directory}: found no {ADAPTER_WEIGHTS}; only safetensors weights are read"
-        )
+    settings = checked_settings(directory / ADAPTER_CONFIG)
+    reader = _open_base(directory, base)
+    check_adapter(directory, settings, {name: reader.shape(name) for name in reader.names})
     adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
-    unused_keys = set(adapter.keys())
-    origins = {name: name for name in base.names}
+    keys = set(adapter.keys())
+    origins = {name: name for name in reader.names}
     # peft changes only the named half of a tied embedding and LM head, so they must be untied.
-    if unties := bool(unused_keys & (_adapter_keys(EMBEDDING) | _adapter_keys(HEAD))):
+    if unties := bool(keys & {*_adapter_keys(EMBEDDING), *_adapter_keys(HEAD)}):
         origins.setdefault(HEAD, EMBEDDING)
+    has_effect = False
     with writing_model(target) as writer:
         for name, origin in origins.items():
-            suffixes = {
-                key: key.removeprefix(_key_prefix(name))
-                for key in unused_keys & _adapter_keys(name)
-            }
-            tensors = {suffix: adapter.get_tensor(key) for key, suffix in suffixes.items()}
-            weight = _apply_adapter(base.read(origin), tensors, partial(_scale, settings, name))
-            if weight.shape != (expected := base.shape(origin)):
+            parts = {key: part for key, part in _adapter_keys(name).items() if key in keys}
+            tensors = {part: adapter.get_tensor(key) for key, part in parts.items()}
+            if not all(tensor.isfinite().all() for tensor in tensors.values()):
                 raise ValueError(
-                    f"{directory / ADAPTER_WEIGHTS}: {name}: found the shape "
-                    f"{tuple(weight.shape)}, expected {expected} as in {base.directory}"
+                    f"{directory / ADAPTER_WEIGHTS}: {name}: found NaN or infinity. Use an earlier "
+                    "checkpoint of the adapter."
                 )
-            writer.write(name, weight)
-            unused_keys -= suffixes.keys()
-        if unused_keys:
-            raise ValueError(
-                f"{directory / ADAPTER_WEIGHTS}: found {sorted(unused_keys)[:3]}, which match no "
-                f"weight of the base model {base.directory}"
-            )
+            has_effect |= any(tensors[part].any() for part in tensors.keys() - {DOWN})
+            writer.write(name, _apply_adapter(reader.read(origin), tensors, settings, name))
         # Use the adapter's tokenizer if it has one. It often adds a chat template to the base.
         changed = {"tie_word_embeddings": False} if unties else {}
-        writer.copy_metadata(base.directory, tokenizer=directory, changed=changed)
-        bases = {"base": settings["base_model_name_or_path"], "adapter": str(source)}
+        writer.copy_metadata(reader.directory, tokenizer=directory, changed=changed)
+        bases = {"base": base or settings["base_model_name_or_path"], "adapter": source}
         method = "A LoRA adapter merged into its base model."
         writer.write_card(Origin(name=Path(target).name, method=method, bases=bases))
+    if not has_effect:
+        log.warning("%s: every lora_B is zero, so the result equals the base model", directory)
     return Path(target).absolute()
 
 
-def _key_prefix(name: str) -> str:
-    return PEFT_PREFIX + name.removesuffix("weight")
+def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:
+    try:
+        reader = SafetensorsReader(base_of_adapter(adapter, base=base))
+    except QuantizedModelError as error:
+        raise ValueError(
+            f"{adapter}: its base model is quantized ({error.evidence}), and an adapter can be "
+            f"merged only into an unquantized one. {BASE_ADVICE}"
+        ) from None
+    check_weights(reader.directory)
+    return reader
 
 
-def _adapter_keys(name: str) -> set[str]:
-    """Return the keys that an adapter may store for one weight."""
-    return {_key_prefix(name) + part for part in (WHOLE, BASE_LAYER, DOWN, UP, MAGNITUDE)}
+def _adapter_keys(name: str) -> dict[str, str]:
+    """Map the keys that an adapter may store for one parameter to the parts that they hold."""
+    keys = dict(zip(replacing_keys(name), (WHOLE, BASE_LAYER), strict=True))
+    module, _, kind = name.rpartition(".")
+    if kind == "weight":
+        keys |= {f"{PEFT_PREFIX}{module}.{part}": part for part in (DOWN, UP, MAGNITUDE)}
+    return keys
 
 
 def _apply_adapter(
-    weight_OI: Tensor, tensors: Mapping[str, Tensor], scale: Callable[[int], float]
+    weight_OI: Tensor, tensors: Mapping[str, Tensor], settings: Settings, name: str
 ) -> Tensor:
-    """Apply an adapter's tensors to a weight. `scale` maps the adapter's rank to its scale."""
+    """Apply an adapter's tensors to the parameter `name`."""
     weight_OI = tensors.get(WHOLE, tensors.get(BASE_LAYER, weight_OI))
     if DOWN not in tensors:
         return weight_OI
-    factor = scale(len(tensors[DOWN]))
+    rank = len(tensors[DOWN])
+    module = name.removesuffix(".weight")
+    alpha = float(module_setting(settings, "alpha_pattern", module, settings["lora_alpha"]))
+    factor = alpha / (math.sqrt(rank) if settings.get("use_rslora") else rank)
     if MAGNITUDE not in tensors:
         return merged(weight_OI, tensors[DOWN], tensors[UP], factor)
     # DoRA (arXiv:2402.09353) rescales each row of the sum to a learned magnitude.
     sum_OI = merged(weight_OI.float(), tensors[DOWN], tensors[UP], factor)
     row_scales_O: Tensor = tensors[MAGNITUDE].float().flatten() / sum_OI.norm(dim=1)
     return (row_scales_O[:, None] * sum_OI).to(weight_OI.dtype)
-
-
-def _scale(settings: Mapping[str, Any], name: str, rank: int) -> float:
-    """Return the multiplier of B A for this weight, taking `alpha_pattern` into account."""
-    module = name.removesuffix(".weight")
-    alpha = settings["lora_alpha"]
-    for pattern, pattern_alpha in (settings.get("alpha_pattern") or {}).items():
-        if re.match(rf"(.*\.)?({pattern})$", module):
-            alpha = pattern_alpha
-            break
-    return float(alpha) / (math.sqrt(rank) if settings.get("use_rslora") else rank)
-
-
-def _checked_settings(file: Path) -> dict[str, Any]:
-    """Read an adapter's config. Raises one `ValueError` that lists every unsupported setting."""
-    settings = read_settings(file)
-    problems = [
-        f"{key}: found {value!r}, which is not supported"
-        for key, value in settings.items()
-        if value and key not in _SUPPORTED_SETTINGS | _IGNORED_SETTINGS
-    ]
-    for key, expected in (("peft_type", "LORA"), ("bias", "none")):
-        if (actual := settings.get(key, expected)) != expected:
-            problems.append(f"{key}: found {actual!r}, expected {expected!r}")
-    if not isinstance(alpha := settings.get("lora_alpha"), int | float):
-        problems.append(f"lora_alpha: found {alpha!r}, expected a number")
-    if str(init := settings.get("init_lora_weights")).startswith(_BASE_CHANGING_INITS):
-        problems.append(
-            f"init_lora_weights: found {init!r}, which also modifies the base model's weights; "
-            "save the adapter with `path_initial_model_for_weight_conversion`"
-        )
-    if problems:
-        raise ValueError(f"{file}: {'; '.join(problems)}")
-    return settings

@@ -16,6 +16,7 @@ from torch import Tensor
 
 from megadistill.convert.hf_files import SafetensorsReader, writing_model
 from megadistill.convert.model_card import Origin
+from megadistill.convert.weight_checks import check_weights
 
 TINY = 1e-12
 """Lower bound on |W_base|. It avoids division by zero and ranks updates to zero weights last."""
@@ -31,6 +32,8 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
     tuned_reader = SafetensorsReader(tuned)
     base_reader = SafetensorsReader(base)
+    for reader in (tuned_reader, base_reader):
+        check_weights(reader.directory)
     if differing := sorted(set(tuned_reader.names) ^ set(base_reader.names)):
         raise ValueError(
             f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "

@@ -5,7 +5,7 @@ from pathlib import Path
 from httpx2 import HTTPError
 from huggingface_hub import HfApi, constants, get_token
 
-from megadistill.convert.weight_files import check_weights
+from megadistill.convert.weight_checks import check_weights
 from megadistill.resolve import ADAPTER_CONFIG, HUB_NAME
 
 

@@ -1,59 +1,56 @@
-"""Lists the weight files of a Hugging Face model and checks that they are complete."""
+"""Lists the weight files of a Hugging Face model, and reads their headers without torch."""
 
 import json
+import math
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from megadistill.resolve import check_content, read_settings
+from megadistill.resolve import ADAPTER_CONFIG, check_content, read_settings
 
 SINGLE_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"
-EMBEDDING = "model.embed_tokens.weight"
-HEAD = "lm_head.weight"
 BLOCK_BYTES = 1 << 24
 
+_OTHER_FORMATS = {
+    "model-*.safetensors": f"The shards need their {INDEX_FILE}, so download it too.",
+    "adapter_model.*": f"An adapter needs its {ADAPTER_CONFIG}.",
+    "*.gguf": "Use the Hugging Face model that the GGUF file was made from.",
+    "consolidated*": "Use the model's release in the Hugging Face format.",
+    "pytorch_model*.bin": "If you trust this pickle, convert it with `save_pretrained`.",
+}
+"""Advice for a directory that has only these weight files."""
 
-def weight_map(directory: Path) -> dict[str, str]:
-    """Map each tensor name to its file name, using the index or the single weight file.
 
-    Raises `ValueError` if there is neither, if both exist and disagree, or if the index has no map
-    or refers to a missing file or tensor.
-    """
-    index = directory / INDEX_FILE
-    single = directory / SINGLE_FILE
-    if not index.exists():
-        if not single.exists():
-            raise ValueError(
-                f"{directory}: found neither {INDEX_FILE} nor {SINGLE_FILE}; "
-                "only safetensors weights are read"
-            )
-        return dict.fromkeys(open_weights(single).keys(), SINGLE_FILE)
-    files: Any = read_settings(index).get("weight_map")
-    if not isinstance(files, dict) or not files:
-        raise ValueError(
-            f"{index}: weight_map: found {files!r}, expected a mapping from tensor names to files. "
-            "Download the file again."
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredTensor:
+    """A tensor's entry in the header of a safetensors file."""
+
+    file: Path
+    dtype: str
+    """The dtype as safetensors names it, such as `BF16`."""
+    shape: tuple[int, ...]
+    start: int
+    """Offset of the data in the file, in bytes."""
+    num_bytes: int
+
+    @property
+    def is_empty(self) -> bool:
+        return math.prod(self.shape) == 0
+
+    def equals(self, other: "StoredTensor") -> bool:
+        """Compare two tensors bitwise, a block at a time. NumPy has no bf16 dtype to read them."""
+        if (self.dtype, self.shape) != (other.dtype, other.shape):
+            return False
+        first, second = (np.memmap(t.file, np.uint8, "r")[t.start :] for t in (self, other))
+        blocks = (
+            slice(start, min(start + BLOCK_BYTES, self.num_bytes))
+            for start in range(0, self.num_bytes, BLOCK_BYTES)
         )
-    if invalid := sorted({str(file) for file in files.values() if Path(str(file)).name != file}):
-        raise ValueError(f"{index}: found {invalid}, expected plain file names")
-    missing = sorted({file for file in files.values() if not (directory / file).exists()})
-    if missing:
-        raise ValueError(f"{index}: lists missing files {missing}. Download the model again.")
-    if single.exists() and SINGLE_FILE not in files.values():
-        raise ValueError(
-            f"{index}: does not list {single}, so the directory has two sets of weights. Delete "
-            "the one that you do not want."
-        )
-    contents = {file: set(open_weights(directory / file).keys()) for file in set(files.values())}
-    if absent := sorted(name for name, file in files.items() if name not in contents[file]):
-        raise ValueError(
-            f"{index}: lists {len(absent)} tensors that are missing from their files, such as "
-            f"{absent[0]} in {files[absent[0]]}. Download the model again."
-        )
-    return files
+        return all(np.array_equal(first[block], second[block]) for block in blocks)
 
 
 def open_weights(file: Path, framework: str = "np") -> Any:  # `safe_open` is untyped.
@@ -67,40 +64,83 @@ def open_weights(file: Path, framework: str = "np") -> Any:  # `safe_open` is un
         ) from error
 
 
-def check_weights(directory: Path) -> None:
-    """Raise `ValueError` unless the weights are complete and agree with `tie_word_embeddings`.
-
-    Completeness is judged by each file's header and length. If a tied model stores an LM head that
-    differs from its embedding, transformers would use the head but vLLM the embedding.
-    """
-    files = weight_map(directory)
-    config = directory / "config.json"
-    is_tied = read_settings(config).get("tie_word_embeddings")
-    if EMBEDDING not in files or is_tied is None:
-        return
-    if not is_tied and HEAD not in files:
-        raise ValueError(
-            f"{config}: tie_word_embeddings: found false, but the weights have no {HEAD}. Download "
-            "them again, or set it to true if the LM head is tied to the embedding."
-        )
-    if is_tied and HEAD in files:
-        head, embedding = (
-            _tensor_bytes(directory / files[name], name) for name in (HEAD, EMBEDDING)
-        )
-        blocks = range(0, max(len(head), len(embedding)), BLOCK_BYTES)
-        if any(
-            not np.array_equal(head[start:][:BLOCK_BYTES], embedding[start:][:BLOCK_BYTES])
-            for start in blocks
-        ):
-            raise ValueError(
-                f"{config}: tie_word_embeddings: found true, but {HEAD} in {files[HEAD]} differs "
-                f"from {EMBEDDING}. Set it to false to keep this LM head, or delete the tensor."
-            )
-
-
-def _tensor_bytes(file: Path, name: str) -> Any:  # np.memmap of uint8
-    """Memory-map the raw bytes of a tensor. NumPy has no bf16 dtype to read it as."""
+def read_header(file: Path) -> dict[str, StoredTensor]:
+    """List a file's tensors by name. Raises `ValueError` as `open_weights` does."""
+    names = open_weights(file).keys()
     with file.open("rb") as stream:
         length = int.from_bytes(stream.read(8), "little")
-        begin, end = json.loads(stream.read(length))[name]["data_offsets"]
-    return np.memmap(file, np.uint8, "r", 8 + length + begin, end - begin)
+        header = json.loads(stream.read(length))
+    tensors = {}
+    for name in names:
+        begin, end = header[name]["data_offsets"]
+        tensors[name] = StoredTensor(
+            file=file,
+            dtype=header[name]["dtype"],
+            shape=tuple(header[name]["shape"]),
+            start=8 + length + begin,
+            num_bytes=end - begin,
+        )
+    return tensors
+
+
+def weight_map(directory: Path) -> dict[str, str]:
+    """Map each tensor name to its file name. Raises `ValueError` as `stored_tensors` does."""
+    return {name: copies[0].file.name for name, copies in stored_tensors(directory).items()}
+
+
+def stored_tensors(directory: Path) -> dict[str, list[StoredTensor]]:
+    """List every copy of each tensor in the single weight file, or in the files of the index.
+
+    The copy that the index names comes first. As in transformers and vLLM, a tensor counts even if
+    the index lists only its file. Raises `ValueError` if there is neither a single file nor an
+    index, if both exist and disagree, or if the index refers to a missing file or tensor.
+    """
+    index = directory / INDEX_FILE
+    if not index.exists():
+        if not (directory / SINGLE_FILE).exists():
+            raise _no_weights(directory)
+        return {name: [tensor] for name, tensor in read_header(directory / SINGLE_FILE).items()}
+    files = _read_index(index)
+    headers = {file: read_header(directory / file) for file in sorted(set(files.values()))}
+    if absent := sorted(name for name, file in files.items() if name not in headers[file]):
+        raise ValueError(
+            f"{index}: lists {len(absent)} tensors that are missing from their files, such as "
+            f"{absent[0]} in {files[absent[0]]}. Download the model again."
+        )
+    tensors = {name: [headers[file][name]] for name, file in files.items()}
+    for file, header in headers.items():
+        for name, tensor in header.items():
+            if files.get(name) != file:
+                tensors.setdefault(name, []).append(tensor)
+    return tensors
+
+
+def _read_index(index: Path) -> dict[str, str]:
+    files: Any = read_settings(index).get("weight_map")
+    if not isinstance(files, dict) or not files:
+        raise ValueError(
+            f"{index}: weight_map: found {files!r}, expected a mapping from tensor names to files. "
+            "Download the file again."
+        )
+    if invalid := sorted({str(file) for file in files.values() if Path(str(file)).name != file}):
+        raise ValueError(f"{index}: found {invalid}, expected plain file names")
+    if missing := sorted(f for f in set(files.values()) if not (index.parent / f).is_file()):
+        raise ValueError(f"{index}: lists missing files {missing}. Download the model again.")
+    single = index.with_name(SINGLE_FILE)
+    if single.exists() and SINGLE_FILE not in files.values():
+        raise ValueError(
+            f"{index}: does not list {single}, so the directory has two sets of weights. Delete "
+            "the one that you do not want."
+        )
+    return files
+
+
+def _no_weights(directory: Path) -> ValueError:
+    problem = (
+        f"{directory}: found neither {INDEX_FILE} nor {SINGLE_FILE}; "
+        "only safetensors weights are read"
+    )
+    for pattern, advice in _OTHER_FORMATS.items():
+        if file := min(directory.glob(pattern), default=None):
+            return ValueError(f"{problem}. Found {file.name}. {advice}")
+    return ValueError(problem)

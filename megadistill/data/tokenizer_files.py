@@ -14,6 +14,8 @@ OLDER = ("tokenizer.model", "vocab.json", "vocab.txt")
 """Legacy vocabulary files, from which transformers can build a tokenizer."""
 DEFAULT = "default"
 """Name of the chat template that transformers uses when a model has several."""
+GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
+"""The tokenizer classes without default special tokens."""
 
 
 def check_ids(directory: Path, vocabulary: Mapping[str, int]) -> None:
@@ -53,6 +55,29 @@ def check_same(
             f"example (student id, teacher id): {examples}. Use a teacher that shares the "
             "student's tokenizer."
         )
+
+
+def check_same_end(eos_token_id: object, expected: object) -> None:
+    """Raise `ValueError` unless a teacher's tokenizer has the student's end token."""
+    if eos_token_id != expected:
+        raise ValueError(
+            f"its tokenizer's eos_token_id is {eos_token_id}, but the student's is {expected}. Use "
+            "a teacher with the same end token."
+        )
+
+
+def end_token(directory: Path) -> str | None:
+    """Return the tokenizer's EOS token, "" if it has none, or None if the files do not say.
+
+    A tokenizer class may have a default, which only transformers knows.
+    """
+    settings = read_settings(directory / "tokenizer_config.json")
+    if "added_tokens_decoder" not in settings:  # Only then does transformers read the older file.
+        settings |= read_settings(directory / "special_tokens_map.json")
+    if "eos_token" not in settings and settings.get("tokenizer_class") not in GENERIC_CLASSES:
+        return None
+    token = settings.get("eos_token") or ""
+    return str(token["content"] if isinstance(token, dict) else token)
 
 
 def unused_tokens(directory: Path, *, controls: bool = False) -> set[str]:

@@ -5,6 +5,7 @@ import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+from megadistill.convert.weight_checks import check_before_serving
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.rollout.vllm_arguments import EngineSettings, unused_by_vllm, vllm_environment
 from megadistill.support.imports import quick_imports
@@ -27,6 +28,7 @@ class BatchEngine(Protocol):
 
 def start_batch_engine(settings: EngineSettings) -> BatchEngine:
     """Prepare the process's environment for vLLM, then import and start it."""
+    check_before_serving(settings.model)
     os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
     os.environ["HF_HUB_OFFLINE"] = "1"  # The model has already been resolved to a directory.
     warnings.simplefilter("ignore", FutureWarning)

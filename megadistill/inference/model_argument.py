@@ -4,7 +4,7 @@ from typing import Any, Self
 
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
-from megadistill.resolve import HUB_NAME, local, locate, split_hub_name
+from megadistill.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
 from megadistill.support.hashing import fingerprint
 
 
@@ -52,6 +52,9 @@ def model_hash(name: str, key: str | None = None) -> str:
 
     Raises `ValueError` for a missing model now, instead of when a shard tries to serve it.
     """
+    adapter, base = split_adapter_name(name)
+    if base is not None:
+        return f"{model_hash(adapter, key)} {model_hash(base, key)}"
     if HUB_NAME.fullmatch(split_hub_name(name)[0]) and local("model", name) is None:
         return name
     return fingerprint(locate("model", name, key=key))

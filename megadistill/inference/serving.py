@@ -18,6 +18,7 @@ from pathlib import Path
 import httpx2
 
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
+from megadistill.convert.weight_checks import check_before_serving
 from megadistill.data.tokenizer import answer_opening, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
 from megadistill.launch.runtime.node_context import free_port
@@ -75,6 +76,7 @@ def opening_of(config: ServedConfig) -> str:
 def serve_command(config: ServedConfig, name: str, port: int, *, gpu: bool) -> list[str]:
     """Build the command of one model's server. The token is passed in the environment."""
     settings = EngineSettings.of(config, gpu=gpu)
+    check_before_serving(settings.model)
     arguments = {"served_model_name": name, "host": HOST, "port": port, **vllm_arguments(settings)}
     command = [sys.executable, "-m", "megadistill.inference.vllm_serve", str(settings.model)]
     for key, value in arguments.items():

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from megadistill.config.schema import ParallelConfig, Precision
 from megadistill.convert.families import read_spec
+from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.packing import PackingRules, num_inputs
 from megadistill.megatron.layers.model import build_model, load_hf
 from megadistill.megatron.offload import TeacherOffloader
@@ -66,6 +67,7 @@ class FrozenModels:
         disconnect(self._world)
 
     def _load(self, directory: Path, precision: Precision) -> Scorable:
+        check_model_weights(directory)
         spec = read_spec(directory).for_context(self._context)
         model = build_model(spec, self._parallel, precision, self._world)
         load_hf(model, spec, directory, self._parallel, self._world)

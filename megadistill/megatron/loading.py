@@ -9,6 +9,8 @@ import torch
 
 from megadistill.config.schema import ModelConfig, Precision, RunConfig
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.shapes import check_lora
+from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.packing import PackingRules
 from megadistill.megatron.layers.adapters import add_adapters
 from megadistill.megatron.layers.fp8 import BLOCK, RECIPES
@@ -17,6 +19,7 @@ from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.scoring import Scorable
 from megadistill.megatron.world import World
 from megadistill.resolve import resolve
+from megadistill.rundir import RunDir
 
 FP8_MULTIPLE = 16
 """Transformer Engine's FP8 matmuls need sequence lengths that are a multiple of this."""
@@ -53,11 +56,7 @@ def load_student(config: RunConfig, vocab_size: int, world: World) -> tuple[Scor
     """Load the initial student, add adapters if it trains them, and return it with its spec."""
     student, spec = _load(config, config.student, vocab_size, world)
     if (lora := config.student.lora) is not None:
-        if spec.fused_projections and config.parallel.tp > 1:
-            raise ValueError(
-                f"parallel.tp: found {config.parallel.tp}, but student.lora needs 1 for a "
-                f"{spec.family} model, because adapters on its fused projections cannot be sharded."
-            )
+        check_lora(spec, lora.modules, config.parallel.tp)
         spec = add_adapters(student.model, spec, lora, config.seed, world)
     return student, spec
 
@@ -99,9 +98,11 @@ def _identity(config: RunConfig, model: ModelConfig) -> tuple[Path, Precision]:
 def _load(
     config: RunConfig, model: ModelConfig, vocab_size: int, world: World
 ) -> tuple[Scorable, ModelSpec]:
+    directory = resolve("model", model.path)
+    check_model_weights(directory, resuming=bool(RunDir.of(config).whole_checkpoints()))
     spec = spec_of(config, model)
     built = build_model(spec, config.parallel, precision_of(config, model), world)
-    load_hf(built, spec, resolve("model", model.path), config.parallel, world)
+    load_hf(built, spec, directory, config.parallel, world)
     scorable = Scorable(model=built, vocab_size=vocab_size, world=world, backend=config.head)
     return scorable, spec
 

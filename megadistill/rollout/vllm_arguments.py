@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from megadistill.config.inference import EngineConfig, ServedConfig
+from megadistill.convert.weight_files import INDEX_FILE
 from megadistill.resolve import resolve
 from megadistill.rollout.model_files import kv_bytes_per_token, read_model_config
 from megadistill.support.processor import multiplies_bf16
@@ -66,6 +67,12 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         "tensor_parallel_size": limits.tp,
         "generation_config": "vllm",
     }
+    if (
+        any(settings.model.glob("consolidated*.safetensors"))
+        and (settings.model / INDEX_FILE).exists()
+    ):
+        # vLLM would prefer Mistral's copy of the model to the files that everything else reads.
+        arguments |= {"load_format": "hf", "config_format": "hf"}
     if settings.gpu:
         arguments["gpu_memory_utilization"] = limits.memory_fraction
         if limits.tp > 1 and flashinfer_switches().get(FLASHINFER_ALL_REDUCE) == "0":

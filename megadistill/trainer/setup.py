@@ -11,18 +11,15 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill import __version__
 from megadistill.algorithms import Supervised, make_algorithm
-from megadistill.algorithms.raft import TEACHER_WORDS
-from megadistill.config import ConfigError, RunConfig, resolve_path
+from megadistill.config import RunConfig, resolve_path
 from megadistill.config.algorithm import DistillationConfig
-from megadistill.config.schema import ModelConfig
-from megadistill.convert.families import read_spec
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool, make_pools
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
-from megadistill.preflight import used_pools
+from megadistill.preflight import longest_answered, used_pools
 from megadistill.resolve import resolve
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.protocol import teacher_version
@@ -50,6 +47,7 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     """
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
+    startup.check_models(config)
     pools = _read_pools(config, tokenizer)
     startup.check_pools(pools, config)
     sampler = None
@@ -104,35 +102,6 @@ def _read_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[s
         max_answered=longest_answered(config),
         answered=config.algorithm.answered_pools,
     )
-
-
-def longest_answered(config: RunConfig) -> int | None:
-    """Return the token limit for a prompt plus its answer, or None if answers are not used.
-
-    Both must fit in the student's context. RAFT's teacher reads the prompt, one or more answers, a
-    short instruction and a response. Raises `ConfigError` if the response leaves no room for the
-    rest.
-    """
-    algorithm = config.algorithm
-    if algorithm.longest_answered is None:
-        return None
-    longest = min(algorithm.longest_answered, _context(config, config.student))
-    if not algorithm.answers_in_context:
-        return longest
-    assert config.rollout is not None
-    (teacher,) = algorithm.teachers.values()
-    context = _context(config, config.teachers[teacher])
-    room = context - config.rollout.max_tokens - TEACHER_WORDS
-    if room <= 0:
-        raise ConfigError(
-            f"rollout.max_tokens: {config.rollout.max_tokens} leaves no room for the prompt and "
-            f"answer in the context of teachers.{teacher} ({context} tokens). Lower it."
-        )
-    return min(longest, room // algorithm.answers_in_context)
-
-
-def _context(config: RunConfig, model: ModelConfig) -> int:
-    return read_spec(resolve("model", model.path)).for_context(config.context).max_positions
 
 
 def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:

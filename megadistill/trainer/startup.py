@@ -9,12 +9,13 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
-from megadistill.config.schema import AnswersConfig, ChecksConfig, HeldoutConfig
+from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import num_shared_ids
-from megadistill.data.manifest import FILE
+from megadistill.data.manifest import FILE, RELEASED, reread_pools
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokenizer import answer_end, load_tokenizer
-from megadistill.data.tokenizer_files import check_same, unused_tokens
+from megadistill.data.tokenizer_files import check_same, check_same_end, unused_tokens
+from megadistill.preflight import check_heldout_sizes, model_problems
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir, changed_values
 from megadistill.support.atomic import write_atomic
@@ -31,6 +32,15 @@ MAX_PROBE_TOKENS = 32
 
 MASS_TOLERANCE = 1e-3
 """How far the fp32 sum of all token probabilities may be from 1."""
+
+
+def check_models(config: RunConfig) -> None:
+    """Repeat the preflight checks of the models, which may have been skipped or be out of date.
+
+    Raises `ConfigError`.
+    """
+    if problems := model_problems(config):
+        raise ConfigError("\n".join(problems))
 
 
 def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
@@ -72,13 +82,9 @@ def _check_ids(
     student_vocab = student.get_vocab()
     try:
         check_same(teacher_vocab, student_vocab, unused)
+        check_same_end(teacher.eos_token_id, student.eos_token_id)
     except ValueError as error:
         raise ConfigError(f"teachers.{name}.path: {error}") from None
-    if teacher.eos_token_id != student.eos_token_id:
-        raise ConfigError(
-            f"teachers.{name}.path: its tokenizer's eos_token_id is {teacher.eos_token_id}, but "
-            f"the student's is {student.eos_token_id}. Use a teacher with the same end token."
-        )
     extra_tokens = {
         "student": student_vocab.keys() - teacher_vocab,
         "teacher": teacher_vocab.keys() - student_vocab,
@@ -185,18 +191,7 @@ def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> Non
 
 def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
     """Raise `ConfigError` if an evaluation asks for more prompts than its pool holds out."""
-    evaluate = config.evaluate
-    by_key: dict[str, HeldoutConfig | AnswersConfig] = {
-        **{f"heldout.{name}": section for name, section in evaluate.heldout.items()},
-        **{f"answers.{name}": section for name, section in evaluate.answers.items()},
-    }
-    for key, heldout in by_key.items():
-        available = len(pools[heldout.pool].heldout)
-        if available < heldout.prompts:
-            raise ConfigError(
-                f"evaluate.{key}.prompts: found {heldout.prompts}, but pool {heldout.pool!r} holds "
-                f"out {available}. Raise data.heldout_fraction or ask for fewer prompts."
-            )
+    check_heldout_sizes(config, {name: len(pool.heldout) for name, pool in pools.items()})
 
 
 def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writes: bool) -> None:
@@ -205,7 +200,9 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
     `marks` is the current data manifest. If `writes` is true, it is saved in the run directory.
     """
     stored: dict[str, str] = read_json(run.data_file) or {}
-    changed = changed_values(stored, marks) if stored else {}
+    reread = reread_pools(stored, marks)
+    differences = changed_values(stored, marks) if stored else {}
+    changed = {k: v for k, v in differences.items() if k not in reread and RELEASED not in k}
     if all(FILE in key for key in changed):  # Changed files are fine if the prompts are the same.
         changed = {}
     if changed and not config.data.accept_changes:
@@ -213,8 +210,16 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
         problem = "The prompts have changed since the run began:"
         advice = "Restore them, or set data.accept_changes=true to continue with the new ones."
         raise ConfigError("\n  ".join([problem, *lines, advice]))
-    if writes and (changed or not stored):
+    if writes and (changed or reread or not stored):
         write_atomic(run.data_file, json.dumps(marks, indent=1))
+    if writes and reread:
+        log.warning(
+            "%s: the files are unchanged, but version 0.2, which began this run, read them "
+            "differently (see docs/compatibility.md). The run continues with the corrected prompts "
+            "and holds out the same records.",
+            ", ".join(reread),
+        )
+        run.note_event("data reread", {key: differences[key] for key in reread})
     if writes and changed:
         log.warning("data.accept_changes: continuing with changed prompts: %s", changed)
         run.note_event("data changed", changed)

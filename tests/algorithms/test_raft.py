@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms import make_algorithm
-from megadistill.algorithms.raft import TEACHER_WORDS, Moments, Raft
+from megadistill.algorithms.raft import Moments, Raft
 from megadistill.config import ConfigError
+from megadistill.config.algorithm import TEACHER_WORDS
 from megadistill.losses import Loss
 from megadistill.types import Prompt, Rollout, Scored, StepResult, TokenScores, TopK
 from tests.tiny import Tree, float32, make_config, make_rollout, make_tokenizer, raft_tree

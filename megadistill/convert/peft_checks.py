@@ -1,0 +1,218 @@
+"""Checks that a `peft` adapter's settings, its tensors and its base model agree.
+
+`peft` itself skips tensors that match no module, and leaves modules without tensors at their
+initial values, so a damaged adapter loads as a different model.
+"""
+
+import logging
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from megadistill.convert.adapters import PEFT_PREFIX
+from megadistill.convert.quantization import FLOATS
+from megadistill.convert.shapes import EMBEDDING, HEAD, Shape
+from megadistill.convert.weight_checks import check_other_files
+from megadistill.convert.weight_files import StoredTensor, read_header
+from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
+
+log = logging.getLogger(__name__)
+
+Settings = Mapping[str, Any]  # A decoded `adapter_config.json`.
+
+_IGNORED_SETTINGS = {
+    "task_type",
+    "peft_version",
+    "auto_mapping",
+    "inference_mode",
+    "lora_dropout",
+    "loftq_config",
+    "eva_config",
+    "corda_config",
+    "lora_ga_config",
+    "runtime_config",
+    "megatron_core",
+    "qalora_group_size",
+    "ensure_weight_tying",
+}
+"""Settings that only matter during training and do not change how saved tensors are applied."""
+_SUPPORTED_SETTINGS = {
+    "base_model_name_or_path",
+    "revision",
+    "peft_type",
+    "bias",
+    "init_lora_weights",
+    "r",
+    "lora_alpha",
+    "alpha_pattern",
+    "rank_pattern",
+    "use_rslora",
+    "use_dora",
+    "modules_to_save",
+    "target_modules",
+    "exclude_modules",
+    "layers_to_transform",
+    "layers_pattern",
+}
+# Suffixes of the tensors that an adapter may store for one module, besides its parameters.
+DOWN = "lora_A.weight"
+UP = "lora_B.weight"
+MAGNITUDE = "lora_magnitude_vector"
+_BASE_CHANGING_INITS = ("pissa", "olora", "corda", "loftq", "lora_ga")
+"""Prefixes of the `init_lora_weights` methods that also modify the base model's weights."""
+_DEFAULT_RANK = 8
+_SAVE_AGAIN = (
+    "Save the adapter again. With DeepSpeed ZeRO-3 or FSDP, gather the full state dict first, for "
+    "example with `stage3_gather_16bit_weights_on_model_save`."
+)
+
+
+def checked_settings(file: Path) -> dict[str, Any]:
+    """Read an adapter's config. Raises one `ValueError` that lists every unsupported setting."""
+    settings = read_settings(file)
+    problems = [
+        f"{key}: found {value!r}, which is not supported"
+        for key, value in settings.items()
+        if value and key not in _SUPPORTED_SETTINGS | _IGNORED_SETTINGS
+    ]
+    for key, expected in (("peft_type", "LORA"), ("bias", "none")):
+        if (actual := settings.get(key, expected)) != expected:
+            problems.append(f"{key}: found {actual!r}, expected {expected!r}")
+    if not isinstance(alpha := settings.get("lora_alpha"), int | float):
+        problems.append(f"lora_alpha: found {alpha!r}, expected a number")
+    for pattern in _patterns(settings):
+        try:
+            re.compile(pattern)
+        except (re.error, TypeError) as error:
+            problems.append(f"{pattern!r} is not a valid regular expression ({error})")
+    if str(init := settings.get("init_lora_weights")).startswith(_BASE_CHANGING_INITS):
+        problems.append(
+            f"init_lora_weights: found {init!r}, which also modifies the base model's weights; "
+            "save the adapter with `path_initial_model_for_weight_conversion`"
+        )
+    if problems:
+        raise ValueError(f"{file}: {'; '.join(problems)}")
+    return settings
+
+
+def _patterns(settings: Settings) -> list[str]:
+    """List the settings' regular expressions."""
+    patterns = [settings.get(key) for key in ("target_modules", "exclude_modules")]
+    patterns += [*(settings.get("rank_pattern") or ()), *(settings.get("alpha_pattern") or ())]
+    return [pattern for pattern in patterns if isinstance(pattern, str)]
+
+
+def module_setting(settings: Settings, key: str, module: str, default: Any) -> Any:
+    """Look up a module's value in `rank_pattern` or `alpha_pattern`. The first match wins."""
+    for pattern, value in (settings.get(key) or {}).items():
+        if re.match(rf"(.*\.)?({pattern})$", module):
+            return value
+    return default
+
+
+def replacing_keys(name: str) -> tuple[str, str]:
+    """Return the keys under which an adapter may store a base parameter in full.
+
+    The second is used for a module that also has LoRA tensors, such as an adapted LM head.
+    """
+    module, _, kind = name.rpartition(".")
+    return PEFT_PREFIX + name, f"{PEFT_PREFIX}{module}.base_layer.{kind}"
+
+
+def check_adapter(directory: Path, settings: Settings, base: Mapping[str, Shape]) -> None:
+    """Raise `ValueError` unless the adapter has exactly the tensors that its settings call for.
+
+    `base` holds the shapes of the base model's tensors.
+    """
+    file = directory / ADAPTER_WEIGHTS
+    if not file.is_file():
+        raise ValueError(
+            f"{directory}: found no {ADAPTER_WEIGHTS}; only safetensors weights are read"
+        )
+    tensors = read_header(file)
+    if not tensors:
+        raise ValueError(f"{file}: found no tensors. {_SAVE_AGAIN}")
+    if empty := [key for key, tensor in tensors.items() if tensor.is_empty]:
+        raise ValueError(f"{file}: found {len(empty)} empty tensors {empty[:3]}. {_SAVE_AGAIN}")
+    if EMBEDDING in base:
+        base = {HEAD: base[EMBEDDING], **base}
+    required = _lora_shapes(settings, base)
+    required |= {PEFT_PREFIX + name: base[name] for name in base if _is_saved(settings, name)}
+    allowed = {key: shape for name, shape in base.items() for key in replacing_keys(name)}
+    allowed |= required
+    if unexpected := sorted(tensors.keys() - allowed):
+        raise ValueError(
+            f"{file}: found {unexpected[:3]}, which match no weight of the base model, or none "
+            f"that {ADAPTER_CONFIG} adapts in this way. Check the base model, target_modules and "
+            "use_dora. Merge LoRA on embeddings with peft's `merge_and_unload`."
+        )
+    if not any(".experts." in key for key in tensors):
+        # transformers 5 fuses the experts, so that `target_modules` may not have matched them.
+        if experts := [key for key in required if ".experts." in key]:
+            log.warning("%s: has no tensors for the experts, which stay unchanged", file)
+        required = {key: required[key] for key in required.keys() - experts}
+    if missing := sorted(required.keys() - tensors):
+        raise ValueError(
+            f"{file}: lacks {len(missing)} tensors that target_modules, modules_to_save or "
+            f"use_dora call for, such as {missing[:3]}. Check the base model. {_SAVE_AGAIN}"
+        )
+    for key, tensor in tensors.items():
+        _check_tensor(key, tensor, allowed[key])
+    check_other_files(directory, {ADAPTER_WEIGHTS})
+
+
+def _check_tensor(key: str, tensor: StoredTensor, expected: Shape) -> None:
+    # Magnitudes may be stored as a [1, O] matrix.
+    shape = tensor.shape[-1:] if key.endswith(MAGNITUDE) else tensor.shape
+    if shape != expected:
+        raise ValueError(
+            f"{tensor.file}: {key}: found the shape {tensor.shape}, expected {expected}. Check r, "
+            "rank_pattern and the base model, whose embedding must be resized first if the "
+            "adapter adds tokens."
+        )
+    if tensor.dtype not in FLOATS:
+        raise ValueError(f"{tensor.file}: {key}: found {tensor.dtype}, expected one of {FLOATS}")
+
+
+def _lora_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Shape]:
+    """Return the shapes of the LoRA tensors of all targeted linear layers, by key."""
+    shapes: dict[str, Shape] = {}
+    for name, shape in base.items():
+        module = name.removesuffix(".weight")
+        if len(shape) != 2 or not _is_targeted(settings, module) or _is_saved(settings, name):
+            continue
+        num_outputs, num_inputs = shape
+        rank = module_setting(settings, "rank_pattern", module, settings.get("r", _DEFAULT_RANK))
+        shapes[f"{PEFT_PREFIX}{module}.{DOWN}"] = (rank, num_inputs)
+        shapes[f"{PEFT_PREFIX}{module}.{UP}"] = (num_outputs, rank)
+        if settings.get("use_dora"):
+            shapes[f"{PEFT_PREFIX}{module}.{MAGNITUDE}"] = (num_outputs,)
+    return shapes
+
+
+def _is_saved(settings: Settings, name: str) -> bool:
+    """Return whether a parameter is inside a module whose name ends with a `modules_to_save`."""
+    return any(f"{module}." in name for module in settings.get("modules_to_save") or ())
+
+
+def _is_targeted(settings: Settings, module: str) -> bool:
+    """Apply the rules of peft's `check_target_module_exists`."""
+    targets = settings.get("target_modules") or ["q_proj", "v_proj"]  # peft's default for Llama
+    if _matches(settings.get("exclude_modules") or (), module):
+        return False
+    if targets == "all-linear":
+        return f"{module}.weight" not in (EMBEDDING, HEAD)
+    layers = settings.get("layers_to_transform")
+    if isinstance(targets, str) or module in targets or layers in (None, []):
+        return _matches(targets, module)
+    layer = re.search(r"\.(\d+)\.", module)
+    layers = [layers] if isinstance(layers, int) else layers
+    return _matches(targets, module) and layer is not None and int(layer[1]) in layers
+
+
+def _matches(names: str | list[str] | tuple[()], module: str) -> bool:
+    """Match a module against a regular expression, or against a list of name endings."""
+    if isinstance(names, str):
+        return re.fullmatch(names, module) is not None
+    return any(f".{module}".endswith(f".{name}") for name in names)

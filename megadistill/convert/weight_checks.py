@@ -1,0 +1,218 @@
+"""Accounts for every tensor and weight file in a model directory, without torch.
+
+Each one is read, skipped with a warning because it is known to be harmless, or rejected. The checks
+read only headers, except to compare two tensors that should be copies of each other.
+"""
+
+import logging
+from collections.abc import Collection, Mapping
+from fnmatch import fnmatch
+from functools import cache
+from pathlib import Path
+
+from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.quantization import (
+    ADVICE,
+    check_unquantized,
+    declared_quantization,
+    low_precision_tensor,
+)
+from megadistill.convert.shapes import (
+    EMBEDDING,
+    HEAD,
+    compare_names,
+    describe_mismatch,
+    is_buffer,
+    tensor_shapes,
+)
+from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, StoredTensor, stored_tensors
+from megadistill.resolve import ADAPTER_WEIGHTS, read_settings
+
+log = logging.getLogger(__name__)
+
+_WEIGHT_SUFFIXES = (
+    *(".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".distcp"),
+    *(".gguf", ".onnx", ".h5", ".msgpack", ".npz"),
+)
+_HARMLESS_SAFETENSORS = ("consolidated*", "optimizer*")
+"""Mistral's copy of the weights in its own layout, and optimizer states."""
+_TRAINED_PICKLES = ("non_lora_trainables.bin", "trainable_params.bin")
+"""Trained weights that the scripts of LLaVA and LongLoRA save beside an adapter."""
+
+Tensors = Mapping[str, list[StoredTensor]]
+
+
+class UnreadWeightsError(ValueError):
+    """A complete model with additional tensors or weight files, which would be ignored."""
+
+
+def check_weights(directory: Path) -> None:
+    """Raise `ValueError` unless a model's weight files are complete and unambiguous.
+
+    This applies to a model of any architecture, quantized or not.
+    """
+    tensors = stored_tensors(directory)
+    _check_head(directory, tensors)
+    _check_leftovers(directory, tensors)
+
+
+def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
+    """Raise `ValueError` unless the weights are exactly those that `config.json` describes.
+
+    With `resuming`, additional tensors and files only get a warning. An earlier release may have
+    started the run without reading them, and a run's model files must not change.
+    """
+    spec = read_spec(directory)
+    tensors = stored_tensors(directory)
+    check_unquantized(directory, _dtypes(tensors))
+    _check_head(directory, tensors, spec)
+    try:
+        _check_tensors(directory, tensors, spec)
+        _check_leftovers(directory, tensors)
+    except UnreadWeightsError as error:
+        if not resuming:
+            raise
+        _warn_once(f"Resuming the run, although a new one would be rejected: {error}")
+
+
+def check_served_weights(directory: Path) -> None:
+    """Check a model that only vLLM loads, which supports quantization and more architectures.
+
+    Raises `ValueError` like `check_model_weights` where that applies, and like `check_weights`
+    otherwise.
+    """
+    if not declared_quantization(directory):
+        if evidence := low_precision_tensor(_dtypes(stored_tensors(directory))):
+            raise ValueError(
+                f"{directory}: {evidence}, but config.json has no quantization_config. {ADVICE}"
+            )
+        if _is_trainable(directory):
+            check_model_weights(directory)
+            return
+    check_weights(directory)
+
+
+def check_before_serving(directory: Path) -> None:
+    """Apply `check_served_weights` if the model has safetensors. vLLM also reads other formats."""
+    if any((directory / name).exists() for name in (SINGLE_FILE, INDEX_FILE)):
+        check_served_weights(directory)
+
+
+def check_other_files(directory: Path, read: Collection[str]) -> None:
+    """Account for the weight files in `directory` whose names are not in `read`.
+
+    Files in other formats are copies or training state, and are skipped with a warning. Raises
+    `UnreadWeightsError` for a file that may hold a part of the model.
+    """
+    others = sorted({file.name for file in directory.iterdir() if _has_weights(file)} - {*read})
+    parts = _TRAINED_PICKLES if ADAPTER_WEIGHTS in read else ("adapter_model.bin",)
+    if unread := [name for name in others if name in parts or _is_stray_safetensors(name)]:
+        source = INDEX_FILE if len(read) > 1 else min(read)
+        raise UnreadWeightsError(
+            f"{directory}: the weights come from {source}, so {unread[:3]} would be ignored. "
+            "Move them elsewhere if the model does not need them, or save the model again."
+        )
+    others += sorted({f"{f.parent.name}/" for f in directory.glob("[!.]*/*") if _has_weights(f)})
+    if others:
+        _warn_once(
+            f"{directory}: skipping other formats, training state and subdirectories: "
+            f"{_abridged(others)}"
+        )
+
+
+def _has_weights(file: Path) -> bool:
+    return file.suffix.lower() in _WEIGHT_SUFFIXES and not file.name.startswith(".")
+
+
+def _is_stray_safetensors(name: str) -> bool:
+    is_harmless = any(fnmatch(name, pattern) for pattern in _HARMLESS_SAFETENSORS)
+    return name.endswith(".safetensors") and not is_harmless
+
+
+def _is_trainable(directory: Path) -> bool:
+    try:
+        read_spec(directory)
+    except ValueError:
+        return False
+    return True
+
+
+def _dtypes(tensors: Tensors) -> dict[str, str]:
+    return {name: copies[0].dtype for name, copies in tensors.items()}
+
+
+def _check_head(directory: Path, tensors: Tensors, spec: ModelSpec | None = None) -> None:
+    """Check that the LM head agrees with `tie_word_embeddings`.
+
+    If a tied model stores an LM head that differs from its embedding, transformers would use the
+    head but vLLM the embedding.
+    """
+    config = directory / "config.json"
+    is_tied = spec.tied_embeddings if spec else read_settings(config).get("tie_word_embeddings")
+    if EMBEDDING not in tensors or is_tied is None:
+        return
+    if not is_tied and not any(name.startswith("lm_head.") for name in tensors):
+        raise ValueError(
+            f"{config}: tie_word_embeddings: found false, but the weights have no {HEAD}. Download "
+            "them again, or set it to true if the LM head is tied to the embedding."
+        )
+    if is_tied and HEAD in tensors and not tensors[HEAD][0].equals(tensors[EMBEDDING][0]):
+        raise ValueError(
+            f"{config}: tie_word_embeddings: found true, but {HEAD} in "
+            f"{tensors[HEAD][0].file.name} differs from {EMBEDDING}. Set it to false to keep this "
+            "LM head, or delete the tensor."
+        )
+
+
+def _check_tensors(directory: Path, tensors: Tensors, spec: ModelSpec) -> None:
+    """Compare the tensors' names and shapes with the architecture."""
+    missing, unexpected = compare_names(spec, tensors)
+    mismatch = f"{directory}: {describe_mismatch(spec, missing, unexpected)}"
+    if missing:
+        raise ValueError(
+            f"{mismatch}. Check that config.json belongs to these weights and that the index lists "
+            "every shard, or save the model again with `save_pretrained`."
+        )
+    shapes = tensor_shapes(spec)
+    if wrong := [name for name, shape in shapes.items() if tensors[name][0].shape != shape]:
+        first = tensors[wrong[0]][0]
+        advice = "Use the config.json that belongs to these weights."
+        if any(tensors[name][0].is_empty for name in wrong):
+            advice = "DeepSpeed ZeRO-3 saves empty tensors unless the weights are gathered first."
+        raise ValueError(
+            f"{first.file}: {wrong[0]}: found the shape {first.shape}, expected {shapes[wrong[0]]} "
+            f"from config.json ({len(wrong)} tensors differ). {advice}"
+        )
+    if unexpected:
+        raise UnreadWeightsError(
+            f"{mismatch}. Correct config.json if the model needs them. If it does not, as with a "
+            "value head or multi-token prediction layers, load it with transformers' "
+            "AutoModelForCausalLM and save it with `save_pretrained`, which drops them."
+        )
+    if buffers := [name for name in tensors if is_buffer(name)]:
+        _warn_once(f"{directory}: skipping buffers that are recomputed: {_abridged(buffers)}")
+
+
+def _check_leftovers(directory: Path, tensors: Tensors) -> None:
+    """Account for second copies of a tensor, and for the files that are not read."""
+    repeated = {name: copies for name, copies in tensors.items() if len(copies) > 1}
+    for name, (first, *others) in repeated.items():
+        if other := next((other for other in others if not first.equals(other)), None):
+            raise UnreadWeightsError(
+                f"{directory}: {name} has different values in {first.file.name} and "
+                f"{other.file.name}. Download or save the model again, into an empty directory."
+            )
+    if repeated:
+        _warn_once(f"{directory}: skipping identical second copies of {_abridged([*repeated])}")
+    if not tensors:
+        raise ValueError(f"{directory}: its weights have no tensors. Save the model again.")
+    check_other_files(directory, {copy.file.name for copies in tensors.values() for copy in copies})
+
+
+def _abridged(names: list[str], limit: int = 8) -> str:
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" * (len(names) > limit))
+
+
+@cache  # A model is checked once for each of its roles.
+def _warn_once(message: str) -> None:
+    log.warning("%s", message)
