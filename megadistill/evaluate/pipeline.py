@@ -26,6 +26,7 @@ from megadistill.evaluate import (
 from megadistill.evaluate.benchmarks import custom, locate_files, recorded
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Fields
+from megadistill.evaluate.rescoring import rescore_letters
 from megadistill.evaluate.splits import with_begun_split
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
@@ -254,6 +255,7 @@ class Evaluation:
             for name, column in self.columns().items():
                 if (system, name) in made:
                     link_or_copy(made[system, name], directory / f"{name}.parquet")
+                    rescore_letters(self.config, name, directory / f"{name}.parquet")
                     summary[name] = column
             for (judged_system, name), file in judged.items():
                 if judged_system == system:

@@ -5,6 +5,8 @@ import string
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from megadistill.data.letters import SPECIES
+
 _NUMBER = re.compile(r"-?\d+(?:\.\d+)?")
 _AMOUNT = re.compile(r"-?\d[\d,]*(?:\.\d+)?")
 _CLOSING = r"[.\s*`]*"
@@ -81,6 +83,6 @@ def _normalize(text: str) -> str:
     if (amount := _AMOUNT.match(bare)) and not re.search(r"\d", bare[amount.end() :]):
         number = amount[0].replace(",", "")
         return f"{float(number):.12g}" if _NUMBER.fullmatch(number) else number
-    if letter := _LETTER.match(bare):
+    if (letter := _LETTER.match(bare)) and not SPECIES.match(bare):
         return letter[1].upper()
     return " ".join(bare.lower().split())

@@ -97,7 +97,7 @@ MICROBES = dict(
 @pytest.mark.parametrize(
     ("answer", "choices", "letter"),
     [
-        ("\\boxed{Aspirin}", DRUGS, None),
+        ("\\boxed{Aspirin}", DRUGS, "C"),
         ("\\boxed{(D)}", DRUGS, "D"),
         ("\\boxed{\\textbf{B}}", DRUGS, "B"),
         ("Final answer: [B]", DRUGS, "B"),
@@ -113,7 +113,7 @@ MICROBES = dict(
         ("Final answer: A a 45-year-old man", DRUGS, "A"),
         ("Final answer: I am not sure", dict.fromkeys("ABCDEFGHI", "x"), None),
         ("Final answer: E. coli", DRUGS, None),  # there is no E
-        ("Final answer: E. coli", MICROBES, None),  # E is another one
+        ("Final answer: E. coli", MICROBES, "D"),
         ("Final answer: E. Echovirus", MICROBES, "E"),
         ("Final answer: B. left hemisection", DRUGS, "B"),
         ("Final answer: A's father", DRUGS, None),
@@ -130,6 +130,63 @@ def test_only_a_letter_of_the_item_is_one_and_no_word(
     answer: str, choices: dict[str, str], letter: str | None
 ) -> None:
     assert final_letter(answer, choices) == letter
+
+
+TERMS = [
+    *("C-peptide", "D\u2011dimer", "B cells", "G protein", "H pylori", "A patient with fever"),
+    *("E. coli", "E. Coli", "*C. difficile*", "C.diff", "B. anthracis spores", "Vitamin D"),
+    *("F = qE", "E=mc^2", "\\mathbf{F} = m\\mathbf{a}", "$E$ = h\\nu", "E \\propto 1/r", "A - B"),
+    *("B_{12}", "B\u2081\u2082", "C_6H_6", "H^+", "[H+]", "[A][B]", "C(=O)OH", "(E)-2-butene"),
+    *("A/G ratio", "A:G ratio", "H&E stain", "B+", "A-", "B positive", "D.C.", "E[X]", "F(x)"),
+    *("I only", "I and III", "I, II and III", "B and T cells", "**B** lymphocytes", "A and B"),
+    *("I think", "G \u2192 T", "\\Delta G", "D/2", "A \\cup B", "C > 0", "J per mole"),
+]
+FILLERS = {letter: f"filler {number}" for number, letter in enumerate("ABCDEFGHIJ")}
+FORMS = ["Final answer: {}", "**Final answer: {}**", "The final answer is {}.", "$\\boxed{{{}}}$"]
+
+
+@pytest.mark.parametrize("term", TERMS)
+def test_a_word_or_formula_is_the_option_with_that_text_or_none(term: str) -> None:
+    for answer in (form.format(term) for form in FORMS):
+        assert final_letter(answer) is None
+        assert final_letter(answer, FILLERS) is None
+        for letter in FILLERS:
+            assert final_letter(answer, FILLERS | {letter: term}) == letter
+
+
+@pytest.mark.parametrize(
+    "form",
+    [
+        *("{0}", "{0}. {1}", "{0}) {1}", "({0}) {1}", "{0}: {1}", "{0} - {1}", "{0} ({1})"),
+        *("**{0}**. {1}", "**{0}. {1}**", "{0} {1}", "<{0}>", "\\({0}\\)", "**Option {0}**"),
+        *("{1} ({0})", "\\boxed{{\\text{{{0}. }} {1}}}", "{0}. {1}. It fits best.", "{0} \u2705"),
+        *("{0} is correct", "{0}</answer>", "({0}) {1} fits best", "{0}\u3002", "__{0}__"),
+    ],
+)
+def test_a_label_counts_whatever_its_option_says(form: str) -> None:
+    for term in TERMS:
+        for letter in "ACI":
+            answer = f"Final answer: {form.format(letter, term)}"
+            assert final_letter(answer, FILLERS | {letter: term}) == letter, answer
+
+
+@pytest.mark.parametrize(
+    ("answer", "options", "letter"),
+    [
+        ("Aa", ["AA", "Aa", "aa"], "B"),
+        ("A", ["O", "A", "B"], "A"),
+        ("rest", ["Rest", "Rest", "Ice"], None),
+        ("C-peptide, because it is secreted with insulin", ["C-peptide", "x", "y"], "A"),
+        ("I think it is the liver.", ["Spleen", "Liver"], "B"),
+        ("C. Gattii infection", ["C. gattii", "x", "y"], None),
+        ("B cells", ["x", "Cells of the liver"], None),
+        ("\\beta", ["$\\alpha$", "$\\beta$"], "B"),
+        ("-2", ["2", "-2"], "B"),
+    ],
+)
+def test_an_option_is_named_only_by_its_own_text(answer, options, letter) -> None:
+    choices = dict(zip("ABC", options, strict=False))
+    assert final_letter(f"Final answer: {answer}", choices) == letter
 
 
 ROW = {"question": "Which?", "options": {"A": "a", "B": "b"}, "answer_idx": "B"}
