@@ -18,6 +18,7 @@ from megadistill.cli import (  # noqa: F401 - importing a module registers its c
     studies,
 )
 from megadistill.cli.application import app
+from megadistill.support.logs import escape_log_messages
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -25,4 +26,5 @@ def main(argv: Sequence[str] | None = None) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="replace")  # the locale may not be able to encode everything
+    escape_log_messages()
     app(None if argv is None else list(argv), prog_name="megadistill")

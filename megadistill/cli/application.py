@@ -9,13 +9,14 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TextIO, TypeVar
 
 import typer
 from typer import Option
 
 import megadistill
 from megadistill.cli.help_pages import CommandHelp, GroupHelp, RootHelp, examples
+from megadistill.support.escaping import terminal_text
 from megadistill.support.imports import explained_imports
 
 app = typer.Typer(
@@ -51,15 +52,15 @@ class Command(CommandHelp):
                 code = super().invoke(ctx)
             _flush_output()
         except ImportError as error:
-            print(f"megadistill: {error}", file=sys.stderr)
+            echo(f"megadistill: {error}", file=sys.stderr)
             code = 1
         except ValueError as error:
-            print(f"megadistill: {error}", file=sys.stderr)
+            echo(f"megadistill: {error}", file=sys.stderr)
             code = 2
         except OSError as error:
             if error.errno == errno.EPIPE:  # the reader has exited; Typer handles that quietly
                 raise
-            print(f"megadistill: {describe_os_error(error)}", file=sys.stderr)
+            echo(f"megadistill: {describe_os_error(error)}", file=sys.stderr)
             with suppress(OSError):
                 _flush_output()
             code = 2
@@ -67,6 +68,11 @@ class Command(CommandHelp):
             print("megadistill: interrupted. Run the same command to resume.", file=sys.stderr)
             code = 128 + signal.SIGINT
         raise typer.Exit(code or 0)
+
+
+def echo(text: str, file: TextIO | None = None) -> None:
+    """Print text that may quote users' files or names, with its control characters visible."""
+    print(terminal_text(text), file=file)
 
 
 def _flush_output() -> None:

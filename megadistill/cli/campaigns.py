@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.application import check_words, command, command_group
+from megadistill.cli.application import check_words, command, command_group, echo
 from megadistill.cli.arguments import Local, Overrides, Source, WorkDirectory
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
         return 0 if loaded.run_here() else 1
     loaded.submit()
-    print(f"follow it with: megadistill status {loaded.root}")
+    echo(f"follow it with: megadistill status {loaded.root}")
     return 0
 
 
@@ -79,11 +79,10 @@ def status(
     directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
 ) -> None:
     """Show each stage's progress and latest error, like `megadistill status`."""
-    from rich.console import Console
-
     from megadistill.launch.workflow import staged_work
+    from megadistill.support.terminal import plain_console
 
-    staged_work.show(_root_of(directory, overrides), Console())
+    staged_work.show(_root_of(directory, overrides), plain_console())
 
 
 @command(campaign, hidden=True, example="campaign cancel runs/embedded_table")
@@ -92,7 +91,7 @@ def cancel(
 ) -> None:
     """Cancel the Slurm jobs of every stage, like `megadistill cancel`."""
     jobs = cancel_jobs(_root_of(directory, overrides))
-    print(f"cancelled: {', '.join(jobs) or 'nothing was in the queue'}")
+    echo(f"cancelled: {', '.join(jobs) or 'nothing was in the queue'}")
 
 
 def cancel_jobs(root: Path) -> list[str]:

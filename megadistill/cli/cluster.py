@@ -28,9 +28,8 @@ def doctor(
     `doctor` trains nothing. Once it passes, run `megadistill verify` on a compute node to test that
     training computes correct results there.
     """
-    from rich.console import Console
-
     from megadistill.config.campaign import load_cluster
+    from megadistill.support.terminal import plain_console
     from megadistill.verify.doctor import examine, table, with_default_gpus
 
     settings = load_cluster(config, cluster)
@@ -39,7 +38,7 @@ def doctor(
     folder = Path(shared).absolute()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     findings = list(examine(settings, folder))
-    Console().print(table(findings))
+    plain_console().print(table(findings))
     return 1 if any(finding.verdict == "fail" for finding in findings) else 0
 
 
@@ -69,13 +68,12 @@ def verify(
     The first stage repeats the version and node checks of `megadistill doctor`. Only `doctor`
     checks a config's Slurm settings against the site's limits, so run it first.
     """
-    from rich.console import Console
-
     from megadistill.launch.node_checks import gpu_lines
+    from megadistill.support.terminal import plain_console
     from megadistill.verify.results import table, write_results
     from megadistill.verify.stages import Outcome, chosen_stages, run_stage
 
-    console = Console()
+    console = plain_console()
     stages = chosen_stages(only)
     outcomes: list[Outcome] = []
     device = device or ("cuda" if gpu_lines() else "cpu")

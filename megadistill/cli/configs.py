@@ -8,7 +8,7 @@ from typing import Annotated
 from typer import Argument, Option
 
 from megadistill import recipes as shipped
-from megadistill.cli.application import command, command_group
+from megadistill.cli.application import command, command_group, echo
 from megadistill.cli.arguments import Overrides, Source
 from megadistill.config import KINDS, KindName, dump, json_schema, kind_of, load
 
@@ -57,8 +57,8 @@ def check(
     reports = (problem_of(file, overrides, with_models=models) for file in files)
     problems = [report for report in reports if report]
     for problem in problems:
-        print(problem, file=sys.stderr)
-    print(f"{len(files) - len(problems)} of {len(files)} files are valid")
+        echo(problem, file=sys.stderr)
+    echo(f"{len(files) - len(problems)} of {len(files)} files are valid")
     return 1 if problems else 0
 
 

@@ -5,7 +5,7 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.application import app, command
+from megadistill.cli.application import app, command, echo
 
 SMALL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac"
 """The model of the CPU-scale examples, pinned to a revision."""
@@ -53,4 +53,4 @@ def push(
     """
     from megadistill.convert.pushing import push_model
 
-    print("\n".join(push_model(Path(model), name, private=private, dry_run=dry_run)))
+    echo("\n".join(push_model(Path(model), name, private=private, dry_run=dry_run)))

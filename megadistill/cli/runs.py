@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 from typer import Argument, Option
 
-from megadistill.cli.application import Command, app, command
+from megadistill.cli.application import Command, app, command, echo
 from megadistill.cli.arguments import Overrides, Run, RunOrSource, WorkDirectory
 
 
@@ -66,8 +66,8 @@ def submit(
 
     submitted = launching.submit(config, overrides or (), dry_run=dry_run)
     if not dry_run:
-        print(f"job {submitted.job_id}, run directory {submitted.run_dir}")
-        print(f"follow it with: megadistill status {submitted.run_dir} --watch")
+        echo(f"job {submitted.job_id}, run directory {submitted.run_dir}")
+        echo(f"follow it with: megadistill status {submitted.run_dir} --watch")
 
 
 @command(app, example="status runs/camopd_medical --watch")
@@ -117,12 +117,12 @@ def cancel(directory: WorkDirectory) -> int:
     run = Run(directory)
     cancelled = run.cancel()
     if cancelled.jobs:
-        print(f"{directory}: cancelled Slurm job {', '.join(cancelled.jobs)}")
+        echo(f"{directory}: cancelled Slurm job {', '.join(cancelled.jobs)}")
     if cancelled.stop_requested:
-        print(f"{directory}: the run will save a checkpoint after its current step and stop")
+        echo(f"{directory}: the run will save a checkpoint after its current step and stop")
     if not (cancelled.jobs or cancelled.stop_requested):
         state = "already done" if run.status().done else "neither queued nor running"
-        print(f"{directory}: nothing to cancel, the run is {state}")
+        echo(f"{directory}: nothing to cancel, the run is {state}")
     return 0
 
 
@@ -133,16 +133,16 @@ def _cancel_stages(directory: str) -> int:
 
     root = Path(directory).absolute()
     if jobs := cancel_jobs(root):
-        print(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")
+        echo(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")
         return 0
     if running := [stage.name for stage in read_states(root) if stage.status == "running"]:
-        print(
+        echo(
             f"megadistill: {directory}: stage {', '.join(running)} is running outside Slurm. "
             "Press Ctrl-C in the terminal that started it.",
             file=sys.stderr,
         )
         return 1
-    print(f"{directory}: nothing to cancel, no job is in the queue")
+    echo(f"{directory}: nothing to cancel, no job is in the queue")
     return 0
 
 
@@ -232,4 +232,4 @@ def profile(
     check_run(config, overrides or (), local_context())
     summary = record_steps(config, overrides or (), steps)
     print(summary.read_text(encoding="utf-8"), end="")
-    print(f"This table and a trace for Perfetto or Chrome are in {summary.parent}")
+    echo(f"This table and a trace for Perfetto or Chrome are in {summary.parent}")

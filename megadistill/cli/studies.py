@@ -5,7 +5,7 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.application import command, command_group
+from megadistill.cli.application import command, command_group, echo
 from megadistill.cli.arguments import Local, Overrides
 from megadistill.cli.campaigns import check_stages
 
@@ -53,7 +53,7 @@ def run(
     if local or minutes or (shutil.which("sbatch") is None and not loaded.campaign.was_submitted):
         return 0 if loaded.run_here(minutes) else 1
     loaded.submit()
-    print(f"follow it with: megadistill status {loaded.root}")
+    echo(f"follow it with: megadistill status {loaded.root}")
     return 0
 
 
@@ -65,4 +65,4 @@ def report(study: Source, overrides: Overrides = None) -> None:
     """
     from megadistill.study.work import write_report
 
-    print(write_report(study, overrides or ()))
+    echo(write_report(study, overrides or ()))

@@ -4,10 +4,8 @@ The Hugging Face Hub reads its front matter. Local paths are shortened to their 
 so that a published card does not reveal the machine's directory layout.
 """
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Literal
@@ -17,6 +15,7 @@ import yaml
 from huggingface_hub import ModelCardData, metadata_load
 
 from megadistill.resolve import HUB_NAME, local, locate, split_hub_name
+from megadistill.support import escaping
 
 CARD_FILE = "README.md"
 TEMPLATE = Path(__file__).with_name("templates") / "model_card.md"
@@ -49,7 +48,8 @@ def model_card(origin: Origin) -> str:
     """Render the card. The license is that of the base models, or `other` if theirs differ."""
     models_by_role = {**origin.bases, **origin.teachers}
     licenses = {
-        name: str(_card_of(name).get("license", "unknown")) for name in models_by_role.values()
+        name: escaping.single_line(str(_card_of(name).get("license", "unknown")))
+        for name in models_by_role.values()
     }
     base_licenses = {licenses[name] for name in origin.bases.values()}
     hub_names = [hub for name in origin.bases.values() for hub in _hub_names(name)]
@@ -65,17 +65,32 @@ def model_card(origin: Origin) -> str:
     models = [(shown(name), role, licenses[name]) for role, name in models_by_role.items()]
     tables = {**origin.tables, "Versions": [("package", "version"), *versions_of(PACKAGES)]}
     values = {"name": origin.name, "method": origin.method, "models": models, "tables": tables}
-    return render(TEMPLATE, {**values, "front": f"{front_matter}\n"})
+    return f"---\n{front_matter}\n---\n\n{render(TEMPLATE, values)}"
 
 
 def render(template: Path, values: Mapping[str, Any]) -> str:
-    """Render a Jinja template. Undefined variables raise an error."""
+    """Render a Jinja template. Undefined variables raise an error.
+
+    A Markdown template escapes every value. Its filters `paragraph` and `code` are for a value that
+    starts a line and for a code span.
+    """
     environment = jinja2.Environment(
         trim_blocks=True, keep_trailing_newline=True, undefined=jinja2.StrictUndefined
     )
-    # Jinja's `tojson` escapes some characters as surrogate pairs, which YAML does not recombine.
-    environment.filters["json"] = partial(json.dumps, ensure_ascii=False)
+    environment.filters["json"] = escaping.yaml_value
+    if template.suffix == ".md":
+        environment.finalize = _as_markdown
+        environment.filters["paragraph"] = lambda text: _Markdown(escaping.markdown_paragraph(text))
+        environment.filters["code"] = lambda text: _Markdown(escaping.markdown_code(text))
     return environment.from_string(template.read_text(encoding="utf-8")).render(values)
+
+
+class _Markdown(str):
+    """Text that is already escaped."""
+
+
+def _as_markdown(value: object) -> str:
+    return value if isinstance(value, _Markdown) else escaping.markdown_text(str(value))
 
 
 def shown(name: str) -> str:

@@ -15,9 +15,10 @@ import numpy as np
 from megadistill.compat.formats import check_format
 from megadistill.evaluate import results
 from megadistill.evaluate.benchmarks import benchmark_of_summary
+from megadistill.evaluate.benchmarks.recorded import least_coverage
 from megadistill.evaluate.protocol import Benchmark
 from megadistill.evaluate.results import Rules
-from megadistill.evaluate.tables import RENDERERS, Table, draw, mark
+from megadistill.evaluate.tables import COVERAGE, RENDERERS, Table, draw, mark
 from megadistill.refine.blocks import read_rows_of
 from megadistill.report import stats
 from megadistill.support.atomic import write_atomic
@@ -138,13 +139,16 @@ def _rows(column: Column, baseline_name: str, rules: Rules) -> Iterator[dict[str
     """Yield a table row per system, with its score and its p-value against the baseline."""
     summary = column.summary
     benchmark = column.benchmark
+    whole_set = least_coverage([entry["whole_set"] for entry in column.summaries.values()])
     baseline = None
     for system, files in column.files.items():
         scores = [results.load_scores(file, benchmark.groups) for file in files]
         estimated = results.estimate(scores, rules, is_share=benchmark.is_share)
         p_value = math.nan
         if baseline is not None and estimated.interval is not None:
-            p_value = _p_value(column.name, scores, baseline)
+            if scores[0].items != baseline[0].items:
+                raise _different_items(column, baseline_name, system)
+            p_value = _p_value(scores, baseline)
         if system == baseline_name and estimated.interval is not None:
             baseline = scores
         interval = estimated.interval or NO_INTERVAL
@@ -152,7 +156,8 @@ def _rows(column: Column, baseline_name: str, rules: Rules) -> Iterator[dict[str
             "system": system,
             "block": benchmark.block,
             "benchmark": column.name,
-            "title": summary["title"] + ("" if summary["whole_set"] else " (part)"),
+            "title": summary["title"] + COVERAGE[whole_set],
+            "coverage": COVERAGE[whole_set],
             "items": summary["items"],
             "is_share": benchmark.is_share,
             "higher_is_better": summary.get("higher_is_better", benchmark.higher_is_better),
@@ -192,14 +197,21 @@ def write_tables(systems: Mapping[str, Sequence[Path]], folder: Path, rules: Rul
     return RENDERERS["md"](table)
 
 
-def _p_value(
-    name: str, scores: Sequence[results.Scores], baseline: Sequence[results.Scores]
-) -> float:
+def _different_items(column: Column, *systems: str) -> ValueError:
+    """Build the error for systems that cannot be paired, naming those with partial results."""
+    summaries = {system: column.summaries[system] for system in systems}
+    counts = ", ".join(
+        f"{system} has {summary['items']}{COVERAGE[summary['whole_set']]}"
+        for system, summary in summaries.items()
+    )
+    return ValueError(
+        f"{column.name}: the systems have results on different items: {counts}. Evaluate them on "
+        "the same items."
+    )
+
+
+def _p_value(scores: Sequence[results.Scores], baseline: Sequence[results.Scores]) -> float:
     """Compute the p-value of the difference between a system and the baseline."""
-    if scores[0].items != baseline[0].items:
-        raise ValueError(
-            f"{name}: the systems have results on different items; evaluate them on the same items"
-        )
     values_SI, weights_I = results.stack_seeds(scores)
     reference_SI, reference_I = results.stack_seeds(baseline)
     if not (weights_I.any() and reference_I.any()):

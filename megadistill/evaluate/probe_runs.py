@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from rich.console import Console
 from rich.table import Table
 
 from megadistill.config import RunConfig, load
@@ -31,6 +30,7 @@ from megadistill.resolve import resolve
 from megadistill.rundir import WHOLE, RunDir
 from megadistill.support.atomic import link_or_copy
 from megadistill.support.json_files import read_json
+from megadistill.support.terminal import plain_console
 
 FOUND = "probe.json"
 """Name of a shard's output file."""
@@ -145,7 +145,7 @@ def finish(run: RunDir, work: StagedWork) -> str:
     for output in stage.outputs:
         report = read_json(output / FOUND) or {}
         link_or_copy(output / FOUND, run.report / f"probe-step-{report['step']:06d}.json")
-        Console().print(table(report))
+        plain_console().print(table(report))
     return f"plot: {draw(run)}"
 
 

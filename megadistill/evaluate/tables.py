@@ -1,6 +1,5 @@
 """Rendering of a comparison table as Markdown, CSV, LaTeX, HTML and a plot."""
 
-import html
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +10,12 @@ import pandas as pd
 
 from megadistill.evaluate.protocol import Block
 from megadistill.report import plots, stats
+from megadistill.support.escaping import (
+    csv_text,
+    html_text,
+    latex_text,
+    markdown_text,
+)
 
 BLOCKS: dict[Block, str] = {
     "general": "General",
@@ -19,6 +24,8 @@ BLOCKS: dict[Block, str] = {
 }
 ABSENT = "–"  # noqa: RUF001 - an en dash, as is usual in tables
 AVERAGE = "average"
+COVERAGE = {True: "", False: " (part)", None: " (possibly part)"}
+"""A summary's `whole_set` -> the suffix of the benchmark's title."""
 UNITS = {"score, points": True, "nats per token, lower is better": False}
 RADAR_FROM = 3
 """Minimum number of benchmarks for a radar chart."""
@@ -37,11 +44,12 @@ COLUMNS = (
     "answers",
     "holes",
     "remark",
+    "coverage",
 )
 """Columns of a table's data frame.
 
 `holes` is the number of missing answers, and `remark` lists the missing and truncated ones. If
-`score` is NaN, `remark` gives the reason.
+`score` is NaN, `remark` gives the reason. `coverage` is a value of `COVERAGE`.
 """
 STYLE = (
     "table{border-collapse:collapse;font-family:sans-serif}td,th{padding:.3em .8em;"
@@ -67,17 +75,21 @@ class Table:
     @property
     def note(self) -> str:
         """The caption, which explains the units and significance markers."""
+        return self.caption(str)
+
+    def caption(self, escape: Callable[[str], str]) -> str:
+        """Build the caption, applying `escape` to the parts that can hold users' text."""
         level = 1 - self.confidence
         kinds = {True: "Scores in points", False: "KL and NLL in nats"}
         units = ", ".join(text for kind, text in kinds.items() if kind in set(self.frame.is_share))
         legend = (
             f"{units}, with {self.confidence:.0%} confidence intervals. + / -: significantly "
-            f"better / worse than {self.systems[0]} at level {level:.2g} (paired tests on the "
-            "same items, Holm-corrected over the table)."
+            f"better / worse than {escape(self.systems[0])} at level {level:.2g} (paired tests on "
+            "the same items, Holm-corrected over the table)."
         )
         has_truncated = self.frame.remark.str.contains("truncated").any()
         truncated = ["Truncated answers reached `max_tokens`."] if has_truncated else []
-        return " ".join([legend, *truncated, *self.remarks])
+        return " ".join([legend, *truncated, *map(escape, self.remarks)])
 
 
 def mark(rows: Sequence[Mapping[str, Any]], confidence: float) -> pd.DataFrame:
@@ -86,6 +98,7 @@ def mark(rows: Sequence[Mapping[str, Any]], confidence: float) -> pd.DataFrame:
     Within each benchmark, the baseline's row must come first and have a p-value of NaN.
     """
     frame = pd.DataFrame(rows, columns=COLUMNS)
+    frame["coverage"] = [row.get("coverage", "") for row in rows]
     frame["p_adjusted"] = stats.holm(frame.p_adjusted.tolist())
     frame["rank"] = np.where(frame.higher_is_better, 1, -1) * frame.score
     ranks = frame.groupby("benchmark")["rank"]
@@ -100,11 +113,13 @@ def mark(rows: Sequence[Mapping[str, Any]], confidence: float) -> pd.DataFrame:
 def markdown(table: Table) -> str:
     """Render Markdown with one row per system and the best score of each column in bold."""
     frame = _formatted_cells(
-        table, "{score} [{low}, {high}] {mark}", "**{}**", "{title} (n={items})"
+        table, "{score} [{low}, {high}] {mark}", "**{}**", "{title} (n={items})", markdown_text
     )
-    headers = [f"{block} average" if title == AVERAGE else title for block, title in frame.columns]
+    averages = [AVERAGE + suffix for suffix in COVERAGE.values()]
+    headers = [f"{block} {title}" if title in averages else title for block, title in frame.columns]
     lines = [["system", *headers], ["---"] * (1 + len(headers)), *frame.reset_index().to_numpy()]
-    return "\n".join([*("| " + " | ".join(line) + " |" for line in lines), "", table.note, ""])
+    rows = ["| " + " | ".join(line) + " |" for line in lines]
+    return "\n".join([*rows, "", table.caption(markdown_text), ""])
 
 
 def comma_separated(table: Table) -> str:
@@ -113,6 +128,9 @@ def comma_separated(table: Table) -> str:
     scaled = _in_display_units(table.frame).map("{:.4f}".format, na_action="ignore")
     frame = table.frame.assign(system=systems, **scaled).sort_values("system", kind="stable")
     frame["p_adjusted"] = frame.p_adjusted.map("{:.6g}".format, na_action="ignore")
+    frame["remark"] = (frame.remark + frame.coverage).str.strip()
+    for name in ("system", "benchmark", "remark"):
+        frame[name] = [csv_text(text) for text in frame[name]]
     names = ["system", "block", "benchmark", "items", "score", "low", "high", "p_adjusted", "mark"]
     names += ["answers", "holes", "remark"]
     return str(frame[names].to_csv(index=False))
@@ -121,20 +139,20 @@ def comma_separated(table: Table) -> str:
 def latex(table: Table) -> str:
     """Render a LaTeX booktabs table."""
     cell_format = r"{score}$^{{{mark}}}$ {{\scriptsize [{low}, {high}]}}"
-    frame = _formatted_cells(table, cell_format, r"\textbf{{{}}}", "{title}", _escape_latex)
+    frame = _formatted_cells(table, cell_format, r"\textbf{{{}}}", "{title}", latex_text)
     text = frame.to_latex(
         escape=False, column_format="l" + "c" * frame.shape[1], multicolumn_format="c"
     )
-    return f"{text}% {table.note}\n".replace("$^{}$", "").replace(ABSENT, "--")
+    return f"{text}% {table.caption(latex_text)}\n".replace("$^{}$", "").replace(ABSENT, "--")
 
 
 def hypertext(table: Table) -> str:
     """Render a self-contained HTML page."""
     cell_format = "{score}<sup>{mark}</sup> <small>[{low}, {high}]</small>"
-    frame = _formatted_cells(table, cell_format, "<b>{}</b>", "{title}", html.escape)
+    frame = _formatted_cells(table, cell_format, "<b>{}</b>", "{title}", html_text)
     return (
         f'<!doctype html><meta charset="utf-8"><style>{STYLE}</style>\n'
-        f"{frame.to_html(escape=False, border=0)}\n<p>{html.escape(table.note)}</p>\n"
+        f"{frame.to_html(escape=False, border=0)}\n<p>{html_text(table.note)}</p>\n"
     )
 
 
@@ -186,14 +204,15 @@ def _formatted_cells(
     cell_format: str,
     best_format: str,
     header_format: str,
-    escape: Callable[[str], str] = str,
+    escape: Callable[[str], str],
 ) -> pd.DataFrame:
     """Format the cells, with a row per system and a column per (block, title).
 
     Each block in points gets an average column. Held-out metrics do not, because an average of
     divergences from different models is meaningless.
     """
-    frame = table.frame.assign(text=cell_texts(table.frame, cell_format, best_format))
+    frame = table.frame.assign(remark=table.frame.remark.map(escape))
+    frame["text"] = cell_texts(frame, cell_format, best_format)
     blocks = {}
     for block, rows in frame.groupby("block", sort=False):
         columns = rows.drop_duplicates("benchmark")
@@ -204,7 +223,9 @@ def _formatted_cells(
         if rows.is_share.all():
             maximized = columns.benchmark[columns.higher_is_better]
             average = 100 * wide["score"][maximized].mean(axis=1, skipna=False)
-            cells[AVERAGE] = [ABSENT if np.isnan(mean) else f"{mean:.1f}" for mean in average]
+            texts = [ABSENT if np.isnan(mean) else f"{mean:.1f}" for mean in average]
+            suffix = min(filter(None, columns.coverage[columns.higher_is_better]), default="")
+            cells.insert(cells.shape[1], AVERAGE + suffix, texts, allow_duplicates=True)
         blocks[BLOCKS[block]] = cells
     return (
         pd.concat(blocks, axis=1)
@@ -226,9 +247,3 @@ def cell_texts(frame: pd.DataFrame, cell: str, best: str) -> list[str]:
         suffix = f" ({row.remark})" if row.remark else ""
         texts.append(row.remark if np.isnan(row.score) else text + suffix)
     return texts
-
-
-def _escape_latex(text: str) -> str:
-    for character in "&%$#_":
-        text = text.replace(character, "\\" + character)
-    return text.replace("‖", r"$\|$")

@@ -1,13 +1,11 @@
 """Renders the refinement diagnostics as a text table, a plot and an HTML page."""
 
-import html
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import pandas as pd
-
 from megadistill.report.plots import Histogram, save_png
+from megadistill.support.escaping import html_text, single_line
 
 Values = Mapping[str, Any]  # Contents of refinement.json
 MAX_CHARACTERS = 1500
@@ -21,7 +19,7 @@ def write_report(directory: Path, values: Values) -> None:
     """Write `refinement.txt`, `refinement.png` and `refinement.html` to `directory`."""
     rows = table_rows(values)
     width = max(len(name) for name, _ in rows)
-    text = "".join(f"{name:<{width}}  {value}\n" for name, value in rows)
+    text = "".join(f"{single_line(name):<{width}}  {value}\n" for name, value in rows)
     (directory / "refinement.txt").write_text(text, encoding="utf-8")
     draw(directory / "refinement.png", values)
     (directory / "refinement.html").write_text(to_page(values, rows), encoding="utf-8")
@@ -102,7 +100,7 @@ def to_page(values: Values, rows: Sequence[tuple[str, str]]) -> str:
     )
     return (
         f'<!doctype html><meta charset="utf-8"><style>{STYLE}</style>\n<h1>Refinement</h1>\n'
-        f"{pd.DataFrame(rows).to_html(header=False, index=False, border=0)}\n"
+        f"<table>{''.join(_row('td', row) for row in rows)}</table>\n"
         '<img src="refinement.png" alt="similarities, lengths, NLL and scores">\n'
         f"{blocks}"
     )
@@ -111,11 +109,14 @@ def to_page(values: Values, rows: Sequence[tuple[str, str]]) -> str:
 def _example(data: Values) -> str:
     texts = {name: _shortened(data[name]) for name in ("original", "rewrite", "refined")}
     return (
-        f"<details><summary>{html.escape(_shortened(data['question']))} "
-        f"(similarity {data['similarity']:.3f}, {data['decision']})</summary>\n"
-        # Format with `str`, because pandas' default formatter escapes newlines.
-        f"{pd.DataFrame([texts]).to_html(index=False, border=0, formatters=[str] * 3)}</details>\n"
+        f"<details><summary>{html_text(_shortened(data['question']))} "
+        f"(similarity {data['similarity']:.3f}, {html_text(data['decision'])})</summary>\n"
+        f"<table>{_row('th', texts)}{_row('td', texts.values())}</table></details>\n"
     )
+
+
+def _row(tag: str, cells: Iterable[str]) -> str:
+    return "<tr>" + "".join(f"<{tag}>{html_text(cell)}</{tag}>" for cell in cells) + "</tr>\n"
 
 
 def _shortened(text: str) -> str:

@@ -7,6 +7,7 @@ from typing import Any
 
 import jinja2
 import yaml
+from markupsafe import Markup
 
 from megadistill.launch.runtime.attempts import (
     last_error,
@@ -24,6 +25,7 @@ from megadistill.report.plots import Columns, Curves, svg
 from megadistill.report.samples import SHADE_BOUNDS, sample_groups
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
+from megadistill.support.escaping import terminal_text
 
 TEMPLATES = Path(__file__).parent / "templates"
 MAX_ATTEMPTS = 100
@@ -71,12 +73,18 @@ def render(template: str, values: dict[str, Any]) -> str:
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
         lstrip_blocks=True,
+        finalize=_printable,
     )
     environment.filters["svg"] = svg
     environment.filters["number"] = number
     environment.filters["moment"] = moment
     environment.filters["tail"] = lambda text: text[-MAX_DETAIL:]
     return environment.get_template(template).render(**values, now=time.time())
+
+
+def _printable(value: object) -> str:
+    """Make a value's control characters visible, which autoescaping leaves alone."""
+    return value if isinstance(value, Markup) else terminal_text(str(value).replace("\r\n", "\n"))
 
 
 def shown(panels: Iterable[Curves | Columns]) -> list[Curves | Columns]:

@@ -7,6 +7,7 @@ variables of the page, so that they follow its light or dark theme.
 import io
 import json
 import math
+import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,10 @@ import numpy as np
 from markupsafe import Markup
 from matplotlib.figure import Figure
 from matplotlib.rcsetup import cycler
+from matplotlib.text import Text
 from matplotlib.ticker import MaxNLocator
+
+from megadistill.support.escaping import terminal_text
 
 COLOURS = (
     "#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#6b7280", "#56b4e9", "#882255"
@@ -29,6 +33,7 @@ FAINT = "#666677"
 EDGE = "#d5d9e0"
 VARIABLES = {FAINT: "faint", EDGE: "edge", **{c: f"c{n}" for n, c in enumerate(COLOURS)}}
 """Color -> its CSS variable."""
+_COLOR = re.compile("|".join(VARIABLES))
 STYLE = {
     "axes.axisbelow": True,
     "axes.grid": True,
@@ -45,6 +50,7 @@ STYLE = {
     "svg.fonttype": "none",
     "svg.hashsalt": "megadistill",
     "text.parse_math": False,
+    "text.usetex": False,
     "xtick.bottom": False,
     "xtick.color": FAINT,
     "ytick.color": FAINT,
@@ -123,7 +129,7 @@ class Curves:
             errors if any(errors) else None,
             color=color,
             elinewidth=1.2,
-            label=name,
+            label=_label(name),
             marker="o" if dotted else "",
             markersize=3.6,
         )
@@ -158,13 +164,13 @@ class Columns:
         bases = heights.cumsum(axis=1) - heights
         for number, name in enumerate(self.names):
             (at,) = heights[:, number].nonzero()
-            bars = axes.bar(at, heights[at, number], 0.84, bases[at, number], label=name)
+            bars = axes.bar(at, heights[at, number], 0.84, bases[at, number], label=_label(name))
             for bar, position in zip(bars, at, strict=True):
                 _show_on_hover(
                     bar, [f"{labels[position]}: {name} {heights[position, number]:.1f} s"]
                 )
         every = math.ceil(len(labels) / 12)
-        axes.set_xticks(range(0, len(labels), every), labels[::every])
+        axes.set_xticks(range(0, len(labels), every), list(map(terminal_text, labels[::every])))
         axes.margins(x=0.01)
 
 
@@ -191,9 +197,10 @@ class Bars:
                 width,
                 yerr=np.maximum([value - low, high - value], 0).tolist(),
                 error_kw={"ecolor": "black", "capsize": 2},
-                label=name,
+                label=_label(name),
             )
-        axes.set_xticks(range(len(self.heads)), [head.replace(", ", "\n") for head in self.heads])
+        heads = [terminal_text(head).replace(", ", "\n") for head in self.heads]
+        axes.set_xticks(range(len(heads)), heads)
         axes.tick_params(axis="x", labelrotation=20, labelsize="small")
 
 
@@ -212,9 +219,9 @@ class Radar:
         for name, values in self.series.items():
             shape = np.divide(values, np.where(largest > 0, largest, 1))
             closed = np.append(angles, angles[0]), np.append(shape, shape[0])
-            axes.plot(*closed, label=name)
+            axes.plot(*closed, label=_label(name))
         axes.grid(visible=True, axis="both")
-        axes.set_xticks(angles, self.heads, fontsize="small")
+        axes.set_xticks(angles, list(map(terminal_text, self.heads)), fontsize="small")
         axes.set_yticklabels([])
         sides = np.sign(np.cos(angles).round(3)).astype(int)
         for label, side in zip(axes.get_xticklabels(), sides, strict=True):
@@ -233,7 +240,7 @@ class Histogram:
         filled = {name: values for name, values in self.series.items() if len(values)}
         bins = np.histogram_bin_edges(np.concatenate([*filled.values(), []]), bins=25)
         for name, values in filled.items():
-            axes.hist(values, bins=bins, alpha=0.55, label=name)
+            axes.hist(values, bins=bins, alpha=0.55, label=_label(name))
         axes.set_ylabel("records")
 
 
@@ -313,8 +320,8 @@ class Heat:
                 ha="center",
                 va="center",
             )
-        axes.set_xticks(np.arange(len(self.columns)) + 0.5, self.columns)
-        axes.set_yticks(np.arange(len(self.rows)) + 0.5, self.rows)
+        axes.set_xticks(np.arange(len(self.columns)) + 0.5, list(map(terminal_text, self.columns)))
+        axes.set_yticks(np.arange(len(self.rows)) + 0.5, list(map(terminal_text, self.rows)))
         axes.invert_yaxis()
         axes.set_xlabel(self.x)
         axes.set_ylabel(self.y)
@@ -339,6 +346,7 @@ def save_png(file: Path, panels: Sequence[Panel], title: str = "") -> Path:
             axes.set_title(textwrap.fill(panel.title, round(13 * panel.width)))
         _add_legends(figure)
         figure.suptitle(title)
+        _show_control_characters(figure)
         # Without a format matplotlib would add a suffix to a name that has none.
         figure.savefig(file, dpi=110, format=file.suffix[1:] or "png")
     return file
@@ -352,6 +360,7 @@ def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
         panel.draw(figure.add_subplot())
         for artist in figure.findobj():
             artist.set_clip_on(False)
+        _show_control_characters(figure)
         stream = io.StringIO()
         figure.savefig(stream, format="svg", transparent=True)
     root = ElementTree.fromstring(stream.getvalue())
@@ -359,6 +368,8 @@ def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
         element.tag = element.tag.rpartition("}")[2]
         element.attrib = {key.rpartition("}")[2]: value for key, value in element.attrib.items()}
         element.text, element.tail = (element.text or "").strip(), None
+        if style := element.get("style"):
+            element.set("style", _COLOR.sub(lambda color: f"var(--{VARIABLES[color[0]]})", style))
     for group in root.iter("g"):
         texts = group.attrib.pop("id", "").partition(HOVER)[2]
         marks = group.findall(".//use") or group.findall("path")
@@ -368,10 +379,21 @@ def svg(panel: Curves | Columns | Plane | Heat) -> Markup:
     size = {"viewBox": root.attrib["viewBox"], "role": "img", "aria-label": panel.title}
     image = ElementTree.Element("svg", size)
     image.extend(groups)
-    text = ElementTree.tostring(image, encoding="unicode")
-    for color, name in VARIABLES.items():
-        text = text.replace(color, f"var(--{name})")
-    return Markup(text)
+    return Markup(terminal_text(ElementTree.tostring(image, encoding="unicode")))
+
+
+def _show_control_characters(figure: Any) -> None:
+    """Make control characters visible in all labels. Fonts lack them, and XML forbids them.
+
+    Tick labels are created again when the figure is drawn, so panels escape their own.
+    """
+    for label in figure.findobj(Text):
+        label.set_text(terminal_text(label.get_text()))
+
+
+def _label(name: str) -> str:
+    """Protect a legend entry, because matplotlib hides those that start with an underscore."""
+    return f"\N{ZERO WIDTH SPACE}{name}" if name.startswith("_") else name
 
 
 def _show_on_hover(artist: Any, texts: Sequence[str]) -> None:

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 from torch.profiler import profile, schedule
 
 from megadistill.metrics import ACTIVITIES
 from megadistill.support.atomic import atomic_directory
+from megadistill.support.terminal import plain_console
 
 TRACE = "trace.json.gz"
 PRODUCTS = re.compile(r"aten::\w*mm$|gemm|nvjet", re.IGNORECASE)
@@ -41,7 +41,7 @@ class Recorder:
         with atomic_directory(self._summary.parent, replace=True, sync=False) as directory:
             recorded.export_chrome_trace(str(directory / TRACE))
             with (directory / self._summary.name).open("w", encoding="utf-8") as stream:
-                console = Console(file=stream, width=100, highlight=False)
+                console = plain_console(file=stream, width=100, highlight=False)
                 console.print(*tables(recorded.events()), sep="\n")
 
 

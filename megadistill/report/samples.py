@@ -177,7 +177,10 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Examp
     )
 
 
-def _prompt(messages: Sequence[dict[str, str]]) -> str:
-    """Return the last message of the prompt, truncated for display."""
-    text = str(messages[-1].get("content", "")) if messages else ""
+def _prompt(messages: Sequence[dict[str, str]] | None) -> str:
+    """Return the prompt's last message that has text, truncated for display.
+
+    A tool call or a tool's result may have none.
+    """
+    text = next(filter(None, (message.get("content") for message in reversed(messages or []))), "")
     return text if len(text) <= MAX_CHARACTERS else f"{text[:MAX_CHARACTERS]} …"

@@ -26,6 +26,7 @@ from megadistill.launch.runtime.attempts import (
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
+from megadistill.support.terminal import plain_console, plain_text
 
 COLUMNS = (
     ("step", "step", "{:d}"),
@@ -77,7 +78,7 @@ STATE_STYLES = {"done": "bold green", "running": "green", "failed": "bold red", 
 
 def show(run: RunDir, console: Console | None = None) -> None:
     """Print the state of a run once."""
-    (console or Console()).print(_view(run))
+    (console or plain_console()).print(_view(run))
 
 
 def watch(
@@ -89,7 +90,7 @@ def watch(
     nothing for `give_up_s` seconds while it is not queued.
     """
     waiting_since = time.time()
-    with _screen(run, console or Console()) as update:
+    with _screen(run, console or plain_console()) as update:
         while not run.read_progress().done:
             update()
             state, _ = run_state(run)
@@ -137,7 +138,7 @@ class _PlainLines:
                 self.say(step_line(self.run, row))
 
     def say(self, line: str) -> None:
-        self.console.print(line, highlight=False, markup=False, soft_wrap=True)
+        self.console.print(plain_text(line), highlight=False, markup=False, soft_wrap=True)
 
 
 def step_line(run: RunDir, row: dict[str, Any]) -> str:
@@ -153,7 +154,7 @@ def _view(run: RunDir) -> RenderableType:
     steps = run.look_at_config().steps if run.config_file.exists() else "?"
     done, total = progress.step, progress.steps or steps
     return Group(
-        Text(f"{run.path.name}: step {done} of {total}  {_eta(run)}".rstrip()),
+        plain_text(f"{run.path.name}: step {done} of {total}  {_eta(run)}".rstrip()),
         _bar(done, total if isinstance(total, int) else 1),
         *_health(run, rows),
         _last_steps(rows),
@@ -171,9 +172,11 @@ def _bar(done: int, total: int) -> Table:
 def _state_line(run: RunDir) -> tuple[str, Text]:
     """Return the run's state, and a line that describes it and what the run is waiting for."""
     state, why = run_state(run) if run.config_file.exists() else ("not there yet", "")
-    line = Text.assemble((state, STATE_STYLES.get(state, "bold")), f"  {why}" if why else "")
+    line = Text.assemble(
+        (state, STATE_STYLES.get(state, "bold")), plain_text(f"  {why}" if why else "")
+    )
     if state in WAITS_FOR:
-        line.append(f"; waiting for {WAITS_FOR[state].format(run=run.path)}")
+        line.append(plain_text(f"; waiting for {WAITS_FOR[state].format(run=run.path)}"))
     return state, line
 
 
@@ -188,14 +191,16 @@ def _health(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[RenderableType]
     lines: list[RenderableType] = [line]
     error = last_error(run)
     if error and state != "done":
-        lines.append(Text(f"last error: {error}", style="red"))
+        lines.append(plain_text(f"last error: {error}", style="red"))
     for attempt in [past for past in attempts if past.status != "under way"][-LAST_ATTEMPTS:]:
         at = "" if attempt.step is None else f" at step {attempt.step}"
-        lines.append(Text(f"attempt {attempt.attempt} {attempt.status}{at}: {attempt.message}"))
+        lines.append(
+            plain_text(f"attempt {attempt.attempt} {attempt.status}{at}: {attempt.message}")
+        )
     if rows and (memory := rows[-1].get("memory/trainer_gib")) is not None:
-        lines.append(Text(f"maximum trainer memory: {memory:.1f} GiB"))
+        lines.append(plain_text(f"maximum trainer memory: {memory:.1f} GiB"))
     if evaluations := read_evaluations(run):
-        lines.append(Text("; ".join(evaluations)))
+        lines.append(plain_text("; ".join(evaluations)))
     if state != "done" and (nodes := read_nodes(run)):
         lines.append(_node_table(nodes))
     return lines
@@ -205,8 +210,8 @@ def _node_table(nodes: Sequence[NodeStatus]) -> Table:
     table = Table("node", "host", "roles", "state", "last heartbeat", box=None, pad_edge=False)
     for sign in nodes:
         age = "" if sign.age_s is None else f"{sign.age_s:.0f} s ago"
-        state = Text(sign.state, style=STATE_STYLES.get(sign.state, ""))
-        table.add_row(str(sign.node), Text(sign.host), Text(sign.roles), state, age)
+        state = plain_text(sign.state, style=STATE_STYLES.get(sign.state, ""))
+        table.add_row(str(sign.node), plain_text(sign.host), plain_text(sign.roles), state, age)
     return table
 
 

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pandas as pd
-from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
 
 from megadistill.metrics import read_metrics
@@ -17,6 +15,7 @@ from megadistill.report.effect import effect_picture, effect_table, effects
 from megadistill.report.page import write_page
 from megadistill.report.tradeoff import forgetting_curves, trade_picture, trade_table
 from megadistill.rundir import RunDir
+from megadistill.support.terminal import plain_console, plain_text
 
 FILE_WIDTH = 160
 """Table width in a job's log, where there is no terminal to measure."""
@@ -29,7 +28,7 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
     metrics.
     """
     has_width = sys.stdout.isatty() or "COLUMNS" in os.environ
-    console = Console(width=None if has_width else FILE_WIDTH)
+    console = plain_console(width=None if has_width else FILE_WIDTH)
     first = runs[0]
     for run in runs:
         if not read_metrics(run.metrics_file):
@@ -43,7 +42,7 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
             console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
         else:
             message = f"{run.path.name}: no held-out evaluation after training yet"
-            console.print(message, markup=False)
+            console.print(message)
     if len(runs) > 1:
         curves = forgetting_curves(runs)
         if curves:
@@ -51,20 +50,20 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
             console.print(terminal_table(trade_table(curves), title, num_texts=3))
         if picture:
             drawn = trade_picture(runs, Path(picture))
-            console.print(f"plot: {drawn}", soft_wrap=True, highlight=False, markup=False)
+            console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
         written = write_comparison(runs, Path(page or first.report / "comparison.html"))
     else:
         drawn = effect_picture(first, Path(picture or first.report / "effect.png"))
-        console.print(f"plot: {drawn}", soft_wrap=True, highlight=False, markup=False)
+        console.print(f"plot: {drawn}", soft_wrap=True, highlight=False)
         written = write_page(first, Path(page or first.report / "report.html"))
-    console.print(f"page: {written}", soft_wrap=True, highlight=False, markup=False)
+    console.print(f"page: {written}", soft_wrap=True, highlight=False)
 
 
 def terminal_table(frame: pd.DataFrame, title: str, num_texts: int) -> Table:
     """Build a terminal table in which all but the first `num_texts` columns are right-aligned."""
-    table = Table(title=escape(title))
+    table = Table(title=plain_text(title, "table.title"))
     for number, head in enumerate(frame.columns):
         table.add_column(head, justify="left" if number < num_texts else "right")
     for row in frame.itertuples(index=False):
-        table.add_row(*map(escape, row))
+        table.add_row(*map(plain_text, row))
     return table

@@ -13,10 +13,12 @@ from pathlib import Path
 from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
 from megadistill.rundir import RunDir
 from megadistill.support.imports import quick_imports
+from megadistill.support.logs import escape_log_messages
 
 
 def main() -> int:
     """Set up the run, train, and return the exit code."""
+    escape_log_messages()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     for name in ("megatron", "httpx2"):  # At INFO they log every parameter and every request.
         logging.getLogger(name).setLevel(logging.WARNING)

@@ -11,7 +11,6 @@ from typing import Any
 
 from packaging.requirements import Requirement
 from rich.table import Table
-from rich.text import Text
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.findings import Finding as Finding
@@ -35,6 +34,7 @@ from megadistill.launch.slurm import (
     wait_for,
 )
 from megadistill.support.installation import COMPILER_ADVICE
+from megadistill.support.terminal import plain_text
 
 EXPECTED_GB_PER_S = {"nccl": 20.0, "gloo": 0.1}
 """Bandwidth between two nodes below which the wrong network interface is probably in use."""
@@ -314,8 +314,8 @@ def table(findings: list[Finding]) -> Table:
     """Format findings as a table for the terminal or a job log."""
     result = Table("", "check", "found", "what to do", box=None, pad_edge=False)
     for finding in findings:
-        verdict = Text(finding.verdict, style=COLOURS[finding.verdict])
+        verdict = plain_text(finding.verdict, style=COLOURS[finding.verdict])
         result.add_row(
-            verdict, *(Text(cell) for cell in (finding.check, finding.found, finding.advice))
+            verdict, *(plain_text(cell) for cell in (finding.check, finding.found, finding.advice))
         )
     return result

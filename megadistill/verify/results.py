@@ -11,11 +11,12 @@ from typing import Any
 
 import psutil
 from rich.table import Table
-from rich.text import Text
 
 import megadistill
 from megadistill.convert.model_card import versions_of
 from megadistill.launch.node_checks import gpu_lines
+from megadistill.support.escaping import markdown_text, single_line
+from megadistill.support.terminal import plain_text
 from megadistill.verify.doctor import COLOURS, STACK, Finding
 from megadistill.verify.findings import Device
 from megadistill.verify.stages import Outcome
@@ -69,9 +70,9 @@ def table(outcomes: Sequence[Outcome]) -> Table:
     for heading in ("", "stage", "seconds", "found", "what to do"):
         result.add_column(heading, overflow="fold")
     for outcome in outcomes:
-        verdict = Text(WORDS[outcome.verdict], style=COLOURS[outcome.verdict])
+        verdict = plain_text(WORDS[outcome.verdict], style=COLOURS[outcome.verdict])
         cells = outcome.stage, f"{outcome.seconds:.0f}", *stage_summary(outcome)
-        result.add_row(verdict, *(Text(cell) for cell in cells))
+        result.add_row(verdict, *(plain_text(cell) for cell in cells))
     return result
 
 
@@ -81,12 +82,12 @@ def markdown(report: dict[str, Any], outcomes: Sequence[Outcome]) -> Iterator[st
     hardware = [report["hardware"]["processor"], *report["hardware"]["gpus"]]
     command = f"megadistill verify --device {report['device']}"
     yield from (f"# {command}", "")
-    yield from (f"{report['date']}, {'; '.join(hardware)}. {versions}.", "")
+    yield from (markdown_text(f"{report['date']}, {'; '.join(hardware)}. {versions}."), "")
     yield from _header("result", "stage", "seconds", "found", "what to do")
     for outcome in outcomes:
-        yield _row(
-            WORDS[outcome.verdict], outcome.stage, f"{outcome.seconds:.0f}", *stage_summary(outcome)
-        )
+        found, advice = stage_summary(outcome)
+        cells = WORDS[outcome.verdict], outcome.stage, f"{outcome.seconds:.0f}"
+        yield _row(*cells, *_explanation(found, advice))
     yield from ("", "All checks:", "")
     yield from _header("stage", "check", "result", "found", "what to do")
     for outcome in outcomes:
@@ -95,7 +96,13 @@ def markdown(report: dict[str, Any], outcomes: Sequence[Outcome]) -> Iterator[st
 
 
 def _cells(finding: Finding) -> tuple[str, ...]:
-    return finding.check, WORDS[finding.verdict], finding.found, finding.advice
+    explanation = _explanation(finding.found, finding.advice)
+    return markdown_text(finding.check), WORDS[finding.verdict], *explanation
+
+
+def _explanation(found: str, advice: str) -> tuple[str, str]:
+    """Escape what was found. The advice is our own Markdown, with commands in code spans."""
+    return markdown_text(" ".join(found.split())), single_line(advice).replace("|", "\\|")
 
 
 def _header(*headings: str) -> tuple[str, str]:
@@ -103,4 +110,4 @@ def _header(*headings: str) -> tuple[str, str]:
 
 
 def _row(*cells: str) -> str:
-    return "| " + " | ".join(" ".join(cell.replace("|", "\\|").split()) for cell in cells) + " |"
+    return "| " + " | ".join(cells) + " |"

@@ -91,7 +91,7 @@ def test_a_systems_judgments_stand_in_the_table(tmp_path: Path, checkout: Path) 
     with pytest.raises(ValueError, match=r"^external\.livebench: .* code 3\b"):
         world.run()
     table = world.run()  # the second try goes on in the same copy
-    assert "LiveBench 2024-11-25 (n=3)" in table
+    assert "LiveBench 2024-11-25 (part) (n=3)" in table
     assert "50.0" in table  # math 75, language 25
     assert [row["value"] for row in world.results("sys", "livebench")] == [0.25, 1.0, 0.5]
     summary = json.loads((tmp_path / "runs/tiny/results/sys/summary.json").read_text())

@@ -60,7 +60,7 @@ def test_markdown_has_blocks_averages_marks_and_the_best(table: Table) -> None:
         "| base | **40.0 [20.0, 44.0]** | 40.0 | 50.0 [25.0, 55.0] | 50.0 | 0.250 [0.125, 0.275] |"
     )
     assert other == (
-        "| a_b & <c> | 30.0 [15.0, 33.0] - | 30.0 | 75.0 [37.5, 82.5] + | 75.0 "
+        "| a_b & &lt;c> | 30.0 [15.0, 33.0] - | 30.0 | 75.0 [37.5, 82.5] + | 75.0 "
         "| **0.125 [0.062, 0.138] +** |"
     )
     assert best == (
@@ -96,7 +96,7 @@ def test_p_values_are_adjusted_for_their_number(table: Table) -> None:
 
 def test_latex_and_html_escape_what_is_theirs(table: Table) -> None:
     text = latex(table)
-    assert r"a\_b \& <c> & 30.0$^{-}$ {\scriptsize [15.0, 33.0]}" in text
+    assert r"a\_b \& \textless{}c\textgreater{} & 30.0$^{-}$ {\scriptsize [15.0, 33.0]}" in text
     assert r"\multicolumn{2}{c}{General}" in text
     assert r"essay, 1\% & average" in text
     assert "best & -- & -- &" in text

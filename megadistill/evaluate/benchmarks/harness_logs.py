@@ -7,20 +7,26 @@
 A glob such as samples_mmlu_*.jsonl selects the tasks of a group, with all items weighted equally.
 """
 
+import fnmatch
 import json
+import logging
 import math
 import re
 import struct
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 import pyarrow as pa
 
-from megadistill.data.files import read_rows
+from megadistill.support.json_files import read_json
+
+log = logging.getLogger(__name__)
 
 WORDS = {"c": 1, "p": 0.5, "i": 0, "n": 0, "yes": 1, "true": 1, "no": 0, "false": 0}
 """inspect-ai's score labels -> values. C, P, I, N: correct, partial, incorrect, no answer."""
@@ -38,6 +44,13 @@ NO_LOG = (
 """Exceptions raised when parsing a file that is not a log."""
 ZSTANDARD = 93
 """Zip compression method that inspect-ai uses. Python supports it only from 3.14 on."""
+MAX_LINE = 256 << 20
+"""Maximum size of one sample of lm-evaluation-harness, in bytes."""
+TOO_OLD = (
+    "too old: lm-evaluation-harness must be version 0.4.3 (July 2024) or later. Upgrade it and "
+    "run it again with --log_samples."
+)
+COPY_AGAIN = "Copy the complete file, or run the evaluation again."
 _SAMPLES = re.compile(r"samples_(.+)_(\d{4}-\d\d-\d\dT[\d.-]+)\.jsonl")
 
 
@@ -49,38 +62,40 @@ class Log:
     """(item, sample, score) triples. The score is NaN if scoring failed."""
     mean: float | None
     """The aggregate score that the log reports, if any."""
-    whole_set: bool = True
+    whole_set: bool | None = True
+    """Whether the log covers all items of its task, or None if that is unknown."""
     higher_is_better: bool = True
 
 
 def read_logs(file: Path) -> list[Log]:
     """Read the logs that a configured path or glob selects. Raises `ValueError` if invalid."""
     name, _, selector = file.name.partition("#")
-    files = sorted(file.parent.glob(name))
+    files = [file.with_name(name)] if file.with_name(name).is_file() else []
+    files = files or sorted(file.parent.glob(name))
     if not files:
         raise ValueError(f"no file {file.with_name(name)}")
     logs = []
     seen: set[str] = set()
     for path in files:
         try:
-            log = (_lm_eval if path.suffix == ".jsonl" else _inspect)(path, selector)
+            task = (_lm_eval if path.suffix == ".jsonl" else _inspect)(path, selector)
         except NO_LOG as error:
             raise ValueError(f"{path}: not a log of inspect-ai or lm-eval: {error!r}") from error
-        _check(path, log)
-        logs.append(log)
-        items = {item for item, _, _ in log.scores}
+        _check(path, task)
+        logs.append(task)
+        items = {item for item, _, _ in task.scores}
         if duplicates := items & seen:
             raise ValueError(
                 f"{path}: {min(duplicates)} also appears in an earlier file that matches {name}. "
                 "Narrow the pattern to the logs of one run, for example by date."
             )
         seen |= items
-    return logs
+    return logs if _has_all_tasks(files, name) else [replace(t, whole_set=False) for t in logs]
 
 
-def _check(file: Path, log: Log) -> None:
+def _check(file: Path, task: Log) -> None:
     """Check that scores are between 0 and 1 and that the log's aggregate is their mean."""
-    frame = pd.DataFrame(log.scores, columns=["item", "sample", "score"])
+    frame = pd.DataFrame(task.scores, columns=["item", "sample", "score"])
     scores = frame.score.dropna()
     if scores.empty or not scores.between(0, 1).all():
         raise ValueError(
@@ -88,9 +103,9 @@ def _check(file: Path, log: Log) -> None:
             f"{frame.score.max():g}, expected at least one valid score and all between 0 and 1"
         )
     mean = frame.groupby("item").score.mean().mean()
-    if log.mean is not None and abs(mean - log.mean) > TOLERANCE:
+    if task.mean is not None and abs(mean - task.mean) > TOLERANCE:
         raise ValueError(
-            f"{file}: the log reports {log.mean:g}, but the mean of its items is {mean:g}. "
+            f"{file}: the log reports {task.mean:g}, but the mean of its items is {mean:g}. "
             "Only metrics that are means over items can be imported."
         )
 
@@ -107,17 +122,15 @@ def _choose(file: Path, kind: str, known: Sequence[str], selector: str) -> str:
 
 
 def _inspect(file: Path, selector: str) -> Log:
-    if file.suffix == ".eval":
-        with zipfile.ZipFile(file) as archive:
-            members = {info.filename: info for info in archive.infolist()}
-            header = json.loads(_member(archive, members["header.json"]))
-            names = [name for name in members if name.startswith("samples/")]
-            samples = [json.loads(_member(archive, members[name])) for name in names]
-    else:
-        header = json.loads(file.read_text(encoding="utf-8"))
-        samples = header["samples"]
+    header = _read_archive(file) if file.suffix == ".eval" else _read_document(file)
     if header["status"] != "success":
-        raise ValueError(f"{file}: found status {header['status']!r}, expected 'success'")
+        raise ValueError(
+            f"{file}: found status {header['status']!r}, expected 'success'. Finish the "
+            "evaluation with `inspect eval-retry`."
+        )
+    samples = header.get("samples")
+    if samples is None:
+        raise ValueError(f"{file}: has no samples. Run inspect-ai without --no-log-samples.")
     scored = [sample for sample in samples if sample.get("scores")]
     scorer = _choose(file, "scorer", sorted({n for s in scored for n in s["scores"]}), selector)
     task = header["eval"]["task"]
@@ -134,11 +147,48 @@ def _inspect(file: Path, selector: str) -> Log:
         for name, metric in result["metrics"].items()
         if name in MEANS
     ]
+    has_all_samples = _is_whole(file, len(samples), header["results"].get("total_samples", 0))
+    num_items = len({item for item, _, _ in scores})
+    size = header["eval"]["dataset"]["samples"]
     return Log(
         scores=scores,
-        mean=means[0] if means else None,
-        whole_set=len({item for item, _, _ in scores}) == header["eval"]["dataset"]["samples"],
+        mean=means[0] if means and has_all_samples else None,
+        whole_set=has_all_samples and _is_whole(file, num_items, size),
     )
+
+
+def _read_archive(file: Path) -> Mapping[str, Any]:
+    """Read an `.eval` file into the structure of inspect-ai's JSON logs."""
+    with file.open("rb") as stream:
+        if stream.read(2) == b"PK" and not zipfile.is_zipfile(stream):
+            raise ValueError(f"{file}: the archive is truncated. {COPY_AGAIN}")
+    with zipfile.ZipFile(file) as archive:
+        members = {info.filename: info for info in archive.infolist()}
+        if "header.json" not in members and "_journal/start.json" in members:
+            return {"status": "started"}
+        header = json.loads(_member(archive, members["header.json"]))
+        names = [name for name in members if name.startswith("samples/")]
+        samples = [json.loads(_member(archive, members[name])) for name in names]
+    return {**header, "samples": samples or None}
+
+
+def _read_document(file: Path) -> Mapping[str, Any]:
+    """Read a JSON log of inspect-ai, and reject the JSON files of lm-evaluation-harness."""
+    text = file.read_text(encoding="utf-8")
+    try:
+        document: dict[str, Any] = json.loads(text)
+    except json.JSONDecodeError as error:
+        if not text.startswith(("{", "[")):
+            raise
+        raise ValueError(f"{file}: truncated or damaged JSON: {error}. {COPY_AGAIN}") from None
+    if isinstance(document, list) and document and "doc_id" in document[0]:
+        raise ValueError(f"{file}: holds a JSON array of samples, so the log is {TOO_OLD}")
+    if "results" in document and "status" not in document:
+        raise ValueError(
+            f"{file}: holds only aggregate results. Name the samples_TASK_DATE.jsonl that "
+            "lm-evaluation-harness writes with --log_samples."
+        )
+    return document
 
 
 def _score(sample: Mapping[str, Any], scorer: str) -> float:
@@ -170,26 +220,120 @@ def _member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> bytes:
 def _lm_eval(file: Path, selector: str) -> Log:
     match = _SAMPLES.fullmatch(file.name)
     if match is None:
-        raise ValueError(f"{file}: expected a file name of the form samples_TASK_DATE.jsonl")
+        raise ValueError(
+            f"{file}: expected a file name of the form samples_TASK_DATE.jsonl. Restore the name "
+            f"if it was changed. Otherwise, the log is {TOO_OLD}"
+        )
     task, date = match.groups()
+    results = _results_beside(file, date)
+    reported = results.get("results", {}).get(task, {})
+    # Dictionaries keep the order in which the harness applied the filters.
+    filters = list(dict.fromkeys(name.partition(",")[2] for name in reported if "," in name))
     scores: dict[str, list[tuple[str, int, float]]] = {}
-    for row in read_rows(file):
-        item = f"{task}/{row.values['doc_id']}/{row.values['doc_hash'][:16]}"
-        for name, value in _metrics(row.values):
+    documents: dict[str, set[int]] = {}
+    for row in _with_filters(file, filters or ["none"]):
+        item = f"{task}/{row['doc_id']}/{row['doc_hash'][:16]}"
+        documents.setdefault(row["filter"], set()).add(row["doc_id"])
+        for name, value in _metrics(row):
             scores.setdefault(name, []).append((item, 0, value))
-    metric = _choose(file, "metric", sorted(scores), selector)
-    results_file = file.with_name(f"results_{date}.json")
-    if not results_file.is_file():
-        return Log(scores=scores[metric], mean=None)
-    results = json.loads(results_file.read_text(encoding="utf-8"))
-    count = results["n-samples"][task]
+    if not documents or (selector in reported and selector.partition(",")[2] not in documents):
+        raise ValueError(
+            f"{file}: the log ends before its first sample of {selector or task}. {COPY_AGAIN}"
+        )
+    # A truncated log may lack its later filters, which must not make the first one the default.
+    absent = [name for name in filters if name not in documents]
+    known = {*scores, *(f"{name.partition(',')[0]},{end}" for name in scores for end in absent)}
+    metric = _choose(file, "metric", sorted(known), selector)
+    logged = documents[metric.partition(",")[2]]
+    counts = results.get("n-samples", {}).get(task)
+    is_truncated = counts is not None and len(logged) < counts["effective"]
+    directions = results.get("higher_is_better", {}).get(task, {})
     return Log(
         scores=scores[metric],
-        mean=results["results"][task][metric],
-        whole_set=count["effective"] == count["original"],
-        higher_is_better=results["higher_is_better"][task].get(metric.partition(",")[0])
-        is not False,
+        mean=None if is_truncated else reported.get(metric),
+        whole_set=_is_whole_task(file, logged, counts),
+        higher_is_better=directions.get(metric.partition(",")[0]) is not False,
     )
+
+
+def _results_beside(samples: Path, date: str) -> Mapping[str, Any]:
+    """Read the results of the run that wrote `samples`, or return nothing if they are missing."""
+    # With `--output_path NAME.json`, the file is called NAME_DATE.json.
+    files = [samples.with_name(f"results_{date}.json"), *samples.parent.glob(f"*_{date}.json")]
+    return next(filter(None, map(read_json, files)), {})
+
+
+def _is_whole_task(file: Path, logged: Set[int], counts: Mapping[str, int] | None) -> bool | None:
+    """Check that a log has all of its task's documents. Returns None if their number is unknown."""
+    if counts is not None:
+        return _is_whole(file, len(logged), counts["original"])
+    log.warning(
+        "%s: cannot tell whether the log is complete. Put the results_DATE.json of its run next "
+        "to it.",
+        file,
+    )
+    return None if max(logged) < len(logged) else False
+
+
+def _is_whole(file: Path, num_items: int, size: int) -> bool:
+    if num_items < size:
+        log.warning("%s: has %d of %d items, so its score is partial", file, num_items, size)
+    return num_items >= size
+
+
+def _has_all_tasks(files: Sequence[Path], pattern: str) -> bool:
+    """Check that every task of the run that matches a glob has its samples file."""
+    dates = {match[2] for file in files if (match := _SAMPLES.fullmatch(file.name))}
+    expected = {
+        f"samples_{task}_{date}.jsonl"
+        for date in dates
+        for task in _results_beside(files[0], date).get("n-samples", {})
+    }
+    missing = sorted(set(fnmatch.filter(expected, pattern)) - {file.name for file in files})
+    if missing:
+        log.warning("%s: lacks %s, so the score is partial", files[0].parent, ", ".join(missing))
+    return not missing
+
+
+def _with_filters(file: Path, filters: Sequence[str]) -> Iterator[Mapping[str, Any]]:
+    """Yield a log's rows, adding the `filter` and `metrics` that versions before 0.4.7 omit.
+
+    These versions also log each document once per filter, in the order of the results file.
+    """
+    occurrences: Counter[int] = Counter()
+    for row in _sample_rows(file):
+        if "doc_id" in row and "doc_hash" not in row:
+            raise ValueError(f"{file}: its samples have no doc_hash, so the log is {TOO_OLD}")
+        position = occurrences[row["doc_id"]]
+        occurrences[row["doc_id"]] += 1
+        if "filter" in row:
+            yield row
+        elif position < len(filters):
+            metrics = [name for name in row if name not in ("doc_id", "doc", "target")]
+            yield {"filter": filters[position], "metrics": metrics, **row}
+        else:
+            raise ValueError(
+                f"{file}: has document {row['doc_id']} several times, and lm-evaluation-harness "
+                "before 0.4.7 does not name a sample's filter. Put the results_DATE.json of its "
+                "run next to it."
+            )
+
+
+def _sample_rows(file: Path) -> Iterator[Mapping[str, Any]]:
+    """Yield the rows of a samples file, except for an incomplete last line."""
+    with file.open("rb") as stream:
+        for number, line in enumerate(iter(partial(stream.readline, MAX_LINE), b""), start=1):
+            if number == 1 and line.startswith(b"["):
+                raise ValueError(f"{file}: holds a JSON array, so the log is {TOO_OLD}")
+            if len(line) == MAX_LINE:
+                raise ValueError(f"{file}: line {number} is longer than {MAX_LINE >> 20} MiB")
+            try:
+                row = json.loads(line)
+            except (ValueError, RecursionError) as error:
+                if line.strip() and line.endswith(b"\n"):
+                    raise ValueError(f"{file}: line {number} is not valid JSON: {error}") from None
+            else:
+                yield row
 
 
 def _metrics(row: Mapping[str, Any]) -> Iterator[tuple[str, float]]:

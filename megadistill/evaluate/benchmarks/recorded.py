@@ -13,7 +13,7 @@ from datetime import date
 from pathlib import Path
 
 from megadistill.data.files import read_rows
-from megadistill.evaluate.benchmarks import BENCHMARKS
+from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark
 from megadistill.evaluate.benchmarks.harness_logs import Log, read_logs
 from megadistill.evaluate.benchmarks.livecodebench import SIZES, WINDOWS
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, user
@@ -29,6 +29,8 @@ LIVEBENCH_REPOSITORIES = (
     "livebench/math@bb66571c8ccf32d3df9e6f48b920d3770ff4aacb",
     "livebench/reasoning@6fc6498a5dfba553f69f4413feabade1f1a2d384",
 )
+LIVEBENCH_SIZE = 1000
+"""Number of questions that LiveBench reports for its 18 tasks."""
 NOT_JUDGED = (None, -1)
 """Scores that mean "not judged". LiveBench's own tables also skip the score -1."""
 
@@ -64,6 +66,8 @@ def livecodebench_rows(file: Path, version: str) -> Iterator[Row]:
             if first <= day < end:
                 for sample, passed in enumerate(problem["graded_list"]):
                     yield scored(problem["question_id"], float(passed), "all", sample)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{file}: truncated or not valid JSON: {error}") from None
     except (KeyError, TypeError, ValueError) as error:
         raise ValueError(f"{file}: not a LiveCodeBench evaluation file: {error!r}") from None
 
@@ -116,13 +120,19 @@ def read_recorded(name: str, file: Path) -> Recorded:
             SIZES[name],
             _HINTS[name],
         )
-    return Recorded(kind=name, rows=rows)
+    facts = {"whole_set": num_problems >= LIVEBENCH_SIZE} if name == "livebench" else {}
+    return Recorded(kind=name, rows=rows, facts=facts)
 
 
 def _from_logs(name: str, logs: Sequence[Log]) -> Recorded:
     is_builtin = name in BENCHMARKS
+    size = get_benchmark(name).size if is_builtin else None
+    num_items = len({item for log in logs for item, _, _ in log.scores})
+    coverage = [log.whole_set for log in logs]
+    if size is not None:  # A complete log can still come from a subset of the benchmark.
+        coverage = [num_items >= size, False not in coverage]
     facts = {
-        "whole_set": all(log.whole_set for log in logs),
+        "whole_set": least_coverage(coverage),
         "higher_is_better": all(log.higher_is_better for log in logs),
     }
     return Recorded(
@@ -132,6 +142,11 @@ def _from_logs(name: str, logs: Sequence[Log]) -> Recorded:
         ],
         facts=facts if is_builtin else {"title": name, **facts},
     )
+
+
+def least_coverage(whole_sets: Sequence[bool | None]) -> bool | None:
+    """Combine values of `whole_set`: False if any is partial, else None if any is unknown."""
+    return False if False in whole_sets else None if None in whole_sets else True
 
 
 def livebench_item(row: Fields) -> Item:

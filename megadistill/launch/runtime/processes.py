@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from megadistill.launch.runtime import orphan_killer
+from megadistill.support.escaping import terminal_text
 
 STACKS = signal.SIGQUIT
 """The signal that makes a trainer dump the stacks of its threads."""
@@ -224,8 +225,8 @@ def show(text: str) -> None:
 
 
 def say(text: str) -> None:
-    """Write one line to stdout."""
-    show(f"{text}\n")
+    """Write one line to stdout, with its control characters visible."""
+    show(f"{terminal_text(text)}\n")
 
 
 @dataclass(slots=True)

@@ -45,6 +45,7 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash, fingerprint
 from megadistill.support.json_files import read_json, read_json_lines
 from megadistill.support.locks import held_lock, is_locked
+from megadistill.support.logs import escape_log_messages
 
 POLL_S = 0.2
 REPORT_S = 60.0
@@ -273,6 +274,7 @@ def run_shard(path: Path) -> None:
     folder = ShardFolder(path)
     if folder.done_file.exists():
         return
+    escape_log_messages()
     logging.basicConfig(format="%(asctime)s %(message)s")
     logging.getLogger("megadistill").setLevel(logging.INFO)
     values = folder.read()

@@ -28,7 +28,6 @@ from typing import Any
 
 from rich.console import Console, Group
 from rich.table import Table
-from rich.text import Text
 
 from megadistill.compat import format_1_campaign
 from megadistill.compat.formats import check_format
@@ -53,6 +52,7 @@ from megadistill.launch.workflow.stages import ShardedStage, StageRecord, StageS
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.support.locks import held_lock
+from megadistill.support.terminal import plain_text
 
 PLAN = "stages.json"
 RESULT = "result"
@@ -185,8 +185,8 @@ def table(states: Sequence[StageState]) -> Group:
     rows = Table("stage", "command", "state", "job", "progress", box=None, pad_edge=False)
     for state in states:
         cells = (state.name, state.verb, state.status, state.job, state.progress)
-        rows.add_row(*(Text(cell) for cell in cells))
-    errors = [Text(f"{state.name}: {state.detail}") for state in states if state.detail]
+        rows.add_row(*(plain_text(cell) for cell in cells))
+    errors = [plain_text(f"{state.name}: {state.detail}") for state in states if state.detail]
     return Group(rows, *errors)
 
 
@@ -329,7 +329,7 @@ def show(root: Path, console: Console) -> None:
         console.print(table(read_states(root)))
     except SlurmSilentError as error:
         console.print(table([stage.state(None) for stage in read_plan(root).stages]))
-        console.print(Text(f"The queue's state is not shown: {error}"), soft_wrap=True)
+        console.print(plain_text(f"The queue's state is not shown: {error}"), soft_wrap=True)
 
 
 def read_states(root: Path) -> list[StageState]:
