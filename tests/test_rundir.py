@@ -54,7 +54,7 @@ def steps(run: RunDir) -> list[int]:
 def dated(changes: Tree | None = None) -> RunConfig:
     """The configuration of a run that begins today."""
     tree = camopd_tree(**(changes or {}))
-    tree["data"]["date"] = str(datetime.date.today())
+    tree["data"] |= {"date": str(datetime.date.today()), "split": "content"}
     return make_config(tree)
 
 

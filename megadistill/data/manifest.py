@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -11,12 +12,15 @@ from megadistill.config.data import DataConfig
 from megadistill.data.files import files_of
 from megadistill.data.pools import PromptPool
 from megadistill.support.hashing import file_bytes, hash_of
+from megadistill.types import Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
 FILE = " file "
 """Substring of the keys that describe files. These only help explain why a pool has changed."""
+RELEASED = " as version 0.2 read it"
+"""Suffix of the key with a pool's fingerprint in version 0.2, present only if it was another."""
 
 
 def manifest(
@@ -39,15 +43,46 @@ def manifest(
                 fingerprints |= {
                     f"{key}{path}": fingerprint for path, fingerprint in _file_fingerprints(file)
                 }
-        prompts = (
-            json.dumps([prompt.id, prompt.token_ids, prompt.answer]).encode()
-            for prompt in (*pool.train, *pool.heldout)
-        )
-        fingerprints[f"data.pools.{name}"] = (
+        prompts = map(_prompt_bytes, chain(pool.train, pool.heldout))
+        fingerprint = (
             f"{len(pool.train)} prompts to train on, {len(pool.heldout)} held out, "
             f"{pool.num_dropped} too long, {pool.num_unusable} unusable, {hash_of(prompts)}"
         )
+        fingerprints[f"data.pools.{name}"] = fingerprint
+        if pool.released_fingerprint not in (None, fingerprint):
+            fingerprints[f"data.pools.{name}{RELEASED}"] = str(pool.released_fingerprint)
     return fingerprints
+
+
+def reread_pools(stored: Mapping[str, str], current: Mapping[str, str]) -> list[str]:
+    """List the keys of the pools that differ only because version 0.2 read them differently.
+
+    Their files are unchanged, and reading them as 0.2 did gives the stored fingerprint.
+    """
+    pools = (
+        key.removesuffix(RELEASED) for key in current.keys() - stored if key.endswith(RELEASED)
+    )
+    return sorted(
+        pool
+        for pool in pools
+        if stored.get(pool) == current[pool + RELEASED]
+        and _files_of_pool(stored, pool) == _files_of_pool(current, pool)
+    )
+
+
+def _files_of_pool(fingerprints: Mapping[str, str], pool: str) -> list[str]:
+    """List the fingerprints of a pool's files without their paths, which an upgrade can change."""
+    return sorted(v for key, v in fingerprints.items() if key.startswith(f"{pool}.sources["))
+
+
+def _prompt_bytes(prompt: Prompt) -> bytes:
+    """Serialize what is trained on. Without reasoning, calls or weights, it matches version 0.2."""
+    values: list[object] = [prompt.id, prompt.token_ids, prompt.answer]
+    # One prompt can train several turns, so the weights of the earlier ones count as well.
+    weights = [turn["weight"] for turn in prompt.messages if "weight" in turn]
+    if prompt.answer_fields or weights:
+        values += [dict(prompt.answer_fields), weights]
+    return json.dumps(values, sort_keys=True).encode()
 
 
 def _file_fingerprints(file: Path) -> Iterator[tuple[Path, str]]:

@@ -34,9 +34,13 @@ _OPTION = re.compile(r"\s*\(?([A-Z])\s*[.):]\s*\S")
 
 
 class Splitter:
-    """Assigns the records of one pool to training or held-out data."""
+    """Assigns the records of one pool to training or held-out data.
 
-    def __init__(self, config: DataConfig) -> None:
+    `released` says by ID which records version 0.2 held out (see `compat.format_2_pools`).
+    """
+
+    def __init__(self, config: DataConfig, released: Mapping[str, bool] | None = None) -> None:
+        self._released = released or {}
         self._fraction = config.heldout_fraction
         self._by_id = config.split == "id"
         self._first_id_by_text: dict[int, str] = {}
@@ -48,6 +52,8 @@ class Splitter:
 
         `prompt` is the record's last prompt, after it was shortened to the length limit.
         """
+        if record.id in self._released:
+            return self._released[record.id]
         key = record.id if self._by_id else record_key(record)
         if key == record.id:
             # Records with the same text are split by the first one's ID, to land on the same side.
