@@ -5,6 +5,7 @@ from functools import partial
 
 from megadistill.api.inputs import ConfigSource, load_run, source_name
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
+from megadistill.config.data import DataConfig
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.work import WorkConfig
 from megadistill.data.records import trainable_turns
@@ -22,6 +23,7 @@ from megadistill.preflight import (
     setting_problems,
     used_pools,
 )
+from megadistill.rundir import RunDir
 from megadistill.support.extensions import extension_problems
 
 Check = Callable[[], object]
@@ -72,8 +74,6 @@ def check_run(
         if prompts:
             problems = problems or collect_problems([partial(_check_tokenizers, config)])
         problems = problems or collect_problems(_pool_checks(config, rendered=prompts))
-        if not prompts:
-            problems = problems or collect_problems([partial(_check_heldout_records, config)])
     if problems:
         raise ConfigError.listing(source_name(source), problems)
 
@@ -144,37 +144,55 @@ def _check_tokenizers(config: RunConfig) -> None:
     common_tokenizer(config)
 
 
-def _check_heldout_records(config: RunConfig) -> None:
-    """Check the held-out sizes without tokenizing, as if no record were too long."""
+def _record_checks(config: RunConfig) -> Iterator[Check]:
+    """Yield checks that read each pool once, and count held-out prompts as if none were dropped."""
+    # A run that has trained has passed this check, perhaps with the split of an earlier release.
+    is_new = not RunDir.of(config).whole_checkpoints()
+    counted = {section.pool for section in heldout_sections(config).values() if is_new}
     sizes: dict[str, int] = {}
-    for name in {section.pool for section in heldout_sections(config).values()}:
-        pool = config.data.pools[name]
-        splitter = Splitter(config.data)
-        sizes[name] = sum(
-            max(1, len(trainable_turns(record.conversation))) if pool.turns == "all" else 1
-            for record in read_pool(pool, f"data.pools.{name}")
-            if splitter.holds_out(record, record.messages)
-        )
-    check_heldout_sizes(config, sizes)
+
+    def read(name: str) -> None:
+        if name in counted:
+            sizes[name] = _count_heldout(config.data, name)
+        if not sizes.get(name):
+            check_pool(config.data.pools[name], name)
+
+    yield from (partial(read, name) for name in used_pools(config))
+    if counted and counted == sizes.keys():
+        yield partial(check_heldout_sizes, config, sizes)
+
+
+def _count_heldout(data: DataConfig, name: str) -> int:
+    """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
+    pool = data.pools[name]
+    splitter = Splitter(data)
+    count = 0
+    for record in read_pool(pool, f"data.pools.{name}"):
+        if splitter.holds_out(record, record.messages):
+            turns = record.conversation
+            is_weighted = pool.turns is None and any("weight" in turn for turn in turns)
+            uses_all = pool.turns == "all" or is_weighted
+            count += max(1, len(trainable_turns(turns))) if uses_all else 1
+    return count
 
 
 def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
     """Yield checks that read each pool or, if `rendered`, apply the student's chat template."""
     names = used_pools(config)
     if not rendered:
-        yield from (partial(check_pool, config.data.pools[name], name) for name in names)
+        yield from _record_checks(config)
         return
     # These import torch and transformers.
-    from megadistill.data.pools import PromptPool, make_pools  # noqa: PLC0415
+    from megadistill.data.pools import PromptPool  # noqa: PLC0415
     from megadistill.data.tokenizer import load_tokenizer  # noqa: PLC0415
+    from megadistill.trainer.pools import read_pools  # noqa: PLC0415
     from megadistill.trainer.startup import check_pools  # noqa: PLC0415
 
     tokenizer = load_tokenizer(config.student.path)
-    answered = config.algorithm.answered_pools
     pools: dict[str, PromptPool] = {}
 
     def build_pool(name: str) -> None:
-        pools.update(make_pools(config.data, tokenizer, config.seed, [name], answered=answered))
+        pools.update(read_pools(config, tokenizer, [name]))
 
     yield from (partial(build_pool, name) for name in names)
     if len(pools) == len(names):
