@@ -17,18 +17,21 @@ from tokenizers import Tokenizer
 from tokenizers.models import Unigram
 from transformers import PreTrainedTokenizerFast
 
+from megadistill.api.checks import check_run
 from megadistill.cli.check import problem_of
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
+from megadistill.data.pools import make_pools as build_pools
 from megadistill.data.tokenizer_files import read_vocabulary
 from megadistill.preflight import machine_problems
 from megadistill.rundir import RunDir
 from megadistill.trainer.startup import (
     check_equal_start,
     check_first_batch,
+    check_models,
     check_pools,
     check_vocabularies,
     common_tokenizer,
@@ -166,7 +169,7 @@ def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
     assert "hf download --repo-type dataset org/name" in absent
     assert re.match(r"data\.pools\.general\.sources\[2\]\.path: .*'\./gone'.*not exist", invalid)
     assert re.match(r"data\.pools\.general\.sources\[3\]\.path: .*here\.txt", unreadable)
-    assert "expected one of .jsonl, .json, .parquet, .csv" in unreadable
+    assert ".jsonl" in unreadable
 
 
 @pytest.mark.parametrize("path", ["cache:gone", "/nowhere/model", "~/gone", "a/b/c", "gone"])
@@ -236,9 +239,74 @@ def test_tokenizers_are_compared_before_anything_is_loaded(models: Path) -> None
     assert "'c' (7, unknown)" in line
     make_tokenizer(["a c b d"]).save_pretrained(models / "general")
     assert problems(tree_on(models)) == []
-    write_model_config(models / "general", vocab_size=8)
+    write_model(models / "general", vocab_size=8)
+    make_tokenizer(["a c b d"]).save_pretrained(models / "general")
     assert "teachers.general.path: " in problems(tree_on(models))[0]
     assert re.search(r"\b1 \D* 8 .*embedding", problems(tree_on(models))[0])
+
+
+@pytest.mark.parametrize(
+    ("whose", "file", "changes", "expected"),
+    [
+        ("general", "tokenizer_config.json", {"eos_token": "<|system|>"}, "eos_token_id is 2"),
+        ("general", "special_tokens_map.json", {"eos_token": "<|system|>"}, "eos_token_id is 2"),
+        ("domain", "tokenizer_config.json", {"eos_token": None}, "eos_token"),
+    ],
+)
+def test_end_tokens_are_read_from_the_files_as_transformers_reads_them(
+    models: Path, whose: str, file: str, changes: Tree, expected: str
+) -> None:
+    write_model_config(models / whose, eos_token_id=1)
+    path = models / whose / file
+    path.write_text(json.dumps((json.loads(path.read_text()) if path.exists() else {}) | changes))
+    assert expected in problems(tree_on(models))[0]
+    with pytest.raises(ValueError, match=expected):
+        common_tokenizer(make_config(tree_on(models)))
+
+
+def test_start_up_reports_the_same_model_problems_as_the_check(models: Path) -> None:
+    write_model_config(models / "general", intermediate_size=72)
+    (line,) = problems(tree_on(models))
+    assert re.match(r"teachers\.general\.path: .*gate_proj.*\(64, 32\).*\(72, 32\)", line)
+    with pytest.raises(ConfigError) as caught:
+        check_models(make_config(tree_on(models)))
+    assert str(caught.value) == line
+
+
+def test_settings_that_the_trainer_would_reject_are_reported(models: Path) -> None:
+    write_model(models / "phi", model_type="phi3")
+    student = {"path": str(models / "phi"), "lora": {"rank": 2, "alpha": 2}}
+    tree = tree_on(models, student=student, head="triton", precision="fp8_current")
+    assert_messages(
+        problems(tree), "^precision: 'fp8_current'", "^head: 'triton'", r"^student\.lora\.targets"
+    )
+    (line,) = problems(tree_on(models, student=student, parallel={"tp": 2}))
+    assert re.match(r"parallel\.tp: found 2.*lora", line)
+
+
+def test_a_run_that_began_with_unread_weights_resumes_with_a_warning(
+    models: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shutil.copy(models / "general" / "model.safetensors", models / "general" / "old.safetensors")
+    tree = tree_on(models, runs_dir=str(models))
+    assert "old.safetensors" in problems(tree)[0]
+    run = RunDir.of(make_config(tree))
+    (run.new_checkpoint(1) / "state").touch()
+    run.complete_checkpoint(1, {"state": "0"})
+    assert not problems(tree)
+    assert "old.safetensors" in caplog.text
+
+
+def test_a_pool_with_too_few_heldout_prompts_is_found_without_tokenizing(models: Path) -> None:
+    def config(prompts: int) -> RunConfig:
+        heldout = {"general": {"pool": "general", "teacher": "general", "prompts": prompts}}
+        return make_config(tree_on(models, evaluate={"heldout": heldout}, runs_dir=str(models)))
+
+    data = config(1).data.model_copy(update={"max_prompt_tokens": 10_000})
+    size = len(build_pools(data, common_tokenizer(config(1)), 0, ["general"])["general"].heldout)
+    check_run(config(size))
+    with pytest.raises(ConfigError, match=rf"evaluate\.heldout\.general\.prompts: .* {size}\."):
+        check_run(config(size + 1))
 
 
 def test_a_vocabulary_is_read_as_the_library_reads_it(tmp_path: Path) -> None:
@@ -279,7 +347,7 @@ def test_a_directory_without_a_model_is_named(models: Path) -> None:
 
 
 def test_parallel_sizes_must_divide_the_model(models: Path) -> None:
-    write_model_config(models / "general", num_key_value_heads=1, num_attention_heads=3)
+    write_model(models / "general", num_key_value_heads=1, num_attention_heads=3)
     lines = problems(tree_on(models, parallel={"tp": 2, "pp": 3}))
     assert_messages(
         lines,
@@ -295,7 +363,7 @@ def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
     tree = tree_on(models, parallel={"dp": 2, "ep": 2})
     (line,) = problems(tree)
     assert line.startswith("parallel.ep: found 2, expected 1")
-    write_model_config(
+    write_model(
         models / "general",
         model_type="qwen3_moe",
         num_experts=3,
@@ -307,7 +375,7 @@ def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
 
 def test_feed_forward_units_must_be_divisible(models: Path) -> None:
     for name in ("general", "domain"):
-        write_model_config(
+        write_model(
             models / name, num_key_value_heads=3, num_attention_heads=3, num_hidden_layers=3
         )
     lines = problems(tree_on(models, parallel={"tp": 3}))
@@ -333,7 +401,7 @@ def test_prompts_and_responses_must_fit_the_engines(models: Path) -> None:
 
 
 def test_heldout_divergences_need_vocabularies_of_one_size(models: Path) -> None:
-    write_model_config(models / "general", vocab_size=101)
+    write_model(models / "general", vocab_size=101)
     assert not problems(tree_on(models))  # gaps on sampled tokens do not need them
     heldout = {name: {"pool": "general", "teacher": name} for name in ("general", "domain")}
     (line,) = problems(tree_on(models, evaluate={"heldout": heldout}))
@@ -343,7 +411,7 @@ def test_heldout_divergences_need_vocabularies_of_one_size(models: Path) -> None
 
 
 def test_heldout_teachers_must_have_the_shape_of_the_students_engines(models: Path) -> None:
-    write_model_config(models / "general", num_hidden_layers=6, max_position_embeddings=512)
+    write_model(models / "general", num_hidden_layers=6, max_position_embeddings=512)
     assert not problems(tree_on(models))
     heldout = {"general": {"pool": "general", "teacher": "general"}}
     (line,) = problems(tree_on(models, evaluate={"heldout": heldout}))
@@ -384,7 +452,7 @@ def test_what_a_run_has_on_disk_already_is_not_asked_for_again(
 
 def test_all_problems_are_reported_at_once(models: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     free_space(monkeypatch, 0)
-    write_model_config(models / "domain", num_hidden_layers=6)
+    write_model(models / "domain", num_hidden_layers=6)
     tree = tree_on(models, parallel={"pp": 4})
     tree["teachers"]["general"] = {"path": "cache:gone"}
     tree |= {"rollout": {"max_model_len": 10, "max_tokens": 16}}

@@ -169,10 +169,9 @@ def _count_heldout(data: DataConfig, name: str) -> int:
     count = 0
     for record in read_pool(pool, f"data.pools.{name}"):
         if splitter.holds_out(record, record.messages):
-            turns = record.conversation
-            is_weighted = pool.turns is None and any("weight" in turn for turn in turns)
-            uses_all = pool.turns == "all" or is_weighted
-            count += max(1, len(trainable_turns(turns))) if uses_all else 1
+            is_weighted = any("weight" in turn for turn in record.conversation)
+            uses_all = pool.turns == "all" or (pool.turns is None and is_weighted)
+            count += 1 + (len(trainable_turns(record.messages)) if uses_all else 0)
     return count
 
 
@@ -187,6 +186,7 @@ def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
     from megadistill.data.tokenizer import load_tokenizer  # noqa: PLC0415
     from megadistill.trainer.pools import read_pools  # noqa: PLC0415
     from megadistill.trainer.startup import check_pools  # noqa: PLC0415
+    from megadistill.trainer.template_check import check_templates  # noqa: PLC0415
 
     tokenizer = load_tokenizer(config.student.path)
     pools: dict[str, PromptPool] = {}
@@ -197,3 +197,4 @@ def _pool_checks(config: RunConfig, *, rendered: bool) -> Iterator[Check]:
     yield from (partial(build_pool, name) for name in names)
     if len(pools) == len(names):
         yield partial(check_pools, pools, config)
+        yield partial(check_templates, config, tokenizer, pools)

@@ -54,8 +54,9 @@ def test_the_models_that_raft_was_shown_on_are_taken(name: str, tmp_path: Path) 
     model = write_model(tmp_path / "model", vocab_size=600, **BACKBONES[name])
     rows = tmp_path / "refined.jsonl"
     row = {"question": "a b", "answer": "c", "original": "b"}
-    rows.write_text("\n".join([json.dumps(row | {"id": str(n)}) for n in range(20)]))
+    rows.write_text("\n".join([json.dumps(row | {"question": f"a {n}"}) for n in range(200)]))
     overrides = [f"{key}.path={model}" for key in ("student", "teachers.original")]
+    overrides.append("data.heldout_fraction=0.5")
     for pool, answer in (("refined", "answer"), ("fused", "answer"), ("original", "original")):
         source = {"kind": "file", "path": str(rows), "prompt": "question", "answer": answer}
         overrides.append(f"data.pools.{pool}.sources={json.dumps([source])}")

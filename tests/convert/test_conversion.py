@@ -100,12 +100,29 @@ def test_the_tools_end_with_the_reason(
     assert f"{tmp_path}: already exists" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"num_hidden_layers": 3}, r"decoder\.layers\..*3 used of \(4,\)"),
+        ({"tie_word_embeddings": True}, r"output_layer\.weight"),
+    ],
+)
+def test_parameters_that_the_config_omits_are_not_dropped(
+    models: dict[str, Path], tmp_path: Path, changes: dict[str, object], expected: str
+) -> None:
+    checkpoint = hf_to_megatron(models["llama-untied"], tmp_path / "megatron")
+    file = checkpoint / "hf" / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+    with pytest.raises(ValueError, match=expected):
+        megatron_to_hf(checkpoint, tmp_path / "hf")
+
+
 def test_a_failed_conversion_leaves_nothing(models: dict[str, Path], tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     shutil.copytree(models["llama-tied"], broken)
     config = json.loads((broken / "config.json").read_text())
     (broken / "config.json").write_text(json.dumps({**config, "intermediate_size": 50}))
-    with pytest.raises(ValueError, match=r"\(96, 32\).*\(100, 32\)"):
+    with pytest.raises(ValueError, match=r"\(48, 32\).*\(50, 32\)"):
         hf_to_megatron(broken, tmp_path / "megatron")
     hf_to_megatron(models["llama-tied"], tmp_path / "good")
     with pytest.raises(ValueError, match=r"\(96, 32\).*\(100, 32\).*config\.json"):

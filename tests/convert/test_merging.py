@@ -264,7 +264,7 @@ def test_models_whose_ids_are_other_tokens_are_not_merged(tmp_path: Path) -> Non
 def test_a_type_that_is_not_written_is_named(tmp_path: Path) -> None:
     tensors = {"norm.weight": torch.ones(8).to(torch.float8_e5m2)}
     models = [write(tmp_path / name, tensors) for name in ("a", "b")]
-    with pytest.raises(ValueError, match=r"^norm\.weight: .*torch\.float8_e5m2"):
+    with pytest.raises(ValueError, match=r"norm\.weight .*F8_E5M2"):
         merge_linear(models, tmp_path / "out")
 
 

@@ -17,8 +17,9 @@ from megadistill.convert.adapters import adapted_linears
 from megadistill.convert.families import AdapterSpec, read_spec
 from megadistill.convert.peft_files import merge_adapter, write_adapter
 from megadistill.data.tokenizer import load_tokenizer
+from megadistill.inference.model_argument import model_hash
 from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, resolve
-from tests.convert.conftest import read_all
+from tests.convert.conftest import assert_same, read_all
 from tests.tiny import CHAT_TEMPLATE, make_tokenizer
 
 IDS = torch.arange(40).reshape(2, 20)
@@ -138,7 +139,7 @@ def test_peft_loads_what_we_write_and_the_directory_is_a_model_of_ours(
     adapted = peft.PeftModel.from_pretrained(loaded(base), str(tmp_path / "ours"))
     expected = logits(adapted)
     assert (expected - logits(loaded(base))).abs().max() > 0.01
-    merged = resolve("model", str(tmp_path / "ours"))
+    merged = resolve("model", f"{tmp_path / 'ours'}::{base}")
     assert merged == resolve("model", str(tmp_path / "ours"))
     torch.testing.assert_close(logits(loaded(merged)), expected, atol=1e-5, rtol=1e-5)
 
@@ -173,7 +174,7 @@ def test_the_chats_of_an_adapter_are_those_that_it_was_trained_on(
     model = shutil.copytree(base, tmp_path / "base")
     make_tokenizer(["a b"]).save_pretrained(model)
     (model / "generation_config.json").write_text('{"eos_token_id": 2}')
-    write_adapter(tmp_path, [], LoraConfig(rank=1, alpha=1), str(model))
+    adapter(model, tmp_path)
     merged = merge_adapter(tmp_path, tmp_path / "without")
     assert load_tokenizer(merged).chat_template == CHAT_TEMPLATE
     make_tokenizer(["a b"]).save_pretrained(tmp_path, save_jinja_files=False)
@@ -199,6 +200,92 @@ def test_tensors_without_a_place_in_the_base_are_refused(base: Path, tmp_path: P
     )
     with pytest.raises(ValueError, match=r"found \['base_model\.model\.other\.lora_A\.weight'\]"):
         merge_adapter(tmp_path, tmp_path / "merged")
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"target_modules": "all-linear", "exclude_modules": ["o_proj"]},
+        {"target_modules": r".*\.[02]\.mlp\.(up|down)_proj", "exclude_modules": ".*2.*up_proj"},
+        {"layers_to_transform": 0},
+        {"layers_to_transform": [1, 3], "layers_pattern": "layers"},
+        {"modules_to_save": ["norm", "k_proj"], "target_modules": ["q_proj", "absent"]},
+    ],
+    ids=str,
+)
+def test_modules_are_selected_as_peft_selects_them(
+    models: dict[str, Path], tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    expected = adapter(in_fp32(models["qwen2-untied"], tmp_path / "b"), tmp_path / "a", **settings)
+    torch.testing.assert_close(read_all(merge_adapter(tmp_path / "a", tmp_path / "out")), expected)
+
+
+@pytest.fixture(scope="module")
+def saved(base: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    adapter(base, directory := tmp_path_factory.mktemp("saved"))
+    return directory
+
+
+def edit_settings(file: Path, **changes: Any) -> None:
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+
+
+@pytest.mark.parametrize(
+    ("settings", "rewrite", "message"),
+    [
+        ({}, lambda key, tensor: None, "no tensors.*ZeRO-3"),
+        ({}, lambda key, tensor: torch.zeros(0), "16 empty.*ZeRO-3"),
+        ({}, lambda key, tensor: tensor.flatten(), r"\(\d+,\), expected"),
+        ({}, lambda key, tensor: tensor * torch.nan, "NaN"),
+        ({}, lambda key, tensor: None if "lora_B" in key else tensor, "lacks 8 .*lora_B"),
+        ({}, lambda key, tensor: None if ".3." in key else tensor, r"lacks 4 .*layers\.3"),
+        ({"target_modules": ["q_proj", "down_proj", "v_proj"]}, None, "lacks 8 .*v_proj"),
+        ({"target_modules": ["q_proj"]}, None, "down_proj.*target_modules"),
+        ({"target_modules": "("}, None, "regular expression"),
+        ({"modules_to_save": ["lm_head"]}, None, "lacks 1 .*lm_head"),
+        ({"use_dora": True}, None, "lacks 8 .*magnitude"),
+        ({"r": 8}, None, r"\(4, 48\), expected \(8, 48\)"),
+    ],
+)
+def test_an_adapter_that_contradicts_its_config_is_rejected(
+    saved: Path, tmp_path: Path, settings: dict[str, Any], rewrite: Any, message: str
+) -> None:
+    directory = shutil.copytree(saved, tmp_path / "adapter")
+    edit_settings(directory / ADAPTER_CONFIG, **settings)
+    if rewrite:
+        tensors = {k: rewrite(k, t) for k, t in load_file(saved / ADAPTER_WEIGHTS).items()}
+        save_file({k: t for k, t in tensors.items() if t is not None}, directory / ADAPTER_WEIGHTS)
+    with pytest.raises(ValueError, match=message):
+        merge_adapter(directory, tmp_path / "merged")
+    assert not (tmp_path / "merged").exists()
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "non_lora_trainables.bin"])
+def test_other_weights_beside_an_adapter_are_rejected(
+    saved: Path, tmp_path: Path, name: str
+) -> None:
+    directory = shutil.copytree(saved, tmp_path / "adapter")
+    (directory / name).touch()
+    with pytest.raises(ValueError, match=name):
+        merge_adapter(directory, tmp_path / "merged")
+
+
+def test_a_qlora_adapter_is_merged_into_the_base_that_the_user_names(
+    base: Path, saved: Path, tmp_path: Path
+) -> None:
+    directory = shutil.copytree(saved, tmp_path / "adapter")
+    quantized = shutil.copytree(base, tmp_path / "4bit")
+    edit_settings(quantized / "config.json", quantization_config={"quant_method": "bitsandbytes"})
+    for named in (tmp_path / "gone", directory, quantized):
+        edit_settings(directory / ADAPTER_CONFIG, base_model_name_or_path=str(named))
+        with pytest.raises(ValueError, match=r"--base MODEL.*ADAPTER::MODEL"):
+            merge_adapter(directory, tmp_path / "merged")
+    expected = read_all(merge_adapter(saved, tmp_path / "expected"))
+    assert_same(read_all(merge_adapter(directory, tmp_path / "option", base)), expected)
+    assert_same(read_all(merge_adapter(f"{directory}::{base}", tmp_path / "name")), expected)
+    assert model_hash(f"{directory}::{base}") != model_hash(f"{directory}::{quantized}")
+    with pytest.raises(ValueError, match=ADAPTER_CONFIG):
+        resolve("model", f"{base}::{base}")
 
 
 def test_targets_that_a_family_lacks_are_answered_with_those_that_may_be_named(
