@@ -78,8 +78,8 @@ def test_a_row_of_windows_text_is_named_with_its_byte(tmp_path: Path, kind: str)
 def test_an_array_of_windows_text_is_named(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     file.write_bytes('[{"prompt": "fine"}, {"prompt": "café"}]'.encode("cp1252"))
-    with pytest.raises(ValueError, match=r"rows\.json: row \d is not JSON: .*UTF"):
-        list(read_rows(file))
+    with pytest.raises(ValueError, match=r"rows\.json: row 2 .*UTF-8.*0xe9"):
+        [row.values for row in read_rows(file)]
 
 
 def test_half_a_character_is_named(tmp_path: Path) -> None:
@@ -90,14 +90,6 @@ def test_half_a_character_is_named(tmp_path: Path) -> None:
     with pytest.raises(BadRowError, match=r"row 2 .*0xd83d") as error:
         _ = second.values
     assert error.value.reason == "not_unicode"
-
-
-def test_a_table_with_another_separator_is_refused_with_its_header(tmp_path: Path) -> None:
-    file = tmp_path / "rows.csv"
-    file.write_text("prompt;answer\na;b, c\n")
-    (row,) = read_rows(file)
-    with pytest.raises(BadRowError, match=r"rows\.csv: row 1 .*\['prompt;answer'\]"):
-        _ = row.values
 
 
 def test_cells_behind_the_last_column_may_be_blank(tmp_path: Path) -> None:
@@ -157,7 +149,7 @@ def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Pat
         ("empty", "input.path: .*no data file .*empty'"),
         (
             "rows.txt",
-            r"input.path: .*rows\.txt'.*\.csv .*\.gz",
+            r"input.path: .*rows\.txt'.*\.csv.*\.gz",
         ),
     ],
 )

@@ -1,0 +1,186 @@
+"""Resolves a path, directory or pattern to the data files in it, and names their formats."""
+
+import os
+import re
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+
+from megadistill.config import resolve_path
+from megadistill.config.rows import Location
+from megadistill.data.limits import DEFAULT
+from megadistill.data.readers.notices import warn_once
+from megadistill.data.readers.text import COMPRESSED as _CODECS
+from megadistill.data.readers.text import open_text
+from megadistill.resolve import check_content, read_settings, resolve
+
+JSON = (".jsonl", ".json", ".ndjson")
+DELIMITED = (".csv", ".tsv")
+WORKBOOKS = (".xlsx", ".xlsm")
+BINARY = (".parquet", ".arrow", *WORKBOOKS)
+SUFFIXES = (*JSON, *DELIMITED, *BINARY)
+COMPRESSED = tuple(_CODECS)
+KNOWN = f"one of {', '.join(SUFFIXES)} (text files may be compressed as {' or '.join(COMPRESSED)})"
+_PREFERRED = (".jsonl", ".json", ".parquet", ".csv")
+"""A file of another type with the same stem as one of these is taken to be a copy of it."""
+_METADATA = {
+    *("dataset_info.json", "dataset_infos.json", "dataset_dict.json", "state.json"),
+    *("dataset-metadata.json", "datapackage.json", "croissant.json", "readme.md"),
+}
+_OTHER_SPREADSHEETS = (".xls", ".xlsb", ".ods", ".numbers")
+_HELD_OUT_SPLITS = {"test", "validation", "valid", "val", "dev", "eval"}
+
+
+def files_of(
+    location: Location | None, *, key: str = "path", download: bool = True, split: str = "train"
+) -> list[Path]:
+    """Resolve a path, directory, glob pattern or packaged dataset to a sorted list of files.
+
+    A directory from `save_to_disk` resolves to its Arrow files, and to those of `split` if it has
+    several splits. A Hugging Face dataset resolves to its directory, and a generated source (no
+    location) to an empty list. Raises `ValueError` if nothing matches or a file cannot be read.
+    """
+    if location is None:
+        return []
+    kind, name, revision = location
+    if kind == "dataset":
+        return [resolve(kind, name, key=key, revision=revision, download=download)]
+    pattern = Path(resolve_path(name))
+    if any(wildcard in name for wildcard in "*?[") and not pattern.exists():
+        matches = sorted(Path(pattern.anchor).glob(str(pattern.relative_to(pattern.anchor))))
+        paths = [path for path in matches if not _is_companion(path)]
+        files = [file for path in paths for file in _saved_files(path, key, split) or [path]]
+    elif (path := resolve(kind, name, key=key)).is_dir():
+        files = _saved_files(path, key, split) or _directory_files(path)
+    else:
+        files = [path]
+    if not files:
+        raise ValueError(f"{key}: found no data file at {name!r}, expected {KNOWN}.")
+    for file in files:
+        try:
+            check_content(file, "data")
+            _check_type(file, key)
+        except OSError as error:
+            raise ValueError(f"{key}: {file} cannot be read: {error.strerror or error}") from None
+    if split == "train":
+        _warn_of_mixed_splits(name, files)
+    return files
+
+
+def stems_of(files: Sequence[Path]) -> list[str]:
+    """Return each file's prefix for default row IDs: its stem, or folder and name if ambiguous."""
+    counts = Counter(map(stem_of, files))
+    return [
+        stem_of(file) if counts[stem_of(file)] == 1 else f"{file.parent.name}-{file.name}"
+        for file in files
+    ]
+
+
+def is_data_file(file: Path) -> bool:
+    """Return whether a file name denotes a data file, as opposed to metadata or a lock file."""
+    return suffix_of(file) in SUFFIXES and not _is_companion(file)
+
+
+def suffix_of(file: Path) -> str:
+    """Return the file's suffix in lower case, ignoring a compression suffix on a text file."""
+    suffix = _uncompressed(file).suffix.lower()
+    return file.suffix.lower() if suffix in BINARY else suffix
+
+
+def stem_of(file: Path) -> str:
+    """Return the file's name without its suffix and compression suffix."""
+    return _uncompressed(file).stem
+
+
+def _uncompressed(file: Path) -> Path:
+    return Path(file.stem) if file.suffix.lower() in COMPRESSED else file
+
+
+def _is_companion(file: Path) -> bool:
+    """Return whether a file is a dataset's metadata or card, or is left by Excel or macOS."""
+    name = file.name.lower()
+    return (
+        name in _METADATA
+        or name.endswith((".card.json", ".card.md"))
+        or name.startswith(("~$", "._", ".~lock.", ".ds_store"))
+    )
+
+
+def _check_type(file: Path, key: str) -> None:
+    suffix = suffix_of(file)
+    if suffix in SUFFIXES:
+        return
+    if suffix == ".txt":  # Excel saves "Unicode Text" and "Text (Tab delimited)" as .txt.
+        with open_text(file, DEFAULT) as stream:
+            if "\t" in stream.read(1 << 16):
+                return
+    advice = " Save it as .xlsx or as CSV UTF-8." if suffix in _OTHER_SPREADSHEETS else ""
+    raise ValueError(
+        f"{key}: {str(file)!r} has an unsupported file type, expected {KNOWN}.{advice}"
+    )
+
+
+def _directory_files(directory: Path) -> list[Path]:
+    """List a directory's data files, without those that probably hold the same rows again."""
+    members = sorted(file for file in directory.iterdir() if not _is_companion(file))
+    files = [file for file in members if is_data_file(file)]
+    preferred = [file for file in files if _uncompressed(file).suffix in _PREFERRED]
+    stems = set(map(stem_of, preferred))
+    sources = (*WORKBOOKS, ".arrow") if preferred else ()
+    skipped = [
+        file
+        for file in members
+        if suffix_of(file) in (*sources, *_OTHER_SPREADSHEETS)
+        or (file in files and file not in preferred and stem_of(file) in stems)
+    ]
+    files = [file for file in files if file not in skipped]
+    if not files:
+        return skipped  # These get the error that says how to convert them.
+    if skipped:
+        warn_once(
+            f"{directory}: not reading {[file.name for file in skipped]}, which may be copies of "
+            "the other files. To read one, name it as a source of its own."
+        )
+    return files
+
+
+def _saved_files(directory: Path, key: str, split: str) -> list[Path]:
+    """List the Arrow files of a directory from `save_to_disk`, and nothing for any other path."""
+    if splits := read_settings(directory / "dataset_dict.json").get("splits"):
+        if split not in splits and len(splits) > 1:
+            raise ValueError(
+                f"{key}: {directory} has the splits {splits} and none called {split!r}. Name one, "
+                f"as in {directory / str(splits[0])}."
+            )
+        chosen = split if split in splits else str(splits[0])
+        if splits != [split]:
+            warn_once(f"{directory}: reading only the split {chosen!r} of {splits}.")
+        directory /= chosen
+    is_saved = (directory / "state.json").is_file() and any(directory.glob("*.arrow"))
+    if not is_saved:
+        return []
+    # The directory may also hold Arrow files that `map` and `filter` have cached.
+    try:
+        entries = read_settings(directory / "state.json")["_data_files"]
+        return [directory / entry["filename"] for entry in entries]
+    except (KeyError, TypeError):
+        raise ValueError(
+            f"{key}: {directory / 'state.json'} does not list the data files. Save the dataset "
+            "again."
+        ) from None
+
+
+def _warn_of_mixed_splits(name: str, files: Sequence[Path]) -> None:
+    """Warn if the files' names show that training and test data are read together."""
+    if len(files) < 2:
+        return
+    shared = Path(os.path.commonpath(files))
+    words = {
+        file: set(re.split(r"[\W_\d]+", str(file.relative_to(shared)).lower())) for file in files
+    }
+    tests = [str(file.relative_to(shared)) for file in files if words[file] & _HELD_OUT_SPLITS]
+    if 0 < len(tests) < len(files):
+        warn_once(
+            f"{name}: {tests[:5]} are read together with the other files. If they are test data, "
+            "narrow the path to the training files."
+        )

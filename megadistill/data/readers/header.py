@@ -1,0 +1,136 @@
+"""Finds the header of a table, which may lie below a title, and names the cells of its rows."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from megadistill.data import limits
+from megadistill.data.raw_rows import BadRowError, Contents
+from megadistill.data.readers.notices import warn_once
+
+SAMPLE_ROWS = 100
+"""The number of rows at the top of a table in which its header is searched for."""
+MAX_NAME_LENGTH = 60
+COMMON_NAMES = frozenset(
+    {
+        *("id", "prompt", "question", "problem", "instruction", "query", "input", "context"),
+        *("text", "messages", "conversations", "system", "history", "tools", "options", "choices"),
+        *("answer", "response", "output", "solution", "completion", "chosen", "rejected"),
+    }
+)
+"""Column names that mark a row as the header."""
+_IDENTIFIER = re.compile(r"[a-z_][a-z0-9_]*")
+_TOTALS = ("total", "totals", "grand total", "sum")
+Cells = Sequence[Any]
+
+
+def is_blank(cells: Iterable[Any]) -> bool:
+    """Return whether no cell has any content."""
+    return not any(cell is not None and str(cell).strip() for cell in cells)
+
+
+def names_in(cells: Cells) -> list[str]:
+    """List the text of the cells that are not empty."""
+    return [name for cell in cells if (name := str(cell).strip())]
+
+
+def num_common(cells: Cells) -> int:
+    """Count the different common column names among the cells."""
+    return len(COMMON_NAMES.intersection(map(str.lower, names_in(cells))))
+
+
+def find_header(rows: Sequence[Cells]) -> int | None:
+    """Return the index of the header among a table's first rows, or None if all are blank.
+
+    It is the first row with content, unless a later row is evidently the header: it looks like
+    column names, and everything above it is narrower or has fewer of the common names.
+    """
+    filled = [index for index, cells in enumerate(rows) if not is_blank(cells)]
+    if not filled:
+        return None
+    top = rows[filled[0]]
+    common_at_top = num_common(top)
+    # Titles are written for people, so names in snake case are a header.
+    may_be_title = not all(_IDENTIFIER.fullmatch(name) for name in names_in(top))
+    if common_at_top and len(names_in(top)) > 1:
+        return filled[0]
+    widest_above = _width(top)
+    guess = None
+    for position, index in enumerate(filled[1:], start=1):
+        names = names_in(rows[index])
+        common = num_common(names)
+        is_wider = len(names) > widest_above and all(map(_may_be_name, names))
+        if common > common_at_top and (is_wider or (may_be_title and common == len(names))):
+            return index
+        if is_wider and may_be_title and not common_at_top and guess is None:
+            below = [len(names_in(rows[other])) for other in filled[position + 1 :]]
+            if 2 * sum(widest_above < width <= len(rows[index]) for width in below) > len(below):
+                guess = index
+        widest_above = max(widest_above, _width(rows[index]))
+    return filled[0] if guess is None else guess
+
+
+def _width(cells: Cells) -> int:
+    """Count the columns that a row would name. A comment or a `Label: value` pair names one."""
+    names = names_in(cells)
+    if (names[0].startswith("#") and names[0] != "#") or names[0].endswith(":"):
+        return 1
+    # pandas leaves the column of its index unnamed.
+    return len(cells) if len(names) == len(cells) - 1 and not str(cells[0]) else len(names)
+
+
+def _may_be_name(text: str) -> bool:
+    return len(text) <= MAX_NAME_LENGTH and not text.endswith(("?", "!")) and not _is_number(text)
+
+
+def _is_number(text: str) -> bool:
+    return re.fullmatch(r"[-+]?[\d.,]+%?", text) is not None
+
+
+def named_rows(file: Path, header: Cells, rows: Iterable[Cells | BadRowError]) -> Contents:
+    """Number the rows below a header and turn them into mappings. Blank rows keep their number."""
+    names = _column_names(file, header)
+    cells: Cells | BadRowError = ()
+    last: Cells = ()
+    for number, cells in enumerate(rows, start=1):
+        if isinstance(cells, BadRowError):
+            yield number, cells
+        elif not is_blank(cells):
+            last = cells
+            if cells == header:
+                warn_once(f"{file}: row {number} repeats the header. It is read as data.")
+            yield number, _named(names, cells)
+    label, *others = names_in(last) or [""]
+    if label.lower().rstrip(":") in _TOTALS and all(map(_is_number, others)):
+        warn_once(f"{file}: the last row, {label!r}, looks like totals. It is read as data.")
+
+
+def _column_names(file: Path, header: Cells) -> list[str]:
+    if len(header) > limits.MAX_COLUMNS:
+        raise ValueError(
+            f"{file}: has {len(header):,} columns, above the limit of {limits.MAX_COLUMNS:,}. "
+            "Remove those that are not needed."
+        )
+    written = Counter(str(cell) for cell in header if str(cell).strip())
+    if duplicate := next((name for name, count in written.items() if count > 1), None):
+        raise ValueError(
+            f"{file}: has two columns named {duplicate!r}. Rename or remove one of them."
+        )
+    # Padding is kept where it is all that tells two columns apart.
+    stripped = Counter(names_in(header))
+    return [name if stripped[name.strip()] > 1 else name.strip() for name in map(str, header)]
+
+
+def _named(names: list[str], cells: Cells) -> dict[str, Any] | BadRowError:
+    """Drop the blank cells that have no column name. Content past the last column is an error."""
+    if not is_blank(cells[len(names) :]):
+        why = (
+            f"has more cells than the header, {names[:20]}; name every column, and in CSV, quote "
+            "any cell that contains the separator"
+        )
+        return BadRowError("too_many_cells", why)
+    values = dict.fromkeys(filter(None, names))
+    pairs = zip(names, cells, strict=False)
+    return values | {name: cell for name, cell in pairs if name or str(cell).strip()}

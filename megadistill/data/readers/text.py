@@ -1,0 +1,84 @@
+"""Opens text files, whatever their encoding and compression, and reads lines of bounded length."""
+
+import codecs
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, TextIO
+
+from megadistill.data import limits
+from megadistill.data.limits import Longest
+
+COMPRESSED = {".gz": "gzip", ".zst": "zstd"}
+_BINARY_FORMATS = {
+    b"PK\x03\x04": "a zip archive or an Excel workbook; unpack it, or rename it to .xlsx",
+    b"\xd0\xcf\x11\xe0": "an old Excel workbook; save it as .xlsx",
+    b"\x1f\x8b": "gzip data; add .gz to its name",
+    b"\x28\xb5\x2f\xfd": "Zstandard data; add .zst to its name",
+    b"PAR1\x15": "a Parquet file; rename it to .parquet",
+}
+"""What a file with the wrong extension really is, by its first bytes."""
+
+
+class _Decompressed(io.RawIOBase):
+    """The content of a compressed file. Reading fails once it has expanded past the limit."""
+
+    def __init__(self, file: Path, longest: Longest) -> None:
+        import pyarrow as pa  # noqa: PLC0415 - slow to import
+
+        self._file = file
+        self._allowance = 2 * max(longest.size, limits.MAX_ROW_SIZE)
+        self._stored = pa.OSFile(str(file))
+        self._stream = pa.CompressedInputStream(self._stored, COMPRESSED[file.suffix.lower()])
+        self._size = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count: int = self._stream.readinto(buffer)
+        self._size += count
+        limits.check_expansion(self._file, self._size, self._stored.tell(), self._allowance)
+        return count
+
+    def close(self) -> None:
+        if hasattr(self, "_stream"):
+            self._stream.close()
+        super().close()
+
+
+def open_text(file: Path, longest: Longest, newline: str = "\n") -> TextIO:
+    """Open a file as text. Bytes that are not valid UTF-8 are read as lone surrogates."""
+    is_compressed = file.suffix.lower() in COMPRESSED
+    stream = io.BufferedReader(_Decompressed(file, longest) if is_compressed else io.FileIO(file))
+    try:
+        encoding = _encoding(file, stream.peek(8)[:8])
+    except (OSError, ValueError):
+        stream.close()
+        raise
+    return io.TextIOWrapper(stream, encoding, errors="surrogateescape", newline=newline)
+
+
+def _encoding(file: Path, start: bytes) -> str:
+    """Detect the encoding from a byte order mark, or from the zero bytes of ASCII in UTF-16."""
+    for signature, found in _BINARY_FORMATS.items():
+        if start.startswith(signature):
+            raise ValueError(f"{file}: expected text, but found {found}.")
+    if start.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    zeros = [index for index, byte in enumerate(start[:4]) if not byte]
+    return "utf-16-le" if zeros == [1, 3] else "utf-16-be" if zeros == [0, 2] else "utf-8-sig"
+
+
+def lines_of(stream: TextIO, file: Path, longest: Longest) -> Iterator[str]:
+    """Yield the stream's lines. Raises `BadRowError` instead of reading past the size limit."""
+    for _ in range(limits.max_rows(file) + 1):
+        line = stream.readline(longest.size + 1)
+        if not line:
+            return
+        if len(line) > longest.size:
+            raise limits.too_long(longest)
+        yield line
+    raise limits.too_many_rows(file)

@@ -1,0 +1,207 @@
+"""Reads the table in an Excel workbook, with the text that a CSV export of it would have."""
+
+import datetime
+import re
+import warnings
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from megadistill.data import limits
+from megadistill.data.limits import Longest
+from megadistill.data.raw_rows import BadRowError, Contents
+from megadistill.data.readers import header
+from megadistill.data.readers.notices import warn_once
+
+MAX_SHEET_ROWS = 1 << 20
+"""The number of rows in an Excel sheet."""
+_DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, SyntaxError, LookupError, TypeError)
+"""What openpyxl raises for a damaged file, besides `ValueError` and `OSError`."""
+_ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
+"""Excel's encoding of a control character, such as the carriage return in pasted text."""
+_MERGED = re.compile(rb'mergeCell ref="([A-Z]{1,3}\d{1,7}:[A-Z]{1,3}\d{1,7})"')
+Sheet = Any  # openpyxl has no type annotations
+
+
+def read_workbook(file: Path, _longest: Longest, _wanted: set[int] | None) -> Contents:
+    """Stream the rows of the workbook's one table. Blank rows are not numbered."""
+    is_calculated = _check_archive(file)
+    with ExitStack() as stack:
+        # openpyxl reads either the formulas or their stored results.
+        results, formulas = (_load(file, stack, data_only=flag) for flag in (True, False))
+        sheets = [sheet for sheet in results.worksheets if sheet.sheet_state == "visible"]
+        sheet, index = _choose_sheet(file, sheets)
+        if sheet is not None:
+            rows = islice(_rows(file, sheet, formulas[sheet.title], is_calculated), index, None)
+            names = next(rows)
+            if isinstance(names, BadRowError):
+                raise names.at(f"{file}: the header")
+            yield from header.named_rows(file, names, rows)
+
+
+def _check_archive(file: Path) -> bool:
+    """Check the limits, and return whether the stored results of formulas were calculated."""
+    with _parsing(file), zipfile.ZipFile(file) as archive:
+        # `zipfile` never returns more of a member than the size that is declared here.
+        members = archive.infolist()
+    unpacked = sum(member.file_size for member in members)
+    for member in members:
+        limits.check_expansion(
+            file, member.file_size, member.compress_size, limits.MIN_WORKBOOK_CHECKED
+        )
+    if unpacked > limits.MAX_WORKBOOK_SIZE:
+        raise ValueError(
+            f"{file}: unpacks to {unpacked >> 20:,} MiB, above the limit of "
+            f"{limits.MAX_WORKBOOK_SIZE >> 20:,} MiB for a workbook. Save it as CSV."
+        )
+    with _parsing(file), zipfile.ZipFile(file) as archive:
+        # Libraries that cannot calculate store 0 as every result and ask for a recalculation.
+        return b'fullCalcOnLoad="1"' not in archive.read("xl/workbook.xml")
+
+
+@contextmanager
+def _parsing(file: Path) -> Iterator[None]:
+    """Explain the errors of a damaged file, and hide warnings about its styles and extensions."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            yield
+    except (ValueError, OSError, *_DAMAGED) as error:
+        raise ValueError(
+            f"{file}: not a valid .xlsx workbook: {error}. Save it again as .xlsx, without a "
+            "password."
+        ) from None
+
+
+def _load(file: Path, stack: ExitStack, *, data_only: bool) -> Any:
+    import openpyxl  # noqa: PLC0415 - slow to import, rarely needed
+
+    stream = stack.enter_context(file.open("rb"))
+    with _parsing(file):
+        return openpyxl.load_workbook(stream, read_only=True, data_only=data_only, keep_links=False)
+
+
+def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int]:
+    """Return the sheet with the data, as opposed to notes, and the index of its header."""
+    found = {}
+    for sheet in sheets:
+        texts = ([_text(cell) for cell in cells] for _, cells in _cells(file, sheet))
+        top = list(islice((row for row in texts if not header.is_blank(row)), header.SAMPLE_ROWS))
+        if (index := header.find_header(top)) is not None:
+            names = header.names_in(top[index])
+            rank = (len(top) > index + 1, header.num_common(names) > 0, len(names) > 1)
+            found[sheet.title] = (rank[:2] if rank[1] else rank, sheet, index)
+    if not found:
+        return None, 0
+    best_rank = max(rank for rank, _, _ in found.values())
+    best = [title for title, (rank, _, _) in found.items() if rank == best_rank]
+    if len(best) > 1:
+        raise ValueError(
+            f"{file}: has tables on several sheets, {best}. Hide or delete the sheets that should "
+            "not be read, or save each as its own file."
+        )
+    if others := [title for title in found if title not in best]:
+        warn_once(f"{file}: reading the sheet {best[0]!r}, and not {others}.")
+    return found[best[0]][1:]
+
+
+def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
+    """Yield each row's number in the sheet and its cells."""
+    sheet.reset_dimensions()  # Some programs declare too few rows or columns.
+    rows = sheet.iter_rows()
+    for number in range(1, MAX_SHEET_ROWS + 2):
+        with _parsing(file):
+            cells = next(rows, None)
+        if cells is None:
+            return
+        yield number, cells
+    raise ValueError(f"{file}: has more than the limit of {MAX_SHEET_ROWS:,} rows for a sheet.")
+
+
+def _rows(
+    file: Path, sheet: Sheet, formulas: Sheet, is_calculated: bool
+) -> Iterator[list[Any] | BadRowError]:
+    """Yield the rows that are not blank. A cell that is merged downward is repeated."""
+    merged = _merged_downward(file, sheet)
+    repeated: dict[int, tuple[int, Any]] = {}
+    pairs = zip(_cells(file, sheet), _cells(file, formulas), strict=True)
+    for (number, cells), (_, sources) in pairs:
+        row = [_text(cell) for cell in cells]
+        problem = _find_problem(cells, sources, is_calculated)
+        if problem is None and header.is_blank(row):
+            continue
+        for column, last in merged.get(number, ()):
+            repeated[column] = (last, row[column] if column < len(row) else "")
+        for column, (last, text) in repeated.items():
+            if number <= last:
+                row += [""] * (column + 1 - len(row))
+                row[column] = text
+        yield problem or row
+
+
+def _merged_downward(file: Path, sheet: Sheet) -> dict[int, list[tuple[int, int]]]:
+    """Map the first row of each merged range to its 0-based column and its last row.
+
+    openpyxl reports these ranges only if it loads the whole sheet into memory.
+    """
+    from openpyxl.utils import range_boundaries  # noqa: PLC0415
+
+    references: set[bytes] = set()
+    with _parsing(file), sheet._get_source() as stream:
+        tail = b""
+        while chunk := stream.read(1 << 20):
+            references.update(_MERGED.findall(tail + chunk))
+            tail = chunk[-64:]
+    merged: dict[int, list[tuple[int, int]]] = {}
+    for reference in references:
+        column, first, _, last = range_boundaries(reference.decode())
+        if last > first:
+            merged.setdefault(first, []).append((column - 1, last))
+    return merged
+
+
+def _find_problem(
+    cells: tuple[Any, ...], sources: tuple[Any, ...], is_calculated: bool
+) -> BadRowError | None:
+    """Return an error if a cell holds a spreadsheet error or a formula without a result."""
+    for cell, source in zip(cells, sources, strict=True):
+        if cell.data_type == "e":
+            why = f"has the error {cell.value} in cell {cell.coordinate}; correct or clear it"
+            return BadRowError("bad_cell", why)
+        is_unset = cell.data_type == "n" and (
+            cell.value is None or not (cell.value or is_calculated)
+        )
+        if source.data_type == "f" and is_unset:
+            why = (
+                f"has a formula without a stored result in cell {cell.coordinate}; open the "
+                "workbook in a spreadsheet program and save it, or store the cell as text"
+            )
+            return BadRowError("bad_cell", why)
+    return None
+
+
+def _text(cell: Any) -> str | bool:
+    """Return a cell's value as text, with dates in ISO format. Booleans stay booleans."""
+    value = cell.value
+    if value is None:
+        return ""
+    if isinstance(value, bool):
+        return value
+    if isinstance(value, str):
+        return _ESCAPE.sub(lambda match: chr(int(match[1], 16)), value)
+    if isinstance(value, int | float):
+        return _number(value, cell.number_format)
+    if isinstance(value, datetime.datetime) and value.time() == datetime.time():
+        return value.date().isoformat()
+    return str(value)
+
+
+def _number(value: float, number_format: str) -> str:
+    """Write a number with Excel's 15 digits, and with the percent sign or zeros that it shows."""
+    if re.fullmatch(r"[0#.,]+ ?%", number_format):
+        return f"{value * 100:.15g}%"
+    text = str(value) if isinstance(value, int) else f"{value:.15g}"
+    return text.zfill(len(number_format)) if re.fullmatch("0+", number_format) else text
