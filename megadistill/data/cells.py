@@ -4,20 +4,14 @@ A table cell may hold a list as JSON or as a Python or NumPy repr. Values are ty
 users' files can hold any JSON.
 """
 
-import ast
-import io
-import json
-import tokenize
-import warnings
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from itertools import pairwise
 from typing import Any
 
 from megadistill.data.files import BadRowError
+from megadistill.data.literals import parsed as parsed
 
 Values = Mapping[str, Any]
-_UNREADABLE = (ValueError, SyntaxError, RecursionError, MemoryError, tokenize.TokenError)
 _BOOLEANS = {"true": True, "false": False}
 
 
@@ -106,6 +100,7 @@ def is_blank(value: Any) -> bool:
 
 
 def has_keys(value: Any, *names: str) -> bool:
+    """Return whether a value is an object with all of these keys."""
     return isinstance(value, dict) and all(name in value for name in names)
 
 
@@ -129,25 +124,3 @@ def json_value(value: Any, *, is_padded: bool) -> Any:
     if isinstance(value, list | tuple):
         return [json_value(item, is_padded=is_padded) for item in value]
     return value if value is None or isinstance(value, str | int | float) else str(value)
-
-
-def parsed(value: Any) -> Any:
-    """Parse a string that holds a list or a mapping. Return any other value unchanged."""
-    text = value.strip() if isinstance(value, str) else ""
-    if text[:1] + text[-1:] in ("[]", "{}"):
-        with suppress(*_UNREADABLE):
-            return json.loads(text)
-        with warnings.catch_warnings(action="ignore"), suppress(TypeError, *_UNREADABLE):
-            return _from_python(text)
-    return value
-
-
-def _from_python(text: str) -> Any:
-    """Parse a Python repr, or a NumPy repr, which has no commas between elements.
-
-    pandas writes NumPy reprs when it saves list columns from Parquet as CSV.
-    """
-    tokens = [token.string for token in tokenize.generate_tokens(io.StringIO(text).readline)]
-    tokens = [word for word in tokens if word.strip()]
-    commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*tokens, ","])]
-    return ast.literal_eval("".join(w + ", " * c for w, c in zip(tokens, commas, strict=True)))
