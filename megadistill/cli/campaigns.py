@@ -8,6 +8,7 @@ from typer import Argument, Option
 
 from megadistill.cli.application import check_words, command, command_group, echo
 from megadistill.cli.arguments import Local, Overrides, Source, WorkDirectory
+from megadistill.support.escaping import shell_word
 
 if TYPE_CHECKING:
     from megadistill.launch.workflow.campaign import Campaign
@@ -64,7 +65,7 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
         return 0 if loaded.run_here() else 1
     loaded.submit()
-    echo(f"follow it with: megadistill status {loaded.root}")
+    echo(f"follow it with: megadistill status {shell_word(loaded.root)}")
     return 0
 
 

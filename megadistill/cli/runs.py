@@ -8,6 +8,7 @@ from typer import Argument, Option
 
 from megadistill.cli.application import Command, app, command, echo
 from megadistill.cli.arguments import Overrides, Run, RunOrSource, WorkDirectory
+from megadistill.support.escaping import shell_word
 
 
 @command(
@@ -67,7 +68,7 @@ def submit(
     submitted = launching.submit(config, overrides or (), dry_run=dry_run)
     if not dry_run:
         echo(f"job {submitted.job_id}, run directory {submitted.run_dir}")
-        echo(f"follow it with: megadistill status {submitted.run_dir} --watch")
+        echo(f"follow it with: megadistill status {shell_word(submitted.run_dir)} --watch")
 
 
 @command(app, example="status runs/camopd_medical --watch")

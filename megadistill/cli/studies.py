@@ -8,6 +8,7 @@ from typer import Argument, Option
 from megadistill.cli.application import command, command_group, echo
 from megadistill.cli.arguments import Local, Overrides
 from megadistill.cli.campaigns import check_stages
+from megadistill.support.escaping import shell_word
 
 study = command_group(
     "study",
@@ -53,7 +54,7 @@ def run(
     if local or minutes or (shutil.which("sbatch") is None and not loaded.campaign.was_submitted):
         return 0 if loaded.run_here(minutes) else 1
     loaded.submit()
-    echo(f"follow it with: megadistill status {loaded.root}")
+    echo(f"follow it with: megadistill status {shell_word(loaded.root)}")
     return 0
 
 

@@ -26,6 +26,7 @@ from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.resolve import resolve
 from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments, vllm_environment
+from megadistill.support.escaping import file_name
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ def open_models(
             command = serve_command(config, name, port, gpu=gpu)
             environment = serve_environment(config, token, gpus, gpu=gpu)
             command = step_command(command, name, environment.get("CUDA_VISIBLE_DEVICES"))
-            processes.start(name, command, environment, logs / f"serve-{name}.log")
+            processes.start(name, command, environment, logs / f"serve-{file_name(name)}.log")
             url = f"http://{HOST}:{port}/v1"
             opened[name] = ChatModel(name, name, url, token, config, opening_of(config))
         for name, config in models.items():

@@ -26,6 +26,7 @@ from megadistill.launch.runtime.attempts import (
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
+from megadistill.support.escaping import shell_word
 from megadistill.support.terminal import plain_console, plain_text
 
 COLUMNS = (
@@ -176,7 +177,9 @@ def _state_line(run: RunDir) -> tuple[str, Text]:
         (state, STATE_STYLES.get(state, "bold")), plain_text(f"  {why}" if why else "")
     )
     if state in WAITS_FOR:
-        line.append(plain_text(f"; waiting for {WAITS_FOR[state].format(run=run.path)}"))
+        line.append(
+            plain_text(f"; waiting for {WAITS_FOR[state].format(run=shell_word(run.path))}")
+        )
     return state, line
 
 

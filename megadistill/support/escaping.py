@@ -7,6 +7,8 @@ Control characters become visible escapes such as `\\x1b` in every format.
 import html
 import json
 import re
+import shlex
+from urllib.parse import quote
 
 _BIDI_CONTROLS = "\u202a-\u202e\u2066-\u2069"
 _UNPRINTABLE = re.compile(
@@ -92,6 +94,16 @@ def csv_text(text: str) -> str:
     start = cell.strip()
     is_formula = start.startswith(("=", "+", "-", "@")) and len(start) > 1
     return f"'{cell}" if is_formula and not _NUMBER.fullmatch(start) else cell
+
+
+def file_name(name: str) -> str:
+    """Percent-encode a name so that it is one component of a path."""
+    return quote(name, safe="", errors="backslashreplace")
+
+
+def shell_word(value: object) -> str:
+    """Quote a path or a name for a command that the user may paste into a shell."""
+    return shlex.quote(str(value))
 
 
 def yaml_value(value: object) -> str:

@@ -49,6 +49,7 @@ from megadistill.launch.sbatch_options import clear_scratch
 from megadistill.launch.workflow.on_export import ExportWatch, export_watch
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
+from megadistill.support.escaping import shell_word
 
 EXPORTS_WAIT_S = 60.0
 """Time to wait for the evaluation of the last exports to be submitted (not to finish)."""
@@ -359,7 +360,8 @@ class Node:
         problem = self.ask_for_requeue()
         if problem is None:
             return f"job {self.context.job_id} is requeued"
-        hint = f"to resume, submit it again or run `megadistill train {self.run.path}`"
+        command = f"megadistill train {shell_word(self.run.path)}"
+        hint = f"to resume, submit it again or run `{command}`"
         return f"{problem}; {hint}" if problem else hint
 
     def ask_for_requeue(self) -> str | None:

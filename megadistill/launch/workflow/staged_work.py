@@ -50,6 +50,7 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, Shard, ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord, StageState, read_jobs
 from megadistill.support.atomic import write_atomic
+from megadistill.support.escaping import shell_word
 from megadistill.support.json_files import read_as
 from megadistill.support.locks import held_lock
 from megadistill.support.terminal import plain_text
@@ -285,7 +286,7 @@ class StagedWork:
             *_, job = self.result.submit(live_jobs(), jobs, how="afterany")
             if not folder.waits()[0]:  # Otherwise the job is from an earlier call.
                 folder.wait_for(jobs)
-        return f"{RESULT}: job {job}\nfollow it with: megadistill status {self.root}"
+        return f"{RESULT}: job {job}\nfollow it with: megadistill status {shell_word(self.root)}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
