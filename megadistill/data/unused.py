@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Any
 
@@ -10,6 +10,10 @@ from megadistill.data.cells import Cells, is_blank
 
 log = logging.getLogger(__name__)
 
+ADVICE = (
+    "Name a field in a setting such as `answer`, `context` or `options` to use it, or list it in "
+    "`ignore`."
+)
 MAX_NAMED = 20
 """The most fields, and the most other remarks, in one warning."""
 MIN_PROSE = 30
@@ -61,16 +65,12 @@ class UnusedFields:
             if looks_meaningful(name.rpartition(".")[2], value) and value not in texts:
                 self._fields[name] = None
 
-    def warn(self) -> None:
-        """Log one warning, if anything was lost."""
+    def warn(self, used: Container[str] = (), advice: str = ADVICE) -> None:
+        """Log one warning, if anything was lost. `used` adds to the `known` fields."""
         sentences = list(self._notes)[:MAX_NAMED]
-        if self._fields:
-            names = ", ".join(map(repr, list(self._fields)[:MAX_NAMED]))
-            sentences.insert(
-                0,
-                f"These fields are not used: {names}. Name a field in a setting such as `answer`, "
-                "`context` or `options` to use it, or list it in `ignore`.",
-            )
+        if fields := [name for name in self._fields if name not in used]:
+            names = ", ".join(map(repr, fields[:MAX_NAMED]))
+            sentences.insert(0, f"These fields are not used: {names}. {advice}")
         if sentences:
             log.warning("%s: %s", self._source, " ".join(sentences))
 
