@@ -140,7 +140,8 @@ def measured_rows(rows: Sequence[Row]) -> list[Row]:
 
 def heldout_names(rows: Sequence[Row]) -> list[str]:
     """Return the names of the held-out sets that appear in the metrics."""
-    return sorted({key.split("/")[1] for row in rows for key in row if key.startswith("heldout/")})
+    keys = {key for row in rows for key in row if key.startswith("heldout/")}
+    return sorted({key.removeprefix("heldout/").rpartition("/")[0] for key in keys})
 
 
 def points_of(rows: Sequence[Row], key: str) -> list[Point]:

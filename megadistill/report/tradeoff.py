@@ -172,9 +172,9 @@ def _pairs(runs: Sequence[RunDir]) -> Iterable[tuple[str, str]]:
     """List the (answers, texts) pairs of held-out sets that every run measured."""
     rows = [measured_rows(read_metrics(run.metrics_file))[:1] for run in runs]
     keys = set.intersection(*({key for row in first for key in row} for first in rows))
-    parts = [key.split("/") for key in sorted(keys) if key.startswith("heldout/")]
+    parts = [key.rpartition("/") for key in sorted(keys) if key.startswith("heldout/")]
     answers, texts = (
-        [name for _, name, quantity in parts if quantity == wanted]
+        [name.removeprefix("heldout/") for name, _, quantity in parts if quantity == wanted]
         for wanted in ("nll", "forward_kl")
     )
     return product(answers, texts)

@@ -15,6 +15,7 @@ from megadistill.evaluate.benchmarks.recorded import Recorded, read_recorded
 from megadistill.evaluate.compare import make_table
 from megadistill.evaluate.results import SUMMARY, Rules, summarise
 from megadistill.evaluate.scoring import COLUMNS
+from megadistill.evaluate.tables import RENDERERS
 from megadistill.refine.blocks import write_rows
 
 DATE = "2026-11-29T00-27-47.310408"
@@ -246,3 +247,120 @@ def test_recorded_systems_are_compared_on_the_same_items(tmp_path: Path) -> None
     assert frame.is_best.tolist() == [False, True]
     # McNemar: 15 answers changed, all in one direction.
     assert frame.p_adjusted.tolist()[1] == pytest.approx(2 / 2**15)
+
+
+def read_strict(file: Path) -> Recorded:
+    return read_recorded("sums", file.with_name(f"{file.name}#exact_match,strict"))
+
+
+def keep_lines(file: Path, count: int, extra_bytes: int = 0) -> None:
+    lines = file.read_bytes().splitlines(keepends=True)
+    file.write_bytes(b"".join(lines[:count]) + lines[count][:extra_bytes])
+
+
+def as_before_0_4_7(file: Path) -> None:
+    """Drop the keys that commit 5680a2e6b of lm-evaluation-harness added."""
+    rows = [json.loads(line) for line in file.read_text().splitlines()]
+    old = [{k: v for k, v in row.items() if k not in ("filter", "metrics")} for row in rows]
+    file.write_text("".join(json.dumps({"target": 2, **row}) + "\n" for row in old))
+
+
+def store(folder: Path, found: Recorded) -> list[Path]:
+    write_rows(folder / "sums.parquet", found.rows, COLUMNS)
+    summary = {"benchmark": found.kind, "items": len(found.rows), **found.facts}
+    (folder / SUMMARY).write_text(json.dumps({"sums": summary}))
+    return [folder]
+
+
+@pytest.mark.parametrize("extra_bytes", [0, 30])
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_truncated_log_is_partial(tmp_path, caplog, extra_bytes, is_old) -> None:
+    file = write_lm_eval(tmp_path, "sums", [1.0, 1.0, 0.0, 0.0, 0.0])
+    if is_old:
+        as_before_0_4_7(file)
+    keep_lines(file, 2, extra_bytes)
+    found = read_strict(file)
+    assert list(scores(found).values()) == [1.0, 1.0]
+    assert found.facts["whole_set"] is False
+    assert "2 of 5" in caplog.text
+    with pytest.raises(ValueError, match=r"ends before .*exact_match,loose"):
+        read_recorded("sums", file.with_name(f"{file.name}#exact_match,loose"))
+    with pytest.raises(ValueError, match=r"\['exact_match,loose', 'exact_match,strict'\]"):
+        read_recorded("sums", file)
+
+
+def test_a_partial_score_is_marked_in_every_format(tmp_path: Path) -> None:
+    whole = write_lm_eval(tmp_path / "a", "sums", [1.0, 0.0])
+    limited = {"n-samples": {"original": 9, "effective": 2}}
+    part = write_lm_eval(tmp_path / "b", "sums", [1.0, 0.0], **limited)
+    systems = {file.parent.name: store(file.parent, read_strict(file)) for file in (whole, part)}
+    table = make_table(systems, Rules())
+    for render in RENDERERS.values():
+        assert render(table).count("(part)") == 2  # The column and its average, or both rows.
+    keep_lines(part, 1)
+    systems["b"] = store(part.parent, read_strict(part))
+    with pytest.raises(ValueError, match=r"a has 2, b has 1 \(part\)"):
+        make_table(systems, Rules())
+
+
+def test_a_log_without_its_results_is_not_taken_for_complete(tmp_path: Path) -> None:
+    file = write_lm_eval(tmp_path, "sums", [1.0, 0.0])
+    renamed = (tmp_path / f"results_{DATE}.json").rename(tmp_path / f"mine_{DATE}.json")
+    assert read_strict(file).facts["whole_set"] is True  # As `--output_path mine.json` names it.
+    renamed.unlink()
+    table = make_table({"a": store(tmp_path, read_strict(file))}, Rules())
+    assert table.frame.title.tolist() == ["sums (possibly part)"]
+    as_before_0_4_7(file)
+    with pytest.raises(ValueError, match=r"0\.4\.7.*results_DATE"):
+        read_strict(file)
+
+
+def test_a_group_that_lacks_a_task_is_partial(tmp_path: Path) -> None:
+    files = [write_lm_eval(tmp_path, task, [1.0]) for task in ("law_a", "law_b", "other")]
+    pattern = tmp_path / "samples_law_*.jsonl"
+    files[2].unlink()
+    assert read_strict(pattern).facts["whole_set"] is True
+    files[1].unlink()
+    assert read_strict(pattern).facts["whole_set"] is False
+
+
+def test_other_partial_results_are_marked(tmp_path: Path) -> None:
+    half = write_json(tmp_path / "half.json", LOG | {"samples": SAMPLES[:4]})
+    assert read_recorded("sums", half).facts["whole_set"] is False
+    whole = write_json(tmp_path / "whole.json", LOG)
+    assert read_recorded("medqa", whole).facts["whole_set"] is False
+    judgment = {"question_id": "1", "category": "math", "task": "olympiad", "score": 1}
+    file = write_json(tmp_path / "judgments.jsonl", judgment)
+    assert read_recorded("livebench", file).facts["whole_set"] is False
+
+
+@pytest.mark.parametrize("name", ["strict", "loose"])
+def test_a_log_without_filter_and_metrics_gives_the_same_scores(tmp_path: Path, name: str) -> None:
+    file = write_lm_eval(tmp_path, "sums", [1.0, 0.0, 0.0])
+    selected = file.with_name(f"{file.name}#exact_match,{name}")
+    expected = read_recorded("sums", selected)
+    as_before_0_4_7(file)
+    assert read_recorded("sums", selected) == expected
+
+
+OLD_ARRAY = json.dumps([{"doc_id": 0, "acc": 1.0}], indent=2)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "message"),
+    [
+        ("pretrained__org__model_sums.jsonl", OLD_ARRAY, r"too old.*0\.4\.3"),
+        (f"samples_sums_{DATE}.json", OLD_ARRAY, r"too old.*0\.4\.3"),
+        (f"samples_sums_{DATE}.jsonl", '{"doc_id": 0, "acc": 1}\n', r"too old.*0\.4\.3"),
+        (f"samples_sums_{DATE}.jsonl", '{"doc_id": 0, "ac\n{}\n', "line 1 .*JSON"),
+        (f"samples_sums_{DATE}.jsonl", "", "ends before"),
+        (f"results_{DATE}.json", '{"results": {}}', "--log_samples"),
+        ("log.json", json.dumps(LOG)[:99], "truncated"),
+        ("log.json", json.dumps(LOG | {"samples": None}), "--no-log-samples"),
+        ("log.eval", "PK\3\4", "truncated"),
+    ],
+)
+def test_an_unreadable_log_is_rejected_with_its_cause(tmp_path, name, content, message) -> None:
+    (tmp_path / name).write_text(content)
+    with pytest.raises(ValueError, match=message):
+        read_recorded("sums", tmp_path / name)

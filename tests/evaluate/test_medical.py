@@ -5,12 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.config import RunConfig, load
+from megadistill.config import EvaluateConfig, RunConfig, load, parse
 from megadistill.data.pools import is_heldout
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.benchmarks.medical import score
+from megadistill.evaluate.protocol import Score
+from megadistill.evaluate.rescoring import rescore_letters
+from megadistill.evaluate.scoring import COLUMNS, to_row
+from megadistill.refine.blocks import read_rows_of, write_rows
+from megadistill.refine.checking import same_final_answer
 
 STYLES: list[tuple[str, str | None]] = [
     ("Final answer: A", "A"),
@@ -231,3 +236,32 @@ def test_the_held_out_questions_are_those_that_the_embedded_runs_do_not_train_on
     assert {item.id for item in items} == never_trained_on
     assert len(items) == get_benchmark("medical_heldout").size
     assert {item.reference for item in items} == {"A", "B", "C", "D"}
+
+
+def test_stored_answers_are_rescored_without_touching_their_shard(tmp_path: Path) -> None:
+    questions = tmp_path / "questions.jsonl"
+    questions.write_text(json.dumps(ROW | {"options": {"A": "Insulin", "B": "A-fib"}}))
+    (item,) = read_items("medqa", str(questions))
+    answer = {"item": item.id, "written": "Final answer: A-fib", "finish_reason": "stop"}
+    rows = [
+        to_row(item, answer, Score(value=0.0, extracted="A")),
+        to_row(item, answer, Score(value=0.0, weight=0.0, hole="timeout")),
+    ]
+    shard = tmp_path / "shard.parquet"
+    write_rows(shard, rows, COLUMNS)
+    file = tmp_path / "medqa.parquet"
+    file.hardlink_to(shard)
+    tree = {
+        "name": "e",
+        "systems": {"s": {"kind": "serve", "path": "unused"}},
+        "benchmarks": {"medqa": {"path": str(questions)}},
+    }
+    rescore_letters(parse(EvaluateConfig, tree), "medqa", file)
+    found = [(row["extracted"], row["value"], row["hole"]) for row in read_rows_of(file)]
+    assert found == [("B", 1.0, None), (None, 0.0, "timeout")]
+    assert read_rows_of(shard)[0]["extracted"] == "A"
+
+
+def test_a_rewrite_may_not_change_the_species() -> None:
+    assert not same_final_answer("Final answer: E. faecalis", "Final answer: E. coli")
+    assert same_final_answer("Final answer: E", "Final answer: E. aspirin")

@@ -1,7 +1,9 @@
 """The table of a comparison in its formats, from scores given by hand."""
 
+import csv
 import json
 import math
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,7 @@ from megadistill.evaluate.results import SUMMARY, Rules, load_scores
 from megadistill.evaluate.tables import Table, comma_separated, hypertext, latex, mark, markdown
 from megadistill.refine.blocks import write_rows
 from megadistill.report import plots
+from tests.parsers import AWKWARD, Page, rendered
 
 SYSTEMS = ("base", "a_b & <c>", "best")
 SCORES = {
@@ -133,3 +136,45 @@ def test_a_file_without_scored_answers_is_named(tmp_path: Path) -> None:
     write_rows(tmp_path / "mine.parquet", [{"item": "a"}], {"item": "string"})
     with pytest.raises(ValueError, match=r"mine\.parquet: .*no scored"):
         load_scores(tmp_path / "mine.parquet", "all")
+
+
+@pytest.fixture
+def awkward() -> Table:
+    numbers = {"score": 0.5, "low": 0.4, "high": 0.6, "p_adjusted": math.nan, "items": 4}
+    kind = {"block": "general", "is_share": True, "higher_is_better": False}
+    text = " ".join(AWKWARD)
+    names = {"benchmark": "=b", "title": text, "remark": text}
+    rows = [numbers | kind | names | {"system": system} for system in AWKWARD]
+    return Table(frame=mark(rows, 0.95), systems=AWKWARD, confidence=0.95, remarks=[text])
+
+
+def test_names_stay_text_in_markdown_and_html(awkward: Table) -> None:
+    (text,) = awkward.remarks
+    structure = {"table", "thead", "tbody", "tr", "th", "td", "p"}
+    page = rendered(markdown(awkward))
+    assert page.tags == structure | {"strong"}
+    assert page.texts("td")[::3] == AWKWARD
+    assert page.texts("td")[1] == f"50.0 [40.0, 60.0] ({text})"
+    assert page.texts("th")[1] == f"{text} (n=4)"
+    assert page.texts("p") == [awkward.note]
+    page = Page(hypertext(awkward))
+    assert page.tags == structure | {"meta", "style", "b", "sup", "small"}
+    assert page.texts("th")[-len(AWKWARD) :] == AWKWARD
+    assert page.texts("p") == [awkward.note]
+
+
+def test_names_stay_text_in_csv_and_latex(awkward: Table) -> None:
+    rows = list(csv.DictReader(comma_separated(awkward).splitlines()))
+    assert [row["system"].removeprefix("'") for row in rows] == AWKWARD
+    assert not [cell for row in rows for cell in row.values() if cell.startswith(tuple("=+-@"))]
+    text = latex(awkward)
+    body = text.partition("\\midrule\n")[2].partition("\\bottomrule")[0].splitlines()
+    assert [len(re.findall(r"(?<!\\)&", line)) for line in body] == [2] * len(AWKWARD)
+    assert not [line for line in body if line[0] in "[*" or re.search(r"(?<!\\)[%#$_]", line)]
+    assert "\\input" not in text
+
+
+def test_a_benchmark_called_average_keeps_its_column(table: Table) -> None:
+    frame = table.frame.assign(title=table.frame.title.replace("exam, 1%", "average"))
+    assert "75.0<sup>+</sup>" in hypertext(replace(table, frame=frame))
+    assert "75.0$^{+}$" in latex(replace(table, frame=frame))

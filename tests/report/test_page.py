@@ -218,3 +218,14 @@ def test_a_long_run_with_long_rollouts_has_a_page_of_bounded_size(run: RunDir) -
     page = page_of(run)
     assert "4680 more tokens" in page
     assert len(page) < 1_500_000
+
+
+def test_a_prompt_that_ends_without_text_shows_its_last_text(run: RunDir) -> None:
+    write_rows(run, ROWS)
+    write_rollouts(run, 1)
+    turns = [("user", "look it up"), ("assistant", None), ("tool", "")]
+    messages = [{"role": role, "content": content} for role, content in turns]
+    rows = [row | {"messages": messages} for row in pq.read_table(run.rollout_file(1)).to_pylist()]
+    pq.write_table(pa.Table.from_pylist(rows), run.rollout_file(1))
+    (group,) = samples.sample_groups(run, run.look_at_config())
+    assert {example.prompt for example in group.examples} == {"look it up"}

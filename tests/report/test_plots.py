@@ -120,3 +120,15 @@ def check_ink(pixels: Any, panels: Sequence[plots.Panel]) -> None:
 def test_a_picture_has_the_name_that_was_asked_for(tmp_path: Path) -> None:
     file = plots.save_png(tmp_path / "compared", [one_curve(Point(0, 1))])
     assert [*tmp_path.iterdir()] == [file]
+
+
+def test_names_stay_text_in_plots(tmp_path: Path) -> None:
+    names = ["_first", "$x^$", "#0072b2", "</svg>", "a\x1b\x00b"]
+    shown = [*names[:-1], "a\\x1b\\x00b"]
+    heat = Heat(title="t", x=names[-1], y="y", columns=names, rows=["r"], values=[[1.0] * 5])
+    texts = [label.text for label in ElementTree.fromstring(plots.svg(heat)).iter("text")]
+    assert texts[:6] == [*shown, shown[-1]]
+    bars = Bars(title=names[-1], heads=names, series={name: [(1, 0, 2)] * 5 for name in names})
+    file = plots.save_png(tmp_path / "bars.svg", [bars])
+    texts = [label.text for label in ElementTree.parse(file).findall(".//{*}text")]
+    assert [text.lstrip("\u200b") for text in texts[-5:]] == shown
