@@ -82,11 +82,14 @@ def check_served_weights(directory: Path) -> None:
     otherwise.
     """
     if not declared_quantization(directory):
-        if evidence := low_precision_tensor(_dtypes(stored_tensors(directory))):
+        tensors = stored_tensors(directory)
+        if evidence := low_precision_tensor(_dtypes(tensors)):
             raise ValueError(
                 f"{directory}: {evidence}, but config.json has no quantization_config. {ADVICE}"
             )
-        if _is_trainable(directory):
+        # transformers 5 can save experts as one stacked tensor, a layout that is left to vLLM.
+        is_stacked = any(name.endswith(".experts.gate_up_proj") for name in tensors)
+        if _is_trainable(directory) and not is_stacked:
             check_model_weights(directory)
             return
     check_weights(directory)
