@@ -32,7 +32,8 @@ recipe:
     tool:
       weight: 310051
       source: {<<: *nemotron, files: ["data/tool-*.parquet"], shards: 1} # of 13
-      row: *chat
+      row: {format: messages, tools: metadata.tools}
+      until_tool_call: true
 contamination:
   benchmarks:
     ifeval: packaged
@@ -61,7 +62,7 @@ departures:
     The math, STEM and tool-calling prompts are drawn from a few evenly spaced shards of each split, not from all 203 GB.
     Topics that occur only in other shards are missing.
   - >-
-    A tool-calling prompt ends before the first tool call and does not include the tool definitions, which Nemotron
-    keeps in a metadata field. The paper does not say whether its prompts include them.
+    A tool-calling prompt includes the tool definitions from Nemotron's metadata field, and ends before the first tool
+    call. The paper does not say whether its prompts include them, or where it cuts a conversation.
   - >-
     Near duplicates and prompts that contain a benchmark's item are removed. The paper describes neither step.

@@ -5,8 +5,15 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from megadistill.config.fields import Config, Fraction, Name, NaturalInt, PositiveInt
-from megadistill.config.rows import RowConfig
+from megadistill.config.fields import (
+    Config,
+    Fraction,
+    Name,
+    NaturalInt,
+    PositiveInt,
+    added_setting,
+)
+from megadistill.config.rows import RowConfig, SidecarConfig
 
 
 class DataFilesConfig(Config):
@@ -52,6 +59,8 @@ class PartConfig(RowFilterConfig):
     """Do not read the rows' answers, so that a row with a missing or unparsable answer is still
     usable.
     """
+    until_tool_call: bool = added_setting(False)
+    """End each conversation at its first unmasked tool call, which becomes the answer."""
     count: PositiveInt | None = None
     """Number of records to draw. Defaults to the part's share of `total`, or to all records."""
     weight: PositiveInt | None = None
@@ -88,7 +97,7 @@ class MixtureConfig(Config):
             yield "parts: `total` needs a `weight` for every part, or else a `count` for every part"
 
 
-class ConversationsConfig(RowFilterConfig):
+class ConversationsConfig(RowFilterConfig, SidecarConfig):
     """Conversations split by length. The longest become prompts, and the rest SFT examples."""
 
     kind: Literal["conversations"] = "conversations"
@@ -104,7 +113,9 @@ class ConversationsConfig(RowFilterConfig):
     min_turns: PositiveInt = 2
     """Skip conversations with fewer turns. A system message counts as a turn."""
     sft_turns: Literal["last", "all"] = "last"
-    """Which assistant turns of the remaining conversations become SFT examples."""
+    """Which assistant turns of the remaining conversations become SFT examples. Masked turns never
+    do.
+    """
 
     @property
     def sources(self) -> dict[str, DataFilesConfig]:

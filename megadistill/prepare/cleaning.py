@@ -8,18 +8,22 @@ from pathlib import Path
 import numpy as np
 
 from megadistill.config import PrepareConfig
-from megadistill.config.prepare import MixtureConfig, RowFilterConfig
-from megadistill.config.rows import Message, RowConfig
+from megadistill.config.prepare import MixtureConfig, PartConfig, RowFilterConfig
+from megadistill.config.rows import RowConfig
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.formats import to_record
-from megadistill.data.records import Record
-from megadistill.data.split import is_heldout
+from megadistill.data.records import Record, trainable_turns
+from megadistill.data.sources import unique_id
+from megadistill.data.split import is_heldout, record_key
 from megadistill.data.tokenizer import UnreadableTextError
+from megadistill.data.unused import UnusedFields
 from megadistill.prepare.filters import check_prompt, exclusion_of
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
+from megadistill.prepare.texts import exact_parts, prompt_text
 
-Measure = Callable[[tuple[Message, ...]], int]
-"""A function that returns the length of a prompt, in tokens or words."""
+Measure = Callable[[Record], int]
+"""A function that returns the length of a record's prompt, in tokens or words."""
+MASKED = "every answer is masked or labeled as bad"
 
 
 @dataclass(slots=True)
@@ -32,7 +36,7 @@ class PartCount:
     unusable: Counter[str] = field(default_factory=Counter)
     """Number of unusable rows, by reason."""
     excluded: Counter[str] = field(default_factory=Counter)
-    """Number of excluded rows, by the `where` or `exclude` condition that removed them."""
+    """Number of excluded rows, by the condition that removed them."""
     duplicates: int = 0
     contaminated: Counter[str] = field(default_factory=Counter)
     lengths: list[int] = field(default_factory=list)
@@ -71,7 +75,8 @@ class Cleaner:
         self._config = config
         self.benchmarks = benchmarks
         self._measure = measure
-        self._ids: dict[str, str] = {}
+        self._ids: Counter[str] = Counter()
+        self._unused: dict[str, UnusedFields] = {}
         dedup = config.duplicates
         self._duplicates = NearDuplicates(dedup.n, dedup.threshold) if dedup else None
 
@@ -95,29 +100,33 @@ class Cleaner:
             if conditions is not None and (condition := exclusion_of(row, conditions)):
                 count.excluded[condition] += 1
                 return None
-            record = read_record(row, fields, part, answered=answered, prompt_only=prompt_only)
+            unused = self._unused_fields(part, conditions)
+            record = read_record(
+                row, fields, part, answered=answered, prompt_only=prompt_only, unused=unused
+            )
+            if isinstance(conditions, PartConfig) and conditions.until_tool_call:
+                record = _until_tool_call(record, prompt_only=prompt_only)
+                check_prompt(record, row.place)
         except BadRowError as error:
+            if error.reason == "masked":  # The row is well formed, and says not to train on it.
+                count.excluded[MASKED] += 1
+                return None
             if not self._count_unusable(part, error.reason):
                 limit = self._config.unusable
                 why = f"{error.why}. This exceeds the limit on unusable rows (`unusable: {limit}`)"
                 why += describe_dropped(self.counts.values()) if limit else ""
                 raise BadRowError(error.reason, why, row.place) from None
             return None
-        if (first := self._ids.setdefault(record.id, row.place)) != row.place:
-            raise ValueError(
-                f"{row.place}: its id {record.id!r} is already used by {first}. "
-                "Make the ids unique, or unset `row.id` to name rows by file and row number."
-            )
-        return record
+        return replace(record, id=unique_id(record.id, self._ids))
 
     def is_new(self, record: Record) -> bool:
         """Return False, and count the record, if it is a near duplicate or is in a benchmark."""
         count = self.counts[record.part]
-        text = record.bare_text
-        if self.benchmarks is not None and (name := self.benchmarks.found_in(text)):
+        if self.benchmarks is not None and (name := self.benchmarks.found_in(prompt_text(record))):
             count.contaminated[name] += 1
             return False
-        if self._duplicates is not None and not self._duplicates.is_new(text):
+        duplicates = self._duplicates
+        if duplicates is not None and not duplicates.is_new(record.bare_text, exact_parts(record)):
             count.duplicates += 1
             return False
         return True
@@ -131,16 +140,30 @@ class Cleaner:
         recipe = self._config.recipe
         # Training applies the medical template to questions, but uses messages as they are.
         is_question = isinstance(recipe, MixtureConfig) and recipe.prompts == "question"
+        turns = record.medical_messages if is_question else record.messages
         try:
-            length = self._measure(record.medical_messages if is_question else record.messages)
+            length = self._measure(replace(record, prompt=turns))
         except UnreadableTextError as error:
             if not self._count_unusable(record.part, "unreadable"):
                 raise ValueError(f"record {record.id!r}: {error}") from None
             return False
         count.kept += 1
-        count.heldout += is_heldout(record.id, self._config.heldout_fraction)
+        count.heldout += is_heldout(record_key(record), self._config.heldout_fraction)
         count.lengths.append(length)
         return True
+
+    def warn_of_unused_fields(self) -> None:
+        """Log one warning per source whose rows have content that no record holds."""
+        for unused in self._unused.values():
+            unused.warn()
+
+    def _unused_fields(self, part: str, conditions: RowFilterConfig | None) -> UnusedFields:
+        is_mixture = isinstance(self._config.recipe, MixtureConfig)
+        key = f"recipe.parts.{part}.row" if is_mixture else "recipe"
+        if key not in self._unused:
+            known = [*conditions.where, *conditions.exclude] if conditions else []
+            self._unused[key] = UnusedFields(key, known)
+        return self._unused[key]
 
     def _count_unusable(self, part: str, reason: str) -> bool:
         """Count an unusable record, and return whether the total is still within the limit."""
@@ -149,15 +172,33 @@ class Cleaner:
 
 
 def read_record(
-    row: Row, fields: RowConfig, part: str, *, answered: bool, prompt_only: bool = False
+    row: Row,
+    fields: RowConfig,
+    part: str,
+    *,
+    answered: bool,
+    prompt_only: bool = False,
+    unused: UnusedFields | None = None,
 ) -> Record:
     """Convert a row to a record, dropping an empty system message.
 
     Raises `BadRowError` if the row is unusable or its prompt is only a placeholder.
     """
-    record = to_record(row, fields, part=part, answered=answered, prompt_only=prompt_only)
+    record = to_record(
+        row, fields, part=part, answered=answered, prompt_only=prompt_only, unused=unused
+    )
     check_prompt(record, row.place)
     turns = record.messages
     if turns[0]["role"] == "system" and not turns[0]["content"].strip():
         return replace(record, prompt=turns[1:])
     return record
+
+
+def _until_tool_call(record: Record, *, prompt_only: bool) -> Record:
+    turns = record.conversation
+    calls = [index for index in trainable_turns(turns) if turns[index].get("tool_calls")]
+    if not calls:
+        return record
+    if prompt_only:
+        return replace(record, prompt=turns[: calls[0]])
+    return replace(record.at_turn(calls[0]), id=record.id)

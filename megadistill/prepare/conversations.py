@@ -2,16 +2,15 @@
 
 import heapq
 from collections.abc import Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from megadistill.config import PrepareConfig
 from megadistill.config.prepare import ConversationsConfig
-from megadistill.config.rows import RowConfig
+from megadistill.config.rows import RowConfig, SidecarConfig
 from megadistill.data.files import BadRowError, Row, read_all
-from megadistill.data.records import TURN, Record
+from megadistill.data.records import Record, trainable_turns
 from megadistill.data.split import stable_hash
-from megadistill.prepare.cleaning import Cleaner, read_record
+from megadistill.prepare.cleaning import Cleaner, PartCount, read_record
 from megadistill.prepare.files import files_of, line_length_limit
 from megadistill.prepare.filters import exclusion_of
 
@@ -21,18 +20,23 @@ SFT = "sft"
 
 def split(config: PrepareConfig, recipe: ConversationsConfig, cleaner: Cleaner) -> Iterator[Record]:
     """Yield prompts and SFT examples, distinguished by `part`. Reads the files twice."""
-    fields = RowConfig(format="messages", id=recipe.id, messages=recipe.messages)
+    names = {"id", "messages", *SidecarConfig.model_fields}
+    fields = RowConfig(format="messages", **recipe.model_dump(include=names))
     files = files_of(recipe.source)
     longest = line_length_limit(config)
     reserved = _longest_conversations(read_all(files, longest), recipe, fields, config.seed)
     for row in read_all(files, longest):
         part = PROMPTS if row.place in reserved else SFT
         record = cleaner.read(row, fields, part, answered=True, conditions=recipe)
-        if record is None or len(record.messages) + 1 < recipe.min_turns:
+        if record is None:
             continue
-        every_turn = part == SFT and recipe.sft_turns == "all"
-        if cleaner.is_new(record):
-            yield from filter(cleaner.takes, _turn_by_turn(record) if every_turn else [record])
+        count = cleaner.counts[part]
+        if len(record.conversation) < recipe.min_turns:
+            count.excluded[f"fewer than {recipe.min_turns} turns"] += 1
+        elif cleaner.is_new(record):
+            every_turn = part == SFT and recipe.sft_turns == "all"
+            examples = _turn_by_turn(record, count) if every_turn else [record]
+            yield from filter(cleaner.takes, examples)
 
 
 def _longest_conversations(
@@ -59,13 +63,15 @@ def _longest_conversations(
     return {place for _, _, place in best}
 
 
-def _turn_by_turn(record: Record) -> Iterator[Record]:
-    """Yield one example for each non-empty assistant turn that follows a user turn."""
-    turns = (*record.messages, {"role": "assistant", "content": record.raw_answer})
-    for index, turn in enumerate(turns):
-        text = turn["content"]
-        if turn["role"] == "assistant" and turns[index - 1]["role"] == "user" and text.strip():
-            yield replace(record, id=f"{record.id}{TURN}{index}", prompt=turns[:index], answer=text)
+def _turn_by_turn(record: Record, count: PartCount) -> Iterator[Record]:
+    """Yield one example for each assistant turn that is neither masked nor empty."""
+    turns = record.conversation
+    for index in trainable_turns(turns):
+        previous = turns[index - 1]
+        if previous["role"] == "assistant" and not previous.get("tool_calls"):
+            count.excluded["the answer follows another answer"] += 1  # No reader accepts it.
+        else:
+            yield record.at_turn(index)
 
 
 def _num_turns(row: Row, fields: RowConfig, recipe: ConversationsConfig) -> int:

@@ -32,11 +32,11 @@ class NearDuplicates:
         self._index = MinHashLSH(num_perm=NUM_HASHES, params=(NUM_HASHES // ROWS, ROWS))
         self._signatures: list[LeanMinHash] = []
 
-    def is_new(self, text: str) -> bool:
-        """Return whether the text resembles no indexed text, and if so add it to the index."""
+    def is_new(self, text: str, group: str = "") -> bool:
+        """Return whether the text resembles no indexed text of its group, and if so index it."""
         # Spell out operators, so that "7 + 2" and "7 - 2" remain different.
         text = _OPERATOR.sub(lambda match: f" operator{ord(match[1])} ", text)
-        shingles = {gram.encode() for gram in grams(words_of(text), self._n)}
+        shingles = {f"{group}{gram}".encode() for gram in grams(words_of(text), self._n)}
         if not shingles:
             return True
         minhash = self._empty.copy()

@@ -11,15 +11,16 @@ from typing import Any
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
+from megadistill.data.formats import extra_columns
 from megadistill.data.records import Record
-from megadistill.data.split import is_heldout
-from megadistill.data.tokenizer import chat_ids, load_tokenizer
+from megadistill.data.split import is_heldout, record_key, split_column
+from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
 from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped
 from megadistill.prepare.overlap import BenchmarkItems
-from megadistill.refine.answer_measures import words_of
+from megadistill.prepare.texts import num_words
 from megadistill.support.atomic import atomic_files, remove_torn
 
 log = logging.getLogger(__name__)
@@ -101,6 +102,7 @@ def _write(config: PrepareConfig, cleaner: Cleaner, folder: Path) -> str:
             is_empty = False
             row = json.dumps(to_row(record, config), ensure_ascii=False)
             streams[-1 if record.part == conversations.SFT else 0].write(row + "\n")
+    cleaner.warn_of_unused_fields()
     if is_empty:
         dropped = describe_dropped(cleaner.counts.values())
         raise ValueError(f"recipe: its sources have no usable record{dropped}")
@@ -113,19 +115,24 @@ def _write(config: PrepareConfig, cleaner: Cleaner, folder: Path) -> str:
 
 
 def to_row(record: Record, config: PrepareConfig) -> dict[str, Any]:
-    """Convert a record to an output row. The answer appears only in the `answer` field."""
+    """Convert a record to an output row, from which a run reads the same record again."""
     row: dict[str, Any] = {"id": record.id}
     recipe = config.recipe
     if isinstance(recipe, MixtureConfig) and recipe.prompts == "question":
         if not isinstance(record.prompt, str):
             raise ValueError(
-                "recipe.prompts: found question, but the rows are chats. Set it to messages."
+                f"recipe.prompts: found question, but record {record.id!r} is a chat, or has a "
+                "system prompt or a history. Set it to messages."
             )
         row |= {"question": record.prompt, "options": record.options}
     else:
-        row["messages"] = list(record.messages)
-    split = "heldout" if is_heldout(record.id, config.heldout_fraction) else "train"
-    return row | {"answer": record.answer or None, "part": record.part, "split": split}
+        # On reading, `answer` replaces a final assistant turn, which must not be the prompt's.
+        ends_with_call = record.messages[-1]["role"] == "assistant"
+        row["messages"] = list(record.conversation if ends_with_call else record.messages)
+    row["answer"] = record.answer if record.answer_fields else record.answer or None
+    row |= extra_columns(record) | split_column(record, row)
+    split = "heldout" if is_heldout(record_key(record), config.heldout_fraction) else "train"
+    return row | {"part": record.part, "split": split}
 
 
 def _records(config: PrepareConfig, cleaner: Cleaner) -> Iterator[Record]:
@@ -167,6 +174,6 @@ def _benchmarks(config: PrepareConfig) -> BenchmarkItems | None:
 
 def _measure(config: PrepareConfig) -> Measure:
     if config.tokenizer is None:
-        return lambda chat: sum(len(words_of(turn["content"])) for turn in chat)
+        return num_words
     tokenizer = load_tokenizer(files.tokenizer_directory(config.tokenizer, download=True))
-    return lambda chat: len(chat_ids(chat, tokenizer))
+    return lambda record: len(generation_ids(record.messages, tokenizer, chat_options(record)))

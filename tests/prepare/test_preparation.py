@@ -14,9 +14,9 @@ import pytest
 from megadistill.compat.formats import CURRENT_FORMAT, FORMAT_FILE, FormatError, read_format
 from megadistill.config import PrepareConfig, load, parse
 from megadistill.config.data import FileSource, PoolConfig
-from megadistill.data.pools import is_heldout
 from megadistill.data.records import MEDICAL_CHOICE, MEDICAL_OPEN
 from megadistill.data.sources import read_pool
+from megadistill.data.split import is_heldout, record_key
 from megadistill.prepare.pipeline import run_preparation
 from tests.tiny import write_model
 
@@ -78,6 +78,7 @@ def test_nothing_of_an_answer_is_in_a_prompt(tmp_path: Path) -> None:
         run_preparation(parse(PrepareConfig, tree))
         for found in prepared(tmp_path):
             answer = found.pop("answer")
+            found.pop("answer_fields", None)
             assert GOLD not in json.dumps(found)
             assert answer
 
@@ -92,7 +93,6 @@ def test_a_mixture_draws_what_it_is_told_and_the_run_reads_it(tmp_path: Path) ->
     text = run_preparation(parse(PrepareConfig, tree))
     rows = prepared(tmp_path)
     assert [row["part"] for row in rows] == ["only"] * 20 + ["open"] * 5
-    assert all((row["split"] == "heldout") == is_heldout(row["id"], 0.02) for row in rows)
     assert "| open | files | MIT | 1 |" in text
     card = json.loads((tmp_path / "out.card.json").read_text())
     assert card["parts"]["open"]["kept"] == 5
@@ -106,6 +106,8 @@ def test_a_mixture_draws_what_it_is_told_and_the_run_reads_it(tmp_path: Path) ->
         ],
     )
     records = list(read_pool(pool))
+    sides = ["heldout" if is_heldout(record_key(r), 0.02) else "train" for r in records]
+    assert [row["split"] for row in rows] == sides
     assert records[0].messages[1]["content"].endswith(MEDICAL_CHOICE)
     assert "\nD. choice d" in records[0].messages[1]["content"]
     assert records[-1].messages[1]["content"].endswith(MEDICAL_OPEN)
@@ -222,10 +224,6 @@ BAD_ROWS: dict[str, tuple[bytes, str]] = {
         b'{"question": "q", "options": ["a", "b"], "answer": "E"}',
         "row 2 .*answer 'E'",
     ),
-    "id": (
-        b'{"id": "one", "question": "q", "options": ["a", "b"], "answer": "A"}',
-        "row 2: its id 'only-one'",
-    ),
     "utf-8": (b'{"id": "two", "question": "\xff"}', "row 2 is not UTF-8"),
     "surrogate": (
         b'{"id": "t", "question": "\\ud800", "options": ["a", "b"], "answer": "A"}',
@@ -340,15 +338,19 @@ def test_unusable_rows_are_counted_by_their_reason(tmp_path: Path) -> None:
         {"messages": [{"role": "system", "content": " "}, *calls[:1]]},
     ]
     file = write_jsonl(tmp_path / "in.jsonl", rows)
-    tree = tree_of(tmp_path, [file], {"format": "messages"}) | {"unusable": 2, "duplicates": None}
+    tree = tree_of(tmp_path, [file], {"format": "messages"}) | {"unusable": 3}
     tree["recipe"]["prompts"] = "messages"
     run_preparation(parse(PrepareConfig, tree))
     assert [(row["messages"], row["answer"]) for row in prepared(tmp_path)] == [
         ([{"role": "user", "content": "a"}], None)
-    ] * 2
+    ]
     card = json.loads((tmp_path / "out.card.json").read_text())["parts"]["only"]
-    assert card["unusable"] == 2
-    assert card["unusable_by_reason"] == {"bad_messages": 1, "missing_fields": 1}
+    assert card["unusable"] == 3
+    assert card["unusable_by_reason"] == {
+        "bad_messages": 1,
+        "bad_tool_call": 1,
+        "missing_fields": 1,
+    }
 
 
 def test_a_chat_that_the_template_refuses_is_unusable(tmp_path: Path) -> None:

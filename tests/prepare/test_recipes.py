@@ -74,6 +74,15 @@ def test_no_general_prompt_is_blank_repeated_or_from_a_benchmark(general):
     assert parts["code"]["prompt_length"] == parts["stem"]["prompt_length"]  # equally many words
 
 
+def test_tool_calling_prompts_have_their_tools_and_end_before_the_first_call(general):
+    rows = [row for row in general.rows if "tools" in row]
+    assert [row["part"] for row in rows] == ["tool"] * general.card["parts"]["tool"]["kept"] != []
+    for row in rows:
+        assert [turn["role"] for turn in row["messages"]] == ["user"]
+        assert row["tools"][0]["function"]["name"] == "f"
+        assert row["answer_fields"]["tool_calls"][0]["function"]["name"] == "f"
+
+
 def test_the_card_names_departures_commits_and_unchecked_benchmarks(general):
     assert "LMSYS-Chat-1M" in general.text
     assert f"{NEMOTRON}@74e23eb6f830fef4a9e96a92f6f6262214cbb9a8" in general.text
