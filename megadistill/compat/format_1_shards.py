@@ -189,8 +189,9 @@ def _same_items(generated: _OldShard, new: Any) -> bool:
 
 
 def _record_id(record: Any) -> str:
-    content = [record.id, record.messages, record.raw_answer, record.problem]
-    return json.dumps(content, sort_keys=True)
+    from megadistill.refine.records import model_input
+
+    return json.dumps([*model_input(record), record.problem], sort_keys=True)
 
 
 def _lookup(rows: Mapping[Any, Row], wanted: list[Any]) -> Rows:

@@ -10,6 +10,7 @@ from megadistill.config.fields import (
     Fraction,
     PositiveInt,
     Temperature,
+    added_setting,
 )
 from megadistill.config.inference import ChatModelConfig, EngineConfig
 from megadistill.config.rows import RowConfig, RowFormat
@@ -45,6 +46,13 @@ class InputConfig(RowConfig):
     """Use only the first `limit` rows."""
     max_characters: PositiveInt = 100_000
     """Longer records keep their original answer and are not rewritten."""
+    reasoning: Literal["skip", "keep", "drop"] = added_setting("skip")
+    """What to do with answers that have reasoning (`reasoning_content` or a `<think>` block).
+
+    `skip` leaves them unchanged. `keep` refines the answer and pairs it with the original
+    reasoning, which no stage checks against it. `drop` refines the answer and leaves the reasoning
+    only in the `original` column.
+    """
 
 
 class RefineShardsConfig(ShardsConfig):

@@ -1,13 +1,14 @@
 """The diagnostics shard: measures how refinement changed the answers and how well judges agree.
 
 Notation: R is the raw answer, F is the refined answer, and B is the base model's answer when it
-sees only the question.
+sees only the prompt.
 """
 
 from __future__ import annotations
 
 import datetime
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import combinations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,32 +20,31 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
 from megadistill.data.records import Record
 from megadistill.data.split import stable_hash
+from megadistill.data.targets import record_target
 from megadistill.data.tokenizer import (
     UnreadableTextError,
-    answer_opening,
-    chat_ids,
+    chat_options,
+    generation_ids,
     load_tokenizer,
     text_ids,
 )
 from megadistill.inference.engine import BatchEngine, start_batch_engine
-from megadistill.inference.requests import (
-    BatchRequest,
-    SamplingParams,
-    open_thought,
-    without_thinking,
-)
+from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.refine.fusing import RETRYABLE_REASONS
-from megadistill.refine.records import load_records
+from megadistill.refine.reasoning import without_reasoning
+from megadistill.refine.records import TOOL_CALL, load_records
 from megadistill.refine.report import write_report
+from megadistill.refine.rewriting import visible_text
 from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, embed
 from megadistill.report import stats
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -90,7 +90,10 @@ def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
     (directory / FAILED).unlink(missing_ok=True)
     if any(row["reason"] in RETRYABLE_REASONS for row in provenance):
         (directory / FAILED).touch()
-    rows = sample(provenance, settings.sample, arguments.seed)
+    with_text = [row for row in provenance if row["reason"] != TOOL_CALL]
+    rows = sample(with_text, settings.sample, arguments.seed)
+    if not rows:
+        return
     records = {record.id: record for record in load_records(arguments.records.path)}
     if not file.exists():
         model_rows = ask_model(rows, [records[row["id"]] for row in rows], arguments)
@@ -117,7 +120,9 @@ def ask_model(
     max_tokens = arguments.settings.base_max_tokens
     path = resolve("model", settings.model)
     tokenizer = load_tokenizer(path)
-    prompts = [prompt_ids(record, tokenizer, arguments.date) for record in records]
+    thinking = settings.enable_thinking
+    options = [chat_options(record, thinking, arguments.date) for record in records]
+    prompts = [prompt_ids(record, tokenizer, arguments.date, thinking) for record in records]
     texts = {
         name: [text_ids(row[name], tokenizer) for row in rows] for name in ("original", "refined")
     }
@@ -139,12 +144,18 @@ def ask_model(
     sampling = SamplingParams(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=max_tokens
     )
-    opening = answer_opening(tokenizer)
     base = {}
     for response in engine.generate(requests, sampling):
         text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
-        base[response.key] = without_thinking(open_thought(opening, text))
-    nll = {name: answer_nlls(engine, prompts, ids, context) for name, ids in texts.items()}
+        base[response.key] = visible_text(text, tokenizer, options[response.key])
+    nll = {}
+    for name in texts:
+        pairs = [
+            answered_ids(replace(record, answer=row[name]), tokenizer, record_options)
+            for record, row, record_options in zip(records, rows, options, strict=True)
+        ]
+        before, targets = zip(*pairs, strict=True)
+        nll[name] = answer_nlls(engine, before, targets, context)
     engine.close()
     return [
         {
@@ -160,13 +171,32 @@ def ask_model(
 
 
 def prompt_ids(
-    record: Record, tokenizer: PreTrainedTokenizerBase, date: datetime.date | None
+    record: Record,
+    tokenizer: PreTrainedTokenizerBase,
+    date: datetime.date | None,
+    enable_thinking: bool | None = None,
 ) -> list[int]:
     """Tokenize a record's prompt. Return an empty list if the chat template rejects it."""
     try:
-        return chat_ids(record.messages, tokenizer, date=date)
+        options = chat_options(record, enable_thinking, date)
+        return generation_ids(record.messages, tokenizer, options)
     except UnreadableTextError:
         return []
+
+
+def answered_ids(
+    record: Record, tokenizer: PreTrainedTokenizerBase, options: ChatOptions
+) -> tuple[list[int], list[int]]:
+    """Return the template's tokens before the answer and of its turn, or none if it rejects them.
+
+    The reasoning is left out, because F may lack it and only the answers are compared.
+    """
+    try:
+        prompt = record_target(without_reasoning(record), tokenizer, options)
+    except UnreadableTextError:
+        return [], []
+    assert prompt.target is not None
+    return list(prompt.token_ids), list(prompt.target.token_ids)
 
 
 def answer_nlls(

@@ -19,10 +19,11 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, SamplingParams, without_thinking
 from megadistill.inference.serving import open_models
 from megadistill.inference.templates import Template, load_template
+from megadistill.inference.transcript import transcript
 from megadistill.launch.workflow.shards import Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.refine.checking import Rules, rejection_reason
-from megadistill.refine.records import PartArguments, load_records
+from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
 from megadistill.rollout.seeds import seed_for
 
@@ -135,7 +136,7 @@ class Fuser:
         self, record: Record, rewrite: str, number: int, usage: Mapping[str, Usage]
     ) -> tuple[str, bool]:
         """Generate one candidate. Return its text and whether it was truncated."""
-        values = {"question": record.question, "answer": record.raw_answer, "rewrite": rewrite}
+        values = _placeholders(record) | {"rewrite": rewrite}
         request = ChatRequest(
             messages=self.template.fill(values),
             sampling=SamplingParams(
@@ -153,7 +154,7 @@ class Fuser:
         self, record: Record, candidate: str, usage: Mapping[str, Usage]
     ) -> dict[str, float | None]:
         """Ask every judge to score a candidate."""
-        values = {"question": record.question, "answer": record.raw_answer, "candidate": candidate}
+        values = _placeholders(record) | {"candidate": candidate}
         requests = [
             ChatRequest(
                 messages=self.judge_template.fill(values),
@@ -175,6 +176,11 @@ class Fuser:
 
         scores = await asyncio.gather(*(score_of(name) for name in self.settings.judges))
         return dict(zip(self.settings.judges, scores, strict=True))
+
+
+def _placeholders(record: Record) -> dict[str, str]:
+    """Return the values that both templates use. The question is the whole prompt, as text."""
+    return {"question": transcript(record.messages, record.tools), "answer": record.raw_answer}
 
 
 def parse_score(text: str) -> float | None:
@@ -211,10 +217,7 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
     """Run a fusion shard on the rewrites that passed the filter."""
     work = pairs_to_fuse(arguments)
     key_of = RowNamer(arguments)
-    labels = [
-        {"index": r.index, KEY: key_of(r.id, r.messages, r.raw_answer, rewrite)}
-        for r, rewrite in work
-    ]
+    labels = [{"index": r.index, KEY: key_of(*model_input(r), rewrite)} for r, rewrite in work]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     positions = blocks.missing()
     if not positions:

@@ -33,8 +33,10 @@ from megadistill.refine.records import (
     PartArguments,
     Rejection,
     input_files,
+    load_records,
     read_records,
     read_settings,
+    stored_row,
     write_records,
 )
 from megadistill.resolve import resolve
@@ -99,12 +101,22 @@ class Pipeline:
                     )
 
     def read_input(self) -> tuple[KnownFile, tuple[list[Record], list[Rejection]] | None]:
-        """Return the path for the parsed input, and its records and rejections if not yet saved."""
+        """Return the path for the parsed input, and its records and rejections if not yet saved.
+
+        An earlier release may have read less of the same files. Its records are then left alone,
+        and the new ones get another key. So do the shards, which reuse only the unchanged rows.
+        """
         contents = [fingerprint(file) for file in input_files(self.config.input)]
         key = content_hash([FORMAT, read_settings(self.config.input), *contents])
-        file = self.config.root / "input" / key / "records.parquet"
-        parsed = None if file.exists() else read_records(self.config.input)
-        return KnownFile(path=file, content=key), parsed
+        records, rejected = read_records(self.config.input)
+        file = self._input_file(key)
+        if file.exists() and load_records(file) != records:
+            key = content_hash([key, *map(stored_row, records)])
+            file = self._input_file(key)
+        return KnownFile(path=file, content=key), None if file.exists() else (records, rejected)
+
+    def _input_file(self, key: str) -> Path:
+        return self.config.root / "input" / key / "records.parquet"
 
     def keep_input(self, file: Path, records: list[Record], rejected: list[Rejection]) -> None:
         """Save the parsed records to `file` and the rejected rows next to it."""
@@ -224,7 +236,9 @@ class Pipeline:
         data_stages = [stage for stage in stages if stage is not report]
         for stage in data_stages:
             stage.check()
-        result = assembly.assemble(refined, hashes_of(refined, data_stages))
+        hashes = hashes_of(refined, data_stages)
+        keep_reasoning = self.config.input.reasoning == "keep"
+        result = assembly.assemble(refined, hashes, keep_reasoning=keep_reasoning)
         assembly.check_missing_fraction(result.provenance, self.config.most_holes)
         root = self.config.root
         assembly.write_result(root, result)

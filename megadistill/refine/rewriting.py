@@ -7,7 +7,7 @@ import json
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,9 +17,10 @@ from megadistill.config.rows import Message
 from megadistill.data.records import Record
 from megadistill.data.tokenizer import (
     UnreadableTextError,
-    answer_opening,
-    chat_ids,
+    chat_options,
+    generation_ids,
     load_tokenizer,
+    prefill_ids,
     special_tokens,
 )
 from megadistill.inference.engine import BatchEngine, start_batch_engine
@@ -33,10 +34,11 @@ from megadistill.inference.templates import Template, load_template
 from megadistill.launch.workflow.shards import Runtime
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer
 from megadistill.refine.checking import Rules, rejection_reason
-from megadistill.refine.records import PartArguments
+from megadistill.refine.records import PartArguments, model_input
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -93,9 +95,9 @@ class Rewriter:
             token_ids: list[int] = []
             if reason is None:
                 chat = rewrite_chat(record, self.template)
+                encode = prefill_ids if self.template.has_opening else generation_ids
                 try:
-                    thinking = self.settings.enable_thinking
-                    token_ids = chat_ids(chat, self.tokenizer, thinking, self.date)
+                    token_ids = encode(chat, self.tokenizer, self._options(record))
                 except UnreadableTextError as error:
                     log.warning("record %r: %s", record.id, error)
                     reason = "unreadable"
@@ -111,9 +113,7 @@ class Rewriter:
         """Decode and check a generated rewrite, and return its row."""
         # `decode` is annotated to return a list for batched input, hence the `str`.
         written = str(self.tokenizer.decode(list(token_ids), skip_special_tokens=True))
-        text = without_thinking(
-            open_thought(answer_opening(self.tokenizer, self.settings.enable_thinking), written)
-        )
+        text = visible_text(written, self.tokenizer, self._options(record))
         if self.template.has_opening:
             text = f"{self.template.turns[-1]['content']} {text}"
         reason: str | None = "cut"
@@ -121,6 +121,16 @@ class Rewriter:
             reason = rejection_reason(text, record.raw_answer, rules_of(self.settings))
         values = {"written": written, "num_tokens": len(token_ids)}
         return row(reason=reason, rewrite=None if reason else text, **values)
+
+    def _options(self, record: Record) -> ChatOptions:
+        return chat_options(record, self.settings.enable_thinking, self.date)
+
+
+def visible_text(written: str, tokenizer: PreTrainedTokenizerBase, options: ChatOptions) -> str:
+    """Remove the reasoning from generated text, also if the generation prompt opened it."""
+    chat = [{"role": "user", "content": "?"}]
+    prompt = generation_ids(chat, tokenizer, replace(options, tools=()))
+    return without_thinking(open_thought(str(tokenizer.decode(prompt[-8:])), written))
 
 
 def rules_of(settings: RewriteConfig) -> Rules:
@@ -133,9 +143,15 @@ def rules_of(settings: RewriteConfig) -> Rules:
 
 
 def rewrite_chat(record: Record, template: Template) -> list[Message]:
-    """Replace the chat's last turn with the filled-in template, keeping the earlier turns."""
-    values = {"question": record.messages[-1]["content"], "answer": record.raw_answer}
-    return [*record.messages[:-1], *template.fill(values)]
+    """Replace the chat's last user turn with the filled-in template, keeping all other turns.
+
+    The tool calls and results that follow that turn stay in front of the answer.
+    """
+    turns = record.messages
+    last = max(index for index, turn in enumerate(turns) if turn["role"] == "user")
+    filled = template.fill({"question": turns[last]["content"], "answer": record.raw_answer})
+    opening = [filled.pop()] if template.has_opening else []
+    return [*turns[:last], *filled, *turns[last + 1 :], *opening]
 
 
 def row(*, reason: str | None, **values: Any) -> Row:
@@ -156,8 +172,7 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
     records = arguments.read()
     key_of = RowNamer(arguments)
     labels = [
-        {"index": r.index, "id": r.id, KEY: key_of(r.id, r.messages, r.raw_answer, r.problem)}
-        for r in records
+        {"index": r.index, "id": r.id, KEY: key_of(*model_input(r), r.problem)} for r in records
     ]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     positions = blocks.missing()
