@@ -168,7 +168,7 @@ class Mopd:
         return self.schedule.draws(step)
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """Return the teacher's input for each rollout, which is exactly what the student saw."""
+        """Return the teacher's input for each rollout: its prompt and response, unchanged."""
         return [rollout.span for rollout in rollouts]
 
     def select(self, scored: Sequence[Scored]) -> Selection:

@@ -79,7 +79,10 @@ class OnPolicy(Algorithm, Protocol):
         """The quantities to compute for each response."""
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
-        """Return the teacher's input for each rollout. The scored tokens must be the response."""
+        """Return the teacher's input for each rollout. The scored tokens must be the response.
+
+        A prompt's `token_ids` are already in the teacher's own chat template if it reads that.
+        """
 
     def select(self, scored: Sequence[Scored]) -> Selection:
         """Choose the rollouts to train on and compute their token weights.

@@ -12,20 +12,28 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import rollout_metrics, token_means
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
+from megadistill.algorithms.raft_prompt import conditioned, raw_text
 from megadistill.algorithms.sft import answer_sample
 from megadistill.config.algorithm import RaftConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import RunConfig, scores_student
-from megadistill.data.pools import answer_ids
-from megadistill.data.tokenizer import chat_ids, text_ids
+from megadistill.data.targets import answered_ids
+from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokenizer import chat_ids, generation_ids, text_ids
 from megadistill.losses import Loss, answer_conditioned
-from megadistill.types import Prompt, Rollout, Sample, Scored, ScoreRequest, StepResult, TokenSpan
+from megadistill.types import (
+    ChatOptions,
+    Prompt,
+    Rollout,
+    Sample,
+    Scored,
+    ScoreRequest,
+    StepResult,
+    TokenSpan,
+)
 
 BRANCH = "domain"
-
-TEACHER_WORDS = 64
-"""Upper bound on the template tokens around the question and answer in the teacher's prompt."""
 
 TINY = 1e-8
 """Keeps lambda finite, Eq. (12)."""
@@ -66,6 +74,8 @@ class Raft:
     """The value of lambda in the latest step."""
     scores_student: bool = False
     """Whether the student has a scoring pass. Its log-probs are used only for metrics."""
+    teacher_tokenizer: PreTrainedTokenizerBase | None = None
+    """The teacher's tokenizer, if it reads its own chat template."""
 
     @property
     def branches(self) -> Mapping[str, BranchConfig]:
@@ -105,7 +115,7 @@ class Raft:
         samples = [self._response(item, len(scored)) for item in scored]
         if self.config.sft:
             samples += [
-                answer_sample(prompt, answer_ids(prompt, self.tokenizer), len(scored))
+                answer_sample(*answered_ids(prompt, self.tokenizer), len(scored))
                 for prompt in (item.rollout.prompt for item in scored)
             ]
         metrics = rollout_metrics(scored)
@@ -174,16 +184,15 @@ class Raft:
         """Build the teacher's prompt, with the answer as background knowledge (Appendix H)."""
         if self.config.context == "none":
             return prompt.token_ids
-        answer_ids(answer_source, self.tokenizer)  # Raises if the record has no answer.
-        *earlier, last = prompt.messages
-        text = (
-            f"Background reference knowledge: {answer_source.answer}\n"
-            f"Answer the question based on the reference knowledge: {last['content']}"
-        )
+        prompt = conditioned(prompt, answer_source)
+        tokenizer = self.tokenizer if self.teacher_tokenizer is None else self.teacher_tokenizer
         if self.config.teacher_prompt_style == "raw":
-            return text_ids(f"{text}\nAnswer: ", self.tokenizer, add_special_tokens=True)
-        turn = {"role": "user", "content": text}
-        return chat_ids([*earlier, turn], self.tokenizer, self.data.enable_thinking, self.data.date)
+            return text_ids(raw_text(prompt), tokenizer, add_special_tokens=True)
+        chat = prompt.chat
+        if chat == ChatOptions():  # Rollouts that version 0.2 stored have no options.
+            thinking = self.data.enable_thinking
+            return chat_ids(prompt.messages, tokenizer, thinking, self.data.date)
+        return generation_ids(prompt.messages, tokenizer, chat)
 
 
 def _next_prompts(prompts: Sequence[Prompt]) -> list[Prompt]:
@@ -200,4 +209,5 @@ def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[s
     moments = Moments(**state)  # type: ignore[arg-type]
     algorithm = Raft(config.algorithm, config.data, config.batch.size, tokenizer, moments)
     algorithm.scores_student = scores_student(config)
+    algorithm.teacher_tokenizer = TeacherViews.of(config).tokenizers.get(config.algorithm.teacher)
     return algorithm

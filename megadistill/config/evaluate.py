@@ -7,7 +7,15 @@ from pydantic import BeforeValidator, Field
 
 from megadistill.config.custom import CustomConfig, ImportPath, Kwargs
 from megadistill.config.data import DataConfig
-from megadistill.config.fields import Config, Fraction, Name, NaturalInt, PositiveInt, Temperature
+from megadistill.config.fields import (
+    Config,
+    Fraction,
+    Name,
+    NaturalInt,
+    PositiveInt,
+    Temperature,
+    added_setting,
+)
 from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.staged import StagedConfig
 
@@ -26,15 +34,19 @@ class CustomBenchmark(CustomConfig):
 
 BenchmarkKind = str | CustomBenchmark
 """A built-in benchmark's name, or a custom benchmark."""
+POOL_KINDS = ("tool_calls", "no_tool_calls", "d_acc", "custom")
+"""The benchmarks whose rows may be any conversations."""
 
 
 class BenchmarkConfig(Config):
     """One benchmark. Sampling settings that are unset follow the benchmark's own protocol."""
 
     path: str = "packaged"
-    """The benchmark's items: a .jsonl, .json, .parquet or .csv file, or a directory of them. `hub`
-    downloads the published files at a pinned revision. `packaged` uses the copy in an installed
-    Python package."""
+    """The benchmark's items: a data file, or a directory of them. `hub` downloads the published
+    files at a pinned revision. `packaged` uses the copy in an installed Python package."""
+    pool: str | None = added_setting(None)
+    """Instead of `path`, the name of a pool in `data.pools`, whose held-out conversations are the
+    benchmark's rows (tool_calls, no_tool_calls, d_acc and custom benchmarks)."""
     kind: str | None = None
     """Name of a built-in benchmark, or `custom`. The default is this entry's key in
     `benchmarks`."""
@@ -92,6 +104,8 @@ class BenchmarkConfig(Config):
         elif self.import_path is not None or self.kwargs:
             key = "kwargs" if self.import_path is None else "import_path"
             yield f"{key}: only a custom benchmark takes this key. Add `kind: custom` or remove it."
+        if self.pool is not None and self.path != "packaged":
+            yield f"pool: found {self.pool!r} as well as a path. Set only one of them."
         if isinstance(self.judge, list) and (
             len(self.judge) % 2 == 0 or len(set(self.judge)) < len(self.judge)
         ):
@@ -119,6 +133,11 @@ class SignalConfig(Config):
     """Maximum number of prompts."""
     max_tokens: PositiveInt = 128
     """Maximum tokens per response. Longer ones are truncated."""
+    chat_template: Literal["shared", "own"] | None = added_setting(None)
+    """Whether each system reads the prompts in its `own` chat template, or all read one `shared`
+    template: the teacher's, or without one the first local system's. If unset, it is shared, with a
+    warning for each system whose own template differs.
+    """
 
     def contradictions(self) -> Iterator[str]:
         if self.teacher is None and self.kind != "nll":
@@ -149,8 +168,8 @@ class EvaluateConfig(StagedConfig):
     signals: dict[Name, SignalConfig] = Field(default_factory=dict)
     """Held-out KL divergences and likelihoods, which become columns of the same tables."""
     data: DataConfig | None = None
-    """The pools of the held-out metrics. Use the same settings as in training, so that the same
-    prompts are held out."""
+    """The pools of the held-out metrics and of benchmarks with a `pool`. Use the same settings as
+    in training, so that the same prompts are held out."""
     recorded: dict[Name, dict[Name, str]] = Field(default_factory=dict)
     """Results to import from other evaluators, as system -> benchmark -> file. livebench takes its
     judgments, and livecodebench_v5 and livecodebench_v6 take `*_eval_all.json`. Any other name
@@ -175,6 +194,7 @@ class EvaluateConfig(StagedConfig):
                 if judge not in self.models:
                     known = sorted(self.models)
                     yield f"benchmarks.{name}.judge: found {judge!r}, expected one of {known}"
+        yield from self._pool_problems()
         for name in self.recorded:
             if name not in self.systems:
                 yield f"recorded: found {name!r}, expected one of `systems`"
@@ -190,6 +210,15 @@ class EvaluateConfig(StagedConfig):
         yield from self._signal_problems()
         if self.baseline is not None and self.baseline not in self.systems:
             yield f"baseline: found {self.baseline!r}, expected one of `systems`"
+
+    def _pool_problems(self) -> Iterator[str]:
+        pools = sorted(self.data.pools) if self.data else []
+        for name, settings in self.benchmarks.items():
+            key = f"benchmarks.{name}.pool"
+            if settings.pool is not None and settings.pool not in pools:
+                yield f"{key}: found {settings.pool!r}, expected one of `data.pools`: {pools}"
+            if settings.pool is not None and (settings.kind or name) not in POOL_KINDS:
+                yield f"{key}: only {', '.join(POOL_KINDS)} read a pool. Set `path` instead."
 
     def _signal_problems(self) -> Iterator[str]:
         pools = sorted(self.data.pools) if self.data else []

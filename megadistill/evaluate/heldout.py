@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,9 @@ import numpy as np
 import numpy.typing as npt
 
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
-from megadistill.data.pools import PromptPool, answer_ids
+from megadistill.data.pools import PromptPool
+from megadistill.data.targets import answered_ids
+from megadistill.data.teacher_view import TeacherViews
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.types import FloatArray, Prompt, Rollout, Scorer, TokenSpan, TrainingEngine
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 Texts = dict[str, list[TokenSpan]]
 """Name of a held-out metric -> the texts that it scores."""
+
+TextRow = tuple[list[int], int] | tuple[list[int], int, list[int]]
+"""A stored text: its token IDs, its scored length, and the teacher's token IDs if they differ."""
 
 SampleFrom = Callable[[str, Sequence[Prompt], int], list[Rollout]]
 """(teacher, prompts, max_tokens) -> the teacher's answers, on every rank."""
@@ -105,6 +110,7 @@ def teacher_texts(
     file: Path,
     sample: SampleFrom,
     engine: TrainingEngine,
+    views: TeacherViews | None = None,
 ) -> Texts:
     """Load the teachers' answers from `file`, or sample and save them if it does not exist.
 
@@ -114,15 +120,16 @@ def teacher_texts(
     saved = engine.broadcast(_read(file) if engine.is_writer and file.exists() else None)
     if saved is not None:
         return {name: saved[name] for name in configs}
-    texts = {
-        name: [
-            rollout.span
-            for rollout in sample(
-                config.teacher, pools[config.pool].heldout[: config.prompts], config.max_tokens
-            )
+    views = views or TeacherViews()
+    texts: Texts = {}
+    for name, config in configs.items():
+        teacher = config.teacher
+        prompts = pools[config.pool].heldout[: config.prompts]
+        rollouts = sample(teacher, [views.prompt(teacher, p) for p in prompts], config.max_tokens)
+        texts[name] = [
+            views.heldout_span(teacher, prompt, rollout)
+            for prompt, rollout in zip(prompts, rollouts, strict=True)
         ]
-        for name, config in configs.items()
-    }
     if engine.is_writer:
         write_atomic(file, json.dumps(as_rows(texts)))
     return texts
@@ -133,12 +140,12 @@ def answer_texts(
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
 ) -> Texts:
-    """Build texts from the prompts and their reference answers, including the end token."""
+    """Build texts from the prompts and their reference answers, as the template renders them."""
     return {
         name: [
-            text_span([*prompt.token_ids, *answer], len(answer))
+            text_span([*context.token_ids, *answer], len(answer))
             for prompt in pools[config.pool].heldout[: config.prompts]
-            for answer in [answer_ids(prompt, tokenizer)]
+            for context, answer in [answered_ids(prompt, tokenizer)]
         ]
         for name, config in configs.items()
     }
@@ -149,16 +156,22 @@ def text_span(token_ids: Sequence[int], num_scored: int) -> TokenSpan:
     return TokenSpan(token_ids_N=np.asarray(token_ids, dtype=np.int32), num_scored=num_scored)
 
 
-def as_rows(texts: Texts) -> dict[str, list[tuple[list[int], int]]]:
-    """Convert each text to a JSON-serializable pair of token IDs and scored length."""
-    return {
-        name: [(span.token_ids_N.tolist(), span.num_scored) for span in spans]
-        for name, spans in texts.items()
-    }
+def as_rows(texts: Texts) -> dict[str, list[TextRow]]:
+    """Convert each text to JSON-serializable values."""
+    return {name: [_row(span) for span in spans] for name, spans in texts.items()}
+
+
+def _row(span: TokenSpan) -> TextRow:
+    row = span.token_ids_N.tolist(), span.num_scored
+    return row if span.for_teacher is None else (*row, span.for_teacher.token_ids_N.tolist())
+
+
+def _span(token_ids: list[int], num_scored: int, teacher_ids: list[int] | None = None) -> TokenSpan:
+    for_teacher = None if teacher_ids is None else text_span(teacher_ids, num_scored)
+    return replace(text_span(token_ids, num_scored), for_teacher=for_teacher)
 
 
 def _read(file: Path) -> Texts:
     return {
-        name: [text_span(ids, count) for ids, count in rows]
-        for name, rows in json.loads(file.read_text()).items()
+        name: [_span(*row) for row in rows] for name, rows in json.loads(file.read_text()).items()
     }

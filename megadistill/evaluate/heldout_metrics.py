@@ -7,21 +7,28 @@ by all systems, and the training engine scores them just as it does during train
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
+from pydantic import TypeAdapter
 
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.stored_split import with_split
+from megadistill.data.controls import UnreadableTextError
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.sources import pool_fingerprints
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.targets import answered_ids, describe, with_target
+from megadistill.data.teacher_view import paired
+from megadistill.data.template_diff import first_difference, representatives
+from megadistill.data.tokenizer import generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
@@ -36,14 +43,20 @@ from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
     from megadistill.megatron.frozen import FrozenModels
 
+log = logging.getLogger(__name__)
+
+PROMPT = TypeAdapter(Prompt)
 TEXTS = "texts.parquet"
 TEXT_COLUMNS = {
     "item": "string",
     "messages": "string",
     "token_ids": pa.list_(pa.int32()),
     "num_scored": "int64",
+    "prompt": "string",  # JSON without token IDs. Earlier versions did not write it.
 }
 
 
@@ -86,7 +99,9 @@ def text_arguments(
     """
     assert config.data is not None
     signal = config.signals[name]
-    signal_overrides = {} if signal.teacher is None else {"kind": "forward_kl"}
+    signal_overrides: dict[str, str | None] = {"kind": "forward_kl"} if signal.teacher else {}
+    if signal.chat_template == "shared":  # It only silences a warning, so the texts are reused.
+        signal_overrides["chat_template"] = None
     pool = config.data.pools[signal.pool]
     data_overrides = {"pools": {signal.pool: pool}, "date": config.data.date or config.date}
     data_overrides |= {"split": None if config.data.split == "id" else "content"}
@@ -123,6 +138,7 @@ def write_texts(directory: Path, arguments: TextsArguments) -> None:
             f"data.pools.{signal.pool}: no prompt is held out; increase data.heldout_fraction"
         )
     if signal.teacher is None:
+        prompts = [with_target(prompt, tokenizer) for prompt in prompts]
         texts = [answer_ids(prompt, tokenizer)[: signal.max_tokens] for prompt in prompts]
     else:
         texts = sample(arguments, prompts)
@@ -132,6 +148,7 @@ def write_texts(directory: Path, arguments: TextsArguments) -> None:
             "messages": json.dumps(prompt.messages, ensure_ascii=False),
             "token_ids": [*prompt.token_ids, *text],
             "num_scored": len(text),
+            "prompt": PROMPT.dump_json(replace(prompt, token_ids=(), target=None)).decode(),
         }
         for prompt, text in zip(prompts, texts, strict=True)
         if text
@@ -164,20 +181,32 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     system = arguments.system.name
     models = {system: arguments.system.served}
     tokenizer = load_tokenizer(models[system].path)
-    for name, writer in arguments.writers.items():
-        if load_tokenizer(writer.served.path).get_vocab() != tokenizer.get_vocab():
+    texts: dict[str, list[Row]] = {}
+    for name, signal in arguments.signals.items():
+        writer = arguments.writers[name]
+        writer_tokenizer = load_tokenizer(writer.served.path)
+        if writer_tokenizer.get_vocab() != tokenizer.get_vocab():
             raise ValueError(
                 f"signals: {system} and {writer.name} have different tokenizers, but held-out "
                 "metrics require the same vocabulary"
             )
-        if arguments.signals[name].kind != "nll":
+        if signal.kind != "nll":
             models.setdefault(writer.name, writer.served)
-    texts = {
-        name: read_rows_of(arguments.texts[name].outputs[0] / TEXTS) for name in arguments.signals
-    }
+        texts[name] = read_rows_of(arguments.texts[name].outputs[0] / TEXTS)
+        key = f"signals.{name}.chat_template"
+        if signal.chat_template == "own":
+            texts[name] = [_in_own_template(text, signal, tokenizer, key) for text in texts[name]]
+        elif signal.chat_template is None and tokenizer.chat_template:
+            named = (writer.name, writer_tokenizer), (system, tokenizer)
+            _warn_if_templates_differ(texts[name], *named, key)
+    lengths = (
+        max(len(text["token_ids"]), len(text.get("teacher_ids", ())))
+        for rows in texts.values()
+        for text in rows
+    )
     engine = FrozenModels(
         {name: (resolve("model", model.path), model.precision) for name, model in models.items()},
-        context=max(len(text["token_ids"]) for rows in texts.values() for text in rows),
+        context=max(lengths),
         gpu=arguments.gpu,
         threads=models[system].engine.threads,
     )
@@ -190,6 +219,46 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     engine.close()
 
 
+def _in_own_template(
+    text: Row, signal: SignalConfig, tokenizer: PreTrainedTokenizerBase, key: str
+) -> Row:
+    """Render a text's prompt, and a reference answer, with the template of the measured system."""
+    prompt = PROMPT.validate_json(text["prompt"])
+    if not tokenizer.chat_template:
+        raise ValueError(
+            f"{key}: found own, but {tokenizer.name_or_path} has no chat template. Use shared."
+        )
+    if signal.teacher is None:
+        prompt, answer = answered_ids(prompt, tokenizer)
+        answer = answer[: signal.max_tokens]
+        return {**text, "token_ids": [*prompt.token_ids, *answer], "num_scored": len(answer)}
+    try:
+        prompt_ids = generation_ids(prompt.messages, tokenizer, prompt.chat)
+    except UnreadableTextError as error:
+        raise ValueError(
+            f"{key}: found own, but {tokenizer.name_or_path} cannot read "
+            f"{describe(prompt.pool, prompt.id)} ({error}). Remove the record, or use shared."
+        ) from None
+    response = text["token_ids"][-text["num_scored"] :]
+    return {**text, "token_ids": [*prompt_ids, *response], "teacher_ids": text["token_ids"]}
+
+
+def _warn_if_templates_differ(
+    texts: Sequence[Row],
+    writer: tuple[str, PreTrainedTokenizerBase],
+    system: tuple[str, PreTrainedTokenizerBase],
+    key: str,
+) -> None:
+    """Log how the system's own template differs from the one in which it reads the texts."""
+    prompts = (PROMPT.validate_json(text["prompt"]) for text in texts if "prompt" in text)
+    if difference := first_difference(representatives(prompts), writer, system):
+        log.warning(
+            "%s: %s is measured in the chat template of %s, but its own differs, for example on "
+            "%s\nSet this key to `own`, or to `shared` to silence this warning.",
+            *(key, system[0], writer[0], difference),
+        )
+
+
 def rows_of(
     engine: FrozenModels, system: str, signal: SignalConfig, texts: Sequence[Row]
 ) -> Iterator[Row]:
@@ -197,7 +266,13 @@ def rows_of(
 
     The row's value is the configured metric. Its details hold every quantity that was computed.
     """
-    spans = [text_span(text["token_ids"], text["num_scored"]) for text in texts]
+    spans = [
+        paired(
+            text_span(text["token_ids"], text["num_scored"]),
+            text_span(text.get("teacher_ids", text["token_ids"]), text["num_scored"]),
+        )
+        for text in texts
+    ]
     teacher = None if signal.kind == "nll" else signal.teacher
     measured = measure_texts(engine, system, teacher, spans, mean=np.float64)
     quantities = sorted(measured, key=lambda quantity: quantity != signal.kind)

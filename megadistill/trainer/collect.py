@@ -15,7 +15,9 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import OnPolicy, Selection, Supervised
 from megadistill.algorithms.fp8_budget import score_errors
-from megadistill.data.pools import PromptPool, answer_ids
+from megadistill.data.pools import PromptPool
+from megadistill.data.targets import answered_ids
+from megadistill.data.teacher_view import TeacherViews, paired
 from megadistill.rollout.sampler import Sampler
 from megadistill.types import (
     Prompt,
@@ -71,7 +73,7 @@ class AnswerCollector:
         (count,) = self._algorithm.draws(step).values()
         prompts = self._pool.draw(self.cursors[self._pool.name], count)
         self.cursors[self._pool.name] += count
-        pairs = [(prompt, answer_ids(prompt, self._tokenizer)) for prompt in prompts]
+        pairs = [answered_ids(prompt, self._tokenizer) for prompt in prompts]
         selection = self._algorithm.samples(pairs)
         return Batch(branch="sft", selection=selection, metrics=selection.metrics)
 
@@ -82,7 +84,7 @@ class AnswerCollector:
 class OnPolicyCollector:
     """The collector of the student's own rollouts, each scored by its branch's teacher."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the first six are public API
         self,
         algorithm: OnPolicy,
         pools: Mapping[str, PromptPool],
@@ -90,10 +92,12 @@ class OnPolicyCollector:
         sampler: Sampler | None,
         cursors: Mapping[str, int],
         responses: int = 1,
+        views: TeacherViews | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
         `sampler` is rank 0's connection to the rollout engines. The other ranks pass None.
+        Without `views`, every teacher reads the student's tokens.
         """
         self._branches = algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
@@ -103,6 +107,7 @@ class OnPolicyCollector:
         self._engine = engine
         self._sampler = sampler
         self._responses = responses
+        self.views = views or TeacherViews()
 
     def collect(self, step: int) -> Batch:
         times: dict[str, float] = {}
@@ -223,7 +228,7 @@ class OnPolicyCollector:
             student = [TokenScores(logprobs_R=rollout.logprobs_R) for rollout in rollouts]
         else:
             student = self._read_student(request, responses, branch_of)
-        spans = self._algorithm.teacher_spans(rollouts)
+        spans = self._teacher_spans(rollouts, branch_of)
         by_index: dict[int, Scored] = {}
         for teacher, members in self._indices_by_teacher(branch_of).items():
             student_scores = [student[index] for index in members]
@@ -239,7 +244,17 @@ class OnPolicyCollector:
                     teacher=scores,
                 )
         scored = [by_index[index] for index in range(len(rollouts))]
-        return self._add_extra_scores(scored, responses)
+        return self._add_extra_scores(scored, spans)
+
+    def _teacher_spans(
+        self, rollouts: Sequence[Rollout], branch_of: Sequence[str]
+    ) -> list[TokenSpan]:
+        """Return the input of each rollout's teacher."""
+        viewed: dict[int, Rollout] = {}
+        for teacher, members in self._indices_by_teacher(branch_of).items():
+            group = self.views.rollouts(teacher, [rollouts[index] for index in members])
+            viewed |= zip(members, group, strict=True)
+        return self._algorithm.teacher_spans([viewed[index] for index in range(len(rollouts))])
 
     def _read_student(
         self, request: ScoreRequest, responses: Sequence[TokenSpan], branch_of: Sequence[str]
@@ -292,19 +307,21 @@ class OnPolicyCollector:
         )
         return self._engine.read(teacher, spans, plan.teacher, ids)
 
-    def _add_extra_scores(self, scored: list[Scored], spans: Sequence[TokenSpan]) -> list[Scored]:
+    def _add_extra_scores(
+        self, scored: list[Scored], teacher_spans: Sequence[TokenSpan]
+    ) -> list[Scored]:
         """Add reference log-probs and full-vocabulary comparisons if the algorithm asks."""
         plan = self._algorithm.scoring
         if plan.reference is not None:
-            logprobs = self._engine.score(plan.reference, spans)
+            viewed = self.views.rollouts(plan.reference, [item.rollout for item in scored])
+            logprobs = self._engine.score(plan.reference, [rollout.span for rollout in viewed])
             pairs = zip(scored, logprobs, strict=True)
             scored = [replace(item, reference_logprobs_R=logprobs_R) for item, logprobs_R in pairs]
         if plan.compares:
             branch_of = [item.branch for item in scored]
             for teacher, members in self._indices_by_teacher(branch_of).items():
-                rows = self._engine.token_divergences(
-                    "student", teacher, [spans[index] for index in members]
-                )
+                spans = [paired(scored[i].rollout.span, teacher_spans[i]) for i in members]
+                rows = self._engine.token_divergences("student", teacher, spans)
                 for index, rows_R3 in zip(members, rows, strict=True):
                     scored[index] = replace(
                         scored[index], expected_gap_R=-rows_R3[:, 1], overlap_R=rows_R3[:, 2]

@@ -20,6 +20,7 @@ import pyarrow.parquet as pq
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.algorithms.coherence import agreement, branch_coherence, dot_error
 from megadistill.config import RunConfig
+from megadistill.data.teacher_view import TeacherViews
 from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir
@@ -61,13 +62,18 @@ def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
         if config.every and steps_taken % config.every == 0:
             make_room(parts)
             scored = collector.sample_aside(steps_taken, config.prompts)
-            metrics |= measure(engine, algorithm, scored)
+            metrics |= measure(engine, algorithm, scored, views=collector.views)
     # Do not log `time/probe` for a step that measured nothing.
     return metrics if len(metrics) > 1 else {}
 
 
 def measure(
-    engine: Engine, algorithm: Mopd, scored: Sequence[Scored], *, exact: bool = False
+    engine: Engine,
+    algorithm: Mopd,
+    scored: Sequence[Scored],
+    *,
+    exact: bool = False,
+    views: TeacherViews | None = None,
 ) -> dict[str, float]:
     """Compute the `probe/...` metrics of each branch, branch pair and teacher pair.
 
@@ -95,16 +101,20 @@ def measure(
         if min(len(gradients[first]), len(gradients[second])) > 1:
             error = dot_error(gradients[first], gradients[second])
             metrics[f"probe/{first}_{second}_dot_error"] = error
-    return metrics | _conflicts(engine, algorithm, scored)
+    return metrics | _conflicts(engine, algorithm, scored, views or TeacherViews())
 
 
-def _conflicts(engine: Engine, algorithm: Mopd, scored: Sequence[Scored]) -> dict[str, float]:
+def _conflicts(
+    engine: Engine, algorithm: Mopd, scored: Sequence[Scored], views: TeacherViews
+) -> dict[str, float]:
     """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`."""
     teachers = dict.fromkeys(branch.teacher for branch in algorithm.branches.values())
     if len(teachers) < 2:
         return {}
-    spans = [item.rollout.span for item in scored]
-    logprobs = {name: np.concatenate(engine.score(name, spans)) for name in teachers}
+    logprobs: dict[str, FloatArray] = {}
+    for name in teachers:
+        viewed = views.rollouts(name, [item.rollout for item in scored])
+        logprobs[name] = np.concatenate(engine.score(name, [rollout.span for rollout in viewed]))
     metrics: dict[str, float] = {}
     for first, second in combinations(teachers, 2):
         difference = np.abs(logprobs[first] - logprobs[second])
@@ -127,8 +137,9 @@ def probe(run: RunDir, config: RunConfig, arguments: "ProbeArguments") -> dict[s
         name: latest_rollouts(run, name, arguments.step)[: arguments.samples]
         for name in algorithm.branches
     }
-    collector = OnPolicyCollector(algorithm, {}, engine, None, {})
-    metrics = measure(engine, algorithm, collector.score(rollouts), exact=arguments.exact)
+    views = TeacherViews.of(config)
+    scored = OnPolicyCollector(algorithm, {}, engine, None, {}, views=views).score(rollouts)
+    metrics = measure(engine, algorithm, scored, exact=arguments.exact, views=views)
     engine.close()
     return {"step": arguments.step} | metrics
 

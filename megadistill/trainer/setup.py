@@ -14,12 +14,13 @@ from megadistill.algorithms import Supervised, make_algorithm
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.data.manifest import manifest
-from megadistill.data.pools import PromptPool, make_pools
+from megadistill.data.pools import PromptPool
+from megadistill.data.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
-from megadistill.preflight import longest_answered, used_pools
+from megadistill.preflight import longest_answered as longest_answered
 from megadistill.resolve import resolve
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.protocol import teacher_version
@@ -31,7 +32,9 @@ from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room, shares_gpus
+from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from megadistill.trainer.state import RunState, fingerprint, restore, restore_ahead
+from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.weight_sync import send_student
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
@@ -48,16 +51,8 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
-    pools = _read_pools(config, tokenizer)
-    startup.check_pools(pools, config)
-    sampler = None
-    if shares_gpus(config) and os.environ.get("RANK", "0") == "0":
-        # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
-        # free memory at startup, and would count a trainer's allocations as its own.
-        sampler = _connect(run, config, int(os.environ.get("WORLD_SIZE", "1")))
-    engine = Engine(config)
-    data_manifest = manifest(config.data, tokenizer, pools)
-    startup.check_data(run, config, data_manifest, writes=engine.is_writer)
+    views = TeacherViews.of(config)
+    pools, sampler, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
     engine.scores_fp8 &= state.scores_fp8
     parts = Parts(run=run, config=config, engine=engine)
@@ -81,9 +76,9 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
             for branch in branch_by_teacher.values():
                 startup.check_equal_start(config, branch, pools, engine.score)
         parts.collector = OnPolicyCollector(
-            algorithm, pools, engine, parts.sampler, state.cursors, config.batch.responses
+            algorithm, pools, engine, parts.sampler, state.cursors, config.batch.responses, views
         )
-    parts.heldout = _heldout(parts, pools, tokenizer)
+    parts.heldout = _heldout(parts, pools, tokenizer, views)
     if parts.published != state.step:
         send_student(parts, state.step)
     engine.barrier()
@@ -92,16 +87,36 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     return parts, state
 
 
-def _read_pools(config: RunConfig, tokenizer: PreTrainedTokenizerBase) -> dict[str, PromptPool]:
-    """Read the run's pools, dropping prompts that are too long together with their answers."""
-    return make_pools(
-        config.data,
-        tokenizer,
-        config.seed,
-        used_pools(config),
-        max_answered=longest_answered(config),
-        answered=config.algorithm.answered_pools,
-    )
+def _start(
+    run: RunDir, config: RunConfig, tokenizer: PreTrainedTokenizerBase, views: TeacherViews
+) -> tuple[dict[str, PromptPool], Sampler | None, Engine]:
+    """Return the pools, rank 0's connection to any colocated engines, and the training engine."""
+    if os.environ.get("RANK", "0") != "0":
+        wait_for_pools(run)
+        engine = Engine(config)
+        return open_pools(run), None, engine
+    pools = _load_pools(run, config, tokenizer, views)
+    sampler = None
+    if shares_gpus(config):
+        # Wait for colocated engines before loading any model. vLLM sizes its KV cache from the
+        # free memory at startup, and would count a trainer's allocations as its own.
+        sampler = _connect(run, config, int(os.environ.get("WORLD_SIZE", "1")))
+    return pools, sampler, Engine(config)
+
+
+def _load_pools(
+    run: RunDir, config: RunConfig, tokenizer: PreTrainedTokenizerBase, views: TeacherViews
+) -> dict[str, PromptPool]:
+    """Build and check the pools, and share them with any other ranks. Only rank 0 calls this."""
+    pools = read_pools(config, tokenizer)
+    startup.check_pools(pools, config)
+    check_templates(config, tokenizer, pools, views)
+    marks = manifest(config.data, tokenizer, pools) | views.fingerprints()
+    startup.check_data(run, config, marks, writes=True)
+    if int(os.environ.get("WORLD_SIZE", "1")) == 1:
+        return pools
+    share_pools(run, pools)
+    return open_pools(run)
 
 
 def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
@@ -140,13 +155,16 @@ def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
 
 
 def _heldout(
-    parts: Parts, pools: Mapping[str, PromptPool], tokenizer: PreTrainedTokenizerBase
+    parts: Parts,
+    pools: Mapping[str, PromptPool],
+    tokenizer: PreTrainedTokenizerBase,
+    views: TeacherViews,
 ) -> Heldout:
     """Build the held-out evaluation that the config asks for."""
     evaluate = parts.config.evaluate
     if not evaluate.every:
         return Heldout()
-    texts = _teacher_texts(parts, pools) if evaluate.heldout else {}
+    texts = _teacher_texts(parts, pools, views) if evaluate.heldout else {}
     texts |= answer_texts(evaluate.answers, pools, tokenizer)
     teachers = {name: config.teacher for name, config in evaluate.heldout.items()}
     return Heldout(texts=texts, teachers=teachers, start_file=start_file(parts.config, texts))
@@ -172,7 +190,7 @@ def start_file(config: RunConfig, texts: Texts) -> Path | None:
     return Path(resolve_path(config.evaluate.texts)) / f"start-{content_hash(identity)}.json"
 
 
-def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool]) -> Texts:
+def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool], views: TeacherViews) -> Texts:
     """Sample the teachers' held-out answers once, leaving the last teacher in the engines.
 
     Runs that share the texts wait for whichever samples them first, so shared texts use a fixed
@@ -200,8 +218,8 @@ def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool]) -> Texts:
 
     heldout = config.evaluate.heldout
     if shared is None:
-        return teacher_texts(heldout, pools, parts.run.texts_file, sample, parts.engine)
-    file = Path(resolve_path(shared)).absolute() / f"{texts_key(config, pools)}.json"
+        return teacher_texts(heldout, pools, parts.run.texts_file, sample, parts.engine, views)
+    file = Path(resolve_path(shared)).absolute() / f"{texts_key(config, pools, views)}.json"
     with ExitStack() as stack:
         if parts.engine.is_writer:
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -210,17 +228,22 @@ def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool]) -> Texts:
                 "Stop that run, or wait for it to finish."
             )
             stack.enter_context(held_lock(file.with_suffix(".lock"), TEXTS_WAIT_S, lambda: busy))
-        return teacher_texts(heldout, pools, file, sample, parts.engine)
+        return teacher_texts(heldout, pools, file, sample, parts.engine, views)
 
 
-def texts_key(config: RunConfig, pools: Mapping[str, PromptPool]) -> str:
+def texts_key(
+    config: RunConfig, pools: Mapping[str, PromptPool], views: TeacherViews | None = None
+) -> str:
     """Hash the teachers, prompts and length limits that determine the held-out texts."""
-    identity = {
-        name: [
-            fingerprint(config.teachers[heldout.teacher].path),
+    identity: dict[str, list[object]] = {}
+    for name, heldout in config.evaluate.heldout.items():
+        teacher = heldout.teacher
+        prompts = pools[heldout.pool].heldout[: heldout.prompts]
+        identity[name] = [
+            fingerprint(config.teachers[teacher].path),
             heldout.max_tokens,
-            *(prompt.token_ids for prompt in pools[heldout.pool].heldout[: heldout.prompts]),
+            *(prompt.token_ids for prompt in prompts),
         ]
-        for name, heldout in config.evaluate.heldout.items()
-    }
+        if views is not None and teacher in views.tokenizers:
+            identity[name].append([views.prompt(teacher, prompt).token_ids for prompt in prompts])
     return content_hash(identity)

@@ -125,6 +125,34 @@ def test_every_text_has_the_value_that_transformers_gives(world: World) -> None:
 
 
 @pytest.mark.megatron
+def test_a_system_may_read_the_prompts_in_its_own_template(world: World, caplog) -> None:
+    tokenizers = {name: make_tokenizer(WORDS) for name in SYSTEMS}
+    tokenizers["tuned"].chat_template = "word39 " + tokenizers["tuned"].chat_template
+    tokenizers["tuned"].save_pretrained(world.path / "tuned")
+    for name in ("kl", "nll"):
+        world.tree["signals"][name] |= {"chat_template": "own", "prompts": 1}
+    world.tree["signals"]["back"]["prompts"] = 1
+    world.run()
+    (warning,) = (message for message in caplog.messages if ".chat_template" in message)
+    assert re.search(r"(?s)signals\.back\.chat_template: tuned.*word39", warning)
+
+    (kl,), (nll,) = (world.results("tuned", name) for name in ("kl", "nll"))
+
+    def logprobs(name: str, row: dict[str, Any]) -> tuple[torch.Tensor, list[int]]:
+        tokenizer = tokenizers[name]
+        prompt = tokenizer.apply_chat_template(
+            json.loads(row["messages"]), add_generation_prompt=True, return_dict=False
+        )
+        ids = tokenizer.encode(row["written"], add_special_tokens=False)
+        return oracle(world, name, {"token_ids": prompt + ids, "num_scored": len(ids)}), ids
+
+    (tuned, _), (teacher, _) = (logprobs(name, kl) for name in ("tuned", "instruct"))
+    forward = (teacher.exp() * (teacher - tuned)).sum(-1).mean()
+    assert kl["value"] == pytest.approx(float(forward), abs=2e-5)
+    tuned, ids = logprobs("tuned", nll)
+    assert nll["value"] == pytest.approx(float(-tuned[range(len(ids)), ids].mean()), abs=2e-5)
+
+
 @pytest.mark.megatron
 def test_rows_of_embeddings_that_no_id_has_are_no_other_vocabulary(tmp_path: Path) -> None:
     """As Qwen2.5 has more of them in its larger models: here it is the same model twice."""
