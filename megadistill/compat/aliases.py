@@ -306,8 +306,9 @@ NAMES: dict[str, dict[str, str]] = {
     "megatron.scoring": {"own_batches": "local_micro_batches"},
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {
-        "GIVEN": "INSTRUCTION_INPUTS",
-        "LOOKED_AT": "INSPECTED_ROWS",
+        "GIVEN": "planning.new_sources:CONTEXTS",
+        "LOOKED_AT": "planning.new_sources:INSPECTED_ROWS",
+        "PROMPTS": "data.layouts:PROMPTS",
         "Wishes": "NewRunOptions",
     },
     "planning.plan": {"SHORT": "SHORT_RESPONSE_TOKENS", "USUAL_PROMPT": "DEFAULT_PROMPT_TOKENS"},

@@ -8,6 +8,7 @@ from typing import Any
 from megadistill.config.rows import Message
 from megadistill.data.cells import Cells, as_scalar, is_absent, is_blank, json_value, parsed
 from megadistill.data.files import BadRowError
+from megadistill.data.limits import check_turns
 from megadistill.data.tool_calls import read_call_turn, read_calls
 from megadistill.data.unused import looks_meaningful
 
@@ -57,6 +58,7 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
         value = list(map(parsed, value))  # A `datasets` column of type `Json`.
     if not isinstance(value, list) or not all(isinstance(raw, dict) for raw in value):
         raise BadRowError("bad_messages", f"has no list of turns in {name!r}")
+    check_turns(value, name)
     # A JSON export of a Parquet file keeps its padding, which shows on the first turn.
     is_padded = cells.is_padded or bool(value and value[0].get("tool_calls", ()) is None)
     turns: list[Turn] = []

@@ -7,6 +7,7 @@ from typing import Any
 from megadistill.config.rows import RowConfig
 from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_absent, parsed
 from megadistill.data.files import BadRowError
+from megadistill.data.letters import SPECIES
 
 LETTERS = "ABCDEFGHIJ"
 _OPTION = re.compile(r"^\s*\(?([A-J])\s*[.):]\s*(.+?)\s*$")
@@ -29,7 +30,8 @@ def read_options(value: Any) -> dict[str, str]:
         matches = [_OPTION.match(str(text)) for text in value]
         labeled = [match for match in matches if match]
         pairs = [(match[1], match[2]) for match in labeled]  # "A. yes", "B. no"
-        if "".join(match[1] for match in labeled) != LETTERS[: len(value)]:
+        are_species = all(SPECIES.match(str(text)) for text in value)  # "A. baumannii"
+        if are_species or "".join(match[1] for match in labeled) != LETTERS[: len(value)]:
             pairs = list(zip(LETTERS, value, strict=False))
     else:
         why = (
@@ -104,7 +106,7 @@ def _letter(answer: str, options: Mapping[str, str]) -> str:
     if len(matching) == 1:
         return matching[0]
     prefix = re.match(r"\(?([A-J])\s*[.):]", answer.strip())
-    if prefix and prefix[1] in options:
+    if prefix and prefix[1] in options and not SPECIES.match(answer.strip()):
         return prefix[1]
     why = f"has the answer {answer[:40]!r}, which matches none of the options {', '.join(options)}"
     if bare.isdigit():

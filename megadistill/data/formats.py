@@ -14,10 +14,11 @@ from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig, RowFormat
 from megadistill.data import sidecars
 from megadistill.data.cells import Cells, Values, is_blank, parsed, text_of
-from megadistill.data.chats import Turns, read_turns, split_turns
+from megadistill.data.chats import REASONING, Turns, read_turns, split_turns
 from megadistill.data.choices import LETTERS, normalize_option_letters, read_options
 from megadistill.data.files import BadRowError, Row
-from megadistill.data.layouts import ANSWERS, SHAREGPT, Draft, read_format, read_source
+from megadistill.data.headers import standard_values
+from megadistill.data.layouts import ANSWERS, CHOSEN, SHAREGPT, Draft, read_format, read_source
 from megadistill.data.records import Record
 from megadistill.data.split import SPLIT_KEY, row_key
 from megadistill.data.unused import UnusedFields
@@ -44,7 +45,7 @@ Parts = tuple[str | Turns, Mapping[str, str] | None, str | None]
 _TEXT_FILE = re.compile(r"\.(jsonl?|ndjson|csv|tsv|xlsx)(\.\w+)?$", re.IGNORECASE)
 
 
-def to_record(
+def to_record(  # noqa: PLR0913 - all but two are optional keywords
     row: Row,
     fields: RowConfig | RowsSource,
     *,
@@ -60,12 +61,10 @@ def to_record(
     `medical`, a question gets CaMOPD's medical prompt. `unused` collects what the record omits.
     Raises `BadRowError` with the row's location.
     """
-    values = row.values
-    if fields.ignore:
-        values = {name: value for name, value in values.items() if name not in fields.ignore}
-    cells = Cells(values, is_padded=_is_padded(row.source))
-    name = _record_name(cells, "id" if isinstance(fields, RowsSource) else fields.id) or row.name
     try:
+        values = standard_values(row, fields)
+        cells = Cells(values, is_padded=_is_padded(row.source))
+        name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
         sidecars.apply_preference(draft, cells)
@@ -88,7 +87,7 @@ def to_record(
             answer=answer["content"] if answer else None,
             answer_fields={k: v for k, v in (answer or {}).items() if k not in ("role", "content")},
             part=part,
-            tools=sidecars.read_row_tools(cells, fields.tools),
+            tools=sidecars.read_row_tools(draft, cells, fields.tools),
             template_kwargs=sidecars.read_template_kwargs(cells),
             masked=masked,
             split_key=split_key,
@@ -137,7 +136,7 @@ def _report(
 ) -> None:
     cells.used.update(("id", SPLIT_KEY))
     if prompt_only and isinstance(fields, RowConfig):
-        cells.used.update((fields.answer, fields.output, *ANSWERS))
+        cells.used.update((fields.answer, fields.output, *ANSWERS, *CHOSEN, *REASONING))
     if "original" in cells.values and "rewrite" in cells.values:  # The output of `refine`.
         versions = ("answer", "original", "rewrite", "filtered")
         cells.used.update(versions, (f"{name}_fields" for name in versions))
@@ -150,8 +149,9 @@ def _report(
     unused.add(cells, [turn["content"] for turn in draft.turns])
 
 
-def _record_name(cells: Cells, field: str | None) -> str | None:
+def _record_name(cells: Cells, fields: RowConfig | RowsSource) -> str | None:
     """Return the value of the ID field, if it has one."""
+    field = "id" if isinstance(fields, RowsSource) else fields.id
     value = cells.take(field) if field is not None else None
     return None if isinstance(value, dict | list) or is_blank(value) else str(value)
 

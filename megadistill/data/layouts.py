@@ -18,16 +18,16 @@ from megadistill.data.files import BadRowError
 from megadistill.data.records import Record
 
 SHAREGPT = "conversations"
-CHATS = ("messages", SHAREGPT, "conversation", "input.messages")
+CHATS = ("messages", SHAREGPT, "conversation")
 """The fields that hold a whole chat, in order of precedence."""
 PROMPTS = ("prompt", "question", "query", "problem", "instruction", "input", "extra_info.question")
 """The fields that hold a prompt, in order of precedence."""
-CHOSEN = ("chosen", "preferred_output")
+CHOSEN = ("chosen", "preferred_output", "chosen_response")
 REJECTED = ("rejected", "non_preferred_output", "rejected_response", "rejected_messages")
 STEPS = "completions"
 ANSWERS = (
     *("completion", STEPS, "answer", "response", "output", "solution", "target", "targets"),
-    *("answer_key", "answers", "reward_model.ground_truth", "extra_info.answer"),
+    *("answer_key", "answerKey", "answers", "reward_model.ground_truth", "extra_info.answer"),
 )
 """The fields that hold an answer, in order of precedence."""
 TEXTS = ("text", "content")
@@ -59,8 +59,11 @@ def read_source(cells: Cells, source: RowsSource) -> Draft:
     """Read a row by a source's `prompt`, `answer` and `options`, detecting what they leave open."""
     is_default = source.prompt == "prompt"
     cells.used.update(name for name in (source.answer, source.options, source.context) if name)
-    is_mixed = is_default and cells.peek("prompt") is None and cells.find((*CHATS, *PROMPTS))
-    if is_mixed or (is_default and "prompt" not in cells.values):
+    # A table of rows in several layouts has empty cells for the fields of the other layouts.
+    has_no_prompt = is_default and is_blank(cells.peek("prompt"))
+    if has_no_prompt and (
+        "prompt" not in cells.values or cells.find((*CHATS, "question", "query", "instruction"))
+    ):
         draft = _detect_prompt(cells, _DEFAULTS) or _read_text(cells)
     elif source.prompt in cells.values or cells.peek(source.prompt) is not None:
         draft = _read_prompt(cells, source.prompt)
@@ -117,6 +120,9 @@ def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
     if prompt_only:
         return draft
     own = {fields.question: fields.answer, fields.instruction: fields.output}.get(draft.name)
+    if own and cells.find((own,)) and _is_answer(cells.peek(own), own) and draft.is_question:
+        _set_answer(draft, cells, own)
+        return draft
     _detect_answer(draft, cells, (own or fields.answer, fields.answer, *ANSWERS))
     if own and draft.is_question and len(draft.turns) == 1:  # These two formats have an answer.
         _require_answer(draft, cells, own)
@@ -124,13 +130,14 @@ def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
 
 
 def _detect_prompt(cells: Cells, fields: RowConfig, *, is_open: bool = True) -> Draft | None:
-    if name := cells.find((fields.messages, *CHATS)):
-        if name != "conversation" or isinstance(parsed(cells.peek(name)), list):
-            cells.used.add(name.partition(".")[0])
-            return _read_chat(cells, name, is_open=is_open)
+    if name := cells.find((fields.messages, SHAREGPT)):
+        return _read_chat(cells, name, is_open=is_open)
     pairs = {fields.question: fields.answer, fields.instruction: fields.output}
     complete = [name for name, answer in pairs.items() if cells.peek(answer) is not None]
-    name = cells.find((*complete, fields.question, *PROMPTS, fields.instruction))
+    name = cells.find(complete)
+    if name is None and isinstance(parsed(cells.peek("conversation")), list):
+        return _read_chat(cells, "conversation", is_open=is_open)
+    name = name or cells.find((fields.question, *PROMPTS, fields.instruction))
     has_only_input = name == fields.instruction_input and fields.instruction in cells.values
     if has_only_input or (name == fields.instruction and not is_chat(cells.peek(name))):
         return _read_instruction(cells, fields)
@@ -138,21 +145,29 @@ def _detect_prompt(cells: Cells, fields: RowConfig, *, is_open: bool = True) -> 
         return _question(name, cells.text(name, "empty_question"))
     if name is not None:
         return _read_prompt(cells, name)
-    return _read_implicit_prompt(cells) if cells.find(CHOSEN) else None
+    if name := cells.find(CHOSEN):
+        return _read_implicit_prompt(cells, name)
+    if empty := [name for name in CHATS if cells.peek(name) == []]:
+        return _read_chat(cells, empty[0], is_open=is_open)
+    return None
 
 
-def _read_chat(cells: Cells, name: str, *, is_open: bool) -> Draft:
-    return Draft(name, read_turns(cells.require(name), name, cells), is_open=is_open)
+def _read_chat(cells: Cells, name: str, *, is_open: bool, chat: Any = None) -> Draft:
+    """Read the chat in the field `name`. `chat` is its value, if that is already parsed."""
+    turns = read_turns(chat or cells.require(name), name, cells)
+    if not turns:
+        raise BadRowError("no_answer", f"has no turns in {name!r}")
+    return Draft(name, turns, is_open=is_open)
 
 
 def _read_prompt(cells: Cells, name: str) -> Draft:
     """Read a field that holds text or a chat."""
     value = cells.take(name)
     chat = parsed(value)
-    if has_keys(chat, "messages") and not isinstance(value, str):  # OpenAI's preference format.
+    if has_keys(chat, "messages") and name == "input":  # OpenAI's preference format.
         return _read_chat(cells, f"{name}.messages", is_open=True)
     if isinstance(value, list) or (isinstance(chat, list) and (is_chat(chat) or name in CHATS[1:])):
-        return Draft(name, read_turns(chat, name, cells))
+        return _read_chat(cells, name, is_open=True, chat=chat)
     if not isinstance(value, str) or is_blank(value):
         raise BadRowError("empty_question", f"has no text or chat messages in {name!r}")
     if name != "messages" and is_chat(chat := parsed(cells.peek("messages"))):
@@ -176,10 +191,8 @@ def _read_instruction(cells: Cells, fields: RowConfig) -> Draft:
     return _question(fields.instruction, "\n\n".join(parts))
 
 
-def _read_implicit_prompt(cells: Cells) -> Draft:
+def _read_implicit_prompt(cells: Cells, name: str) -> Draft:
     """Read a preference row whose prompt is the start of both `chosen` and `rejected`."""
-    name = cells.find(CHOSEN)
-    assert name is not None
     value = parsed(cells.peek(name))
     if isinstance(value, list):
         return _read_chat(cells, name, is_open=True)
@@ -188,7 +201,8 @@ def _read_implicit_prompt(cells: Cells) -> Draft:
     if pieces and not before.strip():  # A transcript, as in Anthropic's HH-RLHF.
         pairs = zip(pieces[::2], pieces[1::2], strict=True)
         return Draft(name, read_turns([{"from": a, "value": b} for a, b in pairs], name, cells))
-    shared = commonprefix([text, as_text(cells.require("rejected"), "rejected")])
+    rejected = as_text(cells.peek(cells.find(REJECTED) or "rejected") or "", "rejected")
+    shared = commonprefix([text, rejected])  # noqa: RUF071 - these are not paths
     # The prompt ends before the first word that differs.
     end = max(shared.rfind(" "), shared.rfind("\n"))
     prompt = shared[:end] if end > 0 else "" if shared.isascii() else shared
@@ -220,7 +234,8 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
     """Add the chosen answer, or else the first of `names`, unless the chat has its own answer."""
     is_answered = bool(draft.turns) and draft.turns[-1]["role"] == "assistant"
     chosen = cells.find(CHOSEN)
-    if chosen and (not is_answered or cells.find(REJECTED)):
+    is_answer = chosen is not None and not isinstance(as_scalar(cells.peek(chosen)), int | float)
+    if chosen and is_answer and (not is_answered or cells.find(REJECTED)):
         _set_answer(draft, cells, chosen)
     elif is_answered and draft.name == "prompt" and is_chat(parsed(cells.peek("completion"))):
         start = draft.turns[-1]  # In TRL, the completion continues the prompt's last turn.

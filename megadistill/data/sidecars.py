@@ -12,6 +12,7 @@ from megadistill.data.cells import Cells, as_scalar, as_text, is_blank, json_val
 from megadistill.data.chats import REASONING, Turn, is_chat, read_turns
 from megadistill.data.files import BadRowError
 from megadistill.data.layouts import CHOSEN, REJECTED, Draft
+from megadistill.data.limits import check_turns
 from megadistill.data.tool_calls import read_tools
 from megadistill.data.unused import is_switch
 
@@ -19,6 +20,7 @@ SYSTEMS = ("system", "system_prompt")
 TEMPLATE_KWARGS = "chat_template_kwargs"
 _MEDIA = ("images", "image", "videos", "video", "audios", "audio")
 _PLACEHOLDER = re.compile(r"<(image|video|audio)>")
+_OBJECTS = re.compile(r"""[\s\["']*\{""")
 _LABELS = {"good": True, "desirable": True, "bad": False, "undesirable": False, "rejected": False}
 
 
@@ -62,6 +64,7 @@ def _read_history(cells: Cells) -> list[Turn]:
     if not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in history):
         why = f"has {str(history)[:60]} in 'history', expected pairs of a question and its answer"
         raise BadRowError("bad_messages", why)
+    check_turns(history * 2, "history")
     return [
         {"role": role, "content": as_text(text, "history")}
         for pair in history
@@ -125,13 +128,15 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
     return False
 
 
-def read_row_tools(cells: Cells, name: str) -> tuple[Tool, ...]:
+def read_row_tools(draft: Draft, cells: Cells, name: str) -> tuple[Tool, ...]:
     """Read the tool definitions in the field `name`, or in one of OpenAI's fields."""
-    found = cells.find((name, "functions", "input.tools"))
+    others = {"input.messages": ["input.tools"], "messages": ["functions"]}.get(draft.name, [])
+    found = cells.find((name, *others))
     if found is None:
         return ()
     value = cells.peek(found)
-    if name == "tools" and "{" not in str(value[:1] if isinstance(value, list) else value):
+    first = value[0] if isinstance(value, list) else value
+    if name == "tools" and not isinstance(first, dict) and not _OBJECTS.match(str(first)):
         if parsed(value) == [] or value == "null":
             cells.used.add(found)
         return ()

@@ -19,6 +19,9 @@ from megadistill.config.rows import RowConfig, SidecarConfig
 from megadistill.data.cells import Cells
 from megadistill.data.files import Row, files_of, read_all
 from megadistill.data.formats import extra_columns, to_record
+from megadistill.data.headers import standard_values
+from megadistill.data.limits import checked
+from megadistill.data.raw_rows import match_fields
 from megadistill.data.records import Record
 from megadistill.data.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
@@ -43,21 +46,22 @@ def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
         source_key = f"{key}.sources[{index}]"
         with under_key(source_key):
             if isinstance(source, RowsSource):
-                records = _read_rows(source, source_key, medical=is_medical)
+                records = source_records(source, source_key, medical=is_medical)
             elif isinstance(source, PackagedSource):
                 records = _read_packaged(source)
             else:
                 records = _read_reasoning_gym(source)
             for record in records:
-                name = _unique_id(record.id, counts)
+                name = unique_id(record.id, counts)
                 turns = record.medical_messages if is_medical else record.messages
                 is_final = name == record.id and turns is record.prompt
                 yield record if is_final else replace(record, id=name, prompt=turns, options=None)
 
 
-def _unique_id(name: str, counts: Counter[str]) -> str:
+def unique_id(name: str, counts: Counter[str]) -> str:
+    """Count an ID in `counts`, and return it with a suffix if it was seen before."""
     counts[name] += 1
-    return name if counts[name] == 1 else _unique_id(f"{name}~{counts[name]}", counts)
+    return name if counts[name] == 1 else unique_id(f"{name}~{counts[name]}", counts)
 
 
 def source_rows(source: RowsSource) -> Iterator[Row]:
@@ -84,7 +88,7 @@ def pool_fingerprints(config: PoolConfig, name: str) -> tuple[str, ...]:
         hashes += map(fingerprint, files_of(source.location))
         if isinstance(source, CustomSource):
             with under_key(f"data.pools.{name}.sources[{index}]"):
-                hashes.append(hash_of(map(_record_bytes, _read_rows(source))))
+                hashes.append(hash_of(map(_record_bytes, source_records(source))))
     return tuple(hashes)
 
 
@@ -141,7 +145,7 @@ def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
             )
 
 
-def _read_rows(source: RowsSource, key: str = "", *, medical: bool = False) -> Iterator[Record]:
+def source_records(source: RowsSource, key: str = "", *, medical: bool = False) -> Iterator[Record]:
     """Yield a source's records. Given its `key`, warn of the fields that they do not use."""
     unused = UnusedFields(key, known=source.where) if key else None
     records = _to_records(source, unused, medical=medical)
@@ -174,8 +178,8 @@ def _to_records(
     for row in source_rows(source):
         record = to_record(row, fields, medical=medical, unused=unused)
         if unseen:
-            cells = Cells(row.values)
-            unseen = {name for name in unseen - row.values.keys() if cells.peek(name) is None}
+            cells = Cells(standard_values(row, fields))
+            unseen = {name for name in unseen - cells.values.keys() if cells.peek(name) is None}
         yield record
     if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
         raise ValueError(f"{row.source}: no row has a field {min(unseen)!r}")
@@ -184,7 +188,7 @@ def _to_records(
 def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
     return (
-        Row(source=f"dataset {name}", stem=name, number=number, content=values)
+        Row(source=f"dataset {name}", stem=name, number=number, content=checked(values))
         for number, values in enumerate(_load_dataset(source), start=1)
     )
 
@@ -202,7 +206,7 @@ def _custom_rows(source: CustomSource) -> Iterator[Row]:
             )
         for number, values in enumerate(rows, start=1):
             content = dict(values) if isinstance(values, Mapping) else values
-            yield Row(source=source.import_path, stem=stem, number=number, content=content)
+            yield Row(source=source.import_path, stem=stem, number=number, content=checked(content))
 
 
 def _matching_rows(source: RowsSource, rows: Iterable[Row]) -> Iterator[Row]:
@@ -211,7 +215,8 @@ def _matching_rows(source: RowsSource, rows: Iterable[Row]) -> Iterator[Row]:
     seen: dict[str, set[str]] = {field: set() for field in where}
     has_match = False
     for row in rows:
-        values = {field: _as_text(row.values[field]) for field in where if field in row.values}
+        found = row.values if where.keys() <= row.values.keys() else match_fields(row.values, where)
+        values = {field: _as_text(found[field]) for field in where if field in found}
         if values == where:
             has_match = True
             yield row

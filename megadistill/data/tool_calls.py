@@ -31,7 +31,7 @@ def _tool(tool: Any, name: str) -> Tool:
     if function is None:
         why = (
             f"has the tool {str(tool)[:60]!r} in {name!r}, expected a JSON object with the "
-            "function's `name` and `parameters`"
+            "function's `name` and `parameters`. If these are not tools, list the field in `ignore`"
         )
         raise BadRowError("bad_tools", why)
     is_bare = function is tool

@@ -1,50 +1,32 @@
 """`megadistill new`: generate a commented config with a parallel layout that fits in memory."""
 
-import json
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
 from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.config import RunConfig, parse
 from megadistill.config.aliases import ALIASES
 from megadistill.config.core_yaml import read_yaml
-from megadistill.config.data import FileSource, PoolConfig
+from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
-from megadistill.config.rows import RowConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.model_card import render
-from megadistill.data.files import files_of, read_all
-from megadistill.data.records import Record
-from megadistill.data.sources import read_pool
-from megadistill.data.split import is_heldout
+from megadistill.data.layouts import ANSWERS
+from megadistill.data.records import Record, trainable_turns
+from megadistill.data.sources import source_records
+from megadistill.data.split import is_heldout, record_key
 from megadistill.planning.hardware import HardwareName
+from megadistill.planning.new_sources import choose_source
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems, quickest
 from megadistill.resolve import resolve
+from megadistill.support.escaping import yaml_value
 from megadistill.support.hashing import content_hash
 
 Kind = Literal["camopd", "mopd", "raft", "sft"]
 TEMPLATE = Path(__file__).with_name("templates") / "run.yaml"
-PROMPTS = (
-    "messages",
-    "conversations",
-    "prompt",
-    "question",
-    "problem",
-    "instruction",
-    "input",
-    "text",
-)
-"""Common names of a dataset's prompt field. The first one present is used."""
-ANSWERS = ("answer", "response", "output", "solution", "completion")
-"""Common names of the answer field."""
-INSTRUCTION_INPUTS = ("input", "context")
-"""Common names of the field that holds an instruction's input."""
-INSPECTED_ROWS = 1000
-"""The number of rows to collect field names from, since a single row may lack some."""
 HELD_OUT = 32
 """The maximum number of held-out prompts to evaluate per pool."""
 
@@ -72,9 +54,10 @@ class Pool:
     source: FileSource
     records: Sequence[Record]
 
-    def held_out(self, fraction: float) -> int:
+    def held_out(self, fraction: float, *, answered: bool = False) -> int:
         """Return how many held-out prompts to evaluate, leaving a margin for overlong ones."""
-        available = sum(is_heldout(record.id, fraction) for record in self.records)
+        records = (r for r in self.records if r.answer is not None or not answered)
+        available = sum(is_heldout(record_key(record), fraction) for record in records)
         return min(HELD_OUT, available * 3 // 4)
 
 
@@ -116,10 +99,17 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     }
     is_supervised = wishes.kind in ("sft", "raft")
     has_gpus = wishes.gpus > 0
-    if is_supervised and any(record.answer is None for record in domain.records):
+    is_answered = not any(map(_lacks_answer, domain.records))
+    if is_supervised and not is_answered:
         raise ValueError(
             f"--domain-prompts: {wishes.domain_prompts} has records without an answer, which "
-            f"{wishes.kind} needs. Give every record one of the fields {', '.join(ANSWERS)}."
+            f"{wishes.kind} needs. End every chat with an assistant turn, or give every record "
+            f"one of the fields {', '.join(ANSWERS)}."
+        )
+    if is_supervised and all(record.masked for record in domain.records):
+        raise ValueError(
+            f"--domain-prompts: all answers in {wishes.domain_prompts} are masked or labeled as "
+            f"bad, so {wishes.kind} has nothing to train on."
         )
     smallest = min(len(pool.records) for pool in pools.values())
     fraction = round(min(0.25, max(0.02, HELD_OUT / smallest)), 2)
@@ -154,7 +144,7 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
         "heldout_fraction": fraction,
         "heldout": {name: heldout[name] for name in teachers if heldout[name]},
         "heldout_tokens": min(response_tokens, 512 if has_gpus else 48),
-        "answers": heldout["domain"] if all(record.answer for record in domain.records) else 0,
+        "answers": domain.held_out(fraction, answered=True) if is_answered else 0,
         "sources": {name: _flow_style(pool.source, kind="file") for name, pool in pools.items()},
         "micro_batch": 16384 if has_gpus else 2048,
         "parallel": "{}",
@@ -177,37 +167,19 @@ def _may_share_ids(first: ModelSpec, second: ModelSpec) -> bool:
 
 
 def _read_prompts(key: str, path: str) -> Pool:
-    """Read a file of prompts, detecting its fields from their common names."""
-    if not path:
-        raise ValueError(f"{key}: found '', expected a file")
-    rows = read_all(files_of(FileSource(path=path).location, key=key))
-    fields = {field for row in islice(rows, INSPECTED_ROWS) for field in row.values}
-    if not fields:
-        raise ValueError(f"{key}: {path} has no records")
-    prompt = next((name for name in PROMPTS if name in fields), None)
-    if prompt is None:
-        raise ValueError(
-            f"{key}: {path} has the fields {sorted(fields)}, expected one of {', '.join(PROMPTS)}"
-        )
-    answer = next((name for name in ANSWERS if name in fields), None)
-    options = "options" if "options" in fields else None
-    source = FileSource(path=path, prompt=prompt, answer=answer, options=options)
-    input_field = next((name for name in INSTRUCTION_INPUTS if name in fields), None)
-    if prompt == "instruction" and input_field is not None:  # together they form the prompt
-        row_format = RowConfig(
-            format="instruction", instruction_input=input_field, output=answer or "output"
-        )
-        source = FileSource(path=path, row=row_format)
-    records = list(read_pool(PoolConfig(sources=[source]), f"{key}: {path}"))
-    return Pool(source=source, records=records)
+    """Read a file of prompts, detecting its fields."""
+    source = choose_source(key, path)
+    return Pool(source=source, records=list(source_records(source, f"{key}: {path}")))
+
+
+def _lacks_answer(record: Record) -> bool:
+    """Return whether a record has no answer in any turn. A masked record is merely skipped."""
+    return not record.masked and not trainable_turns(record.conversation)
 
 
 def _flow_style(section: Config, **kind: str) -> str:
     """Format a config section as one line of YAML, omitting default values."""
     settings = kind | section.model_dump(mode="json", exclude_defaults=True)
     names = {alias.key: alias.name for alias in ALIASES}
-    texts = (
-        f"{names.get(key, key)}: {json.dumps(value, ensure_ascii=False)}"
-        for key, value in settings.items()
-    )
+    texts = (f"{names.get(key, key)}: {yaml_value(value)}" for key, value in settings.items())
     return "{" + ", ".join(texts) + "}"

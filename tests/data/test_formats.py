@@ -18,7 +18,8 @@ from megadistill.data.records import Record
 
 USER = {"role": "user", "content": "Why?"}
 ANSWER = {"role": "assistant", "content": "Because."}
-CALL = {"role": "assistant", "content": None, "tool_calls": [{"id": "1", "type": "function"}]}
+CALLS = [{"id": "1", "type": "function", "function": {"name": "look_up", "arguments": {}}}]
+CALL = {"role": "assistant", "content": "", "tool_calls": CALLS}
 RESULT = {"role": "tool", "content": "42"}
 POOL = RowsSource(prompt="messages")
 PREPARE = RowConfig()
@@ -88,15 +89,11 @@ def test_refinement_finds_conversations_by_themselves() -> None:
 
 
 @pytest.mark.parametrize("reader", READERS)
-def test_a_chat_ends_before_the_first_call_of_a_tool_and_has_no_answer(reader: str) -> None:
-    for turns in ([USER, CALL, RESULT, ANSWER], [USER, {**CALL, "content": "Let me see."}]):
-        record = record_of({"messages": turns}, READERS[reader])
-        assert (record.messages, record.answer) == ((USER,), None)
-        with pytest.raises(BadRowError) as error:
-            record_of({"messages": turns}, READERS[reader], answered=True)
-        assert error.value.reason == "no_answer"
-    called = [{"from": "human", "value": "Why?"}, {"from": "function_call", "value": "{}"}]
-    assert record_of({"messages": called}, READERS[reader]).answer is None
+def test_a_chat_keeps_its_tool_calls_and_results(reader: str) -> None:
+    record = record_of({"messages": [USER, CALL, RESULT, ANSWER]}, READERS[reader])
+    assert (record.messages, record.answer) == ((USER, CALL, RESULT), "Because.")
+    record = record_of({"messages": [USER, CALL]}, READERS[reader], answered=True)
+    assert (record.answer, record.answer_fields) == ("", {"tool_calls": CALLS})
 
 
 def test_only_a_pool_goes_on_from_a_question_behind_an_answer() -> None:
@@ -257,7 +254,7 @@ def test_a_row_without_a_name_is_named_by_its_file_and_number(name: Any) -> None
         ({"instruction": "Explain."}, "no field 'output'"),
         ({"question": "Why?", "answer": None}, "no value in 'answer'"),
         ({"question": None, "answer": "Because."}, "no value in 'question'"),
-        ({"text": "Why?"}, "no field 'question'"),
+        ({"words": "Why?"}, "no field 'question'"),
     ],
 )
 def test_an_incomplete_row_is_refused_with_the_field_that_it_lacks(values, expected):

@@ -410,7 +410,7 @@ def test_rows_are_counted_to_the_last_of_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("bad_row", "message"),
     [
-        ({"question": "x"}, r"row 2 has no field 'prompt'.*\['question'\]"),
+        ({"words": "x"}, r"row 2 has no field 'prompt'.*\['words'\]"),
         ({"prompt": " ", "a": 1, "o": {}}, "row 2 has no text .*'prompt'"),
         ({"prompt": 3, "a": 1, "o": {}}, "row 2 has no text .*'prompt'"),
         ({"prompt": [], "a": 1, "o": {}}, "row 2 .*no turns .*'prompt'"),

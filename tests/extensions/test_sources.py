@@ -56,7 +56,7 @@ def test_one_endless_function_can_feed_a_pool_twice():
         ("return 3", r"sources\[0\]\.import_path: .* int"),
         ("yield {'prompt': 'a'}; 1 / 0", r"\.import_path: .*ZeroDivisionError.*mine\.py, line 3"),
         ("yield {'prompt': str(next(calls))}", r"sources\[0\]\.import_path: .*deterministic"),
-        ("yield {'prompt': 'a'}; yield {'question': 'b'}", r"mine:rows: row 2 .*'prompt'"),
+        ("yield {'prompt': 'a'}; yield {'words': 'b'}", r"mine:rows: row 2 .*'prompt'"),
         ("yield 'text'", r"mine:rows: row 1 "),
         ("return []", r"data\.pools\.p: "),
     ],

@@ -44,6 +44,7 @@ data:
 {% for pool, source in sources.items() if pool == "domain" or kind != "sft" %}
     {{ pool }}:
       sources: [{{ source }}]
+      turns: all  # every assistant turn of a chat is {{ "trained on" if kind == "sft" else "used" }}, not only the last
 {% endfor %}
 batch: {size: {{ batch }}, micro_batch_tokens: {{ micro_batch }}}
 optimizer: {lr: {{ lr }}{{ ", warmup_steps: %d, decay: cosine" % (steps // 20) if kind == "sft" }}}  # assumed; tune this first

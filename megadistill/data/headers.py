@@ -1,0 +1,52 @@
+"""Gives a row's fields the names under which they are looked up."""
+
+from functools import lru_cache
+
+from megadistill.config.data import RowsSource
+from megadistill.config.rows import RowConfig
+from megadistill.data import layouts, sidecars
+from megadistill.data.cells import Values
+from megadistill.data.chats import REASONING
+from megadistill.data.dataset_info import renaming_of
+from megadistill.data.raw_rows import Row, match_fields
+
+_ROW_SETTINGS = ("messages", "question", "answer", "instruction", "instruction_input", "output")
+_DEFAULT_NAMES = tuple(getattr(RowConfig(), setting) for setting in _ROW_SETTINGS)
+KNOWN = (
+    *(*layouts.CHATS, *layouts.PROMPTS, *layouts.TEXTS, *layouts.ANSWERS, *layouts.CHOSEN),
+    *(*layouts.REJECTED, *sidecars.SYSTEMS, *REASONING, "history", "label", "kto_tag"),
+    *("opa", "opb", "opc", "opd", "cop"),
+)
+"""The fields that are found in any case and with any padding. `id` is not, so that IDs stay."""
+
+
+def standard_values(row: Row, fields: RowConfig | RowsSource) -> Values:
+    """Return a row's fields without the ignored ones, renamed to match the settings.
+
+    A `Question` column matches `question`. If the layout is detected, a `dataset_info.json` beside
+    the file applies too.
+    """
+    values: Values = row.values
+    if fields.ignore:
+        values = {name: value for name, value in values.items() if name not in fields.ignore}
+    names: tuple[str | None, ...]
+    if isinstance(fields, RowsSource):
+        names = (fields.prompt, fields.answer)
+        is_detected = names == ("prompt", None) and fields.options is None
+    else:
+        names = tuple(getattr(fields, setting) for setting in _ROW_SETTINGS)
+        is_detected = names == _DEFAULT_NAMES and fields.format in ("auto", "messages")
+    if is_detected and (renaming := renaming_of(row.source)):
+        values = renaming.apply(values)
+    headers = tuple(values)
+    matched = _matched(headers, (*names, fields.options, fields.context, fields.tools))
+    return values if matched == headers else dict(zip(matched, values.values(), strict=True))
+
+
+@lru_cache(maxsize=256)
+def _matched(headers: tuple[str, ...], names: tuple[str | None, ...]) -> tuple[str, ...]:
+    """Match headers to the names in the settings, and the remaining ones to the known names."""
+    named = [name for name in names if name is not None]
+    taken = {name.strip().casefold() for name in named}
+    known = [name for name in KNOWN if name.casefold() not in taken]
+    return tuple(match_fields(dict.fromkeys(headers), [*named, *known]))

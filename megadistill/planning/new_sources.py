@@ -1,0 +1,137 @@
+"""Chooses the source settings that `megadistill new` writes for a file of prompts."""
+
+import logging
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import Any
+
+from megadistill.config.data import FileSource
+from megadistill.config.rows import RowConfig
+from megadistill.data.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.choices import read_options
+from megadistill.data.files import BadRowError, Row, files_of, read_all
+from megadistill.data.formats import to_record
+from megadistill.data.headers import standard_values
+from megadistill.data.layouts import CHATS, read_source
+from megadistill.data.raw_rows import match_fields
+from megadistill.data.records import Record
+
+log = logging.getLogger(__name__)
+
+CONTEXTS = ("context", "contexts", "passage", "paragraph", "document", "article", "input")
+"""Common names of the field with the text that a question is about."""
+OPTIONS = ("options", "choices")
+POSITIONS = ("answer_idx", "answer_index", "label")
+"""Common names of the field with the correct option's position, if there is no answer."""
+INSPECTED_ROWS = 1000
+"""The number of rows to collect field names from, since a single row may lack some."""
+
+
+def choose_source(key: str, path: str) -> FileSource:
+    """Return a source that reads as much of the rows as it can. Raises `ValueError`."""
+    if not path:
+        raise ValueError(f"{key}: found '', expected a file")
+    source = FileSource(path=path)
+    rows = list(islice(read_all(files_of(source.location, key=key)), INSPECTED_ROWS))
+    if not rows:
+        raise ValueError(f"{key}: {path} has no records")
+    names = (*CONTEXTS, *OPTIONS, *POSITIONS)
+    table = [match_fields(standard_values(row, source), names) for row in rows]
+    has_chats = any(isinstance(parsed(row.get(name)), list) for row in table for name in CHATS)
+    if has_chats and _first(table, ["prompt"]):  # As in UltraChat, where it is the first turn.
+        source = _changed(source, ignore=("prompt",))
+    try:
+        records = [to_record(row, source) for row in rows]
+    except BadRowError as error:
+        raise ValueError(f"{key}: {error}") from None
+    all_cells = [Cells(standard_values(row, source)) for row in rows]
+    drafts = [read_source(cells, source) for cells in all_cells]
+    used = {name for cells in all_cells for name in cells.used}
+    prompt = drafts[0].name
+    answer = next((draft.answer_name for draft in drafts if draft.answer_name), None)
+    # Name the fields if that reads the same, so that the config shows what is used.
+    named = FileSource(path=path, prompt=prompt, answer=answer)
+    if _records(rows, named) == records:
+        source = named
+    context = _first(table, (name for name in CONTEXTS if name not in used))
+    if context and not has_chats and _records(rows, _changed(source, context=context)):
+        source = _changed(source, context=context)
+    if not all(draft.is_question for draft in drafts):
+        return source
+    return _with_options(source, rows, table, prompt, answer)
+
+
+def _with_options(
+    source: FileSource,
+    rows: Sequence[Row],
+    table: Sequence[dict[str, Any]],
+    prompt: str,
+    answer: str | None,
+) -> FileSource:
+    """Add the rows' multiple-choice options to a source, if they can be read."""
+    plain = FileSource(path=source.path, context=source.context)
+    if _first(table, ["opa"]) and _first(table, ["cop"]):
+        start = 1 if any(as_scalar(row.get("cop")) == 4 for row in table) else 0
+        fields = RowConfig(format="medmcqa", question=prompt, letters_from=start)
+        return _changed(plain, row=fields) if _records(rows, fields) else source
+    options = _first(table, OPTIONS)
+    if options is None or not _records(rows, _changed(source, options=options)):
+        return source
+    position = answer or _first(table, POSITIONS)
+    first = _first_position(source.path, table, options, position) if position else None
+    if position is not None and first is not None:
+        fields = RowConfig(
+            format="choices",
+            question=prompt,
+            options=options,
+            answer=position,
+            numbered=True,
+            letters_from=1 if first else 0,
+        )
+        if _records(rows, fields):
+            return _changed(plain, row=fields)
+    return _changed(source, options=options)
+
+
+def _first_position(
+    path: str, table: Sequence[dict[str, Any]], options: str, answer: str
+) -> int | None:
+    """Return the number that means option A, or None if the answers are not positions."""
+    pairs = [(as_scalar(row.get(answer)), read_options(row.get(options))) for row in table]
+    starts = [
+        start
+        for start in (0, 1)
+        if all(number in range(start, start + len(texts)) for number, texts in pairs)
+        and not any(isinstance(number, bool) for number, _ in pairs)
+    ]
+    is_text = all(
+        str(row.get(answer)) in t.values() for row, (_, t) in zip(table, pairs, strict=True)
+    )
+    if not starts or (is_text and isinstance(table[0][answer], str)):
+        return None
+    if len(starts) > 1 or is_text:
+        log.warning(
+            "%s: assuming that %r is the position of the correct option, counted from %d. If it is "
+            "not, change `letters_from` or `numbered` in the config.",
+            path,
+            answer,
+            starts[0],
+        )
+    return starts[0]
+
+
+def _first(table: Sequence[dict[str, Any]], names: Iterable[str]) -> str | None:
+    """Return the first of `names` that has a value in any row."""
+    return next((n for n in names if not all(is_blank(row.get(n)) for row in table)), None)
+
+
+def _records(rows: Sequence[Row], fields: FileSource | RowConfig) -> list[Record] | None:
+    """Return the records that the settings give, or None if they do not fit every row."""
+    try:
+        return [to_record(row, fields) for row in rows]
+    except BadRowError:
+        return None
+
+
+def _changed(source: FileSource, **settings: object) -> FileSource:
+    return source.model_copy(update=settings)

@@ -1,0 +1,52 @@
+"""The source that `megadistill new` chooses reads as much of each row as it can."""
+
+import json
+
+import pytest
+
+from megadistill.data.sources import source_records
+from megadistill.planning.new_sources import choose_source
+
+CHAT = [{"role": "user", "content": "Tide?"}, {"role": "assistant", "content": "It is high."}]
+CHOICES = {"question": "Tide?", "choices": ["low", "high"]}
+LISTED = "Tide?\nA. low\nB. high"
+
+
+def first_record(tmp_path, *rows):
+    file = tmp_path / "rows.jsonl"
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return next(source_records(choose_source("--domain-prompts", str(file))))
+
+
+@pytest.mark.parametrize(
+    ("rows", "question", "answer"),
+    [
+        ([{"messages": CHAT, "answer": "high"}], "Tide?", "It is high."),
+        ([{"messages": CHAT, "prompt": "Tide?"}], "Tide?", "It is high."),
+        ([{"messages": CHAT[:1], "answer": "high"}], "Tide?", "high"),
+        ([{"chosen": CHAT, "rejected": CHAT[:1]}], "Tide?", "It is high."),
+        ([{"Question": "Tide?", "Context": "Noon.", "Answer": "high"}], "Noon.\n\nTide?", "high"),
+        ([{"instruction": "Tide?", "input": "Noon.", "output": "high"}], "Tide?\n\nNoon.", "high"),
+        ([{"instruction": "Tide?", "input": "Noon."}], "Tide?\n\nNoon.", None),
+        ([{"question": "Tide?", "context": {"page": 4}, "answer": "high"}], "Tide?", "high"),
+        ([CHOICES | {"answer": "B"}], LISTED, "B"),
+        ([CHOICES | {"answer": 1}, CHOICES | {"answer": 0}], LISTED, "B. high"),
+        ([CHOICES | {"answer": "1"}, CHOICES | {"answer": "2"}], LISTED, "A. low"),
+        ([CHOICES | {"label": 0}], LISTED, "A. low"),
+        ([{"question": "6+1?", "choices": [7, 8], "answer": 7}], "6+1?\nA. 7\nB. 8", "7"),
+        ([{"question": "1-1?", "choices": ["1", "0"], "answer": 1}], "1-1?\nA. 1\nB. 0", "B. 0"),
+    ],
+)
+def test_the_chosen_source_reads_the_question_and_its_answer(tmp_path, rows, question, answer):
+    record = first_record(tmp_path, *rows)
+    assert (record.question, record.answer) == (question, answer)
+
+
+def test_an_ambiguous_numbering_is_pointed_out(tmp_path, caplog):
+    assert first_record(tmp_path, CHOICES | {"answer": 1}).answer == "B. high"
+    assert "letters_from" in caplog.text
+
+
+def test_unknown_fields_are_listed(tmp_path):
+    with pytest.raises(ValueError, match=r"--domain-prompts: .*\['words'\]"):
+        first_record(tmp_path, {"words": "Tide?"})
