@@ -1,6 +1,7 @@
 """Generation shards: one system answers part of a benchmark, with local vLLM or an endpoint."""
 
 import datetime
+import json
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -9,9 +10,11 @@ from pathlib import Path
 
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.inference import ServedConfig
-from megadistill.data.tokenizer import UnreadableTextError, answer_opening, chat_ids, load_tokenizer
+from megadistill.data.tokenizer import UnreadableTextError, load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
+from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
+from megadistill.inference.call_format import call_parser, verbatim
 from megadistill.inference.chat import (
     MAX_COROUTINES,
     ChatError,
@@ -21,8 +24,16 @@ from megadistill.inference.chat import (
 )
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams, open_thought
+from megadistill.inference.requests import (
+    BatchRequest,
+    ChatRequest,
+    SamplingParams,
+    ToolCall,
+    open_thought,
+)
 from megadistill.inference.serving import open_models
+from megadistill.inference.tool_parsers import unparsed_calls
+from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.resolve import resolve
@@ -34,15 +45,19 @@ log = logging.getLogger(__name__)
 SCENES = 16
 """Number of multi-turn scenes played concurrently. Each has one request in flight."""
 
-
+CALLS = "tool_calls"
 COLUMNS = {
     "item": "string",
     "sample": "int64",
     "written": "string",
     "num_tokens": "int64",
     "finish_reason": "string",
+    CALLS: "string",
 }
-"""Schema of an answer. `finish_reason` is `stop`, `length`, or why the answer is missing."""
+"""Schema of an answer. `finish_reason` is `stop`, `length`, or why the answer is missing.
+
+`tool_calls` is a JSON list if the benchmark scores calls, and otherwise null.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,18 +114,24 @@ def generate(directory: Path, arguments: GenerateArguments) -> None:
     """Generate the answers that are not in `directory` yet (shard function)."""
     draws = arguments.draws()
     key_of = RowNamer(arguments)
-    multi_turn = get_benchmark(arguments.kind).multi_turn
+    benchmark = get_benchmark(arguments.kind)
+    multi_turn = benchmark.multi_turn
+    scores_calls = benchmark.score_calls is not None
     labels = []
     for draw in draws:
         item = draw.item
         # The prompts of a scene's later turns are made from the item's reference.
         prompts = item.messages if multi_turn is None else [item.messages, item.reference]
-        key = key_of(item.id, prompts, draw.sample)
+        inputs = item.chat_inputs | ({CALLS: True} if scores_calls else {})
+        key = key_of(item.id, [prompts, inputs] if inputs else prompts, draw.sample)
         labels.append({"item": item.id, "sample": draw.sample, KEY: key})
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     if not blocks.missing():
         return
     model = arguments.model.config
+    if isinstance(model, ServedConfig):
+        has_tools = any(draw.item.tools for draw in draws)
+        check_tool_support(arguments.system, model, benchmark, has_tools=has_tools)
     if multi_turn is not None:
         assert arguments.director is not None
         models = {"actor": model, "director": arguments.director.config}
@@ -122,7 +143,7 @@ def generate(directory: Path, arguments: GenerateArguments) -> None:
     else:  # An endpoint, or a model with `options`, which are arguments of a vLLM server.
         name = arguments.model.name
         with open_models({name: model}, gpu=arguments.gpu, logs=directory) as chats, blocks:
-            ask_all(chats[name], arguments.sampling, draws, blocks)
+            ask_all(chats[name], arguments.sampling, draws, blocks, scores_calls=scores_calls)
 
 
 def write_all(
@@ -134,19 +155,21 @@ def write_all(
     """
     path = resolve("model", model.path)
     tokenizer = load_tokenizer(path)
-    opening = answer_opening(tokenizer, model.thinking)
+    parse = call_parser(tokenizer) if get_benchmark(arguments.kind).score_calls else None
+    prompts: dict[int, Sequence[int]] = {}
     engine = start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu))
 
     def requests() -> Iterator[BatchRequest]:
         for position in blocks.missing():
             draw = draws[position]
             try:
-                token_ids = chat_ids(draw.item.messages, tokenizer, model.thinking, arguments.date)
+                token_ids = prompt_ids(draw.item, tokenizer, model.thinking, arguments.date)
                 problem = "prompt_too_long" if len(token_ids) >= model.max_model_len else None
             except UnreadableTextError as error:
                 log.warning("item %r: %s", draw.item.id, error)
                 problem = "unreadable"
             if problem is None:
+                prompts[position] = token_ids
                 yield BatchRequest(key=position, token_ids=token_ids, seed=draw.seed)
             else:
                 blocks.add(position, answer_row("", problem, 0))
@@ -154,22 +177,40 @@ def write_all(
     max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
     sampling = replace(arguments.sampling, max_tokens=max_tokens)
     for response in engine.generate(requests(), sampling):
-        text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
-        text = open_thought(opening, text)
-        row = answer_row(text, response.finish_reason, len(response.token_ids))
+        prompt = prompts.pop(response.key)
+        answer = list(response.token_ids)
+        calls = None if parse is None else parse(prompt, answer, draws[response.key].item.tools)
+        # The special tokens that mark a call are kept, to show what was parsed.
+        text = (
+            verbatim(answer, tokenizer)
+            if calls
+            else str(tokenizer.decode(answer, skip_special_tokens=True))
+        )
+        text = open_thought(verbatim(prompt[-8:], tokenizer), text)
+        row = answer_row(text, response.finish_reason, len(answer), calls)
         blocks.add(response.key, row)
     engine.close()
 
 
 def ask_all(
-    chat: ChatModel, sampling: SamplingParams, draws: Sequence[Draw], blocks: Blocks
+    chat: ChatModel,
+    sampling: SamplingParams,
+    draws: Sequence[Draw],
+    blocks: Blocks,
+    *,
+    scores_calls: bool = False,
 ) -> None:
     """Generate through a chat server, up to its concurrency limit."""
 
     async def answer(draw: Draw, usage: Usage) -> Row:
-        request = ChatRequest(messages=draw.item.messages, sampling=sampling, seed=draw.seed)
+        item = draw.item
+        request = ChatRequest(
+            messages=item.messages, sampling=sampling, seed=draw.seed, **item.chat_inputs
+        )
         response = await chat.ask(request, usage)
-        return answer_row(response.text, "length" if response.cut else "stop")
+        calls = (response.tool_calls or unparsed_calls(response.text)) if scores_calls else None
+        text = with_calls(response.text, response.tool_calls)
+        return answer_row(text, "length" if response.cut else "stop", calls=calls)
 
     fill(blocks, draws, answer, [chat])
 
@@ -235,6 +276,16 @@ def fill(
     log.info("generating: %s", usage)
 
 
-def answer_row(written: str, finish_reason: str, num_tokens: int | None = None) -> Row:
+def answer_row(
+    written: str,
+    finish_reason: str,
+    num_tokens: int | None = None,
+    calls: Sequence[ToolCall] | None = None,
+) -> Row:
     """Build the columns of an answer, except those that identify it."""
-    return {"written": written, "num_tokens": num_tokens, "finish_reason": finish_reason}
+    return {
+        "written": written,
+        "num_tokens": num_tokens,
+        "finish_reason": finish_reason,
+        CALLS: None if calls is None else json.dumps([call.as_json() for call in calls]),
+    }

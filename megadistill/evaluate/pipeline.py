@@ -63,9 +63,9 @@ class Evaluation:
 
         Returns the table as Markdown, or instructions for monitoring the submitted jobs.
         """
-        files = requirements.check(self.config, download=True)
+        files = requirements.find_files(self.config, download=True)
         work = begin(self.config, "eval", "run")
-        items = {name: self.items(name, file) for name, file in files.items()}
+        items = {name: self.items(name, self.file(name, files)) for name in self.config.benchmarks}
         scores = self.score(work, items, self.generate(work, items))
         measured = self.measure(work)
         judged = self.run_external(work)
@@ -76,9 +76,18 @@ class Evaluation:
     def rules(self) -> results.Rules:
         return results.Rules(self.config.confidence, self.config.most_holes)
 
+    def file(self, name: str, files: Mapping[str, Path]) -> Path:
+        """Return a benchmark's entry in `files`, or a file with its pool's held-out rows."""
+        if (pool := self.config.benchmarks[name].pool) is None:
+            return files[name]
+        return inputs.heldout_file(self.config, pool, self.config.root / "questions")
+
     def items(self, name: str, file: Path) -> ItemsArguments:
         settings = self.config.benchmarks[name]
         items = inputs.known_items(requirements.benchmark_of(self.config, name), file)
+        if requirements.check_items(self.config, name, file):
+            # Version 0.2 asked these questions without their context, so its shards do not count.
+            items = items.model_copy(update={"content": f"{items.content}-conversations"})
         if settings.custom is not None:
             # Editing the code reruns the shards, which reuse the answers to unchanged prompts.
             content = f"{items.content}-{custom.code_hash(settings.custom)}"
@@ -298,6 +307,8 @@ def download_benchmarks(config: EvaluateConfig) -> list[Path]:
     files: list[Path] = []
     problems = []
     for name, settings in benchmarks.items():
+        if settings.pool is not None:
+            continue
         try:
             files += locate_files(settings.resolved_kind(name), settings.path)
         except ValueError as error:

@@ -2,19 +2,23 @@
 
 import heapq
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from fnmatch import fnmatchcase
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, Self
 
-from megadistill.config.rows import Location, Message
+from megadistill.config.rows import Location, Message, Tool
 from megadistill.data import hub
 from megadistill.data.files import BadRowError, Longest, files_of, read_all
 from megadistill.data.files import Row as FileRow
+from megadistill.data.records import Record
 from megadistill.data.split import stable_hash
+from megadistill.data.unused import UnusedFields
 from megadistill.evaluate.projection import read_fields
+from megadistill.evaluate.rows import BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode
-from megadistill.inference.requests import ChatRequest, SamplingParams
+from megadistill.inference.requests import ChatRequest, SamplingParams, ToolCall
 from megadistill.refine.blocks import Row
 from megadistill.resolve import PACKAGE, resolve
 
@@ -52,6 +56,38 @@ class Item:
     """The reference that the scorer compares answers with, as any JSON-serializable value."""
     group: str = "all"
     """Task or category, for benchmarks whose score is a macro average."""
+    tools: tuple[Tool, ...] = ()
+    """Definitions of the tools that the model is offered."""
+    template_kwargs: Mapping[str, Any] = field(default_factory=dict)
+    """Variables for the chat template. They override those in the system's config."""
+
+    @classmethod
+    def of(cls, record: Record, *, reference: Any) -> Self:
+        """Create the item that asks for a record's answer."""
+        questions = [turn["content"] for turn in record.messages if turn["role"] == "user"]
+        return cls(
+            id=record.id,
+            messages=record.messages,
+            text=questions[-1],
+            reference=reference,
+            tools=record.tools,
+            template_kwargs=record.template_kwargs,
+        )
+
+    @property
+    def chat_inputs(self) -> dict[str, Any]:
+        """The tools and template variables, if there are any."""
+        inputs = {"tools": self.tools, "template_kwargs": self.template_kwargs}
+        return {name: value for name, value in inputs.items() if value}
+
+    def key_fields(self) -> dict[str, Any]:
+        """Return the fields that identify the item in the key of a stored score.
+
+        Releases up to 0.2 had no `chat_inputs`, so empty ones are omitted.
+        """
+        values = asdict(self)
+        del values["tools"], values["template_kwargs"]
+        return values | self.chat_inputs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,15 +160,20 @@ class Benchmark:
     """A benchmark's evaluation protocol. The built-in ones are defined in `benchmarks/`."""
 
     title: str
-    rows: Callable[[Fields], Item | None] = no_item
-    """Converter from a data row to an item.
+    rows: Callable[[Fields], Item | list[Item] | None] = no_item
+    """Converter from a data row to an item, or to a list of items.
 
     It returns None for a row of another benchmark in the same file, and raises `ValueError` or
-    `KeyError` for an invalid row.
+    `KeyError` for an invalid row. `rows.read_record` reads a conversation in any format. Without
+    it, the row's system prompt, history and tools are added to the item unless they were read.
     """
+    ignore: tuple[str, ...] = ()
+    """Patterns for the fields that the warning about unused fields does not name."""
     block: Block = "general"
     sampling: SamplingParams = field(default_factory=SamplingParams)
     score: Callable[[Item, str], Score] | None = None
+    score_calls: Callable[[Item, str, Sequence[ToolCall]], Score] | None = None
+    """Scorer that also receives the answer's tool calls, parsed in the model's own format."""
     run: Callable[[Item, str, Tools], Score] | None = None
     """Scorer that executes the answer. It is slow, so it is called from several threads."""
     needs: Path | None = None
@@ -164,6 +205,11 @@ class Benchmark:
     size: int | None = None
     """Number of items in the full benchmark."""
     higher_is_better: bool = True
+
+    @property
+    def scores_by_rules(self) -> bool:
+        """Whether answers can be scored without a judge."""
+        return bool(self.score or self.score_calls or self.run)
 
     @property
     def is_share(self) -> bool:
@@ -222,9 +268,15 @@ def data_files(benchmark: Benchmark, path: Path) -> list[Path]:
     return [file for source in paths for file in files_of(Location("data", str(source)))]
 
 
-def read_benchmark(benchmark: Benchmark, file: Path) -> Iterator[Item]:
-    """Read the items of a file or directory. Raises `ValueError` naming an invalid row."""
-    return read_files(benchmark, data_files(benchmark, file))
+def read_benchmark(
+    benchmark: Benchmark, file: Path, *, warn_as: str | None = None
+) -> Iterator[Item]:
+    """Read the items of a file or directory. Raises `ValueError` naming an invalid row.
+
+    With `warn_as`, a warning that starts with it names the fields that are not used.
+    """
+    files = data_files(benchmark, file)
+    return items_of_rows(benchmark, read_all(files, LONGEST), files, warn_as=warn_as)
 
 
 def read_files(
@@ -242,10 +294,14 @@ def read_files(
 
 
 def items_of_rows(
-    benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path]
+    benchmark: Benchmark,
+    rows: Iterable[FileRow],
+    files: Sequence[Path],
+    *,
+    warn_as: str | None = None,
 ) -> Iterator[Item]:
     """Convert rows to items. Raises `ValueError` for an invalid row or if there are no items."""
-    items = _items(benchmark, rows, files)
+    items = _items(benchmark, rows, files, warn_as)
     if benchmark.draws is None:
         return items
     return iter(heapq.nsmallest(benchmark.draws, items, key=lambda item: _sampling_key(item.id)))
@@ -255,35 +311,59 @@ def _sampling_key(item_id: str) -> int:
     return stable_hash(f"{DRAW_SEED}/{item_id}")
 
 
-def _item_of(benchmark: Benchmark, row: FileRow, *, is_one_file: bool) -> Item | None:
-    """Convert one row to an item. Raises `ValueError` with the location of an invalid row."""
-    values = row.values
+def _items_of(benchmark: Benchmark, row: BenchmarkRow) -> list[Item]:
+    """Convert one row to items. Raises `ValueError` with the location of an invalid row."""
+    place = row.original.place
     try:
-        # Row numbers restart in every file.
-        return benchmark.rows({"row": row.number if is_one_file else row.name, **values})
+        result = benchmark.rows(row) or []
+        items = result if isinstance(result, list) else [result]
+        if row.is_record or benchmark.multi_turn is not None:
+            return items
+        return [_with_context(item, row) for item in items]
     except KeyError as error:
-        raise ValueError(f"{row.place} has no field {error}; it has {sorted(values)}") from None
+        names = sorted(row.original.values)
+        raise ValueError(f"{place} has no field {error}; it has {names}") from None
     except BadRowError as error:
-        raise error.at(row.place) from None
+        raise error.at(place) from None
     except ValueError as error:
-        raise ValueError(f"{row.place}: {error}") from None
+        raise ValueError(f"{place}: {error}") from None
 
 
-def _items(benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path]) -> Iterator[Item]:
+def _with_context(item: Item, row: BenchmarkRow) -> Item:
+    record = with_context(item.messages, row)
+    return replace(
+        item,
+        messages=record.messages,
+        tools=item.tools or record.tools,
+        template_kwargs={**record.template_kwargs, **item.template_kwargs},
+    )
+
+
+def _items(
+    benchmark: Benchmark, rows: Iterable[FileRow], files: Sequence[Path], warn_as: str | None
+) -> Iterator[Item]:
     seen: dict[str, int] = {}
+    unused = None if warn_as is None else UnusedFields(warn_as)
+    names: set[str] = set()
+    used: set[str] = set()
     for row in rows:
-        item = _item_of(benchmark, row, is_one_file=len(files) == 1)
-        if item is None:
-            continue
-        if item.id in seen:
-            raise ValueError(
-                f"{row.place} has the id {item.id!r} of row {seen[item.id]}; ids must be unique"
-            )
-        seen[item.id] = row.number
-        yield item
+        # Row numbers restart in every file.
+        fields = BenchmarkRow(row, row.number if len(files) == 1 else row.name, unused)
+        for item in _items_of(benchmark, fields):
+            if item.id in seen:
+                raise ValueError(
+                    f"{row.place} has the id {item.id!r} of row {seen[item.id]}; ids must be unique"
+                )
+            seen[item.id] = row.number
+            yield item
+        names.update(map(str, fields))
+        used |= fields.used
     if not seen:
-        names = ", ".join(map(str, files))
-        raise ValueError(f"{names}: found no items of {benchmark.title}; {benchmark.hint}")
+        paths = ", ".join(map(str, files))
+        raise ValueError(f"{paths}: found no items of {benchmark.title}; {benchmark.hint}")
+    if unused is not None:
+        used.update(n for n in names if any(fnmatchcase(n, one) for one in benchmark.ignore))
+        unused.warn(used, "If the model should see one, add its text to the question.")
 
 
 def user(text: str) -> tuple[Message, ...]:

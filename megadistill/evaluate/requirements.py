@@ -6,9 +6,23 @@ from pathlib import Path
 
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
+from megadistill.config.inference import ServedConfig
+from megadistill.data.files import read_all
 from megadistill.evaluate import external, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
-from megadistill.evaluate.protocol import Benchmark, benchmark_file
+from megadistill.evaluate.local_models import check_tool_support
+from megadistill.evaluate.protocol import (
+    HUB,
+    LONGEST,
+    PACKAGED,
+    Benchmark,
+    Item,
+    benchmark_file,
+    data_files,
+    read_benchmark,
+)
+from megadistill.evaluate.rows import has_context_columns
+from megadistill.resolve import local
 from megadistill.support.extensions import extension_problems
 from megadistill.support.hashing import content_hash, fingerprint
 
@@ -55,7 +69,7 @@ def without_missing(config: EvaluateConfig, *, download: bool = False) -> Evalua
         raise ConfigError.listing(config.name, problems)
     available = dict(config.benchmarks)
     for name, settings in config.benchmarks.items():
-        if not settings.optional:
+        if not settings.optional or settings.pool is not None:
             continue
         benchmark = benchmark_of(config, name)
         # Check the checkout first: without it, gigabytes of tests would be downloaded for nothing.
@@ -72,9 +86,54 @@ def without_missing(config: EvaluateConfig, *, download: bool = False) -> Evalua
 
 
 def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
-    """Return each benchmark's file or directory. Without `download`, Hub files must be cached.
+    """Return the result of `find_files`, after `check_items` has read each file."""
+    files = find_files(config, download=download)
+    for name, file in files.items():
+        check_items(config, name, file)
+    return files
 
-    Raises `ConfigError` listing everything that is missing and how to obtain it.
+
+def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
+    """Read a user's file, warn of its unused fields, and check that the systems can use its tools.
+
+    Returns whether any item has a part that version 0.2 dropped. Raises `ConfigError`.
+    """
+    settings = config.benchmarks[name]
+    benchmark = benchmark_of(config, name)
+    is_published = settings.pool is None and settings.path in (HUB, PACKAGED)
+    if is_published or benchmark.question_fields or benchmark.multi_turn:
+        return False
+    key = f"benchmarks.{name}.{'pool' if settings.pool else 'path'}"
+    try:
+        items = list(read_benchmark(benchmark, file, warn_as=key))
+    except ValueError as error:
+        problem = f"{key}: {str(error).replace('import_path: ', '')}"
+        raise ConfigError.listing(config.name, [problem]) from None
+    has_tools = any(item.tools for item in items)
+    for system, model in config.systems.items():
+        # A model that still has to be downloaded or merged is checked by its shards.
+        if isinstance(model, ServedConfig) and _is_ready(model):
+            check_tool_support(system, model, benchmark, has_tools=has_tools)
+    rows = read_all(data_files(benchmark, file), LONGEST)
+    return any(map(_has_new_parts, items)) or any(map(has_context_columns, rows))
+
+
+def _is_ready(model: ServedConfig) -> bool:
+    directory = local("model", model.path)
+    return directory is not None and (directory / "config.json").is_file()
+
+
+def _has_new_parts(item: Item) -> bool:
+    return bool(item.chat_inputs) or any(
+        turn.keys() - {"role", "content"} for turn in item.messages
+    )
+
+
+def find_files(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
+    """Return the file or directory of each benchmark that does not read a pool.
+
+    Without `download`, Hub files must be cached. Raises `ConfigError` listing everything that is
+    missing and how to obtain it.
     """
     problems = [*_recorded_problems(config), *_external_problems(config)]
     files = {}
@@ -85,6 +144,8 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
             *_checkout_problems(config, name, benchmark),
             *_sandbox_problems(config, benchmark),
         ]
+        if settings.pool is not None:
+            continue
         try:
             files[name] = benchmark_file(benchmark, settings.path, download=download)
             if settings.custom is not None:
@@ -132,7 +193,7 @@ def _judge_problems(name: str, benchmark: Benchmark, settings: BenchmarkConfig) 
     key = f"benchmarks.{name}.judge"
     title = benchmark.title
     judged = benchmark.judged
-    if benchmark.score is None and benchmark.run is None and not settings.judges:
+    if not benchmark.scores_by_rules and not settings.judges:
         if judged is None:
             yield (
                 f"benchmarks.{name}: {title} is judged by its own command; list it under "

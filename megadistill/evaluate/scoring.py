@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from megadistill.evaluate.benchmarks import get_benchmark
-from megadistill.evaluate.generating import ItemsArguments
+from megadistill.evaluate.generating import CALLS, ItemsArguments
 from megadistill.evaluate.protocol import SHORTENED, Benchmark, Item, Judged, Score, Tools
 from megadistill.evaluate.sandbox import Mode
 from megadistill.evaluate.shortening import shorten, truncation_fractions
@@ -25,7 +25,7 @@ from megadistill.inference.chat import (
     run_each,
 )
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import ChatRequest, without_thinking
+from megadistill.inference.requests import ChatRequest, ToolCall, without_thinking
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
@@ -46,8 +46,9 @@ COLUMNS = {
     "written": "string",
     "num_tokens": "int64",
     "finish_reason": "string",
+    CALLS: "string",
 }
-"""Schema of a scored transcript. `details` and the judge's `replies` are JSON.
+"""Schema of a scored transcript. `details`, `tool_calls` and the judge's `replies` are JSON.
 
 `hole` is the reason for a missing score: the `finish_reason` of a missing answer, or the problem
 with the verdict.
@@ -80,7 +81,7 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
     items = {item.id: item for item in arguments.read()}
     answers = read_blocks(arguments.answers.outputs)
     key_of = RowNamer(arguments)
-    labels = [{KEY: key_of(asdict(items[row["item"]]), row)} for row in answers]
+    labels = [{KEY: key_of(items[row["item"]].key_fields(), _key_fields(row))} for row in answers]
     blocks = Blocks(directory, COLUMNS, labels, size=arguments.block)
     for position in blocks.missing():
         answer = answers[position]
@@ -94,6 +95,11 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
         tools = Tools(checkout=arguments.checkout, sandbox=arguments.sandbox)
         by_rules(benchmark, tools, items, answers, blocks)
     blocks.join(SCORES)
+
+
+def _key_fields(answer: Row) -> Row:
+    """Omit absent tool calls, so that an answer has the key that it had in version 0.2."""
+    return {name: value for name, value in answer.items() if name != CALLS or value is not None}
 
 
 def by_judges(
@@ -146,6 +152,9 @@ def by_rules(
         text = visible(benchmark, answer["written"])
         if benchmark.run is not None:
             return to_row(item, answer, benchmark.run(item, text, tools))
+        if benchmark.score_calls is not None:
+            calls = [ToolCall(**call) for call in json.loads(answer[CALLS])]
+            return to_row(item, answer, benchmark.score_calls(item, text, calls))
         assert benchmark.score is not None
         return to_row(item, answer, benchmark.score(item, text))
 

@@ -190,6 +190,8 @@ class ChatModel:
     config: EndpointConfig | ServedConfig
     opening: str = ""
     """The text with which the chat template opens the assistant's turn, if it is known."""
+    opening_with: Callable[[Mapping[str, Any]], str] | None = None
+    """A request's template variables -> the opening that they lead to."""
     _client: openai.AsyncOpenAI = field(init=False)
     _slots: asyncio.Semaphore = field(init=False)
     _unanswered: Streak = field(init=False)
@@ -237,8 +239,11 @@ class ChatModel:
             raise ChatError("endpoint_filtered")
         truncated = choice.finish_reason == "length"
         functions = [call.function for call in choice.message.tool_calls or ()]
+        opening = self.opening
+        if request.template_kwargs and self.opening_with is not None:
+            opening = self.opening_with(request.template_kwargs)
         return ChatResponse(
-            text=open_thought(self.opening, choice.message.content or ""),
+            text=open_thought(opening, choice.message.content or ""),
             cut=truncated,
             out_of_context=truncated and num_written < min(max_tokens or num_prompt, num_prompt),
             tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),

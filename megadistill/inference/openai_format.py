@@ -7,23 +7,20 @@ from typing import Any
 
 from megadistill.config.rows import Message
 
-_SENT = ("role", "content", "name", "reasoning_content", "tool_call_id")
-"""Keys that are sent as they are. `reasoning_content` is an extension that vLLM reads."""
-
 
 def openai_messages(messages: Sequence[Message]) -> list[dict[str, Any]]:
     """Convert turns for a request: every call has an ID, and its arguments are a JSON string.
 
     A tool result without an ID belongs to the first unanswered call of its function, or else to the
-    first unanswered call.
+    first unanswered call. `reasoning_content` is kept: it is an extension that vLLM reads.
     """
-    taken = {call.get("id") for turn in messages for call in turn.get("tool_calls", ())}
+    taken = {call.get("id") for turn in messages for call in turn.get("tool_calls") or ()}
     # Mistral's API and templates accept only IDs of nine letters and digits.
     new_ids = (name for number in count() if (name := f"call{number:05d}") not in taken)
     unanswered: dict[str, str] = {}
     converted = []
     for index, turn in enumerate(messages):
-        message = {key: turn[key] for key in _SENT if key in turn}
+        message = {key: value for key, value in turn.items() if key != "weight"}
         if calls := turn.get("tool_calls"):
             recorded = iter(_result_ids(messages[index + 1 :], taken))
             ids = [call.get("id") or next(recorded, None) or next(new_ids) for call in calls]

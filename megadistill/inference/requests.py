@@ -40,8 +40,11 @@ class ToolCall:
     def is_malformed(self) -> bool:
         return not self.name or isinstance(self.arguments, str)
 
+    def as_json(self) -> dict[str, Any]:
+        return {"name": self.name, "arguments": self.arguments}
+
     def __str__(self) -> str:
-        text = json.dumps({"name": self.name, "arguments": self.arguments}, ensure_ascii=False)
+        text = json.dumps(self.as_json(), ensure_ascii=False)
         # A model can write the escape of a lone surrogate, which cannot be stored as UTF-8.
         return text.encode(errors="backslashreplace").decode()
 

@@ -11,15 +11,17 @@ import secrets
 import shutil
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import httpx2
 
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.convert.weight_checks import check_before_serving
-from megadistill.data.tokenizer import answer_opening, load_tokenizer
+from megadistill.data.records import Record
+from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.launch.runtime.processes import Processes
@@ -57,7 +59,8 @@ def open_models(
             command = step_command(command, name, environment.get("CUDA_VISIBLE_DEVICES"))
             processes.start(name, command, environment, logs / f"serve-{file_name(name)}.log")
             url = f"http://{HOST}:{port}/v1"
-            opened[name] = ChatModel(name, name, url, token, config, opening_of(config))
+            opening = _opening_with(config)
+            opened[name] = ChatModel(name, name, url, token, config, opening({}), opening)
         for name, config in models.items():
             if isinstance(config, ServedConfig):
                 wait_until_up(processes, opened[name], config.start_timeout_s)
@@ -69,9 +72,21 @@ def open_models(
 
 def opening_of(config: ServedConfig) -> str:
     """Return how the template opens a reply, or nothing if the server parses out the reasoning."""
+    return _opening_with(config)({})
+
+
+def _opening_with(config: ServedConfig) -> Callable[[Mapping[str, Any]], str]:
+    """Return `opening_of` as a function of a request's template variables."""
     if any(word.startswith("--reasoning-parser") for word in config.options):
-        return ""
-    return answer_opening(load_tokenizer(resolve("model", config.path)), config.thinking)
+        return lambda variables: ""
+    tokenizer = load_tokenizer(resolve("model", config.path))
+
+    def opening(variables: Mapping[str, Any]) -> str:
+        record = Record(id="", prompt="?", template_kwargs=variables)
+        prompt = generation_ids(record.messages, tokenizer, chat_options(record, config.thinking))
+        return str(tokenizer.decode(prompt[-8:]))
+
+    return opening
 
 
 def serve_command(config: ServedConfig, name: str, port: int, *, gpu: bool) -> list[str]:

@@ -17,6 +17,8 @@ BENCHMARKS = {
     "coser": "coser:COSER",
     "d_acc": "raft:D_ACC",
     "ms_bench": "raft:MS_BENCH",
+    "tool_calls": "tool_calls:TOOL_CALLS",
+    "no_tool_calls": "tool_calls:NO_TOOL_CALLS",
     "gpqa_diamond": "verified:GPQA_DIAMOND",
     "hmmt25": "verified:HMMT25",
     "zebralogic": "zebralogic:ZEBRALOGIC",

@@ -2,7 +2,7 @@
 
 import inspect
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -10,6 +10,7 @@ from typing import Any
 
 from megadistill.config.evaluate import BenchmarkKind, CustomBenchmark
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score, no_item, read_benchmark
+from megadistill.inference.requests import ToolCall
 from megadistill.support.extensions import (
     ExtensionError,
     check_arguments,
@@ -28,9 +29,12 @@ def load_benchmark(custom: CustomBenchmark) -> Benchmark:
     """Import a custom benchmark, and wrap its functions so that their results are validated."""
     benchmark = _build(custom)
     rows = partial(_checked_item, custom, benchmark.rows)
-    if benchmark.score is None:
-        return replace(benchmark, rows=rows)
-    return replace(benchmark, rows=rows, score=partial(_checked_score, custom, benchmark.score))
+    scorers: dict[str, Any] = {
+        name: partial(_checked_score, custom, name, scorer)
+        for name in ("score", "score_calls")
+        if (scorer := getattr(benchmark, name)) is not None
+    }
+    return replace(benchmark, rows=rows, **scorers)
 
 
 def try_first_item(benchmark: Benchmark, path: Path) -> None:
@@ -44,12 +48,15 @@ def try_first_item(benchmark: Benchmark, path: Path) -> None:
         raise ValueError(f"path: {str(error).replace('import_path: ', '')}") from None
     if benchmark.score is not None:
         benchmark.score(item, "")
+    if benchmark.score_calls is not None:
+        benchmark.score_calls(item, "", ())
 
 
 def code_hash(custom: CustomBenchmark) -> str:
     """Hash the files that define the benchmark, so that editing them invalidates stored scores."""
     benchmark = _build(custom)
     functions: list[object] = [benchmark.rows, benchmark.score, benchmark.run, benchmark.multi_turn]
+    functions += [benchmark.score_calls] if benchmark.score_calls else []
     if (judged := benchmark.judged) is not None:
         functions += [judged.requests, judged.parse, judged.score_replies]
     modules = [sys.modules[custom.import_path.partition(":")[0]]]
@@ -101,17 +108,17 @@ def _build(custom: CustomBenchmark) -> Benchmark:
             raise _wrong_result(custom.import_path, benchmark, "a Benchmark")
     else:
         raise wrong_object(custom, target, "a Benchmark or a function that returns one")
-    if benchmark.rows is no_item or not (benchmark.score or benchmark.run or benchmark.judged):
+    if benchmark.rows is no_item or not (benchmark.scores_by_rules or benchmark.judged):
         raise ExtensionError(
             f"import_path: the Benchmark {custom.import_path} needs `rows` and one of `score`, "
-            "`run` and `judged`."
+            "`score_calls`, `run` and `judged`."
         )
     return benchmark
 
 
 def _checked_item(
-    custom: CustomBenchmark, to_item: Callable[[Fields], Item | None], row: Fields
-) -> Item | None:
+    custom: CustomBenchmark, to_item: Callable[[Fields], Item | list[Item] | None], row: Fields
+) -> Item | list[Item] | None:
     name = f"`rows` of {custom.import_path}"
     try:
         item = to_item(row)
@@ -120,17 +127,23 @@ def _checked_item(
     except Exception:
         with user_code(name):
             raise
-    if item is not None and not (isinstance(item, Item) and isinstance(item.id, str)):
-        raise _wrong_result(name, item, "an Item whose id is a string, or None")
+    items = item if isinstance(item, list) else [] if item is None else [item]
+    if not all(isinstance(one, Item) and isinstance(one.id, str) for one in items):
+        raise _wrong_result(name, item, "an Item whose id is a string, a list of them, or None")
     return item
 
 
 def _checked_score(
-    custom: CustomBenchmark, score: Callable[[Item, str], Score], item: Item, answer: str
+    custom: CustomBenchmark,
+    field: str,
+    score: Callable[..., Score],
+    item: Item,
+    answer: str,
+    *calls: Sequence[ToolCall],
 ) -> Score:
-    name = f"`score` of {custom.import_path} (item {item.id!r}, answer {answer[:40]!r})"
+    name = f"`{field}` of {custom.import_path} (item {item.id!r}, answer {answer[:40]!r})"
     with user_code(name):
-        result = score(item, answer)
+        result = score(item, answer, *calls)
         if not isinstance(result, Score) or not 0 <= result.value <= 1:
             raise _wrong_result(name, result, "a Score with a value from 0 to 1")
     return replace(result, value=float(result.value))  # Parquet takes no bool in a float column.

@@ -9,6 +9,7 @@ from functools import partial
 
 from megadistill.config.rows import RowConfig
 from megadistill.data.formats import FORMATS
+from megadistill.data.raw_rows import match_fields
 from megadistill.data.records import Record
 from megadistill.data.split import is_heldout
 from megadistill.evaluate.benchmarks.letters import final_letter
@@ -42,9 +43,12 @@ def choice_item(name: str, question: str, options: Mapping[str, str], answer: st
 
 def to_item(row: Fields) -> Item:
     """Convert a row with `question`, `options` in any format, and `answer_idx` or `label`."""
-    row = _without_nested_choices(row)
+    values = _without_nested_choices(dict(row))
     fields = RowConfig(answer="label" if "label" in row else "answer_idx")
-    question, options, answer = FORMATS["choices"](row, fields)
+    # The caller adds the row's other fields, such as a system prompt, to the item.
+    names = ("question", "options", fields.answer)
+    own = {name: value for name, value in match_fields(values, names).items() if name in names}
+    question, options, answer = FORMATS["choices"](own, fields)
     if not options or answer is None:
         raise ValueError("the question has no options or no answer")
     assert isinstance(question, str)
@@ -71,7 +75,9 @@ def to_heldout_item(row: Fields) -> Item | None:
     return to_item({**row, "label": row["answer"]})
 
 
-_choices = partial(Benchmark, block="domain", rows=to_item, score=score)
+_FIELDS = ("question", "options", "label", "answer", "answer_idx", "metamap_phrases", "body_system")
+"""The fields that `to_item` reads, and the others in the published files."""
+_choices = partial(Benchmark, block="domain", rows=to_item, ignore=_FIELDS, score=score)
 MEDQA = _choices(
     title="MedQA-USMLE",
     published=(

@@ -3,11 +3,16 @@
 The paper's test questions are not public, so D-Acc uses the user's own questions and answers.
 """
 
+from megadistill.config.data import RowsSource
+from megadistill.data.cells import is_blank
 from megadistill.data.files import BadRowError
-from megadistill.data.formats import SHAREGPT, parsed, read_chat, split_chat, text_of
+from megadistill.data.formats import SHAREGPT, parsed, read_chat
+from megadistill.data.raw_rows import match_fields
 from megadistill.evaluate.benchmarks.verified import judged_by
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, user
+from megadistill.evaluate.rows import read_record
 from megadistill.inference.requests import SamplingParams
+from megadistill.inference.transcript import turn_text
 
 SYSTEM = "You are a helpful assistant."
 """A boilerplate system prompt that is removed from MS-Bench's rows."""
@@ -15,18 +20,23 @@ FOREIGN = ("moss", "human:", "user:", "assistant:")
 """Substrings that identify rows about another model, or with several turns in one message."""
 
 
-def d_acc_item(row: Fields) -> Item:
-    """Convert a row with `answer` and either `question` or `messages` (as `prepare` writes)."""
-    if row.get("messages") is None:
-        messages = user(text_of(row, "question", "empty_question"))
+def d_acc_item(row: Fields) -> Item | None:
+    """Convert a row in any format. Return None if its answer is masked or labeled as bad.
+
+    An `answer` field takes precedence over a chat's own answer.
+    """
+    values = match_fields(dict(row), ("answer", "messages", "question"))
+    if is_blank(values.get("answer")):
+        record = read_record(row)
     else:
-        messages, _ = split_chat(row["messages"], "messages", is_open=True)
-    return Item(
-        id=str(row.get("id", row["row"])),
-        messages=messages,
-        text=messages[-1]["content"],
-        reference=text_of(row, "answer", "empty_answer"),
-    )
+        prompts = [name for name in ("messages", "question") if not is_blank(values.get(name))]
+        record = read_record(row, RowsSource(prompt=[*prompts, "prompt"][0], answer="answer"))
+    if record.masked:
+        return None
+    reference = turn_text(record.answer_turn or {})
+    if is_blank(reference):
+        raise BadRowError("no_answer", "has no answer, in its chat or in a field such as 'answer'")
+    return Item.of(record, reference=reference)
 
 
 def ms_bench_item(row: Fields) -> Item | None:
@@ -60,7 +70,7 @@ D_ACC = Benchmark(
     sampling=SamplingParams(max_tokens=1024),
     rows=d_acc_item,
     judged=judged_by("packaged:correct-v1", JUDGING),
-    hint="provide your test questions as JSONL with question and answer, or messages and answer",
+    hint="provide your test questions with their answers, in any format that training reads",
 )
 MS_BENCH = Benchmark(
     title="MS-Bench",

@@ -22,6 +22,7 @@ from megadistill.evaluate.protocol import (
 from megadistill.evaluate.shortening import shorten
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.templates import load_template
+from megadistill.inference.transcript import transcript
 
 FIELDS = ("prompt", "response", "reference")
 _DECISION = re.compile(r"<decision>[\s*_`\"']*(yes|no)[\s*_`\"'.!]*</decision>", re.IGNORECASE)
@@ -47,7 +48,7 @@ def judged_by(template: str, sampling: SamplingParams) -> Judged:
 
     def requests(item: Item, answer: str) -> Sequence[ChatRequest]:
         values = {
-            "prompt": item.messages[-1]["content"],
+            "prompt": transcript(item.messages, item.tools),
             "response": answer,
             "reference": str(item.reference),
         }
@@ -120,6 +121,7 @@ GPQA_DIAMOND = Benchmark(
         samples=4, temperature=0.7, top_p=0.95, top_k=20, repetition_penalty=1.05, max_tokens=32768
     ),
     rows=gpqa_item,
+    ignore=("*",),  # The file also has the records of its validation.
     score=medical.score,
     judged=VERIFIER,
     published=(

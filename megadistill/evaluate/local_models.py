@@ -1,0 +1,71 @@
+"""Prompts for the systems that an evaluation serves, and checks that they can use tools."""
+
+from __future__ import annotations
+
+import datetime
+import logging
+from typing import TYPE_CHECKING
+
+from megadistill.config.inference import ServedConfig
+from megadistill.data.records import Record
+from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer, prefill_ids
+from megadistill.evaluate.protocol import Benchmark, Item
+from megadistill.inference.call_format import call_parser, shows_tools, with_tools_in_turns
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+log = logging.getLogger(__name__)
+
+
+def prompt_ids(
+    item: Item,
+    tokenizer: PreTrainedTokenizerBase,
+    enable_thinking: bool | None,
+    date: datetime.date | None,
+) -> list[int]:
+    """Tokenize an item's prompt. Raises `UnreadableTextError`.
+
+    A final assistant turn without tool calls is a prefill, which the model continues.
+    """
+    record = Record(id=item.id, prompt=item.messages, **item.chat_inputs)
+    last = item.messages[-1]
+    is_prefill = last["role"] == "assistant" and not last.get("tool_calls")
+    messages = with_tools_in_turns(item.messages, item.tools, tokenizer)
+    to_ids = prefill_ids if is_prefill else generation_ids
+    return to_ids(messages, tokenizer, chat_options(record, enable_thinking, date))
+
+
+def check_tool_support(
+    system: str, model: ServedConfig, benchmark: Benchmark, *, has_tools: bool
+) -> None:
+    """Raise `ValueError` if a benchmark's tool calls could only fail because of the model's setup.
+
+    A benchmark that does not score calls only gets a warning if the template omits its tools.
+    """
+    scores_calls = benchmark.score_calls is not None
+    if not (has_tools or scores_calls):
+        return
+    options = {word.partition("=")[0].replace("_", "-") for word in model.options}
+    if options and not options & {"--enable-auto-tool-choice", "--config"}:
+        raise ValueError(
+            f"systems.{system}.options: {benchmark.title} uses tools, so the server needs "
+            "--enable-auto-tool-choice and --tool-call-parser. Add them, or remove `options`."
+        )
+    if options & {"--chat-template", "--tokenizer-mode", "--config"}:
+        return  # The server does not use the template that could be checked here.
+    tokenizer = load_tokenizer(model.path)
+    try:
+        if has_tools and not shows_tools(tokenizer):
+            raise ValueError("its chat template ignores tool definitions")
+        if scores_calls and not options:
+            call_parser(tokenizer)
+    except ValueError as error:
+        if not scores_calls:
+            log.warning("systems.%s: %s, which %s has.", system, error, benchmark.title)
+            return
+        raise ValueError(
+            f"systems.{system}: {benchmark.title} cannot score {model.path}, because {error}. "
+            "Let vLLM handle its tools by adding --enable-auto-tool-choice, --tool-call-parser "
+            "and, if necessary, --chat-template to its `options`, or remove the system."
+        ) from None

@@ -1,0 +1,82 @@
+"""Reads the conversation in a benchmark's row, and keeps track of the fields that are used."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from megadistill.config.data import RowsSource
+from megadistill.config.rows import Message, RowConfig
+from megadistill.data import sidecars
+from megadistill.data.cells import Cells, is_blank
+from megadistill.data.chats import read_turns
+from megadistill.data.formats import to_record
+from megadistill.data.headers import standard_values
+from megadistill.data.layouts import Draft
+from megadistill.data.raw_rows import Row
+from megadistill.data.records import Record
+from megadistill.data.unused import UnusedFields
+
+AUTO = RowConfig(format="auto")
+
+
+class BenchmarkRow(dict[str, Any]):
+    """The fields of a row, plus its number as `row`. It remembers which fields are looked up."""
+
+    def __init__(self, row: Row, number: int | str, unused: UnusedFields | None = None) -> None:
+        super().__init__({"row": number, **row.values})
+        self.original = row
+        self.unused = unused
+        self.used: set[str] = set()
+        self.is_record = False
+        """Whether `read_record` has read the row, and with it the fields beside its prompt."""
+
+    def __getitem__(self, name: str) -> Any:
+        self.used.add(name)
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        self.used.add(name)
+        return super().get(name, default)
+
+
+def read_record(row: Mapping[str, Any], layout: RowConfig | RowsSource = AUTO) -> Record:
+    """Read a row as training does, in any supported format. Raises `BadRowError`.
+
+    The record's ID is the row's `id`, or else its number.
+    """
+    if isinstance(row, BenchmarkRow):
+        row.is_record = True
+        original = replace(row.original, content=dict(row))
+        record = to_record(original, layout, unused=row.unused)
+    else:
+        record = to_record(Row(source="", stem="", number=0, content=dict(row)), layout)
+    return replace(record, id=str(row["row"] if is_blank(row.get("id")) else row["id"]))
+
+
+def has_context_columns(row: Row) -> bool:
+    """Return whether a row has a system prompt or a history outside its messages."""
+    return Cells(standard_values(row, AUTO)).find((*sidecars.SYSTEMS, "history")) is not None
+
+
+def with_context(messages: Sequence[Message], row: BenchmarkRow) -> Record:
+    """Combine a benchmark's own prompt with the row's system prompt, history, tools and variables.
+
+    A field that the benchmark has read is left to it. Raises `BadRowError`.
+    """
+    is_padded = row.original.source.lower().endswith((".parquet", ".arrow"))
+    cells = Cells(standard_values(row.original, AUTO), is_padded=is_padded)
+    cells.used.update(row.used, (name.strip().lower() for name in row.used))
+    turns = [dict(turn) for turn in messages]
+    if any(turn.get("tool_calls") for turn in turns):  # They may be in the format of an API.
+        turns = read_turns(turns, "messages", cells)
+    draft = Draft("messages", turns)
+    sidecars.add_system_and_history(draft, cells)
+    record = Record(
+        id="",
+        prompt=tuple(draft.turns),
+        tools=sidecars.read_row_tools(draft, cells, "tools"),
+        template_kwargs=sidecars.read_template_kwargs(cells),
+    )
+    if row.unused is not None:
+        row.unused.add(cells, [turn.get("content") for turn in draft.turns])
+    return record

@@ -1,0 +1,151 @@
+"""Finds out from a local model's chat template how it is offered tools, and how it calls them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from megadistill.config.rows import Message, Tool
+from megadistill.data.records import Record
+from megadistill.data.targets import record_target
+from megadistill.data.template import CALLS, TOOLS, render, template_of
+from megadistill.data.tokenizer import UnreadableTextError, chat_options
+from megadistill.inference.requests import ToolCall, calls_of, open_thought
+from megadistill.inference.tool_parsers import FORMATS, PHI
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+CallParser = Callable[[Sequence[int], Sequence[int], Sequence[Tool]], tuple[ToolCall, ...]]
+"""(the prompt's tokens, the generated tokens, the offered tools) -> the calls."""
+_TextParser = Callable[[str, str, Sequence[Tool]], tuple[ToolCall, ...]]
+
+PHI_SYSTEM = "You are a helpful assistant with some tools."
+"""The system prompt that Phi-4-mini's model card uses with tools."""
+_PROPERTIES = {
+    "port": {"type": "string", "description": "."},
+    "days": {"type": "integer", "description": "."},
+}
+_FUNCTION = {
+    "name": "tide",
+    "description": ".",
+    "parameters": {"type": "object", "properties": _PROPERTIES, "required": ["port"]},
+}
+_CALL = {"name": "tide", "arguments": {"port": "Oslo", "days": 2}}
+_PROBE = Record(
+    id="probe",
+    prompt="?",
+    tools=({"type": "function", "function": _FUNCTION},),
+    answer="",
+    answer_fields={"tool_calls": [{"type": "function", "function": _CALL}]},
+)
+
+
+def call_parser(tokenizer: PreTrainedTokenizerBase) -> CallParser:
+    """Return the parser that recovers a call that the model's own template rendered.
+
+    Raises `ValueError` if the template does not render calls, or if no parser recovers them.
+    """
+    if _is_phi(tokenizer):
+        return partial(_parse_ids, tokenizer, partial(_parse_text, PHI.parse))
+    if CALLS in template_of(tokenizer).ignored:
+        raise ValueError("its chat template does not render tool calls")
+    prompt = record_target(_PROBE, tokenizer, chat_options(_PROBE))
+    assert prompt.target is not None
+    for parse_text in _candidates(tokenizer):
+        parse = partial(_parse_ids, tokenizer, parse_text)
+        if parse(prompt.token_ids, prompt.target.token_ids, _PROBE.tools) == (ToolCall(**_CALL),):
+            return parse
+    raise ValueError(
+        f"its chat template writes a call as {verbatim(prompt.target.token_ids, tokenizer)!r}, "
+        f"which is in none of the supported formats ({', '.join(f.name for f in FORMATS)})"
+    )
+
+
+def shows_tools(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Return whether tool definitions reach the prompt, after `with_tools_in_turns`."""
+    return TOOLS not in template_of(tokenizer).ignored or _reads_system_tools(tokenizer)
+
+
+def with_tools_in_turns(
+    messages: Sequence[Message], tools: Sequence[Tool], tokenizer: PreTrainedTokenizerBase
+) -> Sequence[Message]:
+    """Adapt a conversation to Phi-4-mini's template. For other templates, it is unchanged.
+
+    That template reads the tools from a string in the system turn, and calls only as text.
+    """
+    if not _reads_system_tools(tokenizer):
+        return messages
+    turns = list(map(_with_phi_calls, messages))
+    if tools:
+        system = {"role": "system", "content": PHI_SYSTEM}
+        if turns[0]["role"] == "system":
+            system = dict(turns.pop(0))
+        functions = [tool.get("function", tool) for tool in tools]
+        turns.insert(0, system | {"tools": json.dumps(functions, ensure_ascii=False)})
+    return turns
+
+
+def verbatim(token_ids: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> str:
+    """Decode tokens with their special tokens, which mark calls, and their exact spacing."""
+    return str(tokenizer.decode(list(token_ids), clean_up_tokenization_spaces=False))
+
+
+def _with_phi_calls(turn: Message) -> Message:
+    if not (calls := calls_of(turn)):
+        return turn
+    text = f"<|tool_call|>[{', '.join(map(str, calls))}]<|/tool_call|>"
+    return {"role": turn["role"], "content": turn["content"] + text}
+
+
+def _reads_system_tools(tokenizer: PreTrainedTokenizerBase) -> bool:
+    if "<|tool|>" not in str(tokenizer.chat_template):
+        return False
+    chat = [{"role": "system", "content": ".", "tools": "[]"}, *_PROBE.messages]
+    try:
+        return re.search(r"<\|tool\|>\s*\[\]", render(chat, tokenizer)) is not None
+    except UnreadableTextError:
+        return False
+
+
+def _is_phi(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Return whether this is Phi-4-mini's template, or vLLM's replacement for it."""
+    return _reads_system_tools(tokenizer) or "functools[" in str(tokenizer.chat_template)
+
+
+def _candidates(tokenizer: PreTrainedTokenizerBase) -> Iterator[_TextParser]:
+    yield from (partial(_parse_text, call_format.parse) for call_format in FORMATS)
+    if getattr(tokenizer, "response_template", None):
+        yield partial(_parse_response, tokenizer)
+
+
+def _parse_ids(
+    tokenizer: PreTrainedTokenizerBase,
+    parse: _TextParser,
+    prompt_ids: Sequence[int],
+    answer_ids: Sequence[int],
+    tools: Sequence[Tool],
+) -> tuple[ToolCall, ...]:
+    return parse(verbatim(prompt_ids, tokenizer), verbatim(answer_ids, tokenizer), tools)
+
+
+def _parse_text(
+    parse: Callable[[str, Sequence[Tool]], tuple[ToolCall, ...]],
+    prompt: str,
+    text: str,
+    tools: Sequence[Tool],
+) -> tuple[ToolCall, ...]:
+    return parse(open_thought(prompt, text), tools)
+
+
+def _parse_response(
+    tokenizer: PreTrainedTokenizerBase, prompt: str, text: str, tools: Sequence[Tool]
+) -> tuple[ToolCall, ...]:
+    """Parse with the response template that the model ships with."""
+    try:
+        return calls_of(tokenizer.parse_response(text, prefix=prompt))
+    except (ValueError, KeyError, TypeError):
+        return (ToolCall("", text),)

@@ -1,0 +1,207 @@
+"""Parsers of the tool calls in a model's text, one per family of chat templates.
+
+The parsers are strict, because they decide whether a call counts as well-formed. Those of vLLM
+return a malformed call as ordinary text, and transformers' `parse_response` needs a response
+template, which few models have. It is used for the models that do (see `call_format`).
+"""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from megadistill.config.rows import Tool
+from megadistill.inference.requests import STRICT_JSON, ToolCall
+
+_THOUGHT = r"<think>.*?(?:</think>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z)"
+"""A block of reasoning. One that is never closed takes the rest of the text."""
+_LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{_THOUGHT})\s*)*", re.DOTALL)
+_BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
+"""The start of a reply that consists of calls in JSON, without a marker."""
+_PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
+"""What Jinja's `string` filter, which some templates apply to arguments, makes of JSON's."""
+_JSON_TYPES = {
+    bool: {"boolean"},
+    int: {"integer", "number"},
+    float: {"number"},
+    list: {"array"},
+    dict: {"object"},
+    type(None): {"null"},
+}
+
+
+@dataclass(slots=True)
+class _Cursor:
+    """A position in a model's text. Reading anything that is not there raises `ValueError`."""
+
+    text: str
+    position: int
+    tools: Sequence[Tool]
+
+    def accept(self, pattern: str) -> re.Match[str] | None:
+        """Skip whitespace and `pattern`, if that is what follows."""
+        match = re.compile(rf"\s*+(?:{pattern})", re.DOTALL).match(self.text, self.position)
+        if match:
+            self.position = match.end()
+        return match
+
+    def expect(self, pattern: str) -> re.Match[str]:
+        if match := self.accept(pattern):
+            return match
+        raise ValueError(f"expected {pattern}")
+
+    def json(self) -> Any:
+        self.accept("")
+        value, self.position = STRICT_JSON.raw_decode(self.text, self.position)
+        return value
+
+
+@dataclass(frozen=True, slots=True)
+class CallFormat:
+    """The way in which a family of models writes tool calls."""
+
+    name: str
+    opening: str
+    """Regular expression for the start of a call, or of a list of calls."""
+    read: Callable[[_Cursor], Iterator[ToolCall]]
+    """Reader of what follows the opening."""
+
+    def parse(self, text: str, tools: Sequence[Tool]) -> tuple[ToolCall, ...]:
+        """Return the calls outside the model's reasoning, up to the first malformed one.
+
+        `text` must include special tokens, and the tag of a thought that the prompt opened.
+        """
+        cursor = _Cursor(_LEADING_THOUGHTS.sub("", text), 0, tools)
+        scanner = re.compile(f"(?P<thought>{_THOUGHT})|{self.opening}", re.DOTALL)
+        calls: list[ToolCall] = []
+        while match := scanner.search(cursor.text, cursor.position):
+            cursor.position = match.end()
+            try:
+                calls += () if match["thought"] else self.read(cursor)
+            except (ValueError, RecursionError):
+                return (*calls, ToolCall("", cursor.text[match.start() :]))
+        return tuple(calls)
+
+
+def _call(name: Any, arguments: Any) -> ToolCall:
+    if not (name and isinstance(name, str) and isinstance(arguments, dict)):
+        raise ValueError("expected a name and an object with the arguments")
+    return ToolCall(name, arguments)
+
+
+def _json_calls(cursor: _Cursor, keys: Sequence[str] = ("arguments",)) -> Iterator[ToolCall]:
+    """Read an object with a name and arguments under one of `keys`, or a list of such objects."""
+    value = cursor.json()
+    for call in value if value and isinstance(value, list) else [value]:
+        if not isinstance(call, dict):
+            raise ValueError("expected an object")
+        yield _call(call.get("name"), next((call[key] for key in keys if key in call), None))
+
+
+def _hermes(cursor: _Cursor) -> Iterator[ToolCall]:
+    yield from _json_calls(cursor)
+    cursor.expect("</tool_call>")
+
+
+def _json_sequence(cursor: _Cursor) -> Iterator[ToolCall]:
+    """Read JSON calls that are separated by whitespace, semicolons or commas."""
+    while True:
+        yield from _json_calls(cursor, ("parameters", "arguments"))
+        if not cursor.accept(r"[;,]?\s*(?=\{)"):
+            return
+
+
+def _mistral(cursor: _Cursor) -> Iterator[ToolCall]:
+    """Read a JSON list or, as newer models write, `name[ARGS]{...}` with an optional ID."""
+    if named := cursor.accept(r"([^\s\[{]+)(?:\[CALL_ID\]\w*)?\[ARGS\]"):
+        yield _call(named[1], cursor.json())
+    else:
+        yield from _json_calls(cursor)
+
+
+def _harmony(cursor: _Cursor) -> Iterator[ToolCall]:
+    name = cursor.expect(r"([^\s<]+)(?:<\|channel\|>|<\|constrain\|>|[\w ])*<\|message\|>")[1]
+    yield _call(name, cursor.json())
+
+
+def _tagged(cursor: _Cursor, *, name: str, argument: str, end: str) -> Iterator[ToolCall]:
+    """Read a call whose name and arguments are text between tags, given a pattern for each part."""
+    function = cursor.expect(name)[1]
+    arguments = {}
+    while match := cursor.accept(argument):
+        arguments[match[1]] = _typed(match[2], _declared_types(cursor.tools, function, match[1]))
+    cursor.expect(end)
+    yield _call(function, arguments)
+
+
+def _typed(text: str, types: set[str]) -> Any:
+    """Convert an unquoted argument to the JSON value it spells, unless it is declared a string."""
+    try:
+        word = text.strip()
+        value = _PYTHON_CONSTANTS[word] if word in _PYTHON_CONSTANTS else STRICT_JSON.decode(word)
+    except ValueError:
+        return text
+    if isinstance(value, str) or ("string" in types and not types & _JSON_TYPES[type(value)]):
+        return text
+    return value
+
+
+def _declared_types(tools: Sequence[Tool], function: str, parameter: str) -> set[str]:
+    for tool in tools:
+        definition = tool.get("function", tool)
+        parameters = definition.get("parameters")
+        if definition.get("name") == function and isinstance(parameters, Mapping):
+            # Datasets such as xLAM list the parameters without a JSON Schema around them.
+            properties = parameters.get("properties", parameters)
+            return _types_of(properties.get(parameter) if isinstance(properties, Mapping) else None)
+    return set()
+
+
+def _types_of(schema: Any) -> set[str]:
+    if not isinstance(schema, Mapping):
+        return set()
+    declared = schema.get("type")
+    types = {str(name) for name in (declared if isinstance(declared, list) else [declared])}
+    if any(re.match(r"str\b", name) for name in types):
+        types.add("string")
+    if any(isinstance(value, str) for value in schema.get("enum") or ()):
+        types.add("string")
+    if schema.get("nullable"):
+        types.add("null")
+    choices = [*(schema.get("anyOf") or ()), *(schema.get("oneOf") or ())]
+    return types.union(*map(_types_of, choices))
+
+
+HERMES = CallFormat("Hermes", "<tool_call>", _hermes)
+QWEN_XML = CallFormat(
+    "Qwen XML",
+    "<tool_call>",
+    partial(
+        _tagged,
+        name=r"<function=([^>\n]+)>",
+        argument=r"<parameter=([^>\n]+)>\n?(.*?)\n?</parameter>",
+        end=r"</function>\s*</tool_call>",
+    ),
+)
+GLM = CallFormat(
+    "GLM",
+    "<tool_call>",
+    partial(
+        _tagged,
+        name=r"([^\s<{]+)",
+        argument=r"<arg_key>([^<]+)</arg_key>\s*<arg_value>(.*?)</arg_value>",
+        end="</tool_call>",
+    ),
+)
+MISTRAL = CallFormat("Mistral", r"\[TOOL_CALLS\]", _mistral)
+LLAMA = CallFormat("Llama 3", rf"<\|python_tag\|>|{_BARE_CALL}", _json_sequence)
+PHI = CallFormat("Phi-4-mini", rf"<\|tool_call\|>|functools(?=\[)|{_BARE_CALL}", _json_sequence)
+HARMONY = CallFormat("gpt-oss", r"(?:\A|(?<=assistant )|(?<=commentary ))to=functions\.", _harmony)
+FORMATS = (HERMES, QWEN_XML, GLM, MISTRAL, LLAMA, PHI, HARMONY)
+
+
+def unparsed_calls(text: str) -> tuple[ToolCall, ...]:
+    """Return a malformed call if a server left one, in any known format, in a reply's text."""
+    is_attempt = any(call_format.parse(text, ()) for call_format in FORMATS)
+    return (ToolCall("", text),) if is_attempt else ()
