@@ -222,6 +222,11 @@ class RunDir:
         return self.path / "weights"
 
     @property
+    def pools(self) -> Path:
+        """The tokenized prompts, which rank 0 shares with the other ranks while the run trains."""
+        return self.path / "control" / "pools"
+
+    @property
     def export(self) -> Path:
         return self.path / "export"
 

@@ -9,13 +9,13 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms.diagnostics import token_means
 from megadistill.algorithms.protocol import Measure, Selection
 from megadistill.config.schema import RunConfig
-from megadistill.losses import Loss, policy_gradient
+from megadistill.losses import Loss, cross_entropy
 from megadistill.types import Prompt, Sample, StepResult, TokenSpan
 
 
 @dataclass(frozen=True)
 class Sft:
-    """L = (1/N) sum_i (1/T_i) sum_t -log pi(y_t), over the answer and its end-of-sequence token.
+    """L = (1/N) sum_i (1/T_i) sum_t -log pi(y_t), over the answers and the ends of their turns.
 
     A custom supervised algorithm subclasses this and overrides `samples`; see docs/extending.md.
     """
@@ -24,7 +24,7 @@ class Sft:
 
     def loss(self, measure: Measure) -> Loss:
         """Return cross-entropy, which is the policy gradient loss with every advantage set to 1."""
-        return policy_gradient
+        return cross_entropy
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Return the step's token means. SFT has no state to update."""
@@ -38,9 +38,9 @@ class Sft:
         return {"sft": self.batch_size}
 
     def samples(self, answers: Sequence[tuple[Prompt, Sequence[int]]]) -> Selection:
-        """Give each answer token the weight 1 / (N T_i)."""
+        """Give each answer token the weight 1 / (N T_i), times the weight of its turn."""
         samples = [answer_sample(prompt, ids, len(answers)) for prompt, ids in answers]
-        lengths = [len(ids) for _, ids in answers]
+        lengths = [np.count_nonzero(sample.weights_R) for sample in samples]
         return Selection(
             samples=samples,
             selected=range(len(samples)),
@@ -55,10 +55,17 @@ def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[s
 
 
 def answer_sample(prompt: Prompt, answer_ids: Sequence[int], num_samples: int) -> Sample:
-    """Build the sample for one of `num_samples` answers, with token weights 1 / (N T_i)."""
+    """Build the sample for one of `num_samples` answers, with token weights w_t / (N T_i).
+
+    w_t is the weight of the token's turn in `prompt.target`, or 1 if the prompt has no target. T_i
+    counts the tokens whose weight is not 0. `answer_ids` may be a prefix of the target.
+    """
     ids = np.asarray([*prompt.token_ids, *answer_ids], dtype=np.int32)
-    weight = 1.0 / (num_samples * len(answer_ids))
+    turn_weights_R = np.ones(len(answer_ids))
+    if prompt.target is not None:
+        turn_weights_R = np.asarray(prompt.target.weights[: len(answer_ids)])
+    scale = 1.0 / (num_samples * np.count_nonzero(turn_weights_R))
     return Sample(
         span=TokenSpan(token_ids_N=ids, num_scored=len(answer_ids)),
-        weights_R=np.full(len(answer_ids), weight, dtype=np.float32),
+        weights_R=(turn_weights_R * scale).astype(np.float32),
     )

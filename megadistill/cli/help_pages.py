@@ -12,7 +12,7 @@ SECTIONS = {
     "Configure": ("recipes", "new", "config", "plan"),
     "Train": ("train", "submit", "campaign", "study"),
     "Monitor": ("status", "cancel", "report"),
-    "Data": ("prepare", "refine"),
+    "Data": ("data", "prepare", "refine"),
     "Evaluate": ("eval", "probe"),
     "Models": ("download", "convert", "push"),
     "Cluster": ("doctor", "verify", "profile"),

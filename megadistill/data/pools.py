@@ -6,23 +6,30 @@ run therefore needs only one integer per pool to continue exactly where it stopp
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+import logging
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from megadistill.compat.format_2_pools import ReleasedPool, released_pool
 from megadistill.config.data import DataConfig
-from megadistill.data.records import Record
+from megadistill.data import examples
+from megadistill.data.examples import Example, Outcome, Settings, merge_turns, read_examples
+from megadistill.data.prompt_table import PromptTable, TableBuilder
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter, stable_hash
-from megadistill.data.tokenizer import UnreadableTextError, answer_end, chat_ids, text_ids
-from megadistill.types import Prompt
+from megadistill.data.targets import answered_ids, describe, missing_answer
+from megadistill.data.template import CALLS, template_of
+from megadistill.data.tokenizer import UnreadableTextError
+from megadistill.types import Int64Array, Prompt
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,10 +40,18 @@ class PromptPool:
     train: Sequence[Prompt]
     heldout: Sequence[Prompt]
     num_dropped: int
-    """Number of records that were too long, even as a single turn, or with their answer."""
+    """Number of examples that were too long, even as a single turn, or with their answer."""
     seed: int
     num_unusable: int = 0
     """Number of records that the tokenizer or its chat template rejected."""
+    dropped: Mapping[str, int] = field(default_factory=dict)
+    """Number of examples that were dropped, by reason."""
+    num_records: int = 0
+    """Number of records that were read. A conversation can give several examples."""
+    num_shortened: int = 0
+    """Number of records that lost their oldest turns."""
+    released_fingerprint: str | None = None
+    """With `data.split: id`, the pool's fingerprint as version 0.2 read it."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
         """Return `count` prompts of an infinite stream, starting at `position`.
@@ -59,136 +74,172 @@ class PromptPool:
         return order
 
 
-def make_pools(
+def make_pools(  # noqa: PLR0913 - the released arguments, and one more
     config: DataConfig,
     tokenizer: PreTrainedTokenizerBase,
     seed: int,
     names: Iterable[str],
     *,
-    max_answered: int | None = None,
+    max_answered: float | None = None,
     answered: Collection[str] = (),
+    supervised: Collection[str] = (),
 ) -> dict[str, PromptPool]:
     """Read, tokenize and split the named pools.
 
-    `max_answered` limits the combined length of prompt and answer, for algorithms that train on
-    answers. Raises `ValueError` if a pool is empty, if two of its records share an ID, or if a pool
-    listed in `answered` has a training prompt without an answer.
+    Each selected assistant turn becomes a prompt whose `token_ids` end with the generation prompt.
+    `targets.with_target` gives the tokens to train on its answer.
+
+    Args:
+        config: The pools and their settings.
+        tokenizer: The tokenizer with the chat template.
+        seed: The seed of the sampling order.
+        names: The pools to build.
+        max_answered: Token limit for a prompt plus its answer, if answers are trained on.
+        answered: The pools in which every training prompt needs an answer.
+        supervised: The pools from which nothing is sampled, if `max_answered` is given. Their
+            training prompts come with their targets, and the turns of a conversation share one
+            prompt wherever the chat template allows it.
+
+    Raises:
+        ValueError: A pool is empty, a record is unusable, or an answer is missing.
     """
-    pools = {name: _make_pool(name, config, tokenizer, seed, max_answered) for name in names}
-    for name in pools.keys() & answered:
-        if unanswered := [prompt for prompt in pools[name].train if prompt.answer is None]:
-            answer_ids(unanswered[0], tokenizer)  # Raises an error that names the record.
+    pools = {}
+    for name in names:
+        settings = Settings(
+            data=config,
+            turns=config.pools[name].turns,
+            needs_answers=name in answered,
+            max_answered=max_answered,
+        )
+        by_id = config.split == "id"
+        released = released_pool(name, config, tokenizer, max_answered) if by_id else None
+        builder = _PoolBuilder(name, settings, released, is_supervised=name in supervised)
+        records = read_pool(config.pools[name], f"data.pools.{name}")
+        for outcome in read_examples(records, template_of(tokenizer), settings):
+            builder.add(outcome)
+        pools[name] = builder.finish(seed)
     return pools
 
 
-def _make_pool(
-    name: str,
-    config: DataConfig,
-    tokenizer: PreTrainedTokenizerBase,
-    seed: int,
-    max_answered: int | None,
-) -> PromptPool:
-    train: list[Prompt] = []
-    heldout: list[Prompt] = []
-    splitter = Splitter(config)
-    num_dropped = num_unusable = 0
-    for record in read_pool(config.pools[name], f"data.pools.{name}"):
-        try:
-            prompt = _render(record, name, config, tokenizer)
-            is_too_long = prompt is None or _is_too_long(prompt, tokenizer, max_answered)
-        except UnreadableTextError:
-            num_unusable += 1
-            if num_unusable > config.unusable:
-                raise
-            continue
-        if prompt is None or is_too_long:
-            num_dropped += 1
-            continue
-        if splitter.holds_out(record, prompt.messages):
-            heldout.append(prompt)
-        else:
-            train.append(prompt)
-    if not train:
-        too_long = f"data.max_prompt_tokens = {config.max_prompt_tokens}"
-        if max_answered is not None:
-            too_long += f", or than {max_answered} tokens with their answer"
-        raise ValueError(
-            f"data.pools.{name}: no prompt is left to train on ({num_dropped} were longer than "
-            f"{too_long}, and {len(heldout)} are held out). Add data, raise the length limit, or "
-            "lower data.heldout_fraction."
-        )
-    return PromptPool(
-        name=name,
-        train=train,
-        heldout=heldout,
-        num_dropped=num_dropped,
-        num_unusable=num_unusable,
-        seed=seed,
-    )
-
-
 def answer_ids(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """Tokenize the reference answer and append the end token, as the student would generate it.
+    """Return the tokens that the chat template renders for the answer and the end of its turn.
 
-    Raises `ValueError` if the prompt has no answer.
+    They follow the `token_ids` of `targets.with_target(prompt, tokenizer)`, which can differ from
+    the prompt's own. Raises `ValueError` if the prompt has no answer.
     """
-    if prompt.answer is None:
-        raise ValueError(
-            f"data.pools.{prompt.pool}: record {prompt.id!r} has no answer, which SFT and RAFT "
-            "need. Set `answer` in its source, or remove the record."
-        )
-    with _record_context(prompt.pool, prompt.id):
-        return [*text_ids(prompt.answer, tokenizer), *answer_end(tokenizer)]
+    return list(answered_ids(prompt, tokenizer)[1])
 
 
-@contextmanager
-def _record_context(pool: str, record_id: str) -> Iterator[None]:
-    """Prefix any `UnreadableTextError` with the pool and the record ID."""
-    try:
-        yield
-    except UnreadableTextError as error:
-        raise UnreadableTextError(f"data.pools.{pool}: record {record_id!r}: {error}") from None
-
-
-def _render(
-    record: Record, pool: str, config: DataConfig, tokenizer: PreTrainedTokenizerBase
-) -> Prompt | None:
-    """Apply the chat template, dropping the oldest turns until the prompt fits.
-
-    The system message is always kept. Returns None if even the last user turn is too long.
-    """
-    messages = list(record.messages)
-    first = 1 if messages[0]["role"] == "system" else 0
-
-    def ids_from(start: int) -> Sequence[int]:
-        remaining = messages[:first] + messages[start:]
-        with _record_context(pool, record.id):
-            return chat_ids(remaining, tokenizer, config.enable_thinking, config.date)
-
-    start, token_ids = first, ids_from(first)
-    if len(token_ids) > config.max_prompt_tokens:
-        # The shortened conversation must still start with a user turn.
-        starts = [i for i in range(first + 1, len(messages)) if messages[i]["role"] == "user"]
-        first_fit = bisect_left(
-            starts, True, key=lambda i: len(ids_from(i)) <= config.max_prompt_tokens
-        )
-        if first_fit == len(starts):
-            return None
-        start = starts[first_fit]
-        token_ids = ids_from(start)
-    return Prompt(
-        id=record.id,
-        pool=pool,
-        messages=tuple(messages[:first] + messages[start:]),
-        token_ids=tuple(token_ids),
-        answer=record.answer,
+def token_counts(prompts: Sequence[Prompt]) -> Int64Array:
+    """Return the length of each prompt, including its target if it has one."""
+    if isinstance(prompts, PromptTable):
+        return prompts.num_tokens
+    return np.array(
+        [len(p.token_ids) + len(p.target.token_ids if p.target else ()) for p in prompts]
     )
 
 
-def _is_too_long(
-    prompt: Prompt, tokenizer: PreTrainedTokenizerBase, max_answered: int | None
-) -> bool:
-    """Return whether the prompt has an answer and the two together exceed `max_answered`."""
-    if max_answered is None or prompt.answer is None:
-        return False
-    return len(prompt.token_ids) + len(answer_ids(prompt, tokenizer)) > max_answered
+class _PoolBuilder:
+    """Splits one pool's examples, and counts what happened to its records."""
+
+    def __init__(
+        self, name: str, settings: Settings, released: ReleasedPool | None, *, is_supervised: bool
+    ) -> None:
+        self._name = name
+        self._settings = settings
+        self._is_supervised = is_supervised
+        self._splitter = Splitter(settings.data, released.heldout if released else None)
+        self._released_fingerprint = released.fingerprint if released else None
+        self._train = TableBuilder(name)
+        self._heldout = TableBuilder(name)
+        self._dropped: Counter[str] = Counter()
+        self._ignored: Counter[str] = Counter()
+        self._num_records = 0
+        self._num_shortened = 0
+        self._num_leaving_prompt = 0
+
+    def add(self, outcome: Outcome) -> None:
+        record = outcome.record
+        self._num_records += 1
+        self._dropped.update(outcome.dropped)
+        if outcome.error and self._dropped[examples.UNUSABLE] > self._settings.data.unusable:
+            raise UnreadableTextError(f"{describe(self._name, record.id)}: {outcome.error}")
+        self._ignored.update(outcome.ignored)
+        if not outcome.examples:
+            return
+        self._num_shortened += outcome.is_shortened
+        self._num_leaving_prompt += outcome.leaves_prompt
+        if self._splitter.holds_out(record, outcome.examples[-1].record.messages):
+            for example in outcome.examples:
+                self._heldout.add(example, with_target=False)
+        else:
+            self._add_to_train(outcome.examples)
+
+    def finish(self, seed: int) -> PromptPool:
+        dropped = self._dropped
+        pool = PromptPool(
+            name=self._name,
+            train=self._train.finish(),
+            heldout=self._heldout.finish(),
+            num_dropped=dropped[examples.PROMPT_TOO_LONG] + dropped[examples.ANSWER_TOO_LONG],
+            num_unusable=dropped[examples.UNUSABLE],
+            dropped=dict(dropped),
+            num_records=self._num_records,
+            num_shortened=self._num_shortened,
+            released_fingerprint=self._released_fingerprint,
+            seed=seed,
+        )
+        self._warn()
+        if not pool.train:
+            raise ValueError(self._why_empty(pool))
+        return pool
+
+    def _add_to_train(self, turns: Sequence[Example]) -> None:
+        if self._settings.needs_answers and turns[-1].record.answer is None:
+            raise missing_answer(self._name, turns[-1].record.id)
+        for example in merge_turns(turns) if self._is_supervised else turns:
+            self._train.add(example, with_target=self._is_supervised)
+
+    def _warn(self) -> None:
+        key = f"data.pools.{self._name}"
+        for part, count in sorted(self._ignored.items()):
+            effect = (
+                "They are cut before their first call"
+                if part == CALLS
+                else "The model will not see this part"
+            )
+            log.warning(
+                "%s: the chat template leaves out %s, which %d of the %d records have. %s. To keep "
+                "it, use a chat template that renders it.",
+                key,
+                part,
+                count,
+                self._num_records,
+                effect,
+            )
+        if self._num_leaving_prompt:
+            log.warning(
+                "%s: in %d of the %d records, the rendered answer does not follow the prompt that "
+                "the model gets when it generates. This happens, for example, if answers have "
+                "thoughts and data.enable_thinking is false. They are trained as rendered; check "
+                "them with `megadistill data show`.",
+                key,
+                self._num_leaving_prompt,
+                self._num_records,
+            )
+
+    def _why_empty(self, pool: PromptPool) -> str:
+        settings = self._settings
+        limit = f"data.max_prompt_tokens = {settings.data.max_prompt_tokens}"
+        if settings.max_answered is not None:
+            limit += f", or than {settings.max_answered} tokens with their answer"
+        others = "".join(
+            f"{self._dropped[reason]} were dropped because {reason}, "
+            for reason in (examples.MASKED, examples.CALL_OMITTED, examples.UNUSABLE)
+            if self._dropped[reason]
+        )
+        return (
+            f"data.pools.{self._name}: no prompt is left to train on ({pool.num_dropped} were "
+            f"longer than {limit}, {others}and {len(pool.heldout)} are held out). Add data, raise "
+            "the length limit, or lower data.heldout_fraction."
+        )

@@ -43,6 +43,19 @@ def policy_gradient(
     return loss, sums_of(token_statistics(statistics), batch) | per_row
 
 
+def cross_entropy(
+    head: VocabularyHead, hidden_WD: Tensor, batch: MicroBatch
+) -> tuple[Tensor, dict[str, Tensor]]:
+    """Compute `policy_gradient` with fixed weights, and its metrics over the weighted rows only.
+
+    The other rows are the context between two answers of a conversation.
+    """
+    loss, statistics = weighted_nll(head, hidden_WD, batch.targets_W, batch.weights_W)
+    is_trained_W = batch.weights_W != 0
+    rows = {name: row_W * is_trained_W for name, row_W in token_statistics(statistics).items()}
+    return loss, sums_of(rows, batch)
+
+
 def token_statistics(statistics: NllStatistics) -> dict[str, Tensor]:
     """Return the per-row values that every loss on sampled tokens sums for the logs."""
     return {

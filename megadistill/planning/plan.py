@@ -4,7 +4,6 @@ import statistics
 from collections.abc import Mapping
 from itertools import takewhile
 
-from rich.console import Console
 from rich.table import Table
 
 from megadistill.config import RunConfig
@@ -21,11 +20,14 @@ from megadistill.preflight import data_problems, model_paths, setting_problems
 from megadistill.report.ledger import allocated_gpus
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
+from megadistill.support.terminal import plain_console
 
 PHASES = ("rollout", "score", "train", "publish")
 """The phases of a step. Runs log each as `time/PHASE`; "publish" is weight sync."""
 DEFAULT_PROMPT_TOKENS = 256
 """The assumed prompt length if the data is not available."""
+MAX_MEASURED = 2000
+"""The number of prompts per pool, evenly spaced, whose lengths are averaged."""
 SHORT_RESPONSE_TOKENS = 1024
 """Responses are assumed to reach a token limit up to this size, and a quarter of a larger one."""
 
@@ -74,7 +76,7 @@ def make_job(
 
 def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -> None:
     """Print the estimates, next to the measurements of `run` if given, and any suggestions."""
-    console = Console(highlight=False)
+    console = plain_console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
     parts = trainer_memory(job)
     memory = Table("memory per trainer rank", "GiB")
@@ -123,16 +125,28 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
 
     Falls back on defaults if the data or the tokenizer is not on this machine.
     """
+    algorithm = config.algorithm
     if data_problems(config):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
     try:
         tokenizer = load_tokenizer(resolve("model", config.student.path, download=False))
         names = set(config.algorithm.pools.values())
-        pools = make_pools(config.data, tokenizer, config.seed, names).values()
+        pools = make_pools(
+            RunDir.of(config).as_begun(config).data,
+            tokenizer,
+            config.seed,
+            names,
+            max_answered=algorithm.longest_answered,
+            answered=algorithm.answered_pools,
+            supervised=() if algorithm.teachers else names,
+        ).values()
     except (ValueError, OSError):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
-    prompts = [prompt for pool in pools for prompt in pool.train]
-    answers = [len(answer_ids(prompt, tokenizer)) for prompt in prompts if prompt.answer]
+    prompts = [
+        prompt for pool in pools for prompt in pool.train[:: -(-len(pool.train) // MAX_MEASURED)]
+    ]
+    answered = [p for p in prompts if p.pool in algorithm.answered_pools and p.answer is not None]
+    answers = [len(answer_ids(prompt, tokenizer)) for prompt in answered]
     length = statistics.fmean(len(prompt.token_ids) for prompt in prompts)
     positions = zip(*(prompt.token_ids for prompt in prompts), strict=False)
     prefix = list(takewhile(lambda ids: len(set(ids)) == 1, positions))

@@ -1,6 +1,9 @@
 """Lossless storage of rollouts in Parquet files."""
 
+import datetime
+import json
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from megadistill.types import Prompt, Rollout
+from megadistill.types import ChatOptions, Prompt, Rollout
 
 
 def write_rollouts(file: Path, rollouts: Sequence[Rollout]) -> None:
@@ -39,7 +42,8 @@ def columns(rollout: Rollout) -> dict[str, Any]:
     return {
         "prompt_id": prompt.id,
         "pool": prompt.pool,
-        "messages": [dict(message) for message in prompt.messages],
+        "messages": [{"role": m["role"], "content": m["content"]} for m in prompt.messages],
+        "chat": _chat_column(prompt),
         "prompt_ids": list(prompt.token_ids),
         "answer": prompt.answer,
         "response_ids": rollout.response_ids_R,
@@ -48,6 +52,35 @@ def columns(rollout: Rollout) -> dict[str, Any]:
         "versions": rollout.versions_R,
         "finish_reason": rollout.finish_reason,
     }
+
+
+def _chat_column(prompt: Prompt) -> str:
+    """Encode what the other columns lack as JSON, since tools and calls have no fixed type."""
+    chat = prompt.chat
+    values = {
+        "message_fields": [
+            {key: value for key, value in message.items() if key not in ("role", "content")}
+            for message in prompt.messages
+        ],
+        "answer_fields": dict(prompt.answer_fields),
+        "tools": chat.tools,
+        "variables": dict(chat.variables),
+        "date": chat.date and chat.date.isoformat(),
+    }
+    return json.dumps(values)
+
+
+def _with_chat(prompt: Prompt, column: str) -> Prompt:
+    """Invert `_chat_column`."""
+    values = json.loads(column)
+    pairs = zip(prompt.messages, values["message_fields"], strict=True)
+    date = values["date"] and datetime.date.fromisoformat(values["date"])
+    return replace(
+        prompt,
+        messages=tuple({**message, **others} for message, others in pairs),
+        answer_fields=values["answer_fields"],
+        chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
+    )
 
 
 def _routing_columns(rollout: Rollout) -> dict[str, Any]:
@@ -70,7 +103,8 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
         answer=row["answer"],
     )
     return Rollout(
-        prompt=prompt,
+        # Versions 0.1 and 0.2 wrote no `chat` column.
+        prompt=_with_chat(prompt, row["chat"]) if "chat" in row else prompt,
         response_ids_R=np.asarray(row["response_ids"], dtype=np.int32),
         logprobs_R=np.asarray(row["rollout_logprobs"], dtype=np.float32),
         policy_version=row["policy_version"],

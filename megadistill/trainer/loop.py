@@ -7,6 +7,7 @@ follow the order of its phases.
 
 import logging
 import math
+import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -254,4 +255,5 @@ def finish(parts: Parts) -> None:
     parts.engine.barrier()
     if parts.metrics is not None:
         parts.metrics.close()
+        shutil.rmtree(parts.run.pools, ignore_errors=True)
         report_progress(parts, parts.config.steps, "done", done=True)

@@ -12,7 +12,7 @@ from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import num_shared_ids
 from megadistill.data.manifest import FILE, RELEASED, reread_pools
-from megadistill.data.pools import PromptPool
+from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokenizer_files import check_same, check_same_end, unused_tokens
 from megadistill.preflight import check_heldout_sizes, model_problems
@@ -229,10 +229,11 @@ def describe_run(run: RunDir, pools: Mapping[str, PromptPool]) -> list[str]:
     """Return log lines that describe the run directory and the training data."""
     lines = [f"run directory {run.path}"]
     for pool in pools.values():
-        lengths = [len(prompt.token_ids) for prompt in pool.train]
+        lengths = token_counts(pool.train)
         lines.append(
             f"pool {pool.name}: {len(pool.train)} prompts to train on, {len(pool.heldout)} held "
             f"out, {pool.num_dropped} too long; {np.mean(lengths):.0f} tokens on average, "
             f"{max(lengths)} at most"
         )
+        lines += [f"pool {pool.name}: dropped {n} because {why}" for why, n in pool.dropped.items()]
     return lines

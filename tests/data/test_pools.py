@@ -222,12 +222,14 @@ def test_a_pool_without_a_prompt_that_fits_is_an_error(tmp_path: Path) -> None:
         pool_from(tmp_path, ["a " * 20, "b " * 20], max_prompt_tokens=5)
 
 
-def test_two_records_with_one_id_are_an_error(tmp_path: Path) -> None:
+def test_two_records_with_one_id_are_both_kept(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     file.write_text('{"prompt": "a", "id": "x"}\n{"prompt": "b", "id": "x"}\n')
     pool = PoolConfig(sources=[FileSource(path=str(file))])
-    with pytest.raises(ValueError, match=r"mine: .*\bid 'x'"):
-        make_pools(DataConfig(pools={"mine": pool}), make_tokenizer(["a b"]), 0, ["mine"])
+    config = DataConfig(pools={"mine": pool}, heldout_fraction=0)
+    train = make_pools(config, make_tokenizer(["a b"]), 0, ["mine"])["mine"].train
+    assert [prompt.messages[0]["content"] for prompt in train] == ["a", "b"]
+    assert len(set(ids(train))) == 2
 
 
 def test_only_the_named_pools_are_read(tmp_path: Path) -> None:
@@ -272,6 +274,7 @@ def test_a_record_without_an_answer_cannot_be_trained_on() -> None:
 def test_a_tokenizer_without_an_end_token_is_an_error() -> None:
     tokenizer: PreTrainedTokenizerFast = make_tokenizer(["a"])
     tokenizer.eos_token = None
+    tokenizer.chat_template = "{% for m in messages %}{{ m['content'] }} {% endfor %}"
     with pytest.raises(ValueError, match="no end token"):
         answer_ids(make_prompt(answer="a"), tokenizer)
 

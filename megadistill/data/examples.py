@@ -1,0 +1,261 @@
+"""Turns records into tokenized examples: it selects their turns, and fits them to length limits."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from megadistill.config.data import DataConfig
+from megadistill.data.controls import UnreadableTextError
+from megadistill.data.encoding import Encoder, Encoding, num_common
+from megadistill.data.records import TURN, Record, trainable_turns
+from megadistill.data.targets import Chat, Span, first_target
+from megadistill.data.template import CALLS, ChatTemplate, Turns, parts_in
+from megadistill.data.tokenizer import chat_options
+from megadistill.types import ChatOptions, Int32Array
+
+PROMPT_TOO_LONG = "the prompt is longer than data.max_prompt_tokens"
+ANSWER_TOO_LONG = "the prompt and its answer are too long together"
+MASKED = "every answer is masked or labeled as bad"
+CALL_OMITTED = "the chat template cannot render tool calls"
+UNUSABLE = "the chat template or the tokenizer rejects the record"
+"""The reasons for which an example is dropped."""
+
+MAX_CHARS_PER_TOKEN = 64
+"""A text with more characters than this per allowed token is too long without being tokenized,
+which would take about a hundred times its size in memory.
+"""
+BATCH_CHARS = 4 << 20
+"""The amount of rendered text that is tokenized at once."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """How the records of one pool become examples."""
+
+    data: DataConfig
+    turns: Literal["last", "all"] | None
+    needs_answers: bool
+    """Whether answers are trained on, so that a prompt without one is of no use."""
+    max_answered: float | None
+    """Token limit for a prompt plus its answer. If None, answers are not tokenized."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Example:
+    """One turn of a conversation that the model is trained to write."""
+
+    record: Record
+    """The record whose prompt is the turn's history, shortened if necessary."""
+    options: ChatOptions
+    prompt_ids: Int32Array
+    """The history and the generation prompt."""
+    answered_ids: Int32Array | None = None
+    """The history and the answer, if answers are tokenized."""
+    spans: tuple[Span, ...] = ()
+    """The trained parts of `answered_ids`."""
+
+
+@dataclass(slots=True, kw_only=True)
+class Outcome:
+    """What became of one record."""
+
+    record: Record
+    examples: list[Example] = field(default_factory=list)
+    dropped: list[str] = field(default_factory=list)
+    """The reason for each example that was dropped."""
+    error: UnreadableTextError | None = None
+    ignored: set[str] = field(default_factory=set)
+    """The parts of the record that the chat template leaves out."""
+    is_shortened: bool = False
+    """Whether the oldest turns were removed from a prompt."""
+    leaves_prompt: bool = False
+    """Whether an answer's rendering does not begin with the generation prompt."""
+
+
+def read_examples(
+    records: Iterable[Record], template: ChatTemplate, settings: Settings
+) -> Iterator[Outcome]:
+    """Yield the outcome of each record, in order."""
+    batch: list[_Conversation] = []
+    encoder = Encoder(template)
+    num_chars = 0
+    for record in records:
+        batch.append(_Conversation(record, template, encoder, settings))
+        with suppress(UnreadableTextError):  # `finish` meets the same error, and reports it.
+            num_chars += batch[-1].submit()
+        if num_chars >= BATCH_CHARS:
+            yield from (conversation.finish() for conversation in batch)
+            batch = []
+            encoder = Encoder(template)
+            num_chars = 0
+    yield from (conversation.finish() for conversation in batch)
+
+
+def merge_turns(examples: Sequence[Example]) -> list[Example]:
+    """Merge each turn into a later one whose tokens begin with its own, so both train in one pass.
+
+    A template that rewrites earlier turns, such as by removing their thoughts, leaves them apart.
+    """
+    merged: list[Example] = []
+    for example in reversed(examples):
+        ids = example.answered_ids
+        later = merged[-1] if merged else None
+        if (
+            ids is not None
+            and later is not None
+            and later.answered_ids is not None
+            and num_common(ids, later.answered_ids[: later.spans[0].start]) == len(ids)
+        ):
+            merged[-1] = replace(later, spans=example.spans + later.spans)
+        else:
+            merged.append(example)
+    return merged[::-1]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Rendering:
+    """The texts of one turn. One that is far too long has no encoding."""
+
+    prompt: Encoding | None
+    context: Encoding | None = None
+    whole: Encoding | None = None
+    num_chars: int = 0
+
+
+class _Conversation:
+    """One record on its way to examples. `submit` renders it, and `finish` uses the tokens."""
+
+    def __init__(
+        self, record: Record, template: ChatTemplate, encoder: Encoder, settings: Settings
+    ) -> None:
+        self._outcome = Outcome(record=record)
+        self._template = template
+        self._encoder = encoder
+        self._settings = settings
+        self._record = self._without_unsupported_calls(record)
+        self._messages = self._record.conversation
+        self._options = chat_options(record, settings.data.enable_thinking, settings.data.date)
+        self._first = 1 if self._messages[0]["role"] == "system" else 0
+        self._indices = self._select_turns()
+        self._chat: Chat | None = None
+        self._submitted: dict[int, _Rendering] = {}
+
+    def submit(self) -> int:
+        """Queue the record's texts for batched tokenization, and return their length."""
+        num_chars = 0
+        for index in self._indices:
+            self._submitted[index] = self._render(self._first, index)
+            num_chars += self._submitted[index].num_chars
+            if num_chars >= BATCH_CHARS:  # The turns of a very long conversation go one by one.
+                break
+        return num_chars
+
+    def finish(self) -> Outcome:
+        """Build the record's examples."""
+        outcome = self._outcome
+        try:
+            for index in self._indices:
+                self._add_example(index)
+        except UnreadableTextError as error:
+            return Outcome(record=outcome.record, dropped=[UNUSABLE], error=error)
+        answers = self._indices if self._settings.needs_answers else []
+        outcome.ignored |= self._template.ignored.intersection(
+            parts_in(self._messages, answers, self._options)
+        )
+        return outcome
+
+    def _without_unsupported_calls(self, record: Record) -> Record:
+        """Cut a conversation before its first tool call if the template would omit the call."""
+        messages = record.conversation
+        calls = [index for index, turn in enumerate(messages) if turn.get("tool_calls")]
+        if not calls or CALLS not in self._template.ignored:
+            return record
+        self._outcome.ignored.add(CALLS)
+        return replace(record, prompt=messages[: max(calls[0], 1)], answer=None, answer_fields={})
+
+    def _select_turns(self) -> list[int]:
+        """List the positions in the conversation at which the model writes a turn."""
+        record = self._record
+        last = len(record.messages)
+        turns = self._settings.turns
+        if turns is None:
+            turns = "all" if any("weight" in turn for turn in self._messages) else "last"
+        # `prepare` may already have written a record for each of the earlier turns.
+        takes_earlier = turns == "all" and TURN not in record.id
+        earlier = trainable_turns(record.messages) if takes_earlier else []
+        if record.answer is None and self._settings.needs_answers:
+            if record.masked or CALLS in self._outcome.ignored:
+                self._outcome.dropped.append(MASKED if record.masked else CALL_OMITTED)
+                return earlier
+            if earlier:
+                return earlier
+        return [*earlier, last]
+
+    def _add_example(self, index: int) -> None:
+        outcome = self._outcome
+        start = self._first
+        rendering = self._submitted.pop(index, None) or self._render(start, index)
+        if not self._fits(rendering.prompt):
+            # The shortened conversation keeps its system message, and starts with a user turn.
+            starts = [i for i in range(start + 1, index) if self._messages[i]["role"] == "user"]
+            first_fit = bisect_left(
+                starts, True, key=lambda i: self._fits(self._render(i, index).prompt)
+            )
+            if first_fit == len(starts):
+                outcome.dropped.append(PROMPT_TOO_LONG)
+                return
+            start = starts[first_fit]
+            rendering = self._render(start, index)
+        assert rendering.prompt is not None
+        record = (
+            self._record if index == len(self._record.messages) else self._record.at_turn(index)
+        )
+        if start != self._first:
+            outcome.is_shortened = True
+            history = self._messages[: self._first] + self._messages[start:index]
+            record = replace(record, prompt=history)
+        example = Example(record=record, options=self._options, prompt_ids=rendering.prompt.ids)
+        if (limit := self._settings.max_answered) is not None and record.answer is not None:
+            if (
+                rendering.context is None
+                or rendering.whole is None
+                or len(rendering.whole.ids) > limit
+            ):
+                outcome.dropped.append(ANSWER_TOO_LONG)
+                return
+            ids = rendering.whole.ids
+            weight = record.answer_fields.get("weight", 1.0)
+            first = first_target(rendering.context.ids, ids, self._template.tokenizer)
+            span = Span(first, len(ids), weight)
+            example = replace(example, answered_ids=ids, spans=(span,))
+            outcome.leaves_prompt |= rendering.context is not rendering.prompt
+        outcome.examples.append(example)
+
+    def _fits(self, prompt: Encoding | None) -> bool:
+        return prompt is not None and len(prompt.ids) <= self._settings.data.max_prompt_tokens
+
+    def _render(self, start: int, index: int) -> _Rendering:
+        """Render the turn at `index`, with the system message and the history from `start`."""
+        if self._chat is None:
+            self._chat = Chat(self._template, self._messages, self._options)
+        chat = self._chat
+        history: Turns = chat.turns[: self._first] + chat.turns[start:index]
+        text = chat.prompt(history)
+        prompt = self._submit(text, self._settings.data.max_prompt_tokens)
+        limit = self._settings.max_answered
+        if prompt is None or limit is None or index == len(chat.turns):
+            return _Rendering(prompt=prompt, num_chars=len(text))
+        context, whole = chat.answered(history, index, text)
+        return _Rendering(
+            prompt=prompt,
+            context=prompt if context is text else self._submit(context, limit),
+            whole=self._submit(whole, limit),
+            num_chars=len(whole),
+        )
+
+    def _submit(self, text: str, max_tokens: float) -> Encoding | None:
+        return None if len(text) > max_tokens * MAX_CHARS_PER_TOKEN else self._encoder.submit(text)

@@ -1,0 +1,143 @@
+"""Compact storage of prompts in Arrow columns, which other processes can memory-map."""
+
+import datetime
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Self, overload
+
+import numpy as np
+import pyarrow as pa
+
+from megadistill.data.examples import Example
+from megadistill.data.targets import Span, target_of
+from megadistill.types import ChatOptions, Int32Array, Int64Array, Prompt
+
+SCHEMA = pa.schema(
+    {
+        "record": pa.large_string(),  # JSON
+        "token_ids": pa.large_list(pa.int32()),
+        "num_tokens": pa.int64(),
+        "num_trained": pa.int64(),
+    }
+)
+ROWS_PER_BATCH = 1024
+
+
+class PromptTable(Sequence[Prompt]):
+    """The prompts of a pool. Each is built on access, so a stored token takes only four bytes."""
+
+    def __init__(self, pool: str, table: pa.Table) -> None:
+        self._pool = pool
+        self._table = table
+
+    @classmethod
+    def open(cls, pool: str, file: Path) -> Self:
+        """Memory-map a file that `write` wrote."""
+        return cls(pool, pa.ipc.open_file(pa.memory_map(str(file))).read_all())
+
+    def write(self, file: Path) -> None:
+        """Write the prompts as an Arrow file."""
+        with file.open("wb") as stream, pa.ipc.new_file(stream, SCHEMA) as writer:
+            writer.write_table(self._table)
+
+    @property
+    def num_tokens(self) -> Int64Array:
+        """The length of each prompt, including its target if it has one."""
+        return np.asarray(self._table["num_tokens"].to_numpy())
+
+    @property
+    def num_trained(self) -> Int64Array:
+        """The number of trained tokens in each prompt's answer, or 0 if it was not tokenized."""
+        return np.asarray(self._table["num_trained"].to_numpy())
+
+    def __len__(self) -> int:
+        return len(self._table)
+
+    @overload
+    def __getitem__(self, index: int) -> Prompt: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[Prompt]: ...
+
+    def __getitem__(self, index: int | slice) -> Prompt | list[Prompt]:
+        positions = range(len(self))[index]
+        if isinstance(positions, range):
+            return [self[position] for position in positions]
+        values = json.loads(self._table["record"][positions].as_py())
+        token_ids = self._table["token_ids"][positions].values.to_numpy()
+        return _prompt(self._pool, values, token_ids)
+
+    def __iter__(self) -> Iterator[Prompt]:
+        return (self[index] for index in range(len(self)))
+
+    # Pools used to hold lists, which programs may compare and concatenate.
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and list(self) == list(other)
+
+    __hash__ = None  # type: ignore[assignment]
+
+    def __add__(self, other: Sequence[Prompt]) -> list[Prompt]:
+        return [*self, *other]
+
+    def __radd__(self, other: Sequence[Prompt]) -> list[Prompt]:
+        return [*other, *self]
+
+
+class TableBuilder:
+    """Collects examples, and converts them to Arrow batch by batch."""
+
+    def __init__(self, pool: str) -> None:
+        self._pool = pool
+        self._batches: list[pa.RecordBatch] = []
+        self._rows: list[tuple[str, Int32Array, int, int]] = []
+
+    def add(self, example: Example, *, with_target: bool) -> None:
+        """Store an example as a prompt to sample from or, `with_target`, as one to train on."""
+        record = example.record
+        options = example.options
+        spans = example.spans if with_target else ()
+        values = {
+            "id": record.id,
+            "messages": record.messages,
+            "answer": record.answer,
+            "answer_fields": dict(record.answer_fields),
+            "tools": options.tools,
+            "variables": options.variables,
+            "date": options.date and options.date.isoformat(),
+            "spans": [(span.start, span.end, span.weight) for span in spans],
+        }
+        ids = example.answered_ids if spans else example.prompt_ids
+        assert ids is not None
+        num_trained = sum(span.end - span.start for span in example.spans)
+        self._rows.append((json.dumps(values), ids, len(ids), num_trained))
+        if len(self._rows) == ROWS_PER_BATCH:
+            self._flush()
+
+    def finish(self) -> PromptTable:
+        """Return the table of all examples."""
+        self._flush()
+        return PromptTable(self._pool, pa.Table.from_batches(self._batches, SCHEMA))
+
+    def _flush(self) -> None:
+        if self._rows:
+            self._batches.append(
+                pa.record_batch(list(map(list, zip(*self._rows, strict=True))), SCHEMA)
+            )
+            self._rows = []
+
+
+def _prompt(pool: str, values: dict[str, Any], token_ids: Int32Array) -> Prompt:
+    spans = [Span(*span) for span in values["spans"]]
+    date = values["date"] and datetime.date.fromisoformat(values["date"])
+    return Prompt(
+        id=values["id"],
+        pool=pool,
+        messages=tuple(values["messages"]),
+        token_ids=tuple(token_ids[: spans[0].start if spans else None].tolist()),
+        answer=values["answer"],
+        answer_fields=values["answer_fields"],
+        chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
+        target=target_of(token_ids, spans) if spans else None,
+    )

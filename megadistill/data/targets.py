@@ -1,0 +1,191 @@
+"""Locates the tokens to train on inside a conversation that the chat template rendered whole.
+
+An assistant turn is rendered as the last turn of its conversation, which is how the model sees it
+while writing it. Its target starts where the generation prompt ends, and includes the token that
+ends the turn.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from megadistill.config.rows import Message
+from megadistill.data.controls import UnreadableTextError
+from megadistill.data.encoding import Encoder, num_common
+from megadistill.data.records import Record
+from megadistill.data.template import CALLS, ChatTemplate, Turns, template_of
+from megadistill.data.tokenizer import end_token
+from megadistill.types import ChatOptions, Int32Array, Prompt, Target
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """The tokens from `start` up to `end` that belong to one trained turn."""
+
+    start: int
+    end: int
+    weight: float
+
+
+class Chat:
+    """A conversation that is ready to be rendered up to any of its turns."""
+
+    def __init__(
+        self, template: ChatTemplate, messages: Sequence[Message], options: ChatOptions
+    ) -> None:
+        """Raise `UnreadableTextError` if the options are not valid."""
+        self._template = template
+        self.turns = template.turns(messages)
+        self._arguments = template.arguments(options)
+
+    def prompt(self, history: Turns) -> str:
+        """Render some of `turns`, followed by the generation prompt."""
+        return self._render(history, add_generation_prompt=True)
+
+    def answered(self, history: Turns, index: int, prompt: str) -> tuple[str, str]:
+        """Render `history` and the answer at `index`, given the rendered `prompt`.
+
+        Returns the text before the answer, and the whole text up to the end of the answer's turn.
+        """
+        if self._template.omits_answers:
+            raise UnreadableTextError("the chat template leaves out the text of answers")
+        whole = self._through_turn_end(self._render([*history, self.turns[index]]))
+        if whole.startswith(prompt):
+            return prompt, whole
+        return whole[: self._answer_start(history, prompt, whole)], whole
+
+    def _render(self, turns: Turns, *, add_generation_prompt: bool = False) -> str:
+        return self._template.render(
+            turns, add_generation_prompt=add_generation_prompt, **self._arguments
+        )
+
+    def _through_turn_end(self, text: str) -> str:
+        """Cut off what follows the last turn, such as a line break or Phi's end of text."""
+        turn_end, rest = self._template.ending
+        text = text.removesuffix(rest)
+        if not turn_end:  # The template leaves it to the end token to stop the model.
+            return text + end_token(self._template.tokenizer)
+        return text if text.endswith(turn_end) else text.rstrip()
+
+    def _answer_start(self, history: Turns, prompt: str, whole: str) -> int:
+        """Find the answer in a rendering that does not begin with the generation prompt."""
+        header = prompt[_num_shared(prompt, self._render(history)) :]
+        shared = _num_shared(prompt, whole)
+        # The first character that depends on the answer. Two stand-ins rule out a chance match.
+        others = [self._render([*history, {"role": "assistant", "content": c}]) for c in "ab"]
+        content = _num_shared(whole, *others)
+        if shared >= len(prompt) - len(header):
+            # The prompt opens or closes a thought, and this answer does otherwise.
+            return min(shared, content)
+        # The history is rendered differently once it is answered, as by Mistral's templates.
+        position = whole.rfind(header, shared, content + len(header)) if header else -1
+        return content if position < 0 else position + len(header)
+
+
+def _num_shared(*texts: str) -> int:
+    """Count the leading characters that all texts have in common."""
+    return len(os.path.commonprefix(texts))  # noqa: RUF071 - these are not paths
+
+
+def first_target(context: Int32Array, whole: Int32Array, tokenizer: PreTrainedTokenizerBase) -> int:
+    """Return the index of an answer's first token, given the tokens of the text before it.
+
+    A token that spans the boundary belongs to the answer. Raises `UnreadableTextError`.
+    """
+    start = num_common(context, whole)
+    if start < len(context):  # The end of the context is split differently when text follows it.
+        rest = "".join(tokenizer.convert_ids_to_tokens(context[start:].tolist()))
+        for piece in tokenizer.convert_ids_to_tokens(whole[start : start + len(rest)].tolist()):
+            if not rest.startswith(piece):
+                break
+            rest = rest.removeprefix(piece)
+            start += 1
+    if not 0 < start < len(whole):
+        raise UnreadableTextError("the chat template does not render the answer after its prompt")
+    return start
+
+
+def target_of(token_ids: Int32Array, spans: Sequence[Span]) -> Target:
+    """Build the target that covers `spans`, which are in order and end with the sequence."""
+    weights = np.zeros(len(token_ids))
+    for span in spans:
+        weights[span.start : span.end] = span.weight
+    first = spans[0].start
+    return Target(
+        token_ids=tuple(token_ids[first:].tolist()), weights=tuple(weights[first:].tolist())
+    )
+
+
+def with_target(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> Prompt:
+    """Return the prompt with its `target`, and with the `token_ids` that precede the target.
+
+    Together they are the template's rendering of the conversation. These `token_ids` can differ
+    from those for sampling, for example if thinking is off and the answer has a thought. Raises
+    `ValueError` if there is no answer, or the template cannot render it.
+    """
+    if prompt.target is not None:
+        return prompt
+    if prompt.answer is None:
+        raise missing_answer(prompt.pool, prompt.id)
+    template = template_of(tokenizer)
+    answer = {"role": "assistant", "content": prompt.answer, **prompt.answer_fields}
+    encoder = Encoder(template)
+    try:
+        if answer.get("tool_calls") and CALLS in template.ignored:
+            raise UnreadableTextError("the answer is a tool call, which the chat template omits")
+        chat = Chat(template, [*prompt.messages, answer], prompt.chat)
+        history = chat.turns[:-1]
+        context, whole = map(encoder.submit, chat.answered(history, -1, chat.prompt(history)))
+        start = first_target(context.ids, whole.ids, tokenizer)
+    except UnreadableTextError as error:
+        raise UnreadableTextError(f"{describe(prompt.pool, prompt.id)}: {error}") from None
+    span = Span(start, len(whole.ids), prompt.answer_fields.get("weight", 1.0))
+    return replace(
+        prompt, token_ids=tuple(whole.ids[:start].tolist()), target=target_of(whole.ids, [span])
+    )
+
+
+def record_target(
+    record: Record, tokenizer: PreTrainedTokenizerBase, options: ChatOptions
+) -> Prompt:
+    """Render a record that has an answer, as `with_target` renders a prompt."""
+    prompt = Prompt(
+        id=record.id,
+        pool="",
+        messages=record.messages,
+        token_ids=(),
+        answer=record.answer,
+        answer_fields=record.answer_fields,
+        chat=options,
+    )
+    return with_target(prompt, tokenizer)
+
+
+def answered_ids(
+    prompt: Prompt, tokenizer: PreTrainedTokenizerBase
+) -> tuple[Prompt, tuple[int, ...]]:
+    """Return the result of `with_target` and its target's token IDs."""
+    prompt = with_target(prompt, tokenizer)
+    assert prompt.target is not None
+    return prompt, prompt.target.token_ids
+
+
+def describe(pool: str, record_id: str) -> str:
+    """Name a record at the start of an error message."""
+    return f"data.pools.{pool}: record {record_id!r}" if pool else f"record {record_id!r}"
+
+
+def missing_answer(pool: str, record_id: str) -> ValueError:
+    """Build the error for a record that has no answer to train on."""
+    return ValueError(
+        f"{describe(pool, record_id)} has no answer, which SFT and RAFT need. Set `answer` in its "
+        "source, or remove the record."
+    )

@@ -1,0 +1,268 @@
+"""Renders conversations with a model's chat template, and finds out what the template supports."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any
+
+import jinja2
+
+from megadistill.config.rows import Message
+from megadistill.data.controls import Controls, UnreadableTextError, any_of
+from megadistill.types import ChatOptions
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+SYSTEM = "system prompts"
+REASONING = "the reasoning of answers"
+INLINE_THOUGHT = "the <think> block of answers"
+TOOLS = "tool definitions"
+CALLS = "tool calls"
+CALL_TEXT = "the text of turns that call tools"
+RESULTS = "tool results"
+
+Turns = list[dict[str, Any]]
+
+_PROBE = "megadistill"
+"""A word whose place in a rendered chat shows how the template treats the field that holds it."""
+_USER = {"role": "user", "content": "?"}
+_ANSWER = {"role": "assistant", "content": "!"}
+_NO_OPTIONS = ChatOptions()
+
+
+def template_of(tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
+    """Return the chat template of a tokenizer, which is inspected only once."""
+    return _template_of(tokenizer, str(tokenizer.chat_template))
+
+
+@lru_cache(maxsize=8)
+def _template_of(tokenizer: PreTrainedTokenizerBase, source: str) -> ChatTemplate:
+    return ChatTemplate(tokenizer, source)
+
+
+def render(
+    messages: Sequence[Message],
+    tokenizer: PreTrainedTokenizerBase,
+    options: ChatOptions = _NO_OPTIONS,
+    *,
+    add_generation_prompt: bool = False,
+) -> str:
+    """Return the text of a conversation. Raises `UnreadableTextError` if the template rejects it.
+
+    The text is for display. Tokenizing it would turn control tokens in users' text into real ones.
+    """
+    template = template_of(tokenizer)
+    text = template.render(
+        template.turns(messages),
+        add_generation_prompt=add_generation_prompt,
+        **template.arguments(options),
+    )
+    return template.controls.unescape(text)
+
+
+class ChatTemplate:
+    """A tokenizer's chat template."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, source: str) -> None:
+        self.tokenizer = tokenizer
+        self._source = source
+        # gpt-oss reads reasoning from `thinking`, and Gemma 4 from `reasoning`.
+        self._reasoning_keys = [
+            key for key in ("thinking", "reasoning") if re.search(rf"""[.'"]{key}\b""", source)
+        ]
+        self._two_answers = self._try_plain([_USER, _ANSWER, _USER, _ANSWER])
+        self.controls = Controls(tokenizer, self._two_answers)
+        self._answered = self._try_plain([_USER, {"role": "assistant", "content": _PROBE}])
+        self.omits_answers = bool(self._answered) and _PROBE not in self._answered
+
+    def render(self, turns: Turns, **arguments: Any) -> str:
+        """Render the results of `turns` and `arguments`. Raises `UnreadableTextError`."""
+        try:
+            return str(self.tokenizer.apply_chat_template(turns, tokenize=False, **arguments))
+        except (jinja2.TemplateError, TypeError) as error:  # Such as adding a dict to a string.
+            raise UnreadableTextError(f"rejected by the chat template: {error}") from None
+
+    def turns(self, messages: Sequence[Message]) -> Turns:
+        """Escape messages, and put their reasoning and tool calls where this template looks."""
+        turns: Turns = []
+        for message in messages:
+            by_model = message["role"] in ("system", "assistant")
+            turn = {
+                key: value if key == "role" else self.controls.escape(value, by_model=by_model)
+                for key, value in message.items()
+                if key != "weight"
+            }
+            turns.append(self._with_reasoning_keys(turn))
+        if any("tool_calls" in turn for turn in turns) and self._adapt_calls is not None:
+            return self._adapt_calls(turns)
+        return turns
+
+    def arguments(self, options: ChatOptions) -> dict[str, Any]:
+        """Convert options to escaped keyword arguments of `apply_chat_template`."""
+        if reserved := sorted(options.variables.keys() & self._reserved_variables):
+            raise UnreadableTextError(f"chat_template_kwargs may not set {reserved[0]!r}")
+        arguments: dict[str, Any] = self.controls.escape(dict(options.variables))
+        if options.tools:
+            arguments["tools"] = self.controls.escape([dict(tool) for tool in options.tools])
+        if options.date is not None:
+            arguments["strftime_now"] = options.date.strftime
+        return arguments
+
+    @cached_property
+    def ending(self) -> tuple[str, str]:
+        """The text after an answer, split into the end of the turn and what follows it.
+
+        A turn ends with the EOS token if every turn has one, and otherwise with its first control
+        token. The first part is empty if no control token follows an answer.
+        """
+        tail = self._answered.partition(_PROBE)[2]
+        before, eos, rest = tail.partition(self.tokenizer.eos_token or _PROBE)
+        if eos and self._two_answers.count(before + eos) > 1:
+            return before + eos, rest
+        match = self.controls.pattern.search(tail)
+        end = match.end() if match else 0
+        return tail[:end], tail[end:]
+
+    @cached_property
+    def segment_start(self) -> re.Pattern[str]:
+        """Matches the turn markers before which a text can be cut without changing its tokens."""
+        added = self.controls.added.values()
+        return any_of(
+            token.content
+            for token in added
+            if self.tokenizer.is_fast
+            and token.content in self.controls.markers
+            and not (token.lstrip or token.normalized or token.single_word)
+            and sum(token.content in other.content for other in added) == 1
+        )
+
+    @cached_property
+    def ignored(self) -> frozenset[str]:
+        """The parts of a conversation that this template leaves out or cannot render."""
+        adapt = self._adapt_calls or list
+        reasoned = self._with_reasoning_keys({**_ANSWER, "reasoning_content": _PROBE})
+        thought = {"role": "assistant", "content": f"<think>\n{_PROBE}\n</think>\n\n!"}
+        result = {"role": "tool", "name": "f", "content": _PROBE}
+        tools = [_tool("f")]
+        probes = {
+            SYSTEM: self._try([{"role": "system", "content": _PROBE}, _USER, _ANSWER]),
+            REASONING: self._try([_USER, reasoned]),
+            INLINE_THOUGHT: self._try([_USER, thought]),
+            TOOLS: self._try([_USER], tools=[_tool(_PROBE)]),
+            CALLS: "" if self._adapt_calls is None else _PROBE,
+            CALL_TEXT: self._try(adapt([_USER, _call("f", text=_PROBE)]), tools=tools),
+            RESULTS: self._try(adapt([_USER, _call("f"), result]), tools=tools),
+        }
+        return frozenset(part for part, text in probes.items() if _PROBE not in text)
+
+    @cached_property
+    def _adapt_calls(self) -> Callable[[Turns], Turns] | None:
+        """The conversion after which the template renders tool calls, or None if none does."""
+        chat = [_USER, _call(_PROBE), {"role": "tool", "name": "f", "content": "."}]
+        for adapt in (list, _with_json_arguments, _with_short_ids):
+            for turns in (chat, chat[:2]):
+                if _PROBE in self._try(adapt(turns), tools=[_tool("f")]):
+                    return adapt
+        return None
+
+    @cached_property
+    def _reserved_variables(self) -> set[str]:
+        parameters = inspect.signature(self.tokenizer.apply_chat_template).parameters
+        return {*parameters, "messages", "conversations", "strftime_now"} - {"documents"}
+
+    def _with_reasoning_keys(self, turn: dict[str, Any]) -> dict[str, Any]:
+        if "reasoning_content" not in turn:
+            return turn
+        return turn | dict.fromkeys(self._reasoning_keys, turn["reasoning_content"])
+
+    def _try_plain(self, turns: Turns) -> str:
+        """Render a probe with a system prompt if possible. A default one may mention any token."""
+        return self._try([{"role": "system", "content": "."}, *turns]) or self._try(turns)
+
+    def _try(self, turns: Turns, **arguments: Any) -> str:
+        """Render a probe. The result is empty if there is no template, or it rejects the probe."""
+        try:
+            return self.render(turns, **arguments)
+        except ValueError:
+            return ""
+
+
+def parts_in(
+    conversation: Sequence[Message], answers: Sequence[int], options: ChatOptions
+) -> Iterator[str]:
+    """Yield the parts that a conversation has, in the terms of `ChatTemplate.ignored`.
+
+    `answers` are the indices of the turns that are trained on. Other turns' thoughts do not count,
+    because many templates remove them by design.
+    """
+    if options.tools:
+        yield TOOLS
+    for index, turn in enumerate(conversation):
+        if turn["role"] in ("system", "tool"):
+            yield SYSTEM if turn["role"] == "system" else RESULTS
+        if turn.get("tool_calls") and turn["content"].strip():
+            yield CALL_TEXT
+        if index in answers and turn.get("reasoning_content"):
+            yield REASONING
+        if index in answers and "</think>" in turn["content"]:
+            yield INLINE_THOUGHT
+
+
+def _tool(name: str) -> dict[str, Any]:
+    properties = {"x": {"type": "string", "description": "."}}
+    parameters = {"type": "object", "properties": properties, "required": ["x"]}
+    function = {"name": name, "description": ".", "parameters": parameters}
+    return {"type": "function", "function": function}
+
+
+def _call(name: str, text: str = "") -> dict[str, Any]:
+    call = {"type": "function", "function": {"name": name, "arguments": {"x": "."}}}
+    return {"role": "assistant", "content": text, "tool_calls": [call]}
+
+
+def _with_json_arguments(turns: Turns) -> Turns:
+    """Serialize the arguments of each call, as DeepSeek's templates expect."""
+
+    def convert(call: dict[str, Any]) -> dict[str, Any]:
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        return call | {"function": call["function"] | {"arguments": arguments}}
+
+    return [
+        turn | {"tool_calls": list(map(convert, turn["tool_calls"]))}
+        if "tool_calls" in turn
+        else turn
+        for turn in turns
+    ]
+
+
+def _with_short_ids(turns: Turns) -> Turns:
+    """Give each call and its result an ID of nine letters and digits, as Mistral requires."""
+    converted: Turns = []
+    unanswered: list[tuple[Any, str]] = []
+    for index, turn in enumerate(turns):
+        changes: dict[str, Any] = {}
+        if "tool_calls" in turn:
+            calls = turn["tool_calls"]
+            unanswered = [
+                (call.get("id"), _short_id(call.get("id"), index, number))
+                for number, call in enumerate(calls)
+            ]
+            pairs = zip(calls, unanswered, strict=True)
+            changes["tool_calls"] = [call | {"id": new_id} for call, (_, new_id) in pairs]
+        elif turn["role"] == "tool" and unanswered:
+            old_ids = [old_id for old_id, _ in unanswered]
+            old_id = turn.get("tool_call_id")
+            _, new_id = unanswered.pop(old_ids.index(old_id) if old_id in old_ids else 0)
+            changes["tool_call_id"] = new_id
+        converted.append(turn | changes)
+    return converted
+
+
+def _short_id(call_id: Any, turn: int, number: int) -> str:
+    is_valid = isinstance(call_id, str) and len(call_id) == 9 and call_id.isalnum()
+    return str(call_id) if is_valid else f"c{turn:05d}{number:03d}"

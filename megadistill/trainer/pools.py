@@ -1,0 +1,85 @@
+"""Builds a run's prompt pools on rank 0, and shares them with the other ranks through files."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import fields
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from megadistill.config import RunConfig
+from megadistill.data.pools import PromptPool, make_pools
+from megadistill.data.prompt_table import PromptTable
+from megadistill.preflight import longest_answered, used_pools
+from megadistill.rundir import RunDir
+from megadistill.support.atomic import sync_tree, write_atomic
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+INDEX = "index.json"
+"""The file with the pools' counts. It is written last."""
+SIDES = ("train", "heldout")
+POLL_S = 0.1
+
+
+def read_pools(
+    config: RunConfig, tokenizer: PreTrainedTokenizerBase, names: Iterable[str] | None = None
+) -> dict[str, PromptPool]:
+    """Build the pools exactly as the run trains on them. By default, these are all that it uses."""
+    algorithm = config.algorithm
+    return make_pools(
+        config.data,
+        tokenizer,
+        config.seed,
+        used_pools(config) if names is None else names,
+        max_answered=longest_answered(config),
+        answered=algorithm.answered_pools,
+        supervised=() if algorithm.teachers else algorithm.answered_pools,
+    )
+
+
+def pools_directory(run: RunDir) -> Path:
+    """Return the directory of the current attempt's pools."""
+    return run.pools / f"attempt-{run.num_attempts}"
+
+
+def share_pools(run: RunDir, pools: Mapping[str, PromptPool]) -> None:
+    """Write the pools for the other ranks, in place of those of earlier attempts."""
+    shutil.rmtree(run.pools, ignore_errors=True)
+    directory = pools_directory(run)
+    run.pools.mkdir(mode=0o700, exist_ok=True)
+    directory.mkdir(mode=0o700, exist_ok=True)
+    for number, pool in enumerate(pools.values()):
+        for side in SIDES:
+            getattr(pool, side).write(directory / f"{number}-{side}.arrow")
+    sync_tree(directory)
+    index = [
+        {field.name: getattr(pool, field.name) for field in fields(pool) if field.name not in SIDES}
+        for pool in pools.values()
+    ]
+    write_atomic(directory / INDEX, json.dumps(index))
+
+
+def wait_for_pools(run: RunDir) -> None:
+    """Wait until rank 0 has shared the pools, which can take longer than ranks may take to join.
+
+    There is no timeout, because the launcher stops every rank if rank 0 fails.
+    """
+    index = pools_directory(run) / INDEX
+    while not index.exists():
+        time.sleep(POLL_S)
+
+
+def open_pools(run: RunDir) -> dict[str, PromptPool]:
+    """Memory-map the shared pools, so that the ranks of a node hold one copy between them."""
+    directory = pools_directory(run)
+    pools = {}
+    for number, values in enumerate(json.loads((directory / INDEX).read_text())):
+        name = values["name"]
+        tables = {s: PromptTable.open(name, directory / f"{number}-{s}.arrow") for s in SIDES}
+        pools[name] = PromptPool(**values, **tables)
+    return pools
