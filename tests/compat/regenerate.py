@@ -248,6 +248,8 @@ def write_interface(version, source, work):
     run_release(source, source, scripts / "interface.py", *outputs)
     if version == "0.1":
         run_release(source, source, scripts / "known_values.py", FIXTURES / "0.1-known_values.json")
+    if version == "0.2":
+        run_release(source, source, scripts / "old_rows.py", FIXTURES / "0.2-old_rows.json")
     ignored = shutil.ignore_patterns("*.json", "*.md")
     shutil.copytree(source / "configs", work / "configs", ignore=ignored)
 

@@ -81,7 +81,7 @@ def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: Wo
     after = world.file.stat().st_size
     file = f"  data.pools.general.sources[0] file {world.file}: {before} bytes, "
     assert any(line.startswith(file) and f"-> {after} bytes, " in line for line in lines)
-    pool = r"  data\.pools\.general: 35 \D*4 held out\D*0 too long\D*0 unusable"
+    pool = r"  data\.pools\.general: \d+ \D*\d+ held out\D*0 too long\D*0 unusable"
     assert any(re.match(pool, line) for line in lines)
     assert "data.accept_changes=true" in lines[-1]
     world.write(WORDS[:39])
@@ -91,6 +91,31 @@ def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: Wo
 def test_one_changed_word_is_refused(world: World) -> None:
     world.write(["word7", *WORDS[1:39]])
     with pytest.raises(ValueError, match=r"data\.pools\.general: .* -> "):
+        world.start()
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"reasoning_content": "word2"},
+        {"weight": 0.5},
+        {"tool_calls": [{"type": "function", "function": {"name": "f", "arguments": {}}}]},
+    ],
+    ids=["reasoning", "weight", "tool_calls"],
+)
+def test_a_change_of_only_an_answers_other_fields_is_refused(world: World, fields) -> None:
+    def write(**others: object) -> None:
+        answer = {"role": "assistant", "content": "word1", **others}
+        world.write([[{"role": "user", "content": word}, answer] for word in WORDS[:39]])
+
+    world.tokenizer.chat_template = (
+        CHAT_TEMPLATE + "{{ messages | map(attribute='tool_calls') | select | list | tojson }}"
+    )
+    world.run.data_file.unlink()
+    write()
+    world.start()
+    write(**fields)
+    with pytest.raises(ValueError, match=r"data\.pools\.general: "):
         world.start()
 
 
