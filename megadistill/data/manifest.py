@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from megadistill.config.data import DataConfig
 from megadistill.data.files import files_of
 from megadistill.data.pools import PromptPool
+from megadistill.data.prompt_table import PromptTable
 from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Prompt
 
@@ -43,7 +44,7 @@ def manifest(
                 fingerprints |= {
                     f"{key}{path}": fingerprint for path, fingerprint in _file_fingerprints(file)
                 }
-        prompts = map(_prompt_bytes, chain(pool.train, pool.heldout))
+        prompts = chain(_serialized(pool.train, config), _serialized(pool.heldout, config))
         fingerprint = (
             f"{len(pool.train)} prompts to train on, {len(pool.heldout)} held out, "
             f"{pool.num_dropped} too long, {pool.num_unusable} unusable, {hash_of(prompts)}"
@@ -75,13 +76,20 @@ def _files_of_pool(fingerprints: Mapping[str, str], pool: str) -> list[str]:
     return sorted(v for key, v in fingerprints.items() if key.startswith(f"{pool}.sources["))
 
 
+def _serialized(prompts: Sequence[Prompt], config: DataConfig) -> Iterator[bytes]:
+    """Serialize prompts for hashing. A run that a release may have begun keeps the slower form."""
+    if config.split == "content" and isinstance(prompts, PromptTable):
+        return prompts.contents()
+    return map(_prompt_bytes, prompts)
+
+
 def _prompt_bytes(prompt: Prompt) -> bytes:
-    """Serialize what is trained on. Without reasoning, calls or weights, it matches version 0.2."""
+    """Serialize a prompt as version 0.2 did, followed by whatever that could not train on."""
     values: list[object] = [prompt.id, prompt.token_ids, prompt.answer]
-    # One prompt can train several turns, so the weights of the earlier ones count as well.
-    weights = [turn["weight"] for turn in prompt.messages if "weight" in turn]
-    if prompt.answer_fields or weights:
-        values += [dict(prompt.answer_fields), weights]
+    if prompt.answer_fields:
+        values.append(dict(prompt.answer_fields))
+    if prompt.target is not None and 0 in prompt.target.weights:  # It covers several turns.
+        values += [prompt.target.token_ids, prompt.target.weights]
     return json.dumps(values, sort_keys=True).encode()
 
 

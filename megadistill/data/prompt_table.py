@@ -51,6 +51,14 @@ class PromptTable(Sequence[Prompt]):
         """The number of trained tokens in each prompt's answer, or 0 if it was not tokenized."""
         return np.asarray(self._table["num_trained"].to_numpy())
 
+    def contents(self) -> Iterator[bytes]:
+        """Serialize what is trained on, for hashing. Stored manifests depend on these bytes."""
+        for record, ids in zip(self._table["record"], self._table["token_ids"], strict=True):
+            values = json.loads(record.as_py())
+            trained = [values[key] for key in ("id", "answer", "answer_fields", "spans")]
+            yield json.dumps(trained, sort_keys=True).encode()
+            yield ids.values.to_numpy().astype("<i4", copy=False).tobytes()
+
     def __len__(self) -> int:
         return len(self._table)
 

@@ -21,7 +21,8 @@ WORDS = [f"word{number}" for number in range(40)]
 class World:
     """A run whose two pools are the same file of prompts."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, split: str) -> None:
+        self.split = split
         self.run = RunDir(path / "run")
         self.file = path / "rows.jsonl"
         self.tokenizer = make_tokenizer([" ".join(WORDS)])
@@ -34,7 +35,8 @@ class World:
     def config(self, **data: object) -> RunConfig:
         pool = {"sources": [{"kind": "file", "path": str(self.file), "limit": 39}]}
         pools = {"general": pool, "medical": pool}
-        return make_config(camopd_tree(data={"pools": pools, "max_prompt_tokens": 64} | data))
+        settings = {"pools": pools, "max_prompt_tokens": 64, "split": self.split}
+        return make_config(camopd_tree(data=settings | data))
 
     def start(self, **data: object) -> None:
         """What every rank checks at the start of an attempt."""
@@ -49,10 +51,10 @@ class World:
         return [json.loads(line) for line in file.open()] if file.exists() else []
 
 
-@pytest.fixture
-def world(tmp_path: Path) -> World:
+@pytest.fixture(params=["content", "id"])
+def world(tmp_path: Path, request: pytest.FixtureRequest) -> World:
     """The run after its first start."""
-    world = World(tmp_path)
+    world = World(tmp_path, request.param)
     world.start()
     return world
 
@@ -117,6 +119,20 @@ def test_a_change_of_only_an_answers_other_fields_is_refused(world: World, field
     write(**fields)
     with pytest.raises(ValueError, match=r"data\.pools\.general: "):
         world.start()
+
+
+def test_an_earlier_turn_that_is_trained_is_part_of_the_fingerprint(world: World) -> None:
+    def fingerprint(**first: object) -> str:
+        answer = {"role": "assistant", "content": "word1", "weight": 1}
+        question = {"role": "user", "content": "word2"}
+        world.write([[question, answer | first, question, answer]])
+        data = world.config(heldout_fraction=0).data
+        names = ["general"]
+        pools = make_pools(data, world.tokenizer, 0, names, max_answered=64, supervised=names)
+        assert len(pools["general"].train) == 1
+        return manifest(data, world.tokenizer, pools)["data.pools.general"]
+
+    assert len({fingerprint(), fingerprint(content="word3"), fingerprint(weight=2)}) == 3
 
 
 def test_another_template_and_another_vocabulary_are_refused(world: World) -> None:
