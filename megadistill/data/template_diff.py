@@ -8,7 +8,6 @@ from difflib import SequenceMatcher
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from megadistill.data.controls import UnreadableTextError
 from megadistill.data.template import render
 from megadistill.types import Prompt
 
@@ -64,7 +63,7 @@ def first_difference(
         expected = prompt_text(prompt, first_tokenizer)
         try:
             found = prompt_text(prompt, second_tokenizer)
-        except UnreadableTextError as error:
+        except ValueError as error:
             return f"{record}:\n  {second_name}: {error}"
         if found != expected:
             width = max(len(first_name), len(second_name)) + 1
@@ -80,7 +79,7 @@ def first_difference(
 def _hunks(first: str, second: str) -> Iterator[tuple[str, str]]:
     """Yield each differing passage of two texts with a few words of context, quoted."""
     words = [re.findall(r"<[^<>\s]+>| ?\w+|.", text, re.DOTALL) for text in (first, second)]
-    for group in SequenceMatcher(None, *words).get_grouped_opcodes(CONTEXT_WORDS):
+    for group in SequenceMatcher(a=words[0], b=words[1]).get_grouped_opcodes(CONTEXT_WORDS):
         yield (
             _quote(words[0], group[0][1], group[-1][2]),
             _quote(words[1], group[0][3], group[-1][4]),

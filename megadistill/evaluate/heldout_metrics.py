@@ -103,7 +103,10 @@ def text_arguments(
     if signal.chat_template == "shared":  # It only silences a warning, so the texts are reused.
         signal_overrides["chat_template"] = None
     pool = config.data.pools[signal.pool]
-    data_overrides = {"pools": {signal.pool: pool}, "date": config.data.date or config.date}
+    data_overrides: dict[str, object] = {
+        "pools": {signal.pool: pool},
+        "date": config.data.date or config.date,
+    }
     data_overrides |= {"split": None if config.data.split == "id" else "content"}
     return TextsArguments(
         signal=signal.model_copy(update=signal_overrides),
@@ -269,7 +272,7 @@ def rows_of(
     spans = [
         paired(
             text_span(text["token_ids"], text["num_scored"]),
-            text_span(text.get("teacher_ids", text["token_ids"]), text["num_scored"]),
+            text_span(text.get("teacher_ids") or text["token_ids"], text["num_scored"]),
         )
         for text in texts
     ]

@@ -126,7 +126,7 @@ def _own_template_warnings(
                 "them agree, or use the value `student`."
             )
             break
-    ends = [tokenizer.decode(answer_end(tokenizer)[-1:]) for tokenizer in (teacher, student)]
+    ends = [t.decode(answer_end(t)[-1]) for t in (teacher, student)]
     if ends[0] != ends[1]:
         yield (
             f"this teacher's template ends a turn with {ends[0]!r} and the student's with "
