@@ -13,12 +13,16 @@ SPECIES = re.compile(
 """Common abbreviated species names, which only their spelling tells from a label and its text."""
 
 _MARKUP = re.compile(
-    r"\\(?:text\w*|math\w+|bold\w*|bf|rm|large|Large|displaystyle|left|right|underline)\b\s*"
-    r"|\\[()\[\]]|<(?![A-J]>)[|/]?\w+\|?>"
+    r"""
+      \\(?:text)?color\{\w+\} | \\[()\[\]]
+    | \\(?:text\w*|math\w+|bold\w*|[fm]box|bf|rm|[Ll]arge|displaystyle|left|right|underline)\b\s*\{?
+    | <(?![A-J]>)/?\w+> | <\|.* | \[/INST\].*  # Tags, and special tokens with all that follows.
+    """,
+    re.VERBOSE,
 )
 _SPACING = re.compile(r"\\(?:[ ,;:!]|q?quad\b)")
 _LEAD_IN = re.compile(
-    r"(?:[\s*_`{\"(]*(?:I (?:think|believe|choose|pick)"
+    r"(?:[\s*_`{\"(]*(?:I (?:think|believe|choose|pick|would (?:say|choose))"
     r"|it|that|the|correct|best|answer|option|choice|is|would be)\b[\s:]*)+",
     re.IGNORECASE,
 )
@@ -32,10 +36,12 @@ _EXPLANATION = re.compile(
     r"""
       \s*[,;](?:\s|[^\x00-\x7f]) | \s*:(?!\w\b) | \s*\u3002
     | \s*\u2014 | \s+[-\u2013]+\s+(?!\w{1,2}\W*$)  # A dash, but not the minus in `A - B`.
-    | \s+\((?!\w\)) | \s+(?:is|because|since|as|given|due|and\s+not|seems|appears|would)\b
+    | \s+\((?!\w\)) | \s+(?:is|because|since|and\s+(?:not|that)|which|seems|appears)\b
     """,
     re.VERBOSE,
 )
+_CONTINUATION = re.compile(r"\s+(?:as|best|due|fits|given|remains|with|would)\b")
+"""Matches words that can follow a label, but also the article `A` or the pronoun `I`."""
 _CLAUSE_END = re.compile(r"\.\s|,?\s(?:because|since)\b|\s[-\u2013]\s(?=[^\W\d]{3})|\u2014")
 
 
@@ -62,7 +68,8 @@ def option_named(answer: str, options: Mapping[str, str]) -> str | None:
 
 
 def _without_markup(text: str) -> str:
-    return _MARKUP.sub("", _SPACING.sub(" ", unicodedata.normalize("NFKC", text))).strip()
+    text = unicodedata.normalize("NFKC", text.replace("\uff08", " ("))
+    return _MARKUP.sub("", _SPACING.sub(" ", text)).strip()
 
 
 def _spelling(text: str) -> str:
@@ -100,7 +107,7 @@ def _is_label(label: re.Match[str], options: Mapping[str, str]) -> bool:
         is_option = option.casefold().startswith(words[:12].casefold())
         is_initials = re.match(r"\.\w\b(?!\s)", rest) is not None  # `D.C.`
         return not is_initials and (not option or is_option or not following[:1].islower())
-    if _EXPLANATION.match(rest):
+    if _EXPLANATION.match(rest) or (letter not in "AI" and _CONTINUATION.match(rest)):
         return True
     if not re.match(r"\s|[A-Z]", rest) or not words[:1].isalnum():  # `(E)-butene`, `$F$ = ma`
         return False
@@ -111,8 +118,8 @@ def _is_label(label: re.Match[str], options: Mapping[str, str]) -> bool:
 
 def _repeats(rest: str, option: str, *, is_bracketed: bool) -> bool:
     """Check whether the text after a letter is the spelling of its option."""
-    ending = "" if is_bracketed else r"[)\]]?$"
-    pattern = rf"[-.:=,\u2014(\[]*{re.escape(option)}{ending}"
+    ending = "" if is_bracketed else r"s?[)\]]?$"
+    pattern = rf"[-.:=>,\u2014\u2192(\[]*{re.escape(option)}{ending}"
     return re.match(pattern, _spelling(rest), re.IGNORECASE) is not None
 
 

@@ -144,7 +144,17 @@ TERMS = [
     *("B_{12}", "B\u2081\u2082", "C_6H_6", "H^+", "[H+]", "[A][B]", "C(=O)OH", "(E)-2-butene"),
     *("A/G ratio", "A:G ratio", "H&E stain", "B+", "A-", "B positive", "D.C.", "E[X]", "F(x)"),
     *("I only", "I and III", "I, II and III", "B and T cells", "**B** lymphocytes", "A and B"),
-    *("I think", "G \u2192 T", "\\Delta G", "D/2", "A \\cup B", "C > 0", "J per mole"),
+    *(
+        "I think",
+        "G \u2192 T",
+        "\\Delta G",
+        "D/2",
+        "A \\cup B",
+        "C > 0",
+        "J per mole",
+        "I would guess",
+        "A given dose",
+    ),
 ]
 FILLERS = {letter: f"filler {number}" for number, letter in enumerate("ABCDEFGHIJ")}
 FORMS = ["Final answer: {}", "**Final answer: {}**", "The final answer is {}.", "$\\boxed{{{}}}$"]
@@ -165,7 +175,17 @@ def test_a_word_or_formula_is_the_option_with_that_text_or_none(term: str) -> No
         *("{0}", "{0}. {1}", "{0}) {1}", "({0}) {1}", "{0}: {1}", "{0} - {1}", "{0} ({1})"),
         *("**{0}**. {1}", "**{0}. {1}**", "{0} {1}", "<{0}>", "\\({0}\\)", "**Option {0}**"),
         *("{1} ({0})", "\\boxed{{\\text{{{0}. }} {1}}}", "{0}. {1}. It fits best.", "{0} \u2705"),
-        *("{0} is correct", "{0}</answer>", "({0}) {1} fits best", "{0}\u3002", "__{0}__"),
+        *(
+            "{0} is correct",
+            "{0}</answer>",
+            "({0}) {1} fits best",
+            "{0}\u3002",
+            "__{0}__",
+            "{0}<|endoftext|>more",
+            "\\fbox{{{0}}}",
+            "{0} => {1}",
+            "I would say {0}",
+        ),
     ],
 )
 def test_a_label_counts_whatever_its_option_says(form: str) -> None:

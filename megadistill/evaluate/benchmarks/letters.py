@@ -8,6 +8,8 @@ from megadistill.data.letters import option_named
 ANY = dict.fromkeys("ABCDEFGHIJ", "")
 MAX_CHARACTERS = 1000
 """Number of characters that are read after an announcement or the start of a box."""
+MAX_CANDIDATES = 20
+"""Number of announcements or boxes that are tried, since a looping answer has thousands."""
 _ANNOUNCED = re.compile(
     r"final\s+answer[\s*_`]*(?:is\b[\s*_`]*[:\uff1a]?|[:\uff1a]|\n)[\s*_`>]*", re.IGNORECASE
 )
@@ -21,7 +23,7 @@ def final_letter(text: str, choices: Mapping[str, str] = ANY) -> str | None:
     give an option's letter or its text. Returns None if it names no option.
     """
     for pattern in (_ANNOUNCED, _BOXED):
-        for end in reversed([match.end() for match in pattern.finditer(text)]):
+        for end in reversed([match.end() for match in pattern.finditer(text)][-MAX_CANDIDATES:]):
             line = text[end : end + MAX_CHARACTERS].partition("\n")[0]
             if letter := option_named(_unboxed(line), choices):
                 return letter
