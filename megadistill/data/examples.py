@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Literal
@@ -29,7 +30,8 @@ MAX_CHARS_PER_TOKEN = 64
 which would take about a hundred times its size in memory.
 """
 BATCH_CHARS = 4 << 20
-"""The amount of rendered text that is tokenized at once."""
+BATCH_RECORDS = 4096
+"""The most rendered text and the most records that are tokenized at once."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,6 +82,22 @@ def read_examples(
     records: Iterable[Record], template: ChatTemplate, settings: Settings
 ) -> Iterator[Outcome]:
     """Yield the outcome of each record, in order."""
+    remaining = iter(records)
+    batch, encoder = _render_batch(remaining, template, settings)
+    with ThreadPoolExecutor(1) as thread:
+        while batch:
+            # The tokenizer releases the GIL, so the next batch is rendered in the meantime.
+            tokenized = thread.submit(encoder.flush)
+            next_batch, encoder = _render_batch(remaining, template, settings)
+            tokenized.result()
+            yield from (conversation.finish() for conversation in batch)
+            batch = next_batch
+
+
+def _render_batch(
+    records: Iterator[Record], template: ChatTemplate, settings: Settings
+) -> tuple[list[_Conversation], Encoder]:
+    """Render the next records, and return them with the encoder in which their texts wait."""
     batch: list[_Conversation] = []
     encoder = Encoder(template)
     num_chars = 0
@@ -87,12 +105,9 @@ def read_examples(
         batch.append(_Conversation(record, template, encoder, settings))
         with suppress(UnreadableTextError):  # `finish` meets the same error, and reports it.
             num_chars += batch[-1].submit()
-        if num_chars >= BATCH_CHARS:
-            yield from (conversation.finish() for conversation in batch)
-            batch = []
-            encoder = Encoder(template)
-            num_chars = 0
-    yield from (conversation.finish() for conversation in batch)
+        if num_chars >= BATCH_CHARS or len(batch) >= BATCH_RECORDS:
+            break
+    return batch, encoder
 
 
 def merge_turns(examples: Sequence[Example]) -> list[Example]:
