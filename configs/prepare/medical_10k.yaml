@@ -39,7 +39,7 @@ recipe:
         hub: UCSC-VLAA/m23k-tokenized # not pinned; the card records the commit that was read
         licence: see the data set's page
         files: ["data/train-*.parquet"]
-      row: {format: choices, question: prompt, options: prompt, answer: answer_letter}
+      row: {format: choices, question: prompt, options: prompt, answer: answer_letter, ignore: [reasoning, text]}
 contamination:
   benchmarks:
     medqa: hub

@@ -23,6 +23,6 @@ recipe:
         revision: 0fb93dd23a7339b6dcd27e241cb9b5eca62d4d18
         files: [phrases_no_exclude_train.jsonl]
         licence: CC BY 4.0
-      row: {format: choices, answer: answer_idx}
+      row: {format: choices, answer: answer_idx, ignore: [answer]}
 contamination: {benchmarks: {medical_heldout: packaged}}
 unusable: 100

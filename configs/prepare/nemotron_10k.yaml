@@ -14,7 +14,7 @@ recipe:
         revision: 20a1ca19c0d050fe9057fc08339d6b370ec1c67a
         licence: CC BY 4.0
         files: [split_0/train-00000-of-00030.parquet]
-      row: {format: pairs, question: input, answer: output}
+      row: {format: pairs, question: input, answer: output, ignore: [solution]}
       where: {dataset: code_contests}
     math:
       weight: 2044407
