@@ -112,7 +112,7 @@ def test_an_input_without_records_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"no usable\D* 1 rows\D* 1 "):
         read_records(config)
     (tmp_path / "rows.txt").write_text("x")
-    with pytest.raises(ValueError, match=r"expected one of \.jsonl, \.json, \.parquet, \.csv"):
+    with pytest.raises(ValueError, match=r"input\.path: .*rows\.txt.*\.jsonl"):
         read_records(InputConfig(path=str(tmp_path / "rows.txt")))
 
 
@@ -155,7 +155,7 @@ def test_an_input_without_a_usable_row_says_why_with_an_example_of_each_reason(
         "row 2: {'question': 'a', 'answer': ' '}",
         "1 not_json",
         "row 1: ",
-        "line 1 column 1",
+        "column 1",
         "1 not_an_object",
         "row 3: ",
     ]
