@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PromptPool:
-    """The prompts of one pool. No ID or text appears in both `train` and `heldout`."""
+    """The prompts of one pool. Each record is in `train` or in `heldout` (see `data.split`)."""
 
     name: str
     train: Sequence[Prompt]

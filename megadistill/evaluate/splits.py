@@ -25,7 +25,8 @@ def with_begun_split(config: EvaluateConfig) -> EvaluateConfig:
 def _warn_of_other_splits(config: EvaluateConfig) -> None:
     """Warn of each system that is an export inside a run with another `data.split`."""
     assert config.data is not None
-    names = [entry.pool for entry in (*config.signals.values(), *config.benchmarks.values())]
+    names = [benchmark.pool for benchmark in config.benchmarks.values()]
+    names += [signal.pool for signal in config.signals.values()]
     pools = [config.data.pools[name] for name in names if name is not None]
     if not any(isinstance(source, RowsSource) for pool in pools for source in pool.sources):
         return  # Packaged and generated records have the same split either way.
