@@ -11,6 +11,7 @@ from megadistill.data.raw_rows import BadRowError, Contents, Row
 from megadistill.data.readers.columnar import count_parquet, read_arrow, read_parquet
 from megadistill.data.readers.delimited import read_delimited
 from megadistill.data.readers.json_text import count_json, read_json
+from megadistill.data.readers.text import check_start
 from megadistill.data.readers.workbook import read_workbook
 
 __all__ = [
@@ -53,10 +54,10 @@ def read_rows(
     stem = stem or paths.stem_of(file)
     number = 0
     try:
-        max_rows = limits.max_rows(file)
+        stored = file.stat().st_size
+        check_start(file, longest)
         for number, content in read(file, longest, wanted):
-            if number > max_rows:
-                raise limits.too_many_rows(file)
+            limits.check_row_count(file, number, stored)
             if wanted is None or number in wanted:
                 content = limits.checked(content, longest)
                 yield Row(source=str(file), stem=stem, number=number, content=content)

@@ -31,7 +31,7 @@ MAX_EXPANSION = 500
 """Unpacked bytes per stored byte of a compressed file. Text typically has 3 to 10."""
 MIN_ROWS_CHECKED = 200_000
 """A file with more rows than this needs at least one stored byte for each."""
-MIN_WORKBOOK_CHECKED = 16 << 20
+MIN_WORKBOOK_CHECKED = 1 << 20
 """A workbook that unpacks to fewer bytes than this is exempt from `MAX_EXPANSION`."""
 MAX_WORKBOOK_SIZE = 1 << 30
 """Unpacked bytes of a workbook, all of whose text is held in memory."""
@@ -105,17 +105,18 @@ def check_expansion(file: Path, unpacked: int, stored: int, allowance: int) -> N
         )
 
 
-def max_rows(file: Path) -> int:
-    """Return the most rows or lines that the file can plausibly hold."""
-    return max(MIN_ROWS_CHECKED, file.stat().st_size)
+def expansion_allowance(longest: Longest) -> int:
+    """Return the unpacked size up to which `MAX_EXPANSION` does not apply: any row must fit."""
+    return 2 * max(longest.size, MAX_ROW_SIZE)
 
 
-def too_many_rows(file: Path) -> ValueError:
-    """Return the error for a file past `max_rows`."""
-    return ValueError(
-        f"{file}: {file.stat().st_size:,} stored bytes expand to more than the limit of "
-        f"{max_rows(file):,} rows. If the content is real, save it as uncompressed JSON Lines."
-    )
+def check_row_count(file: Path, count: int, stored: int) -> None:
+    """Raise `ValueError` if `stored` bytes unpack to implausibly many rows."""
+    if count > stored and count > MIN_ROWS_CHECKED:
+        raise ValueError(
+            f"{file}: {stored:,} stored bytes expand to {count:,} rows, above the limit of one row "
+            "per byte. If the content is real, save it as uncompressed JSON Lines."
+        )
 
 
 def checked(content: Any, longest: Longest = DEFAULT) -> Any:

@@ -7,11 +7,13 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 
+import datasets
 import pyarrow as pa
 import pytest
 
 from megadistill.config.rows import Location
 from megadistill.data.files import BadRowError, Longest, count_rows, files_of, read_all, read_rows
+from megadistill.data.readers import json_text
 from megadistill.resolve import resolve
 
 ROWS = [{"prompt": "Grüße aus 東京", "answer": "1"}, {"prompt": "what? 🍇", "answer": "2"}]
@@ -122,6 +124,105 @@ def test_no_more_of_a_table_is_read_than_is_allowed(tmp_path: Path, text: str) -
     with pytest.raises(ValueError, match=r"rows\.csv: row 2 is longer than 0 MiB \(some_key\)"):
         list(read_rows(file, Longest(12, "some_key")))
     assert next(csv.reader(["b" * 20])) == ["b" * 20]  # other readers keep their limit
+
+
+JSON_TEXTS = {
+    "lines": LINES,
+    "carriage returns": LINES.replace("\n", "\r"),
+    "joined files": "".join(f"\ufeff{line}\n" for line in LINES.splitlines()),
+    "array": json.dumps(ROWS),
+    "indented array": json.dumps(ROWS, indent=2),
+    "array of lines": "[" + ",\n".join(LINES.splitlines()) + "]",
+    "indented objects": "\n".join(json.dumps(row, indent=2) for row in ROWS),
+    "wrapped objects": LINES.replace(", ", ",\n "),
+}
+
+
+@pytest.mark.parametrize("layout", JSON_TEXTS)
+def test_json_is_read_in_any_layout_under_any_extension(tmp_path, layout):
+    for name in ("a.jsonl", "b.json", "c.ndjson", "D.JSONL"):
+        (tmp_path / name).write_bytes(JSON_TEXTS[layout].encode())
+        rows = [(row.number, row.values) for row in read_rows(tmp_path / name)]
+        assert rows == list(enumerate(ROWS, start=1))
+        assert count_rows(tmp_path / name) == 2
+
+
+def test_an_array_is_read_wherever_its_chunks_end(tmp_path, monkeypatch):
+    rows = [
+        {"a": 'x"\\🍇' * 4, "b": [True, None, -1.5e-7, float("-inf")]},
+        12345.5e10,
+        {"c": 2**70},
+    ]
+    (tmp_path / "a.json").write_text(json.dumps(rows))
+    for size in range(1, 130):
+        monkeypatch.setattr(json_text, "CHUNK", size)
+        assert [row.content for row in read_rows(tmp_path / "a.json")] == rows
+
+
+@pytest.mark.parametrize("first", ['{"prompt": "cut', '{"prompt": ', "[INFO] start", "{", "[1]"])
+def test_a_damaged_first_line_spoils_only_itself(tmp_path, first):
+    (tmp_path / "a.jsonl").write_text(f"{first}\n{LINES}")
+    assert [row.content for row in read_rows(tmp_path / "a.jsonl")][1:] == ROWS
+
+
+@pytest.mark.parametrize("end", ['{"a": 2,}]', "]", '{"a": ', '{"a": 2}][]', '{"a": 2} {}]'])
+def test_an_error_in_an_array_names_its_line(tmp_path, end):
+    (tmp_path / "a.json").write_text(f'[\n{{"a": 1}},\n{end}')
+    with pytest.raises(ValueError, match=r"a\.json: row [23] is not JSON.*line 3"):
+        list(read_rows(tmp_path / "a.json"))
+
+
+def rows_at(path, **options):
+    return [row.values for row in read_all(files_of(Location("data", str(path)), **options))]
+
+
+def test_a_saved_dataset_gives_the_rows_that_datasets_loads(tmp_path):
+    datasets.Dataset.from_list(ROWS).save_to_disk(tmp_path / "saved", num_shards=2)
+    loaded = datasets.load_from_disk(tmp_path / "saved")
+    loaded.map(lambda row: {"answer": "cached"})
+    assert list((tmp_path / "saved").glob("cache-*.arrow"))
+    assert rows_at(tmp_path / "saved") == rows_at(tmp_path / "sav*") == list(loaded) == ROWS
+
+
+def test_arrows_json_type_is_decoded(tmp_path):
+    turns = [{"role": "user", "content": "a"}, {"role": "assistant", "tool_calls": [{"n": 1}]}]
+    column = pa.ListArray.from_arrays([0, 2], pa.array(map(json.dumps, turns), pa.json_()))
+    table = pa.table({"messages": column})
+    with pa.ipc.new_file(tmp_path / "a.arrow", table.schema) as writer:
+        writer.write(table)
+    assert rows_at(tmp_path / "a.arrow") == [{"messages": turns}]
+
+
+def test_only_one_split_of_a_saved_dataset_is_read(tmp_path, caplog):
+    train, test = (datasets.Dataset.from_list([row]) for row in ROWS)
+    datasets.DatasetDict(train=train, test=test).save_to_disk(tmp_path)
+    assert rows_at(tmp_path) == ROWS[:1]
+    assert "'test'" in caplog.text
+    assert rows_at(tmp_path / "test") == rows_at(tmp_path, split="test") == ROWS[1:]
+    with pytest.raises(ValueError, match=r"'train', 'test'.*'validation'"):
+        rows_at(tmp_path, split="validation")
+
+
+def test_metadata_lock_files_and_copies_are_not_data(tmp_path, caplog):
+    (tmp_path / "a.csv").write_text(TABLE)
+    for name in ("dataset_info.json", "state.json", "README.md", "~$a.xlsx", "._a.csv"):
+        (tmp_path / name).write_text('{"not": "a row"}')
+    assert rows_at(tmp_path) == rows_at(tmp_path / "*") == ROWS
+    for name in ("a.tsv", "source.xlsx", "B.TSV"):
+        (tmp_path / name).write_text(TABLE.replace(",", "\t"))
+    names = [row.name for row in read_all(files_of(Location("data", str(tmp_path))))]
+    assert names == ["B-1", "B-2", "a-1", "a-2"]
+    assert "['a.tsv', 'source.xlsx']" in caplog.text
+
+
+def test_test_files_among_training_files_are_named(tmp_path, caplog):
+    for name in ("latest.jsonl", "train.jsonl"):
+        (tmp_path / name).write_text(LINES)
+    files_of(Location("data", str(tmp_path)))
+    assert not caplog.text
+    (tmp_path / "qa_test.jsonl").write_text(LINES)
+    files_of(Location("data", str(tmp_path)))
+    assert "qa_test.jsonl" in caplog.text
 
 
 def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Path) -> None:

@@ -75,8 +75,7 @@ def _open_parquet(file: Path, dictionary_columns: list[str] | None = None) -> Ar
         opened = pq.ParquetFile(file, read_dictionary=dictionary_columns)
     except (pa.ArrowException, OSError) as error:
         raise ValueError(f"{file}: not a valid Parquet file: {error}") from None
-    if opened.metadata.num_rows > limits.max_rows(file):
-        raise limits.too_many_rows(file)
+    limits.check_row_count(file, opened.metadata.num_rows, file.stat().st_size)
     return opened
 
 
@@ -99,19 +98,15 @@ def _check_group(file: Path, group: Arrow, numbers: range, longest: Longest) -> 
     size = sum(column.total_uncompressed_size for column in columns)
     if size > _most_bytes(longest) * len(numbers):
         why = limits.too_long(longest).why
-        raise ValueError(f"{file}: one of the rows {numbers[0]} to {numbers[-1]} {why}")
+        raise ValueError(f"{file}: row {numbers[0]}, or another in its row group, {why}")
     size += VALUE_BYTES * sum(column.num_values for column in columns)
-    limits.check_expansion(file, size, stored, _allowance(longest))
+    limits.check_expansion(file, size, stored, limits.expansion_allowance(longest))
     return stored
 
 
 def _most_bytes(longest: Longest) -> int:
     """Return a size that no row within the limits exceeds, at four bytes per character."""
     return 4 * longest.size + VALUE_BYTES * limits.MAX_VALUES
-
-
-def _allowance(longest: Longest) -> int:
-    return 2 * max(longest.size, limits.MAX_ROW_SIZE)
 
 
 def _rows(
@@ -130,7 +125,7 @@ def _rows(
         for batch in batches:
             size, _ = _measure(batch.columns)
             total += size
-            limits.check_expansion(file, total, stored, _allowance(longest))
+            limits.check_expansion(file, total, stored, limits.expansion_allowance(longest))
             encoded = [field for field in batch.schema if "arrow.json" in str(field.type)]
             is_large = size > limits.MAX_VALUES
             for index in range(batch.num_rows):

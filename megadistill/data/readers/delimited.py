@@ -49,6 +49,8 @@ def _detect_layout(file: Path, longest: Longest) -> _Layout:
         sample = stream.read(SAMPLE_SIZE)
     if re.match(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:', sample):
         raise ValueError(f"{file}: expected a table, but found JSON; rename it to .jsonl.")
+    if sample.startswith("```"):
+        raise ValueError(f"{file}: is a Markdown code block; remove its lines that start with ```.")
     if declared := _SEP_LINE.match(sample):
         layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"))[1]
         return replace(layout, lines_above=layout.lines_above + 1)
@@ -105,7 +107,7 @@ def _has_stray_quote(cell: str) -> bool:
 def _rows(file: Path, longest: Longest, layout: _Layout) -> Iterator[list[str]]:
     """Yield the cells of the header and of each row. Raises `ValueError` for a broken row."""
     with open_text(file, longest, newline="") as stream:
-        source = islice(lines_of(stream, file, longest), layout.lines_above, None)
+        source = islice(lines_of(stream, longest), layout.lines_above, None)
         lines = _RowLines(source, longest, layout.separator)
         reader = csv.reader(
             lines,

@@ -12,6 +12,8 @@ from megadistill.data.readers.notices import warn_once
 
 SAMPLE_ROWS = 100
 """The number of rows at the top of a table in which its header is searched for."""
+MAX_TITLE_ROWS = 6
+"""The number of rows above a header that may be as wide as it is."""
 MAX_NAME_LENGTH = 60
 COMMON_NAMES = frozenset(
     {
@@ -44,25 +46,29 @@ def num_common(cells: Cells) -> int:
 def find_header(rows: Sequence[Cells]) -> int | None:
     """Return the index of the header among a table's first rows, or None if all are blank.
 
-    It is the first row with content, unless a later row is evidently the header: it looks like
-    column names, and everything above it is narrower or has fewer of the common names.
+    It is the first row with content, unless a later row is evidently the header: it has more of
+    the common names, or it is wider than everything above it and the rows below it are too.
     """
     filled = [index for index, cells in enumerate(rows) if not is_blank(cells)]
     if not filled:
         return None
-    top = rows[filled[0]]
+    top = names_in(rows[filled[0]])
     common_at_top = num_common(top)
-    # Titles are written for people, so names in snake case are a header.
-    may_be_title = not all(_IDENTIFIER.fullmatch(name) for name in names_in(top))
-    if common_at_top and len(names_in(top)) > 1:
+    if common_at_top and len(top) > 1:
         return filled[0]
-    widest_above = _width(top)
+    # Titles are written for people, so names in snake case are a header.
+    may_be_title = not all(map(_IDENTIFIER.fullmatch, top))
+    # pandas leaves the column of its index unnamed.
+    has_index = list(rows[filled[0]][:1]) == [""] and len(rows[filled[0]]) == len(top) + 1
+    widest_above = _width(top) + (has_index and filled[0] == 0)
     guess = None
     for position, index in enumerate(filled[1:], start=1):
         names = names_in(rows[index])
-        common = num_common(names)
-        is_wider = len(names) > widest_above and all(map(_may_be_name, names))
-        if common > common_at_top and (is_wider or (may_be_title and common == len(names))):
+        is_wider = _width(rows[index]) > widest_above and all(map(_may_be_name, names))
+        is_near_title = may_be_title and position <= MAX_TITLE_ROWS
+        if num_common(names) > common_at_top and (
+            is_wider or (is_near_title and _stands_out(names, rows[index - 1]))
+        ):
             return index
         if is_wider and may_be_title and not common_at_top and guess is None:
             below = [len(names_in(rows[other])) for other in filled[position + 1 :]]
@@ -72,13 +78,20 @@ def find_header(rows: Sequence[Cells]) -> int | None:
     return filled[0] if guess is None else guess
 
 
+def _stands_out(names: list[str], previous: Cells) -> bool:
+    """Return whether a row with common names is a header, and not data that has these words."""
+    common = num_common(names)
+    if is_blank(previous):
+        return common > 1 or common == len(names)
+    return common == len(names) and (common > 1 or names[0].lower() in ("prompt", "messages"))
+
+
 def _width(cells: Cells) -> int:
     """Count the columns that a row would name. A comment or a `Label: value` pair names one."""
     names = names_in(cells)
-    if (names[0].startswith("#") and names[0] != "#") or names[0].endswith(":"):
+    if names[0].startswith("# ") or (names[0].endswith(":") and not names[-1].endswith(":")):
         return 1
-    # pandas leaves the column of its index unnamed.
-    return len(cells) if len(names) == len(cells) - 1 and not str(cells[0]) else len(names)
+    return len(names)
 
 
 def _may_be_name(text: str) -> bool:
@@ -92,7 +105,6 @@ def _is_number(text: str) -> bool:
 def named_rows(file: Path, header: Cells, rows: Iterable[Cells | BadRowError]) -> Contents:
     """Number the rows below a header and turn them into mappings. Blank rows keep their number."""
     names = _column_names(file, header)
-    cells: Cells | BadRowError = ()
     last: Cells = ()
     for number, cells in enumerate(rows, start=1):
         if isinstance(cells, BadRowError):

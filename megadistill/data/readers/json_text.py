@@ -70,7 +70,7 @@ def _lines(file: Path, longest: Longest) -> Iterator[tuple[int, str]]:
     with open_text(file, longest, newline) as stream:
         number = 0
         try:
-            for number, line in enumerate(lines_of(stream, file, longest), start=1):
+            for number, line in enumerate(lines_of(stream, longest), start=1):
                 if not line.isspace():
                     yield number, line
         except BadRowError as error:

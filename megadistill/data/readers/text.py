@@ -3,6 +3,7 @@
 import codecs
 import io
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -10,6 +11,8 @@ from megadistill.data import limits
 from megadistill.data.limits import Longest
 
 COMPRESSED = {".gz": "gzip", ".zst": "zstd"}
+ORDINARY_EXPANSION = 30
+"""A compressed file that starts by expanding less than this is not unpacked ahead of its rows."""
 _BINARY_FORMATS = {
     b"PK\x03\x04": "a zip archive or an Excel workbook; unpack it, or rename it to .xlsx",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook; save it as .xlsx",
@@ -27,10 +30,12 @@ class _Decompressed(io.RawIOBase):
         import pyarrow as pa  # noqa: PLC0415 - slow to import
 
         self._file = file
-        self._allowance = 2 * max(longest.size, limits.MAX_ROW_SIZE)
+        self._allowance = limits.expansion_allowance(longest)
         self._stored = pa.OSFile(str(file))
         self._stream = pa.CompressedInputStream(self._stored, COMPRESSED[file.suffix.lower()])
         self._size = 0
+        self._lines = 0
+        self._is_indented = ".json" in map(str.lower, file.suffixes)
 
     def readable(self) -> bool:
         return True
@@ -38,13 +43,31 @@ class _Decompressed(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         count: int = self._stream.readinto(buffer)
         self._size += count
-        limits.check_expansion(self._file, self._size, self._stored.tell(), self._allowance)
+        stored = self._stored.tell()
+        limits.check_expansion(self._file, self._size, stored, self._allowance)
+        if not self._is_indented:
+            self._lines += bytes(buffer[:count]).count(b"\n")
+            limits.check_row_count(self._file, self._lines, stored)
         return count
+
+    def unpack_ahead(self) -> None:
+        """Read until the content proves ordinary, or until the limit has been applied to it."""
+        while self.read(4 << 20) and self._size <= self._allowance:
+            if self._size < ORDINARY_EXPANSION * self._stored.tell():
+                return
 
     def close(self) -> None:
         if hasattr(self, "_stream"):
             self._stream.close()
         super().close()
+
+
+def check_start(file: Path, longest: Longest) -> None:
+    """Check how the start of a compressed file expands, which is faster than reading its rows."""
+    if file.suffix.lower() in COMPRESSED:
+        # Damage is reported later, with the number of the row.
+        with suppress(OSError), _Decompressed(file, longest) as stream:
+            stream.unpack_ahead()
 
 
 def open_text(file: Path, longest: Longest, newline: str = "\n") -> TextIO:
@@ -72,13 +95,9 @@ def _encoding(file: Path, start: bytes) -> str:
     return "utf-16-le" if zeros == [1, 3] else "utf-16-be" if zeros == [0, 2] else "utf-8-sig"
 
 
-def lines_of(stream: TextIO, file: Path, longest: Longest) -> Iterator[str]:
+def lines_of(stream: TextIO, longest: Longest) -> Iterator[str]:
     """Yield the stream's lines. Raises `BadRowError` instead of reading past the size limit."""
-    for _ in range(limits.max_rows(file) + 1):
-        line = stream.readline(longest.size + 1)
-        if not line:
-            return
+    while line := stream.readline(longest.size + 1):
         if len(line) > longest.size:
             raise limits.too_long(longest)
         yield line
-    raise limits.too_many_rows(file)

@@ -34,9 +34,9 @@ def read_workbook(file: Path, _longest: Longest, _wanted: set[int] | None) -> Co
         # openpyxl reads either the formulas or their stored results.
         results, formulas = (_load(file, stack, data_only=flag) for flag in (True, False))
         sheets = [sheet for sheet in results.worksheets if sheet.sheet_state == "visible"]
-        sheet, index = _choose_sheet(file, sheets)
+        sheet, first = _choose_sheet(file, sheets)
         if sheet is not None:
-            rows = islice(_rows(file, sheet, formulas[sheet.title], is_calculated), index, None)
+            rows = _rows(file, sheet, formulas[sheet.title], first, is_calculated)
             names = next(rows)
             if isinstance(names, BadRowError):
                 raise names.at(f"{file}: the header")
@@ -59,8 +59,35 @@ def _check_archive(file: Path) -> bool:
             f"{limits.MAX_WORKBOOK_SIZE >> 20:,} MiB for a workbook. Save it as CSV."
         )
     with _parsing(file), zipfile.ZipFile(file) as archive:
-        # Libraries that cannot calculate store 0 as every result and ask for a recalculation.
-        return b'fullCalcOnLoad="1"' not in archive.read("xl/workbook.xml")
+        sheets = [member for member in members if "worksheets/" in member.filename]
+        is_too_large = any(_exceeds_excel(archive, member) for member in sheets)
+        settings = archive.read("xl/workbook.xml")
+    if is_too_large:
+        raise _too_large(file)
+    # Libraries that cannot calculate store 0 as every result and ask for a recalculation.
+    return b'fullCalcOnLoad="1"' not in settings
+
+
+def _exceeds_excel(archive: zipfile.ZipFile, sheet: zipfile.ZipInfo) -> bool:
+    """Return whether a sheet has too many rows or columns, which is slow to find by parsing it."""
+    num_rows = 0
+    num_cells = 0
+    with archive.open(sheet) as stream:
+        while chunk := stream.read(1 << 16):
+            starts = chunk.count(b"<row")
+            num_rows += starts
+            num_cells = 0 if starts else num_cells + chunk.count(b"<c")
+            # The margins are for other elements whose names start with the same letters.
+            if num_rows > 2 * MAX_SHEET_ROWS or num_cells > 16 * limits.MAX_COLUMNS:
+                return True
+    return False
+
+
+def _too_large(file: Path) -> ValueError:
+    return ValueError(
+        f"{file}: has a sheet above the limit of {MAX_SHEET_ROWS:,} rows or "
+        f"{limits.MAX_COLUMNS:,} columns. Save the data as CSV."
+    )
 
 
 @contextmanager
@@ -85,15 +112,17 @@ def _load(file: Path, stack: ExitStack, *, data_only: bool) -> Any:
 
 
 def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int]:
-    """Return the sheet with the data, as opposed to notes, and the index of its header."""
+    """Return the sheet with the data, as opposed to notes, and the row number of its header."""
     found = {}
     for sheet in sheets:
-        texts = ([_text(cell) for cell in cells] for _, cells in _cells(file, sheet))
-        top = list(islice((row for row in texts if not header.is_blank(row)), header.SAMPLE_ROWS))
-        if (index := header.find_header(top)) is not None:
-            names = header.names_in(top[index])
+        texts = ((number, list(map(_text, cells))) for number, cells in _cells(file, sheet))
+        filled = ((number, row) for number, row in texts if not header.is_blank(row))
+        top = list(islice(filled, header.SAMPLE_ROWS))
+        if (index := header.find_header([row for _, row in top])) is not None:
+            number, row = top[index]
+            names = header.names_in(row)
             rank = (len(top) > index + 1, header.num_common(names) > 0, len(names) > 1)
-            found[sheet.title] = (rank[:2] if rank[1] else rank, sheet, index)
+            found[sheet.title] = (rank[:2] if rank[1] else rank, sheet, number)
     if not found:
         return None, 0
     best_rank = max(rank for rank, _, _ in found.values())
@@ -118,15 +147,16 @@ def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
         if cells is None:
             return
         yield number, cells
-    raise ValueError(f"{file}: has more than the limit of {MAX_SHEET_ROWS:,} rows for a sheet.")
+    raise _too_large(file)
 
 
 def _rows(
-    file: Path, sheet: Sheet, formulas: Sheet, is_calculated: bool
+    file: Path, sheet: Sheet, formulas: Sheet, first: int, is_calculated: bool
 ) -> Iterator[list[Any] | BadRowError]:
-    """Yield the rows that are not blank. A cell that is merged downward is repeated."""
+    """Yield the rows from number `first` on, except blank ones. Merged cells repeat downward."""
     merged = _merged_downward(file, sheet)
     repeated: dict[int, tuple[int, Any]] = {}
+    width = 0
     pairs = zip(_cells(file, sheet), _cells(file, formulas), strict=True)
     for (number, cells), (_, sources) in pairs:
         row = [_text(cell) for cell in cells]
@@ -139,7 +169,9 @@ def _rows(
             if number <= last:
                 row += [""] * (column + 1 - len(row))
                 row[column] = text
-        yield problem or row
+        width = len(row) if number == first else width
+        if number >= first:
+            yield problem or row + [""] * (width - len(row))
 
 
 def _merged_downward(file: Path, sheet: Sheet) -> dict[int, list[tuple[int, int]]]:
