@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -59,8 +60,8 @@ def open_models(
             command = step_command(command, name, environment.get("CUDA_VISIBLE_DEVICES"))
             processes.start(name, command, environment, logs / f"serve-{file_name(name)}.log")
             url = f"http://{HOST}:{port}/v1"
-            opening = _opening_with(config)
-            opened[name] = ChatModel(name, name, url, token, config, opening({}), opening)
+            openings = opening_of(config), _opening_with(config)
+            opened[name] = ChatModel(name, name, url, token, config, *openings)
         for name, config in models.items():
             if isinstance(config, ServedConfig):
                 wait_until_up(processes, opened[name], config.start_timeout_s)
@@ -79,9 +80,10 @@ def _opening_with(config: ServedConfig) -> Callable[[Mapping[str, Any]], str]:
     """Return `opening_of` as a function of a request's template variables."""
     if any(word.startswith("--reasoning-parser") for word in config.options):
         return lambda variables: ""
-    tokenizer = load_tokenizer(resolve("model", config.path))
+    load = cache(lambda: load_tokenizer(resolve("model", config.path)))
 
     def opening(variables: Mapping[str, Any]) -> str:
+        tokenizer = load()
         record = Record(id="", prompt="?", template_kwargs=variables)
         prompt = generation_ids(record.messages, tokenizer, chat_options(record, config.thinking))
         return str(tokenizer.decode(prompt[-8:]))

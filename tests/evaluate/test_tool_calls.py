@@ -148,6 +148,18 @@ def test_another_format_gives_the_same_item(tmp_path):
     assert asdict(first) | {"id": second.id} == asdict(second)
 
 
+def test_a_reference_call_may_be_written_in_the_text_of_its_turn(tmp_path):
+    def row(call):
+        answer = {"role": "assistant", "content": f"<tool_call>\n{call}\n</tool_call>"}
+        return {"messages": [*user("moon?"), answer], "tools": TOOLS}
+
+    call = {"name": "moon", "arguments": {}}
+    (item,) = read_items("tool_calls", str(write(tmp_path, [row(json.dumps(call))])))
+    assert item.reference == [call]
+    with pytest.raises(ValueError, match=r"row 1: .*'1::turn-1'"):
+        list(read_items("no_tool_calls", str(write(tmp_path, [row("{moon")]))))
+
+
 @pytest.mark.parametrize(
     ("family", "changes", "problem"),
     [

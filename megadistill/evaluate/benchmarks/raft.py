@@ -4,6 +4,7 @@ The paper's test questions are not public, so D-Acc uses the user's own question
 """
 
 from megadistill.config.data import RowsSource
+from megadistill.config.rows import RowConfig
 from megadistill.data.cells import is_blank
 from megadistill.data.files import BadRowError
 from megadistill.data.formats import SHAREGPT, parsed, read_chat
@@ -23,14 +24,16 @@ FOREIGN = ("moss", "human:", "user:", "assistant:")
 def d_acc_item(row: Fields) -> Item | None:
     """Convert a row in any format. Return None if its answer is masked or labeled as bad.
 
-    An `answer` field takes precedence over a chat's own answer.
+    An `answer` field takes precedence over the last turn of `messages`.
     """
     values = match_fields(dict(row), ("answer", "messages", "question"))
-    if is_blank(values.get("answer")):
-        record = read_record(row)
+    present = {name for name, value in values.items() if not is_blank(value)}
+    if {"messages", "answer"} <= present:
+        record = read_record(row, RowsSource(prompt="messages", answer="answer"))
+    elif {"question", "answer"} <= present:
+        record = read_record(row, RowConfig(format="pairs"))
     else:
-        prompts = [name for name in ("messages", "question") if not is_blank(values.get(name))]
-        record = read_record(row, RowsSource(prompt=[*prompts, "prompt"][0], answer="answer"))
+        record = read_record(row)
     if record.masked:
         return None
     reference = turn_text(record.answer_turn or {})

@@ -11,11 +11,12 @@ from typing import Any
 
 import numpy as np
 
-from megadistill.data.records import TURN, trainable_turns
+from megadistill.data.records import TURN, Record, trainable_turns
 from megadistill.evaluate import results
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score
 from megadistill.evaluate.rows import read_record
 from megadistill.inference.requests import SamplingParams, ToolCall, calls_of
+from megadistill.inference.tool_parsers import HERMES
 from megadistill.refine.blocks import Row
 from megadistill.report import stats
 
@@ -40,10 +41,18 @@ def _turn_items(row: Fields) -> list[Item]:
         turns = [record] if len(record.messages) in indices else []
     else:
         turns = list(map(record.at_turn, indices))
-    return [
-        Item.of(turn, reference=[call.as_json() for call in calls_of(turn.answer_fields)])
-        for turn in turns
-    ]
+    return [Item.of(turn, reference=_reference(turn)) for turn in turns]
+
+
+def _reference(turn: Record) -> list[dict[str, Any]]:
+    """List a turn's calls. Datasets in the Hermes format write them into the turn's text."""
+    calls = calls_of(turn.answer_fields) or HERMES.parse(turn.raw_answer, turn.tools)
+    if any(call.is_malformed for call in calls):
+        raise ValueError(
+            f"the reference {turn.id!r} has a tool call that is not valid JSON. Correct it, or "
+            "give its turn `weight: 0`."
+        )
+    return [call.as_json() for call in calls]
 
 
 def score_calls(item: Item, answer: str, calls: Sequence[ToolCall]) -> Score:
