@@ -40,6 +40,7 @@ nav:
       - Methods: methods.md
       - RAFT: raft.md
       - Data: data.md
+      - Chat templates: chat-templates.md
       - Models: models.md
   - Running:
       - Slurm: slurm.md

@@ -164,7 +164,9 @@ def test_answers_are_measured_with_their_end_token() -> None:
     )
     ((model, ids),) = trainer.asked
     assert model == "student"
-    assert [found[:3] for found in ids] == [[11, 12, 13]] * 2
+    for found, prompt in zip(ids, answered_pool()["refined"].heldout, strict=False):
+        chat = [*prompt.messages, {"role": "assistant", "content": prompt.answer}]
+        assert found == tokenizer.apply_chat_template(chat, return_dict=False)
     assert [found[-1] for found in ids] == [tokenizer.eos_token_id] * 2
 
 

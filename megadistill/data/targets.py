@@ -25,6 +25,9 @@ from megadistill.types import ChatOptions, Int32Array, Prompt, Target
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+STAND_IN = {"role": "user", "content": "?"}
+"""The question before the answer of a prompt that has only token IDs."""
+
 
 @dataclass(frozen=True, slots=True)
 class Span:
@@ -141,16 +144,18 @@ def with_target(prompt: Prompt, tokenizer: PreTrainedTokenizerBase) -> Prompt:
     try:
         if answer.get("tool_calls") and CALLS in template.ignored:
             raise UnreadableTextError("the answer is a tool call, which the chat template omits")
-        chat = Chat(template, [*prompt.messages, answer], prompt.chat)
+        chat = Chat(template, [*(prompt.messages or [STAND_IN]), answer], prompt.chat)
         history = chat.turns[:-1]
         context, whole = map(encoder.submit, chat.answered(history, -1, chat.prompt(history)))
         start = first_target(context.ids, whole.ids, tokenizer)
     except UnreadableTextError as error:
         raise UnreadableTextError(f"{describe(prompt.pool, prompt.id)}: {error}") from None
+    # A program may have rendered the prompt itself, with options that `prompt.chat` lacks.
+    if num_common(np.asarray(prompt.token_ids), whole.ids[:-1]) == len(prompt.token_ids):
+        start = max(start, len(prompt.token_ids))
     span = Span(start, len(whole.ids), prompt.answer_fields.get("weight", 1.0))
-    return replace(
-        prompt, token_ids=tuple(whole.ids[:start].tolist()), target=target_of(whole.ids, [span])
-    )
+    token_ids = tuple(whole.ids[:start].tolist()) if prompt.messages else prompt.token_ids
+    return replace(prompt, token_ids=token_ids, target=target_of(whole.ids, [span]))
 
 
 def record_target(

@@ -16,9 +16,11 @@ from megadistill.algorithms import Sft
 from megadistill.config.data import DataConfig
 from megadistill.config.schema import AnswersConfig
 from megadistill.data import examples
-from megadistill.data.pools import make_pools
+from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.targets import answered_ids, with_target
+from megadistill.data.tokenizer import chat_ids
 from megadistill.evaluate.heldout import answer_texts
+from megadistill.types import Prompt
 from tests.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_backend, make_chat_tokenizer
 
 TOOLS = [{"type": "function", "function": {"name": "tide", "parameters": {"type": "object"}}}]
@@ -440,3 +442,13 @@ def test_turn_markers_in_any_text_are_tokenized_as_if_they_were_no_tokens(kind, 
 def test_a_prompt_that_has_its_target_is_not_rendered_again():
     (prompt,) = build([TWO_TURNS], chat_tokenizer("llama3")).train
     assert with_target(prompt, chat_tokenizer("qwen3")) is prompt
+
+
+@pytest.mark.parametrize("messages", [(), (user("Q"),)])
+def test_a_prompt_that_a_program_rendered_itself_keeps_its_tokens(messages):
+    tokenizer = chat_tokenizer("qwen3")
+    ids = tuple(chat_ids([user("Q")], tokenizer, enable_thinking=False if messages else None))
+    prompt = Prompt(id="p", pool="own", messages=messages, token_ids=ids, answer="A")
+    expected = oracle_through_turn_end("qwen3", tokenizer, [user("Q"), assistant("A")])
+    assert [*ids, *answer_ids(prompt, tokenizer)] == expected
+    assert with_target(prompt, tokenizer).token_ids == ids

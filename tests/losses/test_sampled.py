@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 from megadistill.head import VocabularyHead
-from megadistill.losses import policy_gradient
+from megadistill.losses import cross_entropy, policy_gradient
 from megadistill.types import MicroBatch
 from tests.head.dense import dense_entropy, dense_logprobs, make_case
 
@@ -55,6 +55,17 @@ def test_policy_gradient_of_the_worked_example() -> None:
     remaining_W = -torch.tensor(TRAIN, dtype=torch.float64).expm1()
     found = (hidden_WD.grad.diag() / remaining_W).tolist()
     assert found == pytest.approx([-0.055259, 0.083333, 0.0, -0.1, 0.175], abs=5e-7)
+
+
+def test_the_metrics_of_sft_leave_out_the_context_between_answers():
+    head, hidden_WD = rows_with_logprobs(TRAIN)
+    weights_W = torch.tensor([0.5, 0, 0, 0.25, 0], dtype=torch.float64)
+    loss, metrics = cross_entropy(
+        head, hidden_WD, batch_of(torch.zeros(5, dtype=torch.int64), weights_W)
+    )
+    assert loss.item() == pytest.approx(-0.5 * TRAIN[0] - 0.25 * TRAIN[3])
+    assert metrics["train/rows"] == 2
+    assert metrics["train/logprob_sum"].item() == pytest.approx(TRAIN[0] + TRAIN[3])
 
 
 def test_cross_entropy_is_torchs() -> None:

@@ -1,12 +1,14 @@
 """Rollouts in a file come back as they were."""
 
+import datetime
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 
 from megadistill.rollout.store import read_rollouts, write_rollouts
-from megadistill.types import Rollout
-from tests.tiny import float32, make_prompt
+from megadistill.types import ChatOptions, Rollout
+from tests.tiny import float32, make_prompt, make_rollout
 
 
 def test_rollouts_come_back_to_the_bit(tmp_path: Path) -> None:
@@ -26,3 +28,25 @@ def test_rollouts_come_back_to_the_bit(tmp_path: Path) -> None:
     assert found.logprobs_R.tobytes() == rollout.logprobs_R.tobytes()
     np.testing.assert_array_equal(found.routing_NLE, rollout.routing_NLE)
     assert (found.policy_version, found.finish_reason) == (7, "length")
+
+
+def test_tools_calls_and_template_options_come_back(tmp_path):
+    call = {"type": "function", "function": {"name": "tide", "arguments": {"port": None}}}
+    prompt = replace(
+        make_prompt(answer=""),
+        messages=(
+            {"role": "user", "content": "When?"},
+            {"role": "assistant", "content": "", "tool_calls": [call], "weight": 0},
+            {"role": "tool", "content": "12:05", "name": "tide"},
+        ),
+        answer_fields={"reasoning_content": "Hm.", "tool_calls": [call]},
+        chat=ChatOptions(
+            tools=({"type": "function", "function": {"name": "tide"}},),
+            variables={"enable_thinking": False},
+            date=datetime.date(2025, 3, 1),
+        ),
+    )
+    rollouts = [make_rollout([-1.0], prompt=prompt), make_rollout([-1.0])]
+    write_rollouts(tmp_path / "ahead.parquet", rollouts)
+    found = read_rollouts(tmp_path / "ahead.parquet")
+    assert [rollout.prompt for rollout in found] == [prompt, make_prompt()]

@@ -11,7 +11,7 @@ import pytest
 from megadistill.algorithms import Mopd
 from megadistill.algorithms.sft import Sft
 from megadistill.config.rollout import RolloutConfig
-from megadistill.data.pools import PromptPool, answer_ids
+from megadistill.data.pools import PromptPool
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.collect import AnswerCollector, Batch, OnPolicyCollector, timed
 from megadistill.types import Prompt, Rollout
@@ -528,8 +528,8 @@ def test_answers_are_drawn_in_the_order_of_the_pool() -> None:
         assert batch.metrics["sft/response_tokens"] == 3
         drawn += POOLS["medical"].draw(3 * step, 3)
         found = [sample.span.token_ids_N.tolist() for sample in batch.selection.samples]
-        expected = [[*p.token_ids, *answer_ids(p, TOKENIZER)] for p in drawn[-3:]]
-        assert found == expected
+        chats = [[*p.messages, {"role": "assistant", "content": p.answer}] for p in drawn[-3:]]
+        assert found == TOKENIZER.apply_chat_template(chats, return_dict=False)
     assert collector.cursors == {"medical": 9}
 
 
