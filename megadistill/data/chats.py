@@ -6,7 +6,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from megadistill.config.rows import Message
-from megadistill.data.cells import Cells, as_scalar, is_absent, is_blank, json_value, parsed
+from megadistill.data.cells import (
+    Cells,
+    as_scalar,
+    has_keys,
+    is_absent,
+    is_blank,
+    json_value,
+    parsed,
+)
 from megadistill.data.files import BadRowError
 from megadistill.data.limits import check_turns
 from megadistill.data.tool_calls import read_call_turn, read_calls
@@ -43,10 +51,8 @@ _ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
 
 def is_chat(value: Any) -> bool:
     """Return whether a parsed value is a turn, or a list of turns."""
-    turns = value if isinstance(value, list) else [value]
-    return bool(turns) and all(
-        isinstance(turn, dict) and ("role" in turn or "from" in turn) for turn in map(parsed, turns)
-    )
+    turns = list(map(parsed, value)) if isinstance(value, list) else [value]
+    return bool(turns) and all(has_keys(turn, "role") or has_keys(turn, "from") for turn in turns)
 
 
 def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
@@ -134,7 +140,12 @@ def _add_answer_fields(turn: Turn, raw: Turn, name: str, *, is_padded: bool) -> 
             turn["reasoning_content"] = _text(raw[key], name, key)
             break
     calls = raw.get("tool_calls") or raw.get("function_call")
-    if not is_blank(calls) and (calls := read_calls(calls, name, is_padded=is_padded)):
+    is_padding = isinstance(calls, dict) and not any(calls.values())
+    if (
+        not is_blank(calls)
+        and not is_padding
+        and (calls := read_calls(calls, name, is_padded=is_padded))
+    ):
         turn["tool_calls"] = calls
     if is_blank(turn["content"]) and not is_blank(raw.get("refusal")):
         turn["content"] = raw["refusal"]

@@ -42,7 +42,7 @@ __all__ = [
 
 Parts = tuple[str | Turns, Mapping[str, str] | None, str | None]
 """A row's (prompt, options, answer)."""
-_TEXT_FILE = re.compile(r"\.(jsonl?|ndjson|csv|tsv|xlsx)(\.\w+)?$", re.IGNORECASE)
+_TEXT_FILE = re.compile(r"\.(jsonl?|ndjson|txt|csv|tsv)(\.\w+)?$", re.IGNORECASE)
 
 
 def to_record(  # noqa: PLR0913 - all but two are optional keywords
@@ -101,6 +101,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
 
 def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) -> Draft:
     """Read a row's whole conversation."""
+    cells.used.update(fields.ignore)  # Nested and renamed fields are still in the row.
     if isinstance(fields, RowsSource):
         draft = read_source(cells, fields)
     else:
@@ -195,12 +196,11 @@ def split_chat(value: Any, name: str, *, is_open: bool = False) -> tuple[Turns, 
 
 
 def _read_parts(kind: RowFormat, values: Values, fields: RowConfig) -> Parts:
-    row = Row(source="", stem="", number=0, content=dict(values))
-    try:
-        record = to_record(row, fields.model_copy(update={"format": kind}))
-    except BadRowError as error:
-        raise BadRowError(error.reason, error.why) from None
-    return record.prompt, record.options, record.answer
+    cells = Cells(values)
+    draft = read_format(cells, fields.model_copy(update={"format": kind}))
+    sidecars.apply_preference(draft, cells)
+    prompt, answer, _ = split_turns(draft.turns, draft.name, is_open=draft.is_open)
+    return *_with_options(prompt, draft, medical=False), answer["content"] if answer else None
 
 
 FORMATS: Mapping[str, Callable[[Values, RowConfig], Parts]] = {

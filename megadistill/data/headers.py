@@ -28,7 +28,8 @@ def standard_values(row: Row, fields: RowConfig | RowsSource) -> Values:
     """
     values: Values = row.values
     if fields.ignore:
-        values = {name: value for name, value in values.items() if name not in fields.ignore}
+        ignored = {name.strip().casefold() for name in fields.ignore}
+        values = {k: v for k, v in values.items() if str(k).strip().casefold() not in ignored}
     names: tuple[str | None, ...]
     if isinstance(fields, RowsSource):
         names = (fields.prompt, fields.answer)

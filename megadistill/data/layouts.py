@@ -12,7 +12,7 @@ from typing import Any
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
 from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
-from megadistill.data.chats import Turn, is_chat, join_turns, read_turns
+from megadistill.data.chats import ROLES, Turn, is_chat, join_turns, read_turns
 from megadistill.data.choices import read_choice, read_options, read_question
 from megadistill.data.files import BadRowError
 from megadistill.data.records import Record
@@ -22,7 +22,7 @@ CHATS = ("messages", SHAREGPT, "conversation")
 """The fields that hold a whole chat, in order of precedence."""
 PROMPTS = ("prompt", "question", "query", "problem", "instruction", "input", "extra_info.question")
 """The fields that hold a prompt, in order of precedence."""
-CHOSEN = ("chosen", "preferred_output", "chosen_response")
+CHOSEN = ("chosen", "preferred_output", "chosen_response", "chosen_messages")
 REJECTED = ("rejected", "non_preferred_output", "rejected_response", "rejected_messages")
 STEPS = "completions"
 ANSWERS = (
@@ -137,12 +137,12 @@ def _detect_prompt(cells: Cells, fields: RowConfig, *, is_open: bool = True) -> 
     name = cells.find(complete)
     if name is None and isinstance(parsed(cells.peek("conversation")), list):
         return _read_chat(cells, "conversation", is_open=is_open)
-    name = name or cells.find((fields.question, *PROMPTS, fields.instruction))
+    name = name or cells.find((fields.question, fields.instruction, *PROMPTS))
     has_only_input = name == fields.instruction_input and fields.instruction in cells.values
     if has_only_input or (name == fields.instruction and not is_chat(cells.peek(name))):
         return _read_instruction(cells, fields)
-    if name == fields.question and isinstance(cells.peek(name), int | float):
-        return _question(name, cells.text(name, "empty_question"))
+    if name == fields.question and not isinstance(cells.peek(name), list):
+        return _question(fields.question, cells.text(fields.question, "empty_question"))
     if name is not None:
         return _read_prompt(cells, name)
     if name := cells.find(CHOSEN):
@@ -256,11 +256,15 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
 def _is_answer(value: Any, name: str) -> bool:
     if name == STEPS:
         return isinstance(steps := parsed(value), list) and all(isinstance(s, str) for s in steps)
-    return isinstance(value, str | int | float) or is_chat(value)
+    if isinstance(value, list) and is_chat(value):
+        last = parsed(value[-1])
+        role = str(last.get("role") or last.get("from")).lower()
+        return ROLES.get(role) not in ("user", "system", None)
+    return isinstance(value, str | int | float)
 
 
 def _require_answer(draft: Draft, cells: Cells, name: str) -> None:
-    if not cells.find((f"{name}_fields",)) and not is_chat(parsed(cells.peek(name))):
+    if not cells.find((f"{name}_fields",)) and not is_chat(cells.peek(name)):
         cells.text(name, "empty_answer")
     _set_answer(draft, cells, name)
 

@@ -4,7 +4,7 @@ import json
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from megadistill.config.data import (
@@ -158,10 +158,12 @@ def source_records(source: RowsSource, key: str = "", *, medical: bool = False) 
                 "again. It must be deterministic; use a generator with a fixed seed, such as "
                 "random.Random(0)."
             )
-        yield from expected
-    yield from records
-    if unused is not None:
-        unused.warn()
+        records = chain(expected, records)
+    try:
+        yield from records
+    finally:  # If the caller stops at a record without an answer, an unused field may be why.
+        if unused is not None:
+            unused.warn()
 
 
 def _to_records(
@@ -247,7 +249,13 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
                 return datasets.load_dataset(str(directory), source.subset, split=source.split)
             saved = datasets.load_from_disk(str(directory))
     # RuntimeError means that the dataset is a script, which is never run.
-    except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
+    except (
+        OSError,
+        ValueError,
+        RuntimeError,
+        MemoryError,
+        datasets.exceptions.DatasetsError,
+    ) as error:
         cause = f": {error.__cause__}" if error.__cause__ else ""
         raise ValueError(f"dataset {source.path}: cannot be read: {error}{cause}") from error
     splits = saved if isinstance(saved, datasets.DatasetDict) else {"train": saved}

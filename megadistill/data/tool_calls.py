@@ -80,7 +80,7 @@ def _call(call: Any, name: str) -> dict[str, Any]:
     function = _function(call)
     if function is not None:
         given = (function.get(key) for key in ("arguments", "parameters", "input", "args"))
-        arguments = next((_structure(value) for value in given if not is_blank(value)), {})
+        arguments: Any = next((_structure(value) for value in given if not is_blank(value)), {})
         if isinstance(arguments, dict):
             identity = {} if is_blank(call.get("id")) else {"id": str(call["id"])}
             function = {"name": function["name"], "arguments": arguments}

@@ -2,7 +2,8 @@
 
 import logging
 import re
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
@@ -73,6 +74,17 @@ class UnusedFields:
             sentences.insert(0, f"These fields are not used: {names}. {advice}")
         if sentences:
             log.warning("%s: %s", self._source, " ".join(sentences))
+
+
+@contextmanager
+def silenced() -> Iterator[None]:
+    """Suppress the warnings while sources that were already reported are read again."""
+    was_disabled = log.disabled
+    log.disabled = True
+    try:
+        yield
+    finally:
+        log.disabled = was_disabled
 
 
 def looks_meaningful(name: str, value: Any) -> bool:

@@ -13,6 +13,7 @@ from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.model_card import render
+from megadistill.data import unused
 from megadistill.data.layouts import ANSWERS
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.sources import source_records
@@ -69,7 +70,8 @@ def new_run(wishes: NewRunOptions) -> str:
             f"--gpus: found {wishes.gpus}, expected {expected} with --hardware {wishes.hardware}"
         )
     values = _template_values(wishes)
-    job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
+    with unused.silenced():  # The planner reads the files a second time.
+        job = make_job(parse(RunConfig, read_yaml(render(TEMPLATE, values))), wishes.hardware)
     best = quickest(job)
     if best is None:
         raise ValueError(

@@ -71,8 +71,8 @@ def _with_options(
     """Add the rows' multiple-choice options to a source, if they can be read."""
     plain = FileSource(path=source.path, context=source.context)
     if _first(table, ["opa"]) and _first(table, ["cop"]):
-        start = 1 if any(as_scalar(row.get("cop")) == 4 for row in table) else 0
-        fields = RowConfig(format="medmcqa", question=prompt, letters_from=start)
+        has_four = any(as_scalar(row.get("cop")) == 4 for row in table)
+        fields = RowConfig(format="medmcqa", question=prompt, letters_from=1 if has_four else 0)
         return _changed(plain, row=fields) if _records(rows, fields) else source
     options = _first(table, OPTIONS)
     if options is None or not _records(rows, _changed(source, options=options)):

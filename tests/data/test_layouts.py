@@ -155,6 +155,12 @@ def test_an_implicit_prompt_ends_before_the_first_word_that_differs():
     assert (record.prompt, record.answer) == ("The tide is", " high.")
 
 
+@pytest.mark.parametrize("fields", [RowsSource(), RowConfig(format="pairs")])
+def test_an_answer_that_is_json_with_a_role_stays_text(fields):
+    answer = json.dumps(turn("user", "admin"))
+    assert record_of({"question": "Who?", "answer": answer}, fields).answer == answer
+
+
 def test_columns_that_only_share_a_sidecars_name_leave_the_record_alone():
     row = {"question": "Tide?", "answer": "High."}
     others = {"history": "Smoker.", "tools": "a ruler", "label": 0, "reasoning": "on"}
