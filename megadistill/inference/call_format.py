@@ -34,13 +34,13 @@ _FUNCTION = {
     "description": ".",
     "parameters": {"type": "object", "properties": _PROPERTIES, "required": ["port"]},
 }
-_CALL = {"name": "tide", "arguments": {"port": "Oslo", "days": 2}}
+_CALL = ToolCall("tide", {"port": "Oslo", "days": 2})
 _PROBE = Record(
     id="probe",
     prompt="?",
     tools=({"type": "function", "function": _FUNCTION},),
     answer="",
-    answer_fields={"tool_calls": [{"type": "function", "function": _CALL}]},
+    answer_fields={"tool_calls": [{"type": "function", "function": _CALL.as_json()}]},
 )
 
 
@@ -57,7 +57,7 @@ def call_parser(tokenizer: PreTrainedTokenizerBase) -> CallParser:
     assert prompt.target is not None
     for parse_text in _candidates(tokenizer):
         parse = partial(_parse_ids, tokenizer, parse_text)
-        if parse(prompt.token_ids, prompt.target.token_ids, _PROBE.tools) == (ToolCall(**_CALL),):
+        if parse(prompt.token_ids, prompt.target.token_ids, _PROBE.tools) == (_CALL,):
             return parse
     raise ValueError(
         f"its chat template writes a call as {verbatim(prompt.target.token_ids, tokenizer)!r}, "

@@ -32,7 +32,7 @@ class Template:
     @property
     def has_opening(self) -> bool:
         """Whether the last turn is the start of the assistant's answer."""
-        return self.turns[-1]["role"] == "assistant"
+        return bool(self.turns[-1]["role"] == "assistant")
 
     def fill(self, values: Mapping[str, str]) -> list[Message]:
         """Return the turns with each {name} in `values` replaced. Other braces are unchanged."""

@@ -13,9 +13,11 @@ from megadistill.evaluate.benchmarks.raft import D_ACC
 from megadistill.evaluate.benchmarks.tool_calls import score_calls
 from megadistill.evaluate.inputs import heldout_file
 from megadistill.evaluate.local_models import prompt_ids
+from megadistill.evaluate.pipeline import Evaluation
 from megadistill.evaluate.protocol import Benchmark, Item, read_benchmark, user
 from megadistill.inference.call_format import call_parser
 from megadistill.inference.requests import ToolCall
+from megadistill.support.hashing import fingerprint
 from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import Endpoint, ScriptedEngine, endpoint_tree
@@ -245,3 +247,12 @@ def test_a_field_that_a_custom_benchmark_reads_is_left_to_it(tmp_path):
     (item,) = read_benchmark(Benchmark(title="Mine", rows=to_item), file)
     assert item.messages == user("Which nerve?")
     assert list(item.key_fields()) == ["id", "messages", "text", "choices", "reference", "group"]
+
+
+@pytest.mark.parametrize("beside", [{}, {"system": "Be brief."}, {"tools": TOOLS}])
+def test_only_rows_whose_context_was_dropped_get_new_shards(tmp_path, beside):
+    file = write(tmp_path, [{"question": "When?", "answer": "noon", **beside}])
+    systems = {"mine": endpoint_tree("http://127.0.0.1:1/v1")}  # It is never contacted.
+    config = parse(EvaluateConfig, tree(tmp_path, systems, d_acc={"path": str(file)}))
+    items = Evaluation.of(config, gpu=False).items("d_acc", file).items
+    assert (items.content == fingerprint(file)) == (not beside)

@@ -92,7 +92,7 @@ def _json_value(value: Any) -> Hashable:
         return frozenset((key, _json_value(member)) for key, member in value.items())
     if isinstance(value, list):
         return tuple(map(_json_value, value))
-    return (bool, value) if isinstance(value, bool) else value  # type: ignore[no-any-return]
+    return (bool, value) if isinstance(value, bool) else value
 
 
 def remark(rows: Mapping[str, Sequence[Row]], confidence: float) -> str:
