@@ -392,7 +392,7 @@ def test_config_check_looks_into_models_only_when_asked(
 def test_config_check_reads_the_pools_of_a_run(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Duplicate IDs and malformed rows would otherwise stop the trainer minutes later."""
+    """Malformed rows would otherwise stop the trainer minutes later."""
     model = {"path": str(write_model(tmp_path / "model"))}
     rows = tmp_path / "rows.jsonl"
     pools = {
@@ -403,7 +403,7 @@ def test_config_check_reads_the_pools_of_a_run(
     tree |= {"data": {"pools": pools, "max_prompt_tokens": 64}, "runs_dir": str(tmp_path / "runs")}
     config = write(tmp_path / "run.yaml", tree)
     problems = {
-        '{"prompt": "a", "id": "x"}\n{"prompt": "b", "id": "x"}\n': "two .*id 'x'",
+        '{"prompt": "a"}\n{"prompt": "b", "kto_tag": 7}\n': "row 2 .*'kto_tag'",
         '{"prompt": "a"}\n{"question": "b"}\n': f"{re.escape(str(rows))}: row 2 .*field 'prompt'",
         '{"prompt": "a"}\n{"prompt"\n': f"{re.escape(str(rows))}: row 2 is not JSON",
     }
