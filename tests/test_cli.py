@@ -404,7 +404,7 @@ def test_config_check_reads_the_pools_of_a_run(
     config = write(tmp_path / "run.yaml", tree)
     problems = {
         '{"prompt": "a"}\n{"prompt": "b", "kto_tag": 7}\n': "row 2 .*'kto_tag'",
-        '{"prompt": "a"}\n{"question": "b"}\n': f"{re.escape(str(rows))}: row 2 .*field 'prompt'",
+        '{"prompt": "a"}\n{"words": "b"}\n': f"{re.escape(str(rows))}: row 2 .*field 'prompt'",
         '{"prompt": "a"}\n{"prompt"\n': f"{re.escape(str(rows))}: row 2 is not JSON",
     }
     for text, problem in problems.items():
