@@ -12,7 +12,10 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from megadistill.data.files import Longest, Row, read_rows, stems_of
+from megadistill.data.files import BadRowError, Longest, Row, read_rows, stems_of
+from megadistill.data.limits import check_value
+from megadistill.data.literals import parse_json
+from megadistill.data.readers.columnar import read_parquet
 
 BUFFER_BYTES = 1 << 20
 _RAW_FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -32,9 +35,10 @@ def _read_file(file: Path, stem: str, fields: Collection[str], longest: Longest)
     last = 0
     if file.suffix in (".jsonl", ".parquet"):
         is_parquet = file.suffix == ".parquet"
-        contents = _parquet(file, fields) if is_parquet else _json_lines(file, fields, longest)
+        contents = (_parquet if is_parquet else _json_lines)(file, fields, longest)
         try:
             for last, content in contents:
+                check_value(content, longest)
                 yield Row(source=str(file), stem=stem, number=last, content=content)
         except (ValueError, OSError, RecursionError, msgspec.DecodeError, pa.ArrowException):
             pass  # The general reader accepts more encodings and reports the invalid row.
@@ -59,14 +63,14 @@ def _json_lines(file: Path, fields: Collection[str], longest: Longest) -> _Conte
 
 def _selected_values(line: bytes, fields: Collection[str]) -> dict[str, Any]:
     return {
-        name: msgspec.json.decode(raw) if name in fields else None
+        name: parse_json(str(raw, "utf-8")) if name in fields else None
         for name, raw in _RAW_FIELDS.decode(line).items()
     }
 
 
-def _parquet(file: Path, fields: Collection[str]) -> _Contents:
-    opened = pq.ParquetFile(file)
-    names = opened.schema_arrow.names
-    table = opened.read(columns=[name for name in names if name in fields])
-    for number, values in enumerate(table.to_pylist(), start=1):
-        yield number, dict.fromkeys(names) | values
+def _parquet(file: Path, fields: Collection[str], longest: Longest) -> _Contents:
+    absent = dict.fromkeys(pq.read_schema(file).names)
+    for number, values in read_parquet(file, longest, None, fields):
+        if isinstance(values, BadRowError):
+            raise values
+        yield number, absent | values

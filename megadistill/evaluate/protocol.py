@@ -265,7 +265,8 @@ def published_in(benchmark: Benchmark, directory: Path) -> list[Path]:
 def data_files(benchmark: Benchmark, path: Path) -> list[Path]:
     """List the files to read for a file or a directory."""
     paths = published_in(benchmark, path) or [path]
-    return [file for source in paths for file in files_of(Location("data", str(source)))]
+    locations = (Location("data", str(source)) for source in paths)
+    return [file for location in locations for file in files_of(location, split="test")]
 
 
 def read_benchmark(
