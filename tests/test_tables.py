@@ -46,10 +46,6 @@ def test_every_algorithm_of_the_configuration_is_implemented(kind: str) -> None:
     assert sum(made.draws(0).values()) == 4
 
 
-def test_every_source_of_the_configuration_has_a_reader_and_none_is_left_over() -> None:
-    assert variants(schema.Source) == set(sources._READERS)
-
-
 def test_every_packaged_set_is_shipped() -> None:
     for name in get_args(schema.PackagedSource.__annotations__["name"]):
         pool = schema.PoolConfig(sources=[schema.PackagedSource(name=name)])

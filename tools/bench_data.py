@@ -23,7 +23,7 @@ from pathlib import Path
 import numpy as np
 
 from megadistill.config.data import DataConfig, FileSource, PackagedSource, PoolConfig
-from megadistill.data.pools import make_pools
+from megadistill.data.pools import make_pools, token_counts
 from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import load_tokenizer
 
@@ -81,7 +81,7 @@ def measure(
             answered=names,
             supervised=names,
         ).values()
-        tokens = int(built.train.num_tokens.sum())
+        tokens = int(token_counts(built.train).sum())
     seconds = time.perf_counter() - start
     after = resource.getrusage(resource.RUSAGE_SELF)
     return {

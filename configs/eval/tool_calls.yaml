@@ -18,4 +18,4 @@ systems:
 benchmarks:
   tool_calls: {pool: agent}
   no_tool_calls: {pool: agent}
-cluster: {nodes: 1, gpus_per_node: 1, exclusive: false, cpus_per_node: 8, memory_per_gpu_gib: 64, time_minutes: 120}
+cluster: {nodes: 1, gpus_per_node: 1, exclusive: false, cpus_per_node: 8, memory_per_gpu_gib: 64, memory_per_cpu_gib: 4, time_minutes: 120}

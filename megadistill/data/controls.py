@@ -133,7 +133,9 @@ class Controls:
                 if i in self.by_id
             ]
         )
-        return backend, {backend.token_to_id(_alias(i)): i for i in self.by_id}
+        added = backend.get_added_tokens_decoder()
+        alias_ids = {token.content: token_id for token_id, token in added.items()}
+        return backend, {alias_ids[_alias(i)]: i for i in self.by_id}
 
 
 def _alias(token_id: int) -> str:

@@ -121,6 +121,11 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
         label = _LABELS.get(label.lower(), label)
     if isinstance(label, bool) or (is_rating and label in (0, 1, -1)):
         cells.used.add(name)
+        if label <= 0:
+            cells.notes.append(
+                f"Rows with {label!r} in {name!r} are taken to have a bad answer. If that field is "
+                "a class and not a rating, list it in `ignore`."
+            )
         return bool(label <= 0)
     if name == "kto_tag":
         why = f"has {cells.peek(name)!r} in 'kto_tag', expected true or false"

@@ -81,5 +81,5 @@ def open_pools(run: RunDir) -> dict[str, PromptPool]:
     for number, values in enumerate(json.loads((directory / INDEX).read_text())):
         name = values["name"]
         tables = {s: PromptTable.open(name, directory / f"{number}-{s}.arrow") for s in SIDES}
-        pools[name] = PromptPool(**values, **tables)
+        pools[name] = PromptPool(**(values | tables))
     return pools
