@@ -163,6 +163,6 @@ class DataConfig(Config):
     """
     unusable: NaturalInt = 0
     """Maximum number of unusable records per pool to skip before raising an error. A record is
-    unusable if the chat template rejects it, or if part of its text can only be tokenized as a
-    control token.
+    unusable if the chat template rejects it, if part of its text can only be tokenized as a control
+    token, or if it lacks an answer that training needs.
     """

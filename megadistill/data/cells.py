@@ -4,15 +4,20 @@ A table cell may hold a list as JSON or as a Python or NumPy repr. Values are ty
 users' files can hold any JSON.
 """
 
+import datetime
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from megadistill.data.class_labels import ClassIndex
 from megadistill.data.files import BadRowError
 from megadistill.data.literals import parsed as parsed
 
 Values = Mapping[str, Any]
-_BOOLEANS = {"true": True, "false": False}
+_TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar", "prawda", "истина")
+_FALSE = ("false", "falsch", "faux", "falso", "onwaar", "fałsz", "ложь")
+_BOOLEANS = dict.fromkeys(_TRUE, True) | dict.fromkeys(_FALSE, False)
+"""Excel writes booleans in the language of its user."""
 
 
 class Cells:
@@ -71,7 +76,11 @@ def text_of(values: Values, name: str, empty: str) -> str:
 
 
 def as_text(value: Any, name: str) -> str:
-    """Return a string or a number as text. Raises `BadRowError` for any other value."""
+    """Return a string, number, class or date as text. Raises `BadRowError` for any other value."""
+    if isinstance(value, ClassIndex):
+        return value.name
+    if isinstance(value, datetime.date):  # `datasets` reads dates in JSON text as timestamps.
+        return str(value).removesuffix(" 00:00:00")
     if not isinstance(value, str | int | float):
         kind = type(value).__name__
         raise BadRowError("not_text", f"has a {kind} in {name!r}, expected text")

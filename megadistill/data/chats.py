@@ -80,7 +80,22 @@ def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
             turns[-1] = join_turns(turns[-1], new.pop(0), cells)
         turns += new
         previous = raw
+    _note_results_out_of_order(turns, cells)
     return turns
+
+
+def _note_results_out_of_order(turns: Sequence[Turn], cells: Cells) -> None:
+    waiting: list[Any] = []
+    for turn in turns:
+        if "tool_calls" in turn:
+            waiting = [call.get("id") for call in turn["tool_calls"]]
+        elif (call_id := turn.get("tool_call_id")) is not None and call_id in waiting:
+            if call_id != waiting[0]:
+                cells.notes.append(
+                    "Some tool results are not in the order of their calls. Most chat templates "
+                    "show no call IDs, so put them in order."
+                )
+            waiting.remove(call_id)
 
 
 def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[Turn]:
@@ -266,8 +281,12 @@ def split_turns(
     if has_answer:
         unmasked = [i for i in answers if i > first and turns[i].get("weight", 1) > 0]
         end = (unmasked or answers)[-1]
-    if end <= first or (
-        turns[end - 1]["role"] == "assistant" and "tool_calls" not in turns[end - 1]
-    ):
+    if end <= first:
         raise BadRowError("no_question", f"has no user turn to answer in {name!r}")
+    if turns[end - 1]["role"] == "assistant" and "tool_calls" not in turns[end - 1]:
+        why = (
+            f"has no user turn between its last two assistant turns in {name!r}. Join them into "
+            "one turn"
+        )
+        raise BadRowError("no_question", why)
     return tuple(turns[:end]), turns[end] if unmasked else None, has_answer and not unmasked

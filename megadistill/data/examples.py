@@ -22,6 +22,7 @@ PROMPT_TOO_LONG = "the prompt is longer than data.max_prompt_tokens"
 ANSWER_TOO_LONG = "the prompt and its answer are too long together"
 MASKED = "every answer is masked or labeled as bad"
 CALL_OMITTED = "the chat template cannot render tool calls"
+NO_ANSWER = "the record has no answer"
 UNUSABLE = "the chat template or the tokenizer rejects the record"
 """The reasons for which an example is dropped."""
 

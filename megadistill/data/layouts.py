@@ -4,6 +4,7 @@ Detection follows the dataset formats of OpenAI, TRL, ShareGPT, Alpaca, LLaMA-Fa
 verl. `sidecars` adds the fields that can accompany any layout.
 """
 
+import datetime
 import re
 from dataclasses import dataclass, field
 from os.path import commonprefix
@@ -260,7 +261,7 @@ def _is_answer(value: Any, name: str) -> bool:
         last = parsed(value[-1])
         role = str(last.get("role") or last.get("from")).lower()
         return ROLES.get(role) not in ("user", "system", None)
-    return isinstance(value, str | int | float)
+    return isinstance(value, str | int | float | datetime.date)
 
 
 def _require_answer(draft: Draft, cells: Cells, name: str) -> None:

@@ -43,7 +43,7 @@ class PromptPool:
     """Number of examples that were too long, even as a single turn, or with their answer."""
     seed: int
     num_unusable: int = 0
-    """Number of records that the tokenizer or its chat template rejected."""
+    """Number of records that the tokenizer or its chat template rejected, or without an answer."""
     dropped: Mapping[str, int] = field(default_factory=dict)
     """Number of examples that were dropped, by reason."""
     num_records: int = 0
@@ -156,19 +156,20 @@ class _PoolBuilder:
         self._ignored: Counter[str] = Counter()
         self._num_records = 0
         self._num_shortened = 0
-        self._num_leaving_prompt = 0
+        self._leaving_prompt: list[str] = []
 
     def add(self, outcome: Outcome) -> None:
         record = outcome.record
         self._num_records += 1
         self._dropped.update(outcome.dropped)
-        if outcome.error and self._dropped[examples.UNUSABLE] > self._settings.data.unusable:
+        if outcome.error and self._num_unusable > self._settings.data.unusable:
             raise UnreadableTextError(f"{describe(self._name, record.id)}: {outcome.error}")
         self._ignored.update(outcome.ignored)
         if not outcome.examples:
             return
         self._num_shortened += outcome.is_shortened
-        self._num_leaving_prompt += outcome.leaves_prompt
+        if outcome.leaves_prompt:
+            self._leaving_prompt.append(record.id)
         if self._splitter.holds_out(record, outcome.examples[-1].record.messages):
             for example in outcome.examples:
                 self._heldout.add(example, with_target=False)
@@ -182,7 +183,7 @@ class _PoolBuilder:
             train=self._train.finish(),
             heldout=self._heldout.finish(),
             num_dropped=dropped[examples.PROMPT_TOO_LONG] + dropped[examples.ANSWER_TOO_LONG],
-            num_unusable=dropped[examples.UNUSABLE],
+            num_unusable=self._num_unusable,
             dropped=dict(dropped),
             num_records=self._num_records,
             num_shortened=self._num_shortened,
@@ -194,9 +195,16 @@ class _PoolBuilder:
             raise ValueError(self._why_empty(pool))
         return pool
 
+    @property
+    def _num_unusable(self) -> int:
+        return self._dropped[examples.UNUSABLE] + self._dropped[examples.NO_ANSWER]
+
     def _add_to_train(self, turns: Sequence[Example]) -> None:
         if self._settings.needs_answers and turns[-1].record.answer is None:
-            raise missing_answer(self._name, turns[-1].record.id)
+            self._dropped[examples.NO_ANSWER] += 1
+            if self._num_unusable > self._settings.data.unusable:
+                raise missing_answer(self._name, turns[-1].record.id)
+            return
         for example in merge_turns(turns) if self._is_supervised else turns:
             self._train.add(example, with_target=self._is_supervised)
 
@@ -217,15 +225,16 @@ class _PoolBuilder:
                 self._num_records,
                 effect,
             )
-        if self._num_leaving_prompt:
+        if self._leaving_prompt:
             log.warning(
-                "%s: in %d of the %d records, the rendered answer does not follow the prompt that "
-                "the model gets when it generates. This happens, for example, if answers have "
-                "thoughts and data.enable_thinking is false. They are trained as rendered; check "
-                "them with `megadistill data show`.",
+                "%s: in %d of the %d records, such as %r, the rendered answer does not follow the "
+                "prompt that the model gets when it generates. Usually the answer has a thought "
+                "while thinking is off, or the prompt opens a thought that the rendered answer "
+                "lacks. They are trained as rendered; check them with `megadistill data show`.",
                 key,
-                self._num_leaving_prompt,
+                len(self._leaving_prompt),
                 self._num_records,
+                self._leaving_prompt[0],
             )
 
     def _why_empty(self, pool: PromptPool) -> str:
@@ -235,7 +244,12 @@ class _PoolBuilder:
             limit += f", or than {settings.max_answered} tokens with their answer"
         others = "".join(
             f"{self._dropped[reason]} were dropped because {reason}, "
-            for reason in (examples.MASKED, examples.CALL_OMITTED, examples.UNUSABLE)
+            for reason in (
+                examples.MASKED,
+                examples.CALL_OMITTED,
+                examples.UNUSABLE,
+                examples.NO_ANSWER,
+            )
             if self._dropped[reason]
         )
         return (

@@ -10,6 +10,7 @@ from typing import Any
 from megadistill.config.rows import Tool
 from megadistill.data.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
 from megadistill.data.chats import REASONING, Turn, is_chat, read_turns
+from megadistill.data.class_labels import ClassIndex
 from megadistill.data.files import BadRowError
 from megadistill.data.layouts import CHOSEN, REJECTED, Draft
 from megadistill.data.limits import check_turns
@@ -112,10 +113,11 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
     name = cells.find(("kto_tag", "label"))
     if name is None:
         return False
-    label = as_scalar(cells.peek(name))
+    value = cells.peek(name)
+    label = as_scalar(value.name if isinstance(value, ClassIndex) else value)
     # Next to a question and its answer, a number is more likely a class or an option's index.
     has_own_answer = draft.answer_name is None and draft.turns[-1:] != [] and not draft.is_question
-    is_rating = name == "kto_tag" or draft.answer_name == "completion"
+    is_rating = name == "kto_tag" or draft.answer_name == "completion" or draft.name == "query"
     is_rating |= has_own_answer and draft.turns[-1]["role"] == "assistant"
     if is_rating and isinstance(label, str):
         label = _LABELS.get(label.lower(), label)
@@ -130,6 +132,11 @@ def _is_labeled_bad(draft: Draft, cells: Cells) -> bool:
     if name == "kto_tag":
         why = f"has {cells.peek(name)!r} in 'kto_tag', expected true or false"
         raise BadRowError("bad_label", why)
+    if is_rating:
+        cells.notes.append(
+            f"{name!r} has other values than true and false, and those rows are trained on. To "
+            "exclude a bad answer, label it false."
+        )
     return False
 
 

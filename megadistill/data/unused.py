@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-from megadistill.data.cells import Cells, is_blank
+from megadistill.data.cells import Cells, as_scalar, is_blank
 
 log = logging.getLogger(__name__)
 
@@ -34,6 +34,8 @@ _METADATA = re.compile(
     r"|decision|original|rewrite|filtered)s?|(num|n|is|has)_.*|_.*|unnamed.*"
 )
 """Names that describe a row. They include the columns that `prepare` and `refine` add."""
+_VERDICT = re.compile(r"correct|verified|valid$|passed|success", re.IGNORECASE)
+"""Names under which a false value says that the answer is wrong."""
 _SWITCH_VALUES = ("on", "off", "low", "medium", "high", "true", "false")
 _CONTAINERS = ("extra_info", "reward_model")
 """verl's fields that hold other fields."""
@@ -89,6 +91,8 @@ def silenced() -> Iterator[None]:
 
 def looks_meaningful(name: str, value: Any) -> bool:
     """Return whether a field seems to hold part of the conversation, by its name or its value."""
+    if _VERDICT.search(str(name)) and as_scalar(value) in (False, 0):
+        return True
     is_content = _is_content(str(name))
     if is_content is False or is_blank(value) or is_switch(value):
         return False
@@ -115,7 +119,11 @@ def _is_prose(value: Any) -> bool:
 @lru_cache(maxsize=1024)
 def _is_content(name: str) -> bool | None:
     """Classify a name as content or as metadata. Return None if it is neither."""
-    words = re.sub(r"(?<=[a-z])(?=[A-Z])|[ -]", "_", name).lower()
-    if words != "parallel_tool_calls" and _CONTENT.fullmatch(words):
+    # Both spellings are tried, because `answerKey` has two words and `Long_CoT` has not three.
+    spellings = (name, re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name))
+    names = [re.sub(r"[ .-]", "_", text).lower().rstrip("0123456789_") for text in spellings]
+    if "parallel_tool_calls" not in names and any(map(_CONTENT.fullmatch, [name.lower(), *names])):
         return True
-    return False if _METADATA.fullmatch(words) else None
+    if any(map(_METADATA.fullmatch, names)):
+        return False
+    return any(_CONTENT.fullmatch(word) for text in names for word in text.split("_")) or None

@@ -103,10 +103,11 @@ def _template_values(wishes: NewRunOptions) -> dict[str, Any]:
     has_gpus = wishes.gpus > 0
     is_answered = not any(map(_lacks_answer, domain.records))
     if is_supervised and not is_answered:
+        first = next(filter(_lacks_answer, domain.records))
         raise ValueError(
-            f"--domain-prompts: {wishes.domain_prompts} has records without an answer, which "
-            f"{wishes.kind} needs. End every chat with an assistant turn, or give every record "
-            f"one of the fields {', '.join(ANSWERS)}."
+            f"--domain-prompts: {wishes.domain_prompts} has records without an answer, such as "
+            f"{first.id!r}, and {wishes.kind} needs one. Remove them, end their chats with an "
+            f"assistant turn, or fill in one of the fields {', '.join(ANSWERS)}."
         )
     if is_supervised and all(record.masked for record in domain.records):
         raise ValueError(

@@ -49,9 +49,9 @@ def choose_source(key: str, path: str) -> FileSource:
     used = {name for cells in all_cells for name in cells.used}
     prompt = drafts[0].name
     answer = next((draft.answer_name for draft in drafts if draft.answer_name), None)
-    # Name the fields if that reads the same, so that the config shows what is used.
+    # Name the fields if that reads every row the same, so that the config shows what is used.
     named = FileSource(path=path, prompt=prompt, answer=answer)
-    if _records(rows, named) == records:
+    if len(rows) < INSPECTED_ROWS and _records(rows, named) == records:
         source = named
     context = _first(table, (name for name in CONTEXTS if name not in used))
     if context and not has_chats and _records(rows, _changed(source, context=context)):

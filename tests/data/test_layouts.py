@@ -1,6 +1,7 @@
 """Rows in the layouts that other tools document give the same conversation records."""
 
 import csv
+import datetime
 import json
 import logging
 from dataclasses import replace
@@ -9,8 +10,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from megadistill.config.data import FileSource, PoolConfig, RowsSource
+from megadistill.config.data import DatasetSource, FileSource, PoolConfig, RowsSource
 from megadistill.config.rows import RowConfig
+from megadistill.data.class_labels import with_class_names
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.records import MEDICAL_OPEN, trainable_turns
@@ -425,3 +427,77 @@ def test_used_ignored_and_repeated_fields_give_no_warning(tmp_path, caplog):
     rows = [*TOOL_USE.values(), TWO_ROUNDS["Alpaca"], TWO_ROUNDS["ShareGPT"], ONE_ROUND["verl"]]
     rows.append({"messages": [ASK, HIGH], "question": "Tide?", "passage": "Noon."})
     assert warnings_of(caplog, write(tmp_path / "a.jsonl", *rows), ignore=["passage"]) == []
+
+
+@pytest.mark.parametrize("form", ["saved", "parquet", "dataset"])
+def test_class_labels_are_read_by_their_names(form, tmp_path):
+    import datasets
+
+    columns = {
+        "prompt": ["1?", "2?"],
+        "completion": ["yes", "no"],
+        "label": ["desirable", "undesirable"],
+    }
+    data = datasets.Dataset.from_dict(columns)
+    data = data.class_encode_column("label").class_encode_column("completion")
+    assert data[0] == {"prompt": "1?", "completion": 1, "label": 0}
+    data.save_to_disk(tmp_path / "saved")
+    data.to_parquet(tmp_path / "rows.parquet")
+    source = {
+        "saved": FileSource(path=str(tmp_path / "saved")),
+        "parquet": FileSource(path=str(tmp_path / "rows.parquet")),
+        "dataset": DatasetSource(path=str(tmp_path / "saved")),
+    }[form]
+    records = read_pool(PoolConfig(sources=[source]))
+    assert [(record.answer, record.masked) for record in records] == [("yes", False), (None, True)]
+
+
+def test_a_class_label_is_still_the_position_of_an_option():
+    options = {"opa": "w", "opb": "x", "opc": "y", "opd": "z"}
+    row = with_class_names({"question": "?", "cop": 1, **options}, {"cop": list("abcd")})
+    assert record_of(row, RowConfig(format="medmcqa")).answer == "B. x"
+    row = with_class_names(
+        {"question": "?", "options": ["w", "x"], "answer": 1}, {"answer": ["n", "p"]}
+    )
+    assert record_of(row, RowConfig(format="choices", numbered=True)).answer == "B. x"
+
+
+def test_an_answer_that_became_a_timestamp_is_a_date_again():
+    row = {"question": "When?", "answer": datetime.datetime(2024, 3, 1)}
+    assert record_of(row).answer == "2024-03-01"
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": "Tide?", "completion": "Low.", "label": "FALSCH"},
+        {"query": "Tide?", "response": "Low.", "label": 0},
+    ],
+)
+def test_a_bad_label_is_understood_as_spreadsheets_write_it(row):
+    assert record_of(row).masked
+
+
+@pytest.mark.parametrize(
+    ("fields", "word"),
+    [
+        ({"Complex_CoT": "Hm."}, "'Complex_CoT'"),
+        ({"reasoning_trace": "Hm."}, "'reasoning_trace'"),
+        ({"answer 2": "No."}, "'answer 2'"),
+        ({"is_correct": False}, "'is_correct'"),
+        ({"label": "meh"}, "label it false"),
+        ({"is_correct": True, "question_id": "7", "prompt_tokens": 9}, None),
+    ],
+)
+def test_short_fields_that_affect_the_answer_are_named(fields, word, tmp_path, caplog):
+    read(write(tmp_path / "rows.jsonl", {"prompt": "Tide?", "completion": "Low."} | fields))
+    assert word in caplog.text if word else not caplog.text
+
+
+@pytest.mark.parametrize("order", ["ab", "ba"])
+def test_tool_results_in_another_order_than_their_calls_are_reported(order, tmp_path, caplog):
+    calls = [{"id": name, "function": {"name": name, "arguments": {}}} for name in "ab"]
+    results = [turn("tool", "1", tool_call_id=name) for name in order]
+    chat = [ASK, turn("assistant", "", tool_calls=calls), *results, HIGH]
+    read(write(tmp_path / "rows.jsonl", {"messages": chat}))
+    assert ("order" in caplog.text) == (order == "ba")

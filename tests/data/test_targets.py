@@ -452,3 +452,12 @@ def test_a_prompt_that_a_program_rendered_itself_keeps_its_tokens(messages):
     expected = oracle_through_turn_end("qwen3", tokenizer, [user("Q"), assistant("A")])
     assert [*ids, *answer_ids(prompt, tokenizer)] == expected
     assert with_target(prompt, tokenizer).token_ids == ids
+
+
+def test_records_without_an_answer_are_errors_unless_they_may_be_skipped():
+    tokenizer = chat_tokenizer("llama3")
+    chats = [[user("Q")], TWO_TURNS, [user("Q")]]
+    with pytest.raises(ValueError, match=r"record 'rows-3' has no answer.*data\.unusable"):
+        build(chats, tokenizer, unusable=1)
+    pool = build(chats, tokenizer, unusable=2)
+    assert (len(pool.train), pool.dropped) == (1, {examples.NO_ANSWER: 2})
