@@ -7,7 +7,6 @@ A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hu
 
 import hashlib
 import importlib.util
-import json
 import logging
 import re
 import subprocess
@@ -19,6 +18,7 @@ from typing import Any, Literal
 
 from megadistill import __version__
 from megadistill.config import cache_dir, resolve_path
+from megadistill.support.json_files import parse_shallow
 from megadistill.support.locks import held_lock
 
 log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ def read_settings(file: Path) -> dict[str, Any]:
         return {}
     text = read_text(file, "JSON")
     try:
-        settings: Any = json.loads(text)
+        settings = parse_shallow(text)
     except ValueError as error:
         raise ValueError(f"{file}: not valid JSON: {error}; download it again") from None
     if not isinstance(settings, dict):

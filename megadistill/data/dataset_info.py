@@ -1,6 +1,5 @@
 """Applies the column and role names of a LLaMA-Factory `dataset_info.json` beside a data file."""
 
-import json
 import os
 from dataclasses import dataclass
 from functools import lru_cache
@@ -8,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.data.cells import Values, parsed
+from megadistill.support.json_files import parse_shallow
 
 NAME = "dataset_info.json"
 _COLUMNS = {"prompt": "instruction", "query": "input", "response": "output"}
@@ -75,10 +75,10 @@ def renaming_of(source: str) -> Renaming | None:
 def _entries(file: Path) -> list[dict[str, Any]]:
     """Read the dataset descriptions. The files of this name that other tools write have none."""
     try:
-        info = json.loads(file.read_bytes() or "{}")
+        info = parse_shallow(file.read_bytes() or "{}")
     except OSError:
         return []
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         raise ValueError(f"{file} is not valid JSON ({error}). Fix it or remove it.") from None
     entries = info.values() if isinstance(info, dict) else ()
     return [entry for entry in entries if isinstance(entry, dict)]

@@ -35,6 +35,10 @@ MIN_WORKBOOK_CHECKED = 1 << 20
 """A workbook that unpacks to fewer bytes than this is exempt from `MAX_EXPANSION`."""
 MAX_WORKBOOK_SIZE = 1 << 30
 """Unpacked bytes of a workbook, all of whose text is held in memory."""
+MAX_SPARSENESS = 100
+"""Cells that a sheet's rows span, per cell with content. Empty cells take time but no space."""
+MIN_CELLS_CHECKED = 500_000
+"""A sheet that spans fewer cells than this is exempt from `MAX_SPARSENESS`."""
 
 _TOO_LARGE_INTEGER: int = 10**MAX_DIGITS
 # Matches JSON with more than MAX_VALUES commas and opening brackets outside its strings.

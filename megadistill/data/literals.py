@@ -53,7 +53,7 @@ def _parse_python(text: str) -> Any:
     """
     with warnings.catch_warnings(action="ignore"):
         try:
-            tokens = _tokens(text)
+            tokens = _without_arrays(_tokens(text))
             commas = [a not in "[{(,:-" and b not in "]}),:" for a, b in pairwise([*tokens, ","])]
             pairs = zip(tokens, commas, strict=True)
             return ast.literal_eval("".join(word + ", " * comma for word, comma in pairs))
@@ -63,6 +63,18 @@ def _parse_python(text: str) -> Any:
             if "too many nested" in str(error):
                 raise limits.too_deep() from None
             raise
+
+
+def _without_arrays(tokens: list[str]) -> list[str]:
+    """Reduce each `array([...], dtype=object)`, NumPy's repr of a nested list, to `([...])`."""
+    kept: list[str] = []
+    for token in tokens:
+        if token == "(" and kept[-1:] == ["array"]:
+            kept.pop()
+        elif token == ")" and kept[-4:-1] == [",", "dtype", "="]:
+            del kept[-4:]
+        kept.append(token)
+    return kept
 
 
 def _tokens(text: str) -> list[str]:

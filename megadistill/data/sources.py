@@ -7,6 +7,8 @@ from dataclasses import replace
 from itertools import chain, islice
 from typing import Any
 
+import yaml
+
 from megadistill.config.data import (
     CustomSource,
     DatasetSource,
@@ -17,6 +19,7 @@ from megadistill.config.data import (
 )
 from megadistill.config.rows import RowConfig, SidecarConfig
 from megadistill.data.cells import Cells
+from megadistill.data.class_labels import class_names, with_class_names
 from megadistill.data.files import Row, files_of, read_all
 from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.headers import standard_values
@@ -189,9 +192,12 @@ def _to_records(
 
 def _dataset_rows(source: DatasetSource) -> Iterator[Row]:
     name = "/".join(part for part in (source.path, source.subset, source.split) if part)
+    dataset = _load_dataset(source)
+    names = class_names(dataset.features.arrow_schema)
+    rows = (with_class_names(values, names) for values in dataset)
     return (
         Row(source=f"dataset {name}", stem=name, number=number, content=checked(values))
-        for number, values in enumerate(_load_dataset(source), start=1)
+        for number, values in enumerate(rows, start=1)
     )
 
 
@@ -241,12 +247,17 @@ def _as_text(value: Any) -> str:
 def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annotations
     import datasets  # noqa: PLC0415 - slow to import, rarely needed
 
+    from megadistill.data.dataset_files import check_files  # noqa: PLC0415 - imports NumPy
+
     (directory,) = files_of(source.location)
     is_saved = any((directory / name).is_file() for name in ("state.json", "dataset_dict.json"))
     try:
         with explained_imports():
             if not is_saved:
-                return datasets.load_dataset(str(directory), source.subset, split=source.split)
+                builder = datasets.load_dataset_builder(str(directory), source.subset)
+                check_files(builder, source.prompt)
+                builder.download_and_prepare()
+                return builder.as_dataset(split=source.split)
             saved = datasets.load_from_disk(str(directory))
     # RuntimeError means that the dataset is a script, which is never run.
     except (
@@ -254,9 +265,12 @@ def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annot
         ValueError,
         RuntimeError,
         MemoryError,
+        yaml.YAMLError,
         datasets.exceptions.DatasetsError,
     ) as error:
         cause = f": {error.__cause__}" if error.__cause__ else ""
+        if isinstance(error, datasets.exceptions.DatasetsError):
+            cause += ". For files of your own, try `kind: file`, which reads more formats."
         raise ValueError(f"dataset {source.path}: cannot be read: {error}{cause}") from error
     splits = saved if isinstance(saved, datasets.DatasetDict) else {"train": saved}
     if source.subset is not None or source.split not in splits:

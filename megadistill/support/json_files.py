@@ -3,13 +3,29 @@
 import errno
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
 Kind = TypeVar("Kind")
+MAX_DEPTH = 100
+"""Levels of nesting in a file. Libraries copy and print settings recursively."""
+
+
+def parse_shallow(text: str | bytes) -> Any:
+    """Parse JSON. Raises `ValueError` if it is invalid or is nested deeper than `MAX_DEPTH`."""
+    with suppress(RecursionError):
+        level = [content := json.loads(text)]
+        for _ in range(MAX_DEPTH + 1):
+            nested = [value for value in level if type(value) in (dict, list)]
+            if not nested:
+                return content
+            level = list(chain.from_iterable(v.values() if type(v) is dict else v for v in nested))
+    raise ValueError(f"it is nested deeper than the limit of {MAX_DEPTH} levels")
 
 
 def read_json(file: Path) -> dict[str, Any] | None:
@@ -26,7 +42,7 @@ def read_json(file: Path) -> dict[str, Any] | None:
             raise
         return None
     try:
-        values: Any = json.loads(text)
+        values = parse_shallow(text)
     except ValueError as error:
         raise ValueError(f"{file}: damaged, not valid JSON: {error}") from None
     if not isinstance(values, dict):
@@ -67,7 +83,7 @@ def read_json_lines(file: Path) -> list[dict[str, Any]]:
     for line in file.read_text(encoding="utf-8-sig", errors="replace").splitlines():
         try:
             row = json.loads(line)
-        except json.JSONDecodeError:
+        except (ValueError, RecursionError):
             continue
         if isinstance(row, dict):
             rows.append(row)

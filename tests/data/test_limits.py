@@ -8,10 +8,14 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from datasets import Dataset
 
 from megadistill.data import limits
+from megadistill.data.dataset_info import renaming_of
 from megadistill.data.files import BadRowError, Longest, read_rows
 from megadistill.data.literals import parsed
+from megadistill.resolve import read_settings
+from megadistill.support.json_files import read_json
 from tests.data.test_tables import read, rewrite, workbook, write
 
 MIB = 1 << 20
@@ -147,3 +151,38 @@ def test_the_manual_states_every_limit():
     for name, value in vars(limits).items():
         if name.startswith(("MAX_", "MIN_")):
             assert (f"{value >> 20:,} MiB" if value % MIB == 0 else f"{value:,}") in section, name
+
+
+def test_a_format_in_the_last_column_is_ignored_and_content_there_is_an_error(tmp_path):
+    rows = [["prompt"], *([f"q{number}"] for number in range(200))]
+
+    def fill(attribute, value):
+        def edit(book):
+            for number in range(1, len(rows) + 1):
+                setattr(book["Data"][f"XFD{number}"], attribute, value)
+
+        return workbook(tmp_path, edit, Data=rows)
+
+    assert read(fill("number_format", "0%")) == [{"prompt": text} for (text,) in rows[1:]]
+    with pytest.raises(ValueError, match=r"book\.xlsx.*'Data'.*XFD.* 100"):
+        read(fill("value", " "))
+
+
+@pytest.mark.parametrize("depth", [500, 100_000])
+def test_deeply_nested_settings_are_an_error_that_names_the_file(tmp_path, depth):
+    file = write(tmp_path, f'{{"x": {nested(depth)}}}', "dataset_info.json")
+    data = write(tmp_path, "{}", "a.jsonl")
+    for reader, path in ((read_settings, file), (read_json, file), (renaming_of, str(data))):
+        with pytest.raises(ValueError, match=r"dataset_info\.json.*100 levels"):
+            reader(path)
+
+
+def test_chats_with_tool_calls_survive_an_export_to_csv(tmp_path):
+    call = {"type": "function", "function": {"name": "f", "arguments": {"n": [1, -2], "s": ["x"]}}}
+    messages = [
+        {"role": "user", "content": "array([1], dtype=object)"},
+        {"role": "assistant", "content": "", "tool_calls": [call, call]},
+    ]
+    dataset = Dataset.from_list([{"messages": messages}])
+    dataset.to_csv(tmp_path / "a.csv")
+    assert parsed(read(tmp_path / "a.csv")[0]["messages"]) == dataset[0]["messages"]

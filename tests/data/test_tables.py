@@ -73,10 +73,12 @@ def test_every_layout_gives_the_clean_rows_with_every_separator_and_in_a_workboo
         ("rows.csv", table([HEADERS[0], *CELLS]).replace("\r\n", "\r"), "utf-8"),
         ("rows.csv", "Quiz, by Ann, 2025\n" + table([HEADERS[0], *CELLS]), "utf-8"),
         ("rows.csv", '"Best" of "March\n\n' + table([HEADERS[0], *CELLS], ";"), "utf-8"),
+        ("rows.csv", "Quiz, part 2\n" + table([HEADERS[0], *CELLS]), "utf-8"),
+        ("rows.csv", "Exported:,today\n" + table([HEADERS[0], *CELLS]), "utf-8"),
         ("rows.tsv", table([HEADERS[0], *CELLS], "\t"), "utf-16-le"),
         ("unicode text.txt", table([HEADERS[0], *CELLS], "\t"), "utf-16"),
     ],
-    ids=range(7),
+    ids=range(9),
 )
 def test_exports_are_read(tmp_path, name, text, encoding):
     assert read(write(tmp_path, text, name, encoding)) == ROWS
@@ -102,6 +104,12 @@ def test_quotes_are_text_in_a_tsv_file_that_never_quotes(tmp_path):
         "Body,Kind\nHello,text\nWhy,question\n",
         "Frage:,Antwort:\nWer,Ich\nWo,Hier\n",
         "a;b,c\n1;2,3\n",
+        "Kind,Label\nquestion,answer\ntext,output\n",
+        "Q:,Antwort\nWer,Ich\nWo,Hier\n",
+        "# id,Body\nx,Hello\ny,Bye\n",
+        "Word\napple\nprompt\npear\n",
+        "Code\na; b\nc; d\n",
+        "Frage,Antwort,\nWer,Ich,neu\nWo,Hier,alt\n",
     ],
 )
 def test_data_is_not_mistaken_for_a_header_or_a_separator(tmp_path, text):
@@ -128,6 +136,12 @@ def test_rows_of_separators_keep_their_numbers_but_empty_lines_have_none(tmp_pat
 def test_a_row_that_does_not_look_like_data_is_mentioned(tmp_path, caplog, line, word):
     assert len(read(write(tmp_path, f"prompt,n\na,7\n{line}\n"))) == 2
     assert word in caplog.text
+
+
+def test_a_title_that_could_be_the_header_is_kept_with_a_warning(tmp_path, caplog):
+    assert read(write(tmp_path, "My prompts\nprompt\nWhy?\n")) == [{"prompt": "Why?"}]
+    assert len(read(write(tmp_path, "Quiz\nprompt\nWhy?\n"))) == 2
+    assert "row 1, ['prompt']" in caplog.text
 
 
 @pytest.mark.parametrize(

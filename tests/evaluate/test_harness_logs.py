@@ -10,7 +10,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from megadistill.evaluate.benchmarks import get_benchmark
+from megadistill.data.limits import Longest
+from megadistill.evaluate.benchmarks import get_benchmark, harness_logs, recorded
 from megadistill.evaluate.benchmarks.recorded import Recorded, read_recorded
 from megadistill.evaluate.compare import make_table
 from megadistill.evaluate.results import SUMMARY, Rules, summarise
@@ -364,3 +365,29 @@ def test_an_unreadable_log_is_rejected_with_its_cause(tmp_path, name, content, m
     (tmp_path / name).write_text(content)
     with pytest.raises(ValueError, match=message):
         read_recorded("sums", tmp_path / name)
+
+
+@pytest.mark.parametrize(
+    ("benchmark_name", "name"),
+    [
+        ("sums", "log.json"),
+        ("sums", "log.eval"),
+        ("sums", f"samples_sums_{DATE}.jsonl"),
+        ("livecodebench_v6", "eval_all.json"),
+    ],
+)
+def test_a_log_past_a_limit_is_named(tmp_path, monkeypatch, benchmark_name, name):
+    monkeypatch.setattr(harness_logs, "MAX_LINE", 1 << 20)
+    for module in (harness_logs, recorded):
+        monkeypatch.setattr(module, "LONGEST", Longest(1 << 20))
+    file = tmp_path / name
+    deep = "[" * 100_000 + "]" * 100_000
+    for value, limit in ((deep, "100 levels"), (json.dumps("a" * (3 << 20)), "1 MiB")):
+        text = f'{{"samples": [{value}]}}'
+        if file.suffix == ".eval":
+            with zipfile.ZipFile(file, "w") as archive:
+                archive.writestr("header.json", text)
+        else:
+            file.write_text(text if benchmark_name == "sums" else f"[{text}]")
+        with pytest.raises(ValueError, match=f"{name}: .*{limit}"):
+            read_recorded(benchmark_name, file)

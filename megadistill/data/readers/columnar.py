@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.data import limits
+from megadistill.data.class_labels import class_names, with_class_names
 from megadistill.data.limits import Longest
 from megadistill.data.literals import parse_json
 from megadistill.data.raw_rows import BadRowError, Contents
@@ -43,6 +44,16 @@ def read_parquet(
 def count_parquet(file: Path) -> int:
     """Return the number of rows, from the file's footer."""
     return int(_open_parquet(file).metadata.num_rows)
+
+
+def check_footer(file: Path, longest: Longest) -> None:
+    """Apply the limits to the sizes that a Parquet file declares, without reading its rows."""
+    metadata = _open_parquet(file).metadata
+    first = 1
+    for group in map(metadata.row_group, range(metadata.num_row_groups)):
+        if group.num_rows:
+            _check_group(file, group, range(first, first + group.num_rows), longest)
+        first += group.num_rows
 
 
 def read_arrow(file: Path, longest: Longest, wanted: set[int] | None) -> Contents:
@@ -127,11 +138,13 @@ def _rows(
             total += size
             limits.check_expansion(file, total, stored, limits.expansion_allowance(longest))
             encoded = [field for field in batch.schema if "arrow.json" in str(field.type)]
+            names = class_names(batch.schema)
             is_large = size > limits.MAX_VALUES
             for index in range(batch.num_rows):
                 if wanted is None or first + index in wanted:
                     row = batch.slice(index, 1)
-                    yield first + index, _convert(row, encoded, longest, is_large=is_large)
+                    content = _convert(row, encoded, longest, is_large=is_large)
+                    yield first + index, with_class_names(content, names)
             first += batch.num_rows
     except MemoryError:
         raise

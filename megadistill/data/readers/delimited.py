@@ -35,8 +35,6 @@ class _Layout:
 
 def read_delimited(file: Path, longest: Longest, _wanted: set[int] | None) -> Contents:
     """Stream a table's rows. They are numbered from the header on, not counting empty lines."""
-    # The limit applies to the whole process, so lowering it would break other CSV readers.
-    csv.field_size_limit(max(csv.field_size_limit(), longest.size, SAMPLE_SIZE))
     layout = _detect_layout(file, longest)
     if layout.separator == "\t" and _has_literal_quotes(file, longest, layout):
         layout = replace(layout, is_quoted=False)
@@ -44,7 +42,29 @@ def read_delimited(file: Path, longest: Longest, _wanted: set[int] | None) -> Co
     yield from header.named_rows(file, next(rows, []), rows)
 
 
+def layout_problem(file: Path, separator: str | None, column: str | None) -> str | None:
+    """Describe why a reader that assumes `separator`, and a header on top, would misread a table.
+
+    A reader that finds the expected `column` is taken to be right.
+    """
+    if separator is None or len(separator) != 1:
+        return None
+    layout = _detect_layout(file, limits.DEFAULT)
+    with open_text(file, limits.DEFAULT, newline="") as stream:
+        lines = io.StringIO(stream.read(SAMPLE_SIZE), newline="").readlines()
+    names = next(csv.reader(filter(str.strip, lines), delimiter=separator), [])
+    if column in names:
+        return None
+    if any(map(str.strip, lines[: layout.lines_above])):
+        return f"has a title or other lines above its header on line {layout.lines_above + 1}"
+    if layout.separator != separator and layout.separator in "".join(names):
+        return f"has the separator {layout.separator!r} instead of {separator!r}"
+    return None
+
+
 def _detect_layout(file: Path, longest: Longest) -> _Layout:
+    # The limit applies to the whole process, so lowering it would break other CSV readers.
+    csv.field_size_limit(max(csv.field_size_limit(), longest.size, SAMPLE_SIZE))
     with open_text(file, longest, newline="") as stream:
         sample = stream.read(SAMPLE_SIZE)
     if re.match(r'\s*(\[\s*)?\{\s*"[^"\n]*"\s*:', sample):
@@ -52,14 +72,16 @@ def _detect_layout(file: Path, longest: Longest) -> _Layout:
     if sample.startswith("```"):
         raise ValueError(f"{file}: is a Markdown code block; remove its lines that start with ```.")
     if declared := _SEP_LINE.match(sample):
-        layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"))[1]
+        layout = _fit(sample[declared.end() :], declared[1].replace("\\t", "\t"), is_expected=True)[
+            1
+        ]
         return replace(layout, lines_above=layout.lines_above + 1)
     separators = "\t" + SEPARATORS if ".tsv" in map(str.lower, file.suffixes) else SEPARATORS
-    fits = [_fit(sample, separator) for separator in separators]
+    fits = [_fit(sample, each, is_expected=each == separators[0]) for each in separators]
     return max(fits, key=lambda fit: fit[0])[1]
 
 
-def _fit(sample: str, separator: str) -> tuple[tuple[float, ...], _Layout]:
+def _fit(sample: str, separator: str, *, is_expected: bool) -> tuple[tuple[float, ...], _Layout]:
     """Return a score for how well a separator fits the sample, and the layout that it gives."""
     reader = csv.reader(io.StringIO(sample, newline=""), delimiter=separator)
     rows = []
@@ -82,7 +104,14 @@ def _fit(sample: str, separator: str) -> tuple[tuple[float, ...], _Layout]:
         lines_above=starts[index],
         is_spaced=any(names[1:]) and all(name[:1] in ("", " ") for name in names[1:]),
     )
-    return (header.num_common(names), is_table, agreement if is_table else 0), layout
+    common = header.num_common(names)
+    has_title = not all(map(header.is_blank, rows[:index]))
+    # Cells often contain the other separators, so one that only fits further down must fit well.
+    is_clean = not layout.is_spaced and "".join(names).count(",") < len(names)
+    is_doubtful = has_title and common < 2 and not (is_clean and below and agreement >= 0.9)
+    if not is_expected and separator != "," and (len(names) == 1 or is_doubtful):
+        return (0, 0, 0), layout
+    return (common, is_table, agreement if is_table else 0), layout
 
 
 def _has_literal_quotes(file: Path, longest: Longest, layout: _Layout) -> bool:

@@ -58,6 +58,8 @@ def find_header(rows: Sequence[Cells]) -> int | None:
         return filled[0]
     # Titles are written for people, so names in snake case are a header.
     may_be_title = not all(map(_IDENTIFIER.fullmatch, top))
+    if _names_every_column(rows, filled[0]):
+        return _header_below_wide_title(rows, filled) if may_be_title else filled[0]
     # pandas leaves the column of its index unnamed.
     has_index = list(rows[filled[0]][:1]) == [""] and len(rows[filled[0]]) == len(top) + 1
     widest_above = _width(top) + (has_index and filled[0] == 0)
@@ -65,17 +67,57 @@ def find_header(rows: Sequence[Cells]) -> int | None:
     for position, index in enumerate(filled[1:], start=1):
         names = names_in(rows[index])
         is_wider = _width(rows[index]) > widest_above and all(map(_may_be_name, names))
+        # A header that leaves one column unnamed is more likely than a title of that shape.
+        if len(rows[filled[0]]) >= len(names) == widest_above + 1 > 2 and num_common(names) < 2:
+            is_wider = False
         is_near_title = may_be_title and position <= MAX_TITLE_ROWS
         if num_common(names) > common_at_top and (
             is_wider or (is_near_title and _stands_out(names, rows[index - 1]))
         ):
             return index
-        if is_wider and may_be_title and not common_at_top and guess is None:
+        may_guess = is_wider and may_be_title and not common_at_top and guess is None
+        if may_guess and not _recurs(names, rows[index + 1 :]):
             below = [len(names_in(rows[other])) for other in filled[position + 1 :]]
             if 2 * sum(widest_above < width <= len(rows[index]) for width in below) > len(below):
                 guess = index
         widest_above = max(widest_above, _width(rows[index]))
     return filled[0] if guess is None else guess
+
+
+def _names_every_column(rows: Sequence[Cells], index: int) -> bool:
+    """Return whether all content below a row has a name in it, except for an index on the left."""
+    top = rows[index]
+    unnamed = [column for column in range(1, len(top)) if is_blank([top[column]])]
+    return all(
+        is_blank(cells[len(top) :]) and is_blank(cells[c] for c in unnamed if c < len(cells))
+        for cells in rows[index + 1 :]
+    )
+
+
+def _header_below_wide_title(rows: Sequence[Cells], filled: list[int]) -> int:
+    """Return the index of the header, given that the first row would make a complete one.
+
+    It is passed over only if it reads like a title, and a row of common names stands out.
+    """
+    first = filled[0]
+    marked = [index for index in filled if num_common(rows[index])]
+    if not marked or marked[0] not in filled[1:-1][:MAX_TITLE_ROWS]:
+        return first
+    index = marked[0]
+    names = names_in(rows[index])
+    if 10 * len(marked[1:]) > len(filled) or not _stands_out(names, rows[index - 1]):
+        return first
+    top = names_in(rows[first])
+    is_prose = " " in top[0] if len(top) == 1 else str(rows[first][-1]).startswith(" ")
+    is_misfit = all(len(names_in(rows[other])) != _width(top) for other in filled[1:])
+    is_set_apart = is_blank(rows[first + 1])
+    return index if is_set_apart or is_prose or is_misfit else first
+
+
+def _recurs(names: list[str], below: Sequence[Cells]) -> bool:
+    """Return whether a row is data, because it repeats a value or most of them occur below it."""
+    values = {name for cells in below for name in names_in(cells)}
+    return len(set(names)) < len(names) or 2 * len(values.intersection(names)) > len(names)
 
 
 def _stands_out(names: list[str], previous: Cells) -> bool:
@@ -113,10 +155,19 @@ def named_rows(file: Path, header: Cells, rows: Iterable[Cells | BadRowError]) -
             last = cells
             if cells == header:
                 warn_once(f"{file}: row {number} repeats the header. It is read as data.")
+            elif number <= MAX_TITLE_ROWS and _is_better_header(cells, header):
+                warn_once(
+                    f"{file}: row {number}, {names_in(cells)}, is read as data. If it is the "
+                    "header, remove the title above it."
+                )
             yield number, _named(names, cells)
     label, *others = names_in(last) or [""]
     if label.lower().rstrip(":") in _TOTALS and all(map(_is_number, others)):
         warn_once(f"{file}: the last row, {label!r}, looks like totals. It is read as data.")
+
+
+def _is_better_header(cells: Cells, header: Cells) -> bool:
+    return num_common(cells) == len(names_in(cells)) >= len(names_in(header)) > num_common(header)
 
 
 def _column_names(file: Path, header: Cells) -> list[str]:

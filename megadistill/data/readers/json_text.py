@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
@@ -40,6 +40,21 @@ def count_json(file: Path, longest: Longest) -> int | None:
     if _is_document(file, longest):
         return None
     return max((number for number, _ in _lines(file, longest)), default=0)
+
+
+def read_array(file: Path, longest: Longest) -> Iterator[Any]:
+    """Stream the elements of a file that holds one array. Raises `BadRowError`."""
+    with open_text(file, longest) as stream:
+        yield from _Document(stream, longest).rows()
+
+
+def read_object(file: Path, longest: Longest, key: str, shrink: Callable[[Any], Any]) -> Any:
+    """Read a file that holds one object, with `shrink` applied to each element of the array `key`.
+
+    The limits apply to each of these elements and each other member. Raises `BadRowError`.
+    """
+    with open_text(file, longest) as stream:
+        return _Document(stream, longest).members(key, shrink)
 
 
 def _is_document(file: Path, longest: Longest) -> bool:
@@ -107,16 +122,38 @@ class _Document:
             while self._peek():
                 yield self._value()
             return
-        for index in count():
-            if self._take("]"):
-                break
-            if index and not self._take(","):
-                raise self._not_json("Expecting ',' or ']'", self._position)
-            if self._peek() == "]":
-                raise self._not_json("Trailing comma", self._position)
+        for _ in self._entries("]"):
             yield self._value()
         if self._peek():
             raise self._not_json("Extra data after the array", self._position)
+
+    def members(self, key: str, shrink: Callable[[Any], Any]) -> dict[str, Any]:
+        """Decode an object, shrinking the elements of its array `key`. Raises `BadRowError`."""
+        if not self._take("{"):
+            raise self._not_json("Expecting an object", self._position)
+        members = {}
+        for _ in self._entries("}"):
+            name = self._value()
+            if not isinstance(name, str) or not self._take(":"):
+                raise self._not_json("Expecting a name and ':'", self._position)
+            if name == key and self._take("["):
+                members[name] = [shrink(self._value()) for _ in self._entries("]")]
+            else:
+                members[name] = self._value()
+        if self._peek():
+            raise self._not_json("Extra data after the object", self._position)
+        return members
+
+    def _entries(self, end: str) -> Iterator[None]:
+        """Stop before each entry of an open array or object, for the caller to decode it."""
+        for index in count():
+            if self._take(end):
+                return
+            if index and not self._take(","):
+                raise self._not_json(f"Expecting ',' or '{end}'", self._position)
+            if self._peek() == end:
+                raise self._not_json("Trailing comma", self._position)
+            yield
 
     def _peek(self) -> str:
         """Skip whitespace and return the next character, or '' at the end of the file."""

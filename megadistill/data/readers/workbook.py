@@ -7,7 +7,7 @@ import zipfile
 import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from itertools import islice
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
 
@@ -138,7 +138,21 @@ def _choose_sheet(file: Path, sheets: list[Sheet]) -> tuple[Sheet | None, int]:
 
 
 def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
-    """Yield each row's number in the sheet and its cells."""
+    """Yield each row's number in the sheet and its cells, up to the last one with content."""
+    from openpyxl.utils import get_column_letter  # noqa: PLC0415
+
+    width = 0
+    num_spanned = 0
+    num_filled = 0
+
+    def pad(stored: list[dict[str, Any]], *arguments: Any) -> Any:
+        nonlocal num_filled
+        filled = [cell for cell in stored if cell["value"] is not None or cell["data_type"] != "n"]
+        num_filled += len(filled)
+        return type(sheet)._get_row(sheet, filled, *arguments)
+
+    # openpyxl pads a row up to its last cell, even if that has only a format and is in column XFD.
+    sheet._get_row = pad
     sheet.reset_dimensions()  # Some programs declare too few rows or columns.
     rows = sheet.iter_rows()
     for number in range(1, MAX_SHEET_ROWS + 2):
@@ -146,6 +160,14 @@ def _cells(file: Path, sheet: Sheet) -> Iterator[tuple[int, tuple[Any, ...]]]:
             cells = next(rows, None)
         if cells is None:
             return
+        width = max(width, len(cells))
+        num_spanned += width if cells else 0
+        if num_spanned > max(limits.MIN_CELLS_CHECKED, limits.MAX_SPARSENESS * num_filled):
+            raise ValueError(
+                f"{file}: the sheet {sheet.title!r} reaches column {get_column_letter(width)}, but "
+                f"its content is below the limit of one cell in {limits.MAX_SPARSENESS}. Delete "
+                "the stray cells or the empty columns."
+            )
         yield number, cells
     raise _too_large(file)
 
@@ -166,7 +188,7 @@ def _rows(
         for column, last in merged.get(number, ()):
             repeated[column] = (last, row[column] if column < len(row) else "")
         for column, (last, text) in repeated.items():
-            if number <= last:
+            if number <= last and (text != "" or column < len(row)):
                 row += [""] * (column + 1 - len(row))
                 row[column] = text
         width = len(row) if number == first else width
@@ -199,7 +221,9 @@ def _find_problem(
     cells: tuple[Any, ...], sources: tuple[Any, ...], is_calculated: bool
 ) -> BadRowError | None:
     """Return an error if a cell holds a spreadsheet error or a formula without a result."""
-    for cell, source in zip(cells, sources, strict=True):
+    from openpyxl.cell.read_only import EMPTY_CELL  # noqa: PLC0415
+
+    for cell, source in zip_longest(cells, sources, fillvalue=EMPTY_CELL):
         if cell.data_type == "e":
             why = f"has the error {cell.value} in cell {cell.coordinate}; correct or clear it"
             return BadRowError("bad_cell", why)
@@ -208,7 +232,7 @@ def _find_problem(
         )
         if source.data_type == "f" and is_unset:
             why = (
-                f"has a formula without a stored result in cell {cell.coordinate}; open the "
+                f"has a formula without a stored result in cell {source.coordinate}; open the "
                 "workbook in a spreadsheet program and save it, or store the cell as text"
             )
             return BadRowError("bad_cell", why)

@@ -19,11 +19,15 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 import pandas as pd
 import pyarrow as pa
 
+from megadistill.data import limits
+from megadistill.data.literals import parse_json
+from megadistill.data.raw_rows import BadRowError
+from megadistill.data.readers.json_text import read_array, read_object
 from megadistill.support.json_files import read_json
 
 log = logging.getLogger(__name__)
@@ -37,6 +41,7 @@ NO_LOG = (
     KeyError,
     TypeError,
     AttributeError,
+    RecursionError,
     zipfile.BadZipFile,
     json.JSONDecodeError,
     UnicodeDecodeError,
@@ -45,7 +50,8 @@ NO_LOG = (
 ZSTANDARD = 93
 """Zip compression method that inspect-ai uses. Python supports it only from 3.14 on."""
 MAX_LINE = 256 << 20
-"""Maximum size of one sample of lm-evaluation-harness, in bytes."""
+"""Maximum size of one sample, in bytes."""
+LONGEST = limits.Longest(MAX_LINE)
 TOO_OLD = (
     "too old: lm-evaluation-harness must be version 0.4.3 (July 2024) or later. Upgrade it and "
     "run it again with --log_samples."
@@ -79,6 +85,8 @@ def read_logs(file: Path) -> list[Log]:
     for path in files:
         try:
             task = (_lm_eval if path.suffix == ".jsonl" else _inspect)(path, selector)
+        except BadRowError as error:
+            raise ValueError(f"{path}: an entry {error.why}") from None
         except NO_LOG as error:
             raise ValueError(f"{path}: not a log of inspect-ai or lm-eval: {error!r}") from error
         _check(path, task)
@@ -166,29 +174,45 @@ def _read_archive(file: Path) -> Mapping[str, Any]:
         members = {info.filename: info for info in archive.infolist()}
         if "header.json" not in members and "_journal/start.json" in members:
             return {"status": "started"}
-        header = json.loads(_member(archive, members["header.json"]))
+        unpacked = sum(info.file_size for info in members.values())
+        limits.check_expansion(file, unpacked, file.stat().st_size, MAX_LINE)
+        header = _parse(_member(archive, members["header.json"]))
         names = [name for name in members if name.startswith("samples/")]
-        samples = [json.loads(_member(archive, members[name])) for name in names]
+        samples = [_shrink(_parse(_member(archive, members[name]))) for name in names]
     return {**header, "samples": samples or None}
 
 
 def _read_document(file: Path) -> Mapping[str, Any]:
     """Read a JSON log of inspect-ai, and reject the JSON files of lm-evaluation-harness."""
-    text = file.read_text(encoding="utf-8")
+    with file.open("rb") as stream:
+        start = stream.read(1024).lstrip()[:1]
     try:
-        document: dict[str, Any] = json.loads(text)
-    except json.JSONDecodeError as error:
-        if not text.startswith(("{", "[")):
+        if start == b"[" and "doc_id" in next(read_array(file, LONGEST), ()):
+            raise ValueError(f"{file}: holds a JSON array of samples, so the log is {TOO_OLD}")
+        if start != b"{":
+            raise TypeError("expected a JSON object")
+        document: dict[str, Any] = read_object(file, LONGEST, "samples", _shrink)
+    except BadRowError as error:
+        if error.reason != "not_json":
             raise
-        raise ValueError(f"{file}: truncated or damaged JSON: {error}. {COPY_AGAIN}") from None
-    if isinstance(document, list) and document and "doc_id" in document[0]:
-        raise ValueError(f"{file}: holds a JSON array of samples, so the log is {TOO_OLD}")
+        raise ValueError(
+            f"{file}: truncated or damaged JSON: it {error.why}. {COPY_AGAIN}"
+        ) from None
     if "results" in document and "status" not in document:
         raise ValueError(
             f"{file}: holds only aggregate results. Name the samples_TASK_DATE.jsonl that "
             "lm-evaluation-harness writes with --log_samples."
         )
     return document
+
+
+def _parse(text: bytes) -> Any:
+    return parse_json(text.decode("utf-8-sig", "surrogatepass"))
+
+
+def _shrink(sample: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop a sample's transcript, which is most of a log."""
+    return {key: sample[key] for key in ("id", "epoch", "scores") if key in sample}
 
 
 def _score(sample: Mapping[str, Any], scorer: str) -> float:
@@ -207,14 +231,24 @@ def _number(value: Any) -> float:
 
 def _member(archive: zipfile.ZipFile, info: zipfile.ZipInfo) -> bytes:
     if info.compress_type != ZSTANDARD:
-        return archive.read(info)
+        with archive.open(info) as member:
+            return _read_bounded(member)
     assert archive.fp is not None
     archive.fp.seek(info.header_offset)
     lengths = struct.unpack("<26xHH", archive.fp.read(30))  # File name and extra field.
     archive.fp.seek(sum(lengths), 1)
     packed = pa.BufferReader(archive.fp.read(info.compress_size))
     with pa.CompressedInputStream(packed, "zstd") as stream:
-        return bytes(stream.read())
+        return _read_bounded(stream)
+
+
+def _read_bounded(stream: IO[bytes]) -> bytes:
+    content = bytearray()
+    while chunk := stream.read(1 << 16):
+        content += chunk
+        if len(content) > MAX_LINE:
+            raise limits.too_long(LONGEST)
+    return bytes(content)
 
 
 def _lm_eval(file: Path, selector: str) -> Log:
@@ -328,8 +362,10 @@ def _sample_rows(file: Path) -> Iterator[Mapping[str, Any]]:
             if len(line) == MAX_LINE:
                 raise ValueError(f"{file}: line {number} is longer than {MAX_LINE >> 20} MiB")
             try:
-                row = json.loads(line)
-            except (ValueError, RecursionError) as error:
+                row = _parse(line)
+            except BadRowError as error:
+                raise ValueError(f"{file}: line {number} {error.why}") from None
+            except ValueError as error:
                 if line.strip() and line.endswith(b"\n"):
                     raise ValueError(f"{file}: line {number} is not valid JSON: {error}") from None
             else:

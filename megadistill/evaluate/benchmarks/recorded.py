@@ -4,7 +4,6 @@ The scores are aggregated again here, so that they appear in the same tables, wi
 intervals and paired tests.
 """
 
-import json
 import logging
 import math
 from collections.abc import Iterator, Sequence
@@ -12,9 +11,10 @@ from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
 
-from megadistill.data.files import read_rows
+from megadistill.data.files import BadRowError, read_rows
+from megadistill.data.readers.json_text import read_array
 from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark
-from megadistill.evaluate.benchmarks.harness_logs import Log, read_logs
+from megadistill.evaluate.benchmarks.harness_logs import LONGEST, Log, read_logs
 from megadistill.evaluate.benchmarks.livecodebench import SIZES, WINDOWS
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, user
 from megadistill.refine.blocks import Row
@@ -60,15 +60,16 @@ def livecodebench_rows(file: Path, version: str) -> Iterator[Row]:
     """Read pass@1 from an `*_eval_all.json`, for the problems in the version's date window."""
     first, end = WINDOWS[version]
     try:
-        problems = json.loads(file.read_text(encoding="utf-8"))
-        for problem in problems:
+        for problem in read_array(file, LONGEST):
             day = date.fromisoformat(problem["contest_date"][:10])
             if first <= day < end:
                 for sample, passed in enumerate(problem["graded_list"]):
                     yield scored(problem["question_id"], float(passed), "all", sample)
-    except json.JSONDecodeError as error:
-        raise ValueError(f"{file}: truncated or not valid JSON: {error}") from None
-    except (KeyError, TypeError, ValueError) as error:
+    except BadRowError as error:
+        if error.reason != "not_json":
+            raise ValueError(f"{file}: a problem {error.why}") from None
+        raise ValueError(f"{file}: truncated or not valid JSON: it {error.why}") from None
+    except (KeyError, TypeError, ValueError, RecursionError) as error:
         raise ValueError(f"{file}: not a LiveCodeBench evaluation file: {error!r}") from None
 
 
