@@ -54,6 +54,11 @@ def choose_source(key: str, path: str) -> FileSource:
     if len(rows) < INSPECTED_ROWS and _records(rows, named) == records:
         source = named
     context = _first(table, (name for name in CONTEXTS if name not in used))
+    if context == "context" and prompt == "instruction" and answer and "input" not in used:
+        # As in Dolly, where the context is the instruction's input and follows it.
+        fields = RowConfig(format="instruction", instruction_input=context, output=answer)
+        if _records(rows, fields):
+            return FileSource(path=path, row=fields)
     if context and not has_chats and _records(rows, _changed(source, context=context)):
         source = _changed(source, context=context)
     if not all(draft.is_question for draft in drafts):

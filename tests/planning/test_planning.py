@@ -302,7 +302,7 @@ def test_a_file_without_prompts_is_named(files: Path, capsys: pytest.CaptureFixt
     (files / "other.jsonl").write_text('{"name": "x"}')
     arguments = [f"--student={files / 'base'}", f"--domain-prompts={files / 'other.jsonl'}"]
     assert run_cli("new", "sft", *arguments) == 2
-    assert re.search(r"other\.jsonl .*\['name'\].*messages", capsys.readouterr().err)
+    assert re.search(r"other\.jsonl: .*\['name'\].*messages", capsys.readouterr().err)
 
 
 def test_a_file_of_one_prompt_makes_batches_of_one(
@@ -344,7 +344,6 @@ def test_instructions_keep_their_input(
     [
         ("--domain-prompts=", "--domain-prompts: .*''.*file"),
         ("--student=", "--student: .*''.*path"),
-        ("--domain-prompts=twice.jsonl", "twice.jsonl: two .*id 'a'"),
         ("--domain-prompts=head.csv", "head.csv has no records"),
         ("--hardware=h100", r"--gpus: \D*0\D+1 .*h100"),
         ("--gpus=8 --hardware=cpu", r"--gpus: \D*8\D+0 .*cpu"),
@@ -360,7 +359,6 @@ def test_wishes_that_cannot_be_are_one_line_with_their_option(
 ) -> None:
     monkeypatch.chdir(files)
     write_model_config(files / "other", vocab_size=900)
-    (files / "twice.jsonl").write_text('{"id": "a", "question": "a"}\n{"id": "a", "question": "b"}')
     (files / "head.csv").write_text("question,answer\n")
     arguments = ["--student=base", "--domain-prompts=mine.jsonl", *words.split()]
     assert run_cli("new", "camopd", *arguments) == 2

@@ -51,7 +51,9 @@ def check_nll(pipeline: Pipeline, model: Path) -> None:
     records = load_records(source / "records.parquet")
     for record in [record for record in records if record.id in rows][:2]:
         prompt = chat_ids(record.messages, tokenizer)
-        answer = tokenizer.encode(record.answer, add_special_tokens=False)
+        whole = tokenizer.apply_chat_template(list(record.conversation), return_dict=False)
+        answer = whole[len(prompt) : -1]  # A line break follows the end of the turn.
+        assert answer[-1] == tokenizer.eos_token_id
         with torch.no_grad():
             logits = oracle(torch.tensor([[*prompt, *answer]])).logits[0, len(prompt) - 1 : -1]
         chosen = logits.log_softmax(-1).gather(1, torch.tensor(answer)[:, None])
