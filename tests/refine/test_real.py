@@ -58,4 +58,4 @@ def check_nll(pipeline: Pipeline, model: Path) -> None:
             logits = oracle(torch.tensor([[*prompt, *answer]])).logits[0, len(prompt) - 1 : -1]
         chosen = logits.log_softmax(-1).gather(1, torch.tensor(answer)[:, None])
         assert rows[record.id]["raw_nll"] == pytest.approx(-float(chosen.mean()), abs=0.03)
-        assert rows[record.id]["raw_tokens"] == len(answer)
+        assert rows[record.id]["raw_tokens"] == len(answer) - 1  # The length is of the text alone.
