@@ -9,7 +9,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms.diagnostics import token_means
 from megadistill.algorithms.protocol import Measure, Selection
 from megadistill.config.schema import RunConfig
-from megadistill.losses import Loss, cross_entropy
+from megadistill.losses import Loss, masked_cross_entropy
 from megadistill.types import Prompt, Sample, StepResult, TokenSpan
 
 
@@ -24,7 +24,7 @@ class Sft:
 
     def loss(self, measure: Measure) -> Loss:
         """Return cross-entropy, which is the policy gradient loss with every advantage set to 1."""
-        return cross_entropy
+        return masked_cross_entropy
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Return the step's token means. SFT has no state to update."""

@@ -235,6 +235,7 @@ NAMES: dict[str, dict[str, str]] = {
         "check_weights": "convert.weight_checks:check_weights",
     },
     "data.formats": {"lettered": "normalize_option_letters"},
+    "data.tokenizer": {"PRIVATE": "compat.format_2_pools:PRIVATE"},
     "data.pools": {"TURN": "data.records:TURN", "is_heldout": "data.split:is_heldout"},
     "evaluate.results": {"stacked": "stack_seeds"},
     "evaluate.sandbox": {"limited": "prlimit_prefix"},

@@ -40,7 +40,7 @@ _ROLES = {
     "function": "tool",
     "observation": "tool",
 }
-_PRIVATE_USE = 0xF0000
+PRIVATE = 0xF0000
 
 
 class _UnusableError(Exception):
@@ -49,7 +49,7 @@ class _UnusableError(Exception):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleasedPool:
-    """What version 0.2 made of a pool."""
+    """A pool's held-out split and fingerprint, as version 0.2 computed them."""
 
     heldout: Mapping[str, bool]
     """Whether each record that it could use was held out, by ID."""
@@ -227,7 +227,7 @@ class _Encoder:
         """Render a chat with a private-use character in place of each special token's text."""
         all_text = "".join(turn["content"] for turn in turns)
         present = [special for special in self._special.values() if special in all_text]
-        unused = (chr(code) for code in count(_PRIVATE_USE) if chr(code) not in all_text)
+        unused = (chr(code) for code in count(PRIVATE) if chr(code) not in all_text)
         placeholders = dict(zip(sorted(present, key=len, reverse=True), unused, strict=False))
         chat = [dict(turn) for turn in turns]
         for turn in chat:

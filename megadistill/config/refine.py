@@ -47,7 +47,7 @@ class InputConfig(RowConfig):
     max_characters: PositiveInt = 100_000
     """Longer records keep their original answer and are not rewritten."""
     reasoning: Literal["skip", "keep", "drop"] = added_setting("skip")
-    """What to do with answers that have reasoning (`reasoning_content` or a `<think>` block).
+    """The handling of answers that have reasoning (`reasoning_content` or a `<think>` block).
 
     `skip` leaves them unchanged. `keep` refines the answer and pairs it with the original
     reasoning, which no stage checks against it. `drop` refines the answer and leaves the reasoning

@@ -64,7 +64,7 @@ class Example:
 
 @dataclass(slots=True, kw_only=True)
 class Outcome:
-    """What became of one record."""
+    """One record's examples, with the reasons for any that were dropped or changed."""
 
     record: Record
     examples: list[Example] = field(default_factory=list)

@@ -140,7 +140,7 @@ def token_counts(prompts: Sequence[Prompt]) -> Int64Array:
 
 
 class _PoolBuilder:
-    """Splits one pool's examples, and counts what happened to its records."""
+    """Splits one pool's examples, and counts the dropped and shortened ones."""
 
     def __init__(
         self, name: str, settings: Settings, released: ReleasedPool | None, *, is_supervised: bool

@@ -20,7 +20,7 @@ _LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{_THOUGHT})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
 """The start of a reply that consists of calls in JSON, without a marker."""
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
-"""What Jinja's `string` filter, which some templates apply to arguments, makes of JSON's."""
+"""Python's spellings of JSON constants, which templates that use the `string` filter write."""
 _JSON_TYPES = {
     bool: {"boolean"},
     int: {"integer", "number"},

@@ -7,15 +7,15 @@ from megadistill.losses.custom import LossInputs, per_token
 from megadistill.losses.full_vocabulary import full_vocabulary
 from megadistill.losses.joined import answer_conditioned, policy_gradient_and
 from megadistill.losses.protocol import Loss
-from megadistill.losses.sampled import cross_entropy, policy_gradient
+from megadistill.losses.sampled import masked_cross_entropy, policy_gradient
 from megadistill.losses.top_k import top_k
 
 __all__ = [
     "Loss",
     "LossInputs",
     "answer_conditioned",
-    "cross_entropy",
     "full_vocabulary",
+    "masked_cross_entropy",
     "per_token",
     "policy_gradient",
     "policy_gradient_and",

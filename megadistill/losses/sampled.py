@@ -43,7 +43,7 @@ def policy_gradient(
     return loss, sums_of(token_statistics(statistics), batch) | per_row
 
 
-def cross_entropy(
+def masked_cross_entropy(
     head: VocabularyHead, hidden_WD: Tensor, batch: MicroBatch
 ) -> tuple[Tensor, dict[str, Tensor]]:
     """Compute `policy_gradient` with fixed weights, and its metrics over the weighted rows only.

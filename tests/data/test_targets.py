@@ -26,7 +26,7 @@ from tests.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_backend, 
 TOOLS = [{"type": "function", "function": {"name": "tide", "parameters": {"type": "object"}}}]
 CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Oslo"}}}
 TRAILER = {"qwen3": "\n", "qwen3_forced": "\n", "gemma": "\n", "phi": "\n<|endoftext|>"}
-"""What each template writes after the token that ends the last turn."""
+"""The text that each template writes after the token that ends the last turn."""
 THINKING = [*((family, None) for family in FAMILIES), ("qwen3", True), ("qwen3", False)]
 
 

@@ -70,7 +70,7 @@ def completion(content, *functions):
 
 
 def test_local_models_and_endpoints_are_scored_on_the_same_turns(tmp_path, monkeypatch):
-    """Of four calls, one is right, one has another argument, one another name, one is broken."""
+    """The four calls are correct, wrong in an argument, wrong in the name, and malformed."""
     attempts = [("tide", '{"port": "0"}'), ("tide", '{"port": 1}'), ("moon", "{}"), ("tide", "{")]
 
     def attempt(prompt):

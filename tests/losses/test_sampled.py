@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 from megadistill.head import VocabularyHead
-from megadistill.losses import cross_entropy, policy_gradient
+from megadistill.losses import masked_cross_entropy, policy_gradient
 from megadistill.types import MicroBatch
 from tests.head.dense import dense_entropy, dense_logprobs, make_case
 
@@ -60,7 +60,7 @@ def test_policy_gradient_of_the_worked_example() -> None:
 def test_the_metrics_of_sft_leave_out_the_context_between_answers():
     head, hidden_WD = rows_with_logprobs(TRAIN)
     weights_W = torch.tensor([0.5, 0, 0, 0.25, 0], dtype=torch.float64)
-    loss, metrics = cross_entropy(
+    loss, metrics = masked_cross_entropy(
         head, hidden_WD, batch_of(torch.zeros(5, dtype=torch.int64), weights_W)
     )
     assert loss.item() == pytest.approx(-0.5 * TRAIN[0] - 0.25 * TRAIN[3])

@@ -20,7 +20,7 @@ _BINARY_FORMATS = {
     b"\x28\xb5\x2f\xfd": "Zstandard data; add .zst to its name",
     b"PAR1\x15": "a Parquet file; rename it to .parquet",
 }
-"""What a file with the wrong extension really is, by its first bytes."""
+"""File signatures and their descriptions, for errors about a wrong extension."""
 
 
 class _Decompressed(io.RawIOBase):

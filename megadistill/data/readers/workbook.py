@@ -20,7 +20,7 @@ from megadistill.data.readers.notices import warn_once
 MAX_SHEET_ROWS = 1 << 20
 """The number of rows in an Excel sheet."""
 _DAMAGED = (zipfile.BadZipFile, zlib.error, EOFError, SyntaxError, LookupError, TypeError)
-"""What openpyxl raises for a damaged file, besides `ValueError` and `OSError`."""
+"""The exceptions that openpyxl raises for a damaged file, besides `ValueError` and `OSError`."""
 _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
 """Excel's encoding of a control character, such as the carriage return in pasted text."""
 _MERGED = re.compile(rb'mergeCell ref="([A-Z]{1,3}\d{1,7}:[A-Z]{1,3}\d{1,7})"')
