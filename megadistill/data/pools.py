@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -54,7 +54,11 @@ class PromptPool:
     """With `data.split: id`, the pool's fingerprint as version 0.2 read it."""
 
     def draw(self, position: int, count: int) -> list[Prompt]:
-        """Return `count` prompts of an infinite stream, starting at `position`.
+        """Return `count` prompts of an infinite stream, starting at `position`."""
+        return [replace(self.train[row], row=row) for row in self.rows(position, count)]
+
+    def rows(self, position: int, count: int) -> list[int]:
+        """Return the indices in `train` of the prompts that `draw` returns.
 
         Each epoch samples the pool without replacement and has its own shuffle.
         """
@@ -64,8 +68,7 @@ class PromptPool:
             for index in range(position // size, (position + count - 1) // size + 1)
         }
         return [
-            self.train[orders[number // size][number % size]]
-            for number in range(position, position + count)
+            orders[number // size][number % size] for number in range(position, position + count)
         ]
 
     def _order(self, epoch: int) -> Sequence[int]:

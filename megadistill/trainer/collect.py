@@ -39,7 +39,14 @@ class Batch:
     """The names of the active branches, joined by `+`."""
     selection: Selection
     scored: Sequence[Scored] = ()
+    """This replica's rollouts."""
+    indices: Sequence[int] = ()
+    """The position of each of `scored` in the global batch. By default, they are all of it."""
     metrics: Mapping[str, float] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if not self.indices:
+            object.__setattr__(self, "indices", range(len(self.scored)))
 
 
 class Collector(Protocol):
