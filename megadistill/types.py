@@ -8,7 +8,7 @@ rows of one rank, L layers, E experts per token.
 from __future__ import annotations
 
 import datetime
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
@@ -137,9 +137,7 @@ class ScoreRequest:
     the entropy always use temperature 1.
     """
     hidden: bool = False
-    """Whether to return the hidden state that predicts each token. This sends D values per token to
-    every rank's host memory, so it suits batches of short responses.
-    """
+    """Whether to return the hidden state that predicts each token."""
     keeps_graph: bool = False
     """Whether to keep the student's autograd graph, so that the next step runs only backward."""
 
@@ -155,7 +153,9 @@ class TokenScores:
     at_ids_RK: FloatArray | None = None
     """Log-probs at the requested token IDs."""
     hidden_RD: torch.Tensor | None = None
-    """On the CPU, in the model's dtype."""
+    """On the CPU, in the model's dtype. `Replica.read` returns only this rank's columns: D is split
+    over the ranks of the last pipeline stage, and the other stages get `[R, 0]`.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -207,7 +207,9 @@ class Sample:
     teacher: str | None = None
     """Name of the teacher that produced `hidden_RD`."""
     hidden_RD: torch.Tensor | None = None
-    """The teacher's hidden states at the scored tokens, for full-vocabulary divergences."""
+    """The teacher's hidden states at the scored tokens, for full-vocabulary divergences: all D
+    columns, or those that `Replica.read` returned on this rank.
+    """
 
     @property
     def counts(self) -> bool:
@@ -320,11 +322,125 @@ class Scorer(Protocol):
         """Return each span's mean KL(teacher || student) and KL(student || teacher)."""
 
 
+class Peers(Protocol):
+    """One data-parallel replica's connection to the others. Every method is collective."""
+
+    @property
+    def index(self) -> int:
+        """This replica's position among the replicas."""
+
+    @property
+    def count(self) -> int:
+        """The number of replicas."""
+
+    def gather(self, value: Value) -> list[Value]:
+        """Return the small `value` of each replica's leader, in replica order, on every rank."""
+
+    def exchange(self, outgoing: Mapping[int, Value]) -> dict[int, Value]:
+        """Send values to the replicas that are their keys; return those received, by sender.
+
+        Each rank sends to its counterpart, the rank with the same position in the other replica.
+        """
+
+
+class Rebalanced(Protocol):
+    """A replica's samples after some have moved between replicas to balance a step."""
+
+    @property
+    def samples(self) -> Sequence[Sample]:
+        """The samples to train on here."""
+
+    def send_back(self, values: Sequence[Value]) -> list[Value]:
+        """Turn one value per item of `samples` into one per sample that was passed to `rebalance`.
+
+        If every replica passes no values, as for a loss without log-probs, the result is empty.
+        Must be called on all ranks.
+        """
+
+
+class Replica(Scorer, Protocol):
+    """The engine as seen by one data-parallel replica: the TP x CP x PP ranks of one DP index.
+
+    Every method but `assign` must be called on all trainer ranks, with the same models and requests
+    and in the same order. The ranks of a replica pass the same items, possibly none, and get
+    results for those items only. Losses, metrics and gradients are sums over all replicas.
+    """
+
+    @property
+    def index(self) -> int:
+        """This replica's position among the replicas."""
+
+    @property
+    def count(self) -> int:
+        """The number of replicas."""
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is the replica's first rank. Rank 0 leads replica 0."""
+
+    def assign(
+        self,
+        lengths: Sequence[int],
+        loads: Sequence[int] = (),
+        prompts: Sequence[Hashable] = (),
+    ) -> list[list[int]]:
+        """Balance sequences of these `lengths` over the replicas; return each replica's indices.
+
+        `loads` are the tokens that the replicas already hold. If prefixes are shared, sequences
+        with equal `prompts` stay together.
+        """
+
+    def share(self, value: Value) -> Value:
+        """Return the leader's `value` on the ranks of its replica."""
+
+    def gather(self, value: Value) -> list[Value]:
+        """Return the small `value` of each replica's leader, in replica order, on every rank."""
+
+    def rebalance(self, samples: Sequence[Sample]) -> Rebalanced:
+        """Move as few samples as a balanced step needs. Samples with kept graphs do not move."""
+
+    def read(
+        self,
+        model: str,
+        spans: Sequence[TokenSpan],
+        request: ScoreRequest,
+        ids: Sequence[Int32Array] | None = None,
+    ) -> list[TokenScores]:
+        """Return each span's `request` results and its log-probs at `ids` `[R, K]`."""
+
+    def token_divergences(
+        self, student: str, teacher: str, spans: Sequence[TokenSpan]
+    ) -> list[FloatArray]:
+        """Return `[R, 3]` per span, as `TrainingEngine.token_divergences` does."""
+
+    def measure(self, samples: Sequence[Sample], loss: Callable[..., Any]) -> dict[str, float]:
+        """Compute the named sums that `step` would report for `loss`, without training."""
+
+    def sketch(
+        self, samples: Sequence[Sample], loss: Callable[..., Any], *, exact: bool = False
+    ) -> FloatArray:
+        """Return a CountSketch of the gradient of `loss`, or the full gradient if `exact`."""
+
+    def step(
+        self,
+        samples: Sequence[Sample],
+        loss: Callable[..., Any],
+        *,
+        learning_rate: float,
+        accepts: Callable[[float, float], bool] = ...,
+    ) -> StepResult:
+        """Take one optimizer step. Only the result's `logprobs` are local to the replica."""
+
+
 class TrainingEngine(Scorer, Protocol):
     """The engine's interface apart from optimizer steps. `megatron.Engine` implements it."""
 
     scores_fp8: bool
     """Whether any model has FP8 precision and also scores in FP8 rather than bf16."""
+
+    @property
+    def replica(self) -> Replica:
+        """This rank's data-parallel replica, which works on its own share of a batch."""
 
     @property
     def is_writer(self) -> bool:
