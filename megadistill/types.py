@@ -81,8 +81,10 @@ class Rollout:
     """log mu: the rollout engine's log-probs of the sampled tokens."""
     policy_version: int
     """The version of the weights that the engine reported while sampling."""
-    finish_reason: Literal["stop", "length", "cut"]
-    """`cut` marks a partial rollout, which is continued in a later step."""
+    finish_reason: Literal["stop", "length", "loop", "cut"]
+    """`loop` marks a response that was ended for repeating itself. `cut` marks a partial rollout,
+    which is continued in a later step.
+    """
     versions_R: Int32Array | None = None
     """The weights version of each token, if `policy_version` sampled only the last ones."""
     routing_NLE: Routing | None = None
