@@ -2,19 +2,20 @@
 
 import ssl
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 import httpx2
 from pydantic import ValidationError
 
-from megadistill.rollout import wire
+from megadistill.rollout import frames, wire
 
 CONNECT_RETRIES = 2
 """Only failed connections are retried, because the engine has then seen none of the request."""
 CONNECT_TIMEOUT_S = 5.0
 """Timeout of each connection attempt."""
+JSON = "application/json"
 
 
 class EngineError(RuntimeError):
@@ -64,10 +65,12 @@ class Connection:
         `cancelled()` is true, which closes the connection and so aborts the engine's job.
         """
         start = time.monotonic()
-        content = body.model_dump_json().encode()
-        with self._request("POST", path, content, min(idle_s, total_s)) as response:
-            for text in response.iter_lines():
-                line = wire.LINE.validate_json(text)
+        if isinstance(body, wire.FRAMED):
+            content, media_type = frames.encode(body), frames.MEDIA_TYPE
+        else:
+            content, media_type = body.model_dump_json().encode(), JSON
+        with self._request("POST", path, content, min(idle_s, total_s), media_type) as response:
+            for line in _lines(response):
                 if isinstance(line, wire.Failure):
                     raise EngineError(f"{self.name}: {path}: {line.message}")
                 if not isinstance(line, wire.Alive):
@@ -77,9 +80,26 @@ class Connection:
                 if time.monotonic() - start > total_s:
                     raise EngineTimeoutError(f"{self.name}: {path} took over {total_s:g} s")
 
+    def fetch(self, keys: Sequence[int], *, timeout_s: float) -> list[wire.Held]:
+        """Return held sequences, in order. The engine keeps them until they are released."""
+        body = wire.Keys(keys=list(keys))
+        lines = list(self.ask("/fetch", body, idle_s=timeout_s, total_s=timeout_s))
+        held = [line for line in lines if isinstance(line, wire.Held)]
+        found = [sequence.key for sequence in held]
+        if found != body.keys:
+            raise EngineError(
+                f"{self.name}: /fetch: found {len(found)} sequences with keys {found[:5]}, "
+                f"expected {len(keys)} with keys {body.keys[:5]}"
+            )
+        return held
+
+    def release(self, keys: Sequence[int], *, timeout_s: float) -> None:
+        """Make the engine drop held sequences."""
+        list(self.ask("/release", wire.Keys(keys=list(keys)), idle_s=timeout_s, total_s=timeout_s))
+
     @contextmanager
     def _request(
-        self, method: str, path: str, content: bytes, idle_s: float
+        self, method: str, path: str, content: bytes, idle_s: float, media_type: str = JSON
     ) -> Iterator[httpx2.Response]:
         """Yield a streaming response, and close the connection when the block ends."""
         url = f"http://{self.address.host}:{self.address.port}{path}"
@@ -87,7 +107,7 @@ class Connection:
         transport = httpx2.HTTPTransport(
             verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), retries=CONNECT_RETRIES
         )
-        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": media_type}
         start = time.monotonic()
         try:
             with (
@@ -111,8 +131,15 @@ class Connection:
             ) from error
         except httpx2.TransportError as error:
             raise EngineError(f"{self.name}: {path}: connection lost: {error}") from error
-        except ValidationError as error:
+        except (ValidationError, frames.FrameError) as error:
             raise EngineError(f"{self.name}: {path}: malformed response: {error}") from error
+
+
+def _lines(response: httpx2.Response) -> Iterator[wire.Line]:
+    """Parse a response as it arrives, in whichever encoding the engine used."""
+    if response.headers.get("Content-Type") == frames.MEDIA_TYPE:
+        return frames.decode(response.iter_bytes(), wire.LINE)
+    return map(wire.LINE.validate_json, response.iter_lines())
 
 
 def _error_message(content: bytes) -> str:

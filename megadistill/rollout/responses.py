@@ -3,7 +3,42 @@
 import numpy as np
 
 from megadistill.rollout import wire
-from megadistill.types import Prompt, Rollout, Routing
+from megadistill.types import Int32Array, Prompt, Rollout, Routing
+
+
+def start_of(item: Prompt | Rollout, *, request_id: int, seed: int, max_tokens: int) -> wire.Start:
+    """Build the request that samples a prompt or continues a partial rollout.
+
+    `max_tokens` limits the whole response.
+    """
+    prompt = item if isinstance(item, Prompt) else item.prompt
+    prefix = None
+    if isinstance(item, Rollout):
+        prefix = wire.Tokens(
+            ids_R=item.response_ids_R, logprobs_R=item.logprobs_R, versions_R=_versions(item)
+        )
+    return wire.Start(
+        id=request_id,
+        prompt_ids_P=np.array(prompt.token_ids, dtype=np.int32),
+        prefix=prefix,
+        seed=seed,
+        max_tokens=max_tokens,
+    )
+
+
+def rollout_of(prompt: Prompt, held: wire.Held) -> Rollout:
+    """Convert a fetched sequence to the rollout of `prompt`."""
+    response = held.response
+    has_older_tokens = (response.versions_R != held.version).any()
+    return Rollout(
+        prompt=prompt,
+        response_ids_R=response.ids_R,
+        logprobs_R=response.logprobs_R,
+        policy_version=held.version,
+        finish_reason=held.finish_reason,
+        versions_R=response.versions_R if has_older_tokens else None,
+        routing_NLE=held.routing_NLE,
+    )
 
 
 def not_begun(prompt: Prompt) -> Rollout:
@@ -20,10 +55,7 @@ def not_begun(prompt: Prompt) -> Rollout:
 def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
     """Return the partial rollout `begun`, extended by the tokens of `sequence`."""
     num_new = len(sequence.token_ids)
-    versions_R = begun.versions_R
-    if versions_R is None:
-        versions_R = np.full(len(begun.response_ids_R), begun.policy_version, dtype=np.int32)
-    versions_R = np.append(versions_R, np.full(num_new, sequence.version, dtype=np.int32))
+    versions_R = np.append(_versions(begun), np.full(num_new, sequence.version, dtype=np.int32))
     return Rollout(
         prompt=begun.prompt,
         response_ids_R=np.append(begun.response_ids_R, sequence.token_ids).astype(np.int32),
@@ -33,6 +65,12 @@ def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
         versions_R=versions_R if len(versions_R) > num_new else None,
         routing_NLE=_routing(sequence.routing),
     )
+
+
+def _versions(rollout: Rollout) -> Int32Array:
+    if rollout.versions_R is not None:
+        return rollout.versions_R
+    return np.full(len(rollout.response_ids_R), rollout.policy_version, dtype=np.int32)
 
 
 def _routing(routing: wire.Routing | None) -> Routing | None:

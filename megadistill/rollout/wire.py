@@ -1,26 +1,47 @@
-"""The HTTP protocol between `EnginePool` and an engine process. Both sides validate messages.
+"""The HTTP protocol between the trainer and an engine process. Both sides validate messages.
 
     GET  /health            -> Health
-    POST /generate Generate -> Sequences as they finish, with Alive in between, then End
-    POST /more     More     -> Done; adds to or interrupts the running batch
+    POST /open     Open     -> Opened; then Header, Paused and Snapshot as they occur; then End
+    POST /add      Add      -> Done; adds to, resumes, interrupts or closes an open batch
+    POST /fetch    Keys     -> one Held per key, in order, then End
+    POST /release  Keys     -> Done
     POST /meet     Meeting  -> Done, once all ranks have joined the weight sync group
     POST /stream   Stream   -> Loaded
     POST /weights  Weights  -> Loaded
     POST /sleep  /wake      -> Done
 
-Every POST returns newline-delimited JSON, one `Line` per line. A `Failure` may replace any line and
-ends the response.
+An engine holds the sequences of an open batch, and announces each with a `Header`. Any rank can
+fetch them until they are released. New weights take effect between two steps of the engine, even
+while batches are open.
+
+Two older routes return the sequences themselves, as JSON. Weights never change during such a batch.
+
+    POST /generate Generate -> Sequences as they finish, then End
+    POST /more     More     -> Done; adds to or interrupts the running batch
+
+The response to a POST is a stream of `Line`s. It consists of binary frames (see `frames`) if the
+request is one, and otherwise of newline-delimited JSON. A batch's response also has `Alive`
+heartbeats. A `Failure` may replace any line and ends the response.
+
+Shape suffixes: P prompt tokens, R response tokens, N all tokens but the last, L layers, E experts
+per token.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
-from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, TypeAdapter
+import numpy as np
+from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, TypeAdapter, model_validator
+
+from megadistill.rollout.frames import Float32Vector, Int32Vector, Uint16Cube
 
 MAX_BODY_BYTES = 256 << 20
 """The largest request that an engine accepts; enough for 512 prompts of 64k tokens."""
 
 HEARTBEAT_S = 1.0
 """Seconds between heartbeats while an engine generates."""
+
+FinishReason = Literal["stop", "length", "loop", "cut"]
+Seed = Annotated[int, Field(ge=0, lt=1 << 31)]
 
 
 class Message(BaseModel):
@@ -35,7 +56,7 @@ class Request(Message):
     id: int
     """Position in the caller's batch; echoed in the `Sequence`."""
     token_ids: Annotated[list[int], Field(min_length=1)]
-    seed: Annotated[int, Field(ge=0, lt=1 << 31)]
+    seed: Seed
     max_tokens: Annotated[int, Field(ge=1)]
 
 
@@ -69,6 +90,101 @@ class More(Message):
     """Whether these are the last requests of the batch."""
     cut: bool = False
     """Whether to interrupt the batch and return every unfinished sequence as it is."""
+
+
+class Tokens(Message):
+    """The tokens of a response, each with the log-prob and the weights version that sampled it."""
+
+    ids_R: Int32Vector
+    logprobs_R: Float32Vector
+    """log mu, after temperature, top-p and top-k."""
+    versions_R: Int32Vector
+
+    @model_validator(mode="after")
+    def _check_lengths(self) -> Self:
+        if not len(self.ids_R) == len(self.logprobs_R) == len(self.versions_R):
+            raise ValueError(
+                f"found {len(self.ids_R)} tokens, {len(self.logprobs_R)} log-probs and "
+                f"{len(self.versions_R)} versions, expected the same number of each"
+            )
+        return self
+
+
+class Start(Message):
+    """A sequence to sample in an open batch."""
+
+    id: int
+    """The caller's name for it, unique among the batch's unfinished sequences."""
+    prompt_ids_P: Int32Vector
+    prefix: Tokens | None = None
+    """The response so far, if it began on another engine or before a checkpoint."""
+    seed: Seed
+    max_tokens: Annotated[int, Field(ge=1)]
+    """The limit on the whole response, including `prefix`."""
+
+
+class Resume(Message):
+    """A cut sequence that this engine holds, to be continued. This releases its key."""
+
+    id: int
+    key: int
+    seed: Seed
+    max_tokens: Annotated[int, Field(ge=1)]
+    """The limit on the whole response, including the tokens that it already has."""
+
+
+class Until(Message):
+    """The point at which a batch pauses. It depends only on counts, so runs are repeatable.
+
+    The batch pauses once both conditions hold, or nothing is left to sample.
+    """
+
+    num_finished: Annotated[int, Field(ge=0)] = 0
+    """Sequences finished since the batch was opened. Cut ones do not count."""
+    ids: list[int] = []
+    """Sequences that must no longer be unfinished."""
+
+
+class Open(Message):
+    """A batch that stays open across steps and weight syncs. Several can be open at once.
+
+    If the caller disconnects or the batch fails, the engine drops all of its sequences, including
+    the held ones. After `End`, they stay until they are released.
+    """
+
+    session: str
+    """Identifies the trainer process. A new session drops everything that earlier ones left."""
+    batch: str
+    """The batch's name in `Add`."""
+    requests: list[Start | Resume] = []
+    """All of these are queued before the engine's next step."""
+    sampling: Sampling
+    version: int
+    """The weights version that the caller expects. An engine with another one rejects the batch."""
+    until: Until | None = None
+    """Where to pause. None runs freely."""
+    last: bool = False
+    """Whether the batch ends once nothing is unfinished, instead of waiting for `Add`."""
+
+
+class Add(Message):
+    """A change to an open batch. Its fields take effect in order, between two engine steps."""
+
+    batch: str
+    snapshot: bool = False
+    """Whether to hold a copy of every unfinished sequence and announce them in a `Snapshot`."""
+    cut: bool = False
+    """Whether to interrupt every unfinished sequence, and hold and announce it as `cut`."""
+    requests: list[Start | Resume] = []
+    until: Until | None = None
+    """The next pause, which replaces the previous one. None runs freely."""
+    last: bool = False
+
+
+class Keys(Message):
+    """Held sequences to fetch or release. Fetching an unknown key fails; releasing it does not."""
+
+    keys: list[int]
 
 
 class Weights(Message):
@@ -130,9 +246,86 @@ class Sequence(Message):
     token_ids: list[int]
     logprobs: list[float]
     """log mu of each sampled token, after temperature, top-p and top-k."""
-    finish_reason: Literal["stop", "length", "cut"]
+    finish_reason: FinishReason
     version: int
     routing: Routing | None = None
+
+
+class Opened(Message):
+    """Confirmation that the batch is open and accepts `Add`."""
+
+    kind: Literal["opened"] = "opened"
+
+
+class Header(Message):
+    """The announcement of a sequence that the engine holds."""
+
+    kind: Literal["header"] = "header"
+    id: int
+    key: int
+    """The engine's name for it in `Keys` and `Resume`. An engine never reuses a key."""
+    num_prompt_tokens: int
+    num_response_tokens: int
+    finish_reason: FinishReason
+    version: int
+    """The engine's weights version when the sequence ended."""
+    versions: tuple[int, ...]
+    """The distinct weights versions of its tokens, in increasing order."""
+
+
+class Paused(Message):
+    """The batch has reached its `Until`, and waits for `Add`. It keeps its KV cache."""
+
+    kind: Literal["paused"] = "paused"
+    num_finished: int
+
+
+class Snapshot(Message):
+    """Held copies, marked `cut`, of all sequences whose `Header` has not been sent before this.
+
+    The originals keep running. The copies have their own keys, which the caller must release.
+    """
+
+    kind: Literal["snapshot"] = "snapshot"
+    headers: list[Header]
+
+
+class Held(Message):
+    """A fetched sequence."""
+
+    kind: Literal["held"] = "held"
+    key: int
+    prompt_ids_P: Int32Vector
+    response: Tokens
+    finish_reason: FinishReason
+    version: int
+    """The engine's weights version when the sequence ended."""
+    routing_NLE: Uint16Cube | None = None
+    """The MoE routing, if it is recorded. A cut sequence has none."""
+
+    @model_validator(mode="after")
+    def _check_response(self) -> Self:
+        num_tokens = len(self.response.ids_R)
+        if not num_tokens and self.finish_reason != "cut":
+            raise ValueError(f"found no tokens with finish reason {self.finish_reason}")
+        num_routed = len(self.prompt_ids_P) + num_tokens - 1
+        if self.routing_NLE is not None and len(self.routing_NLE) != num_routed:
+            raise ValueError(
+                f"found routing for {len(self.routing_NLE)} tokens, expected {num_routed}"
+            )
+        return self
+
+    def header(self, request_id: int) -> Header:
+        """Build the announcement of this sequence."""
+        return Header(
+            id=request_id,
+            key=self.key,
+            num_prompt_tokens=len(self.prompt_ids_P),
+            num_response_tokens=len(self.response.ids_R),
+            finish_reason=self.finish_reason,
+            version=self.version,
+            versions=tuple(np.unique(self.response.versions_R).tolist()),
+        )
 
 
 class Alive(Message):
@@ -142,7 +335,7 @@ class Alive(Message):
 
 
 class End(Message):
-    """All `count` sequences were sent."""
+    """All `count` sequences were sent or announced. The copies in a `Snapshot` do not count."""
 
     kind: Literal["end"] = "end"
     count: int
@@ -172,7 +365,8 @@ class Failure(Message):
     """The HTTP status, used if this is the first line of the response."""
 
 
-Line = Annotated[Sequence | Alive | End | Loaded | Done | Failure, Field(discriminator="kind")]
+BatchLine = Opened | Header | Paused | Snapshot | End | Failure
+Line = Annotated[BatchLine | Held | Sequence | Alive | Loaded | Done, Field(discriminator="kind")]
 
 
 class Health(Message):
@@ -196,5 +390,7 @@ class EngineAddress(Message):
     """The reason why it could not start. In that case `port` is 0."""
 
 
-Body = Generate | More | Weights | Meeting | Stream | Empty
+Body = Open | Add | Keys | Generate | More | Weights | Meeting | Stream | Empty
+FRAMED = (Open, Add, Keys)
+"""The requests that are sent as binary frames."""
 LINE: TypeAdapter[Line] = TypeAdapter(Line)
