@@ -69,18 +69,32 @@ class RolloutConfig(EngineConfig):
     max_staleness: NaturalInt = 0
     """Asynchronous rollouts. 0 is strictly on-policy. With n > 0, the engines receive new weights
     every n steps and sample the next n batches while the trainer takes n steps, so each batch is 1
-    to n steps off-policy.
+    to n steps off-policy. With `tail: carry`, they instead receive weights after every step, while
+    they sample, and start each step's prompts at most n steps early.
     """
     tail: Literal["wait", "carry"] = "wait"
     """Handling of a step's longest responses. `wait` waits for them. `carry` enables
     partial rollouts: they continue, with newer weights, in the next step that draws from their
-    pool, and each token keeps the log-prob that it was sampled with.
+    pool, and each token keeps the log-prob that it was sampled with. With `max_staleness`, they
+    keep being sampled until that step.
     """
     carry: CarryConfig = Field(default_factory=CarryConfig)
     start_timeout_s: PositiveInt = 900
     """Time limit for an engine to start, in seconds."""
     timeout_s: PositiveInt = 3600
-    """Time limit for one batch of rollouts or one weight sync, in seconds."""
+    """Time limit for one batch of rollouts or one weight sync, in seconds. With both `tail: carry`
+    and `max_staleness`, it limits how long the trainer waits for one step's rollouts.
+    """
+
+    @property
+    def is_continuous(self) -> bool:
+        """Whether the engines sample without pause, across steps and weight syncs."""
+        return self.tail == "carry" and self.max_staleness > 0
+
+    @property
+    def sync_every(self) -> int:
+        """The number of steps between two weight syncs."""
+        return 1 if self.is_continuous else max(self.max_staleness, 1)
 
     def contradictions(self) -> Iterator[str]:
         if (self.publish, self.placement) == ("broadcast", "colocated"):
@@ -88,5 +102,5 @@ class RolloutConfig(EngineConfig):
                 "publish: found broadcast with placement colocated, expected ipc or files, because "
                 "NCCL cannot send within one GPU"
             )
-        if self.tail == "carry" and (self.max_staleness or self.replay_routing):
-            yield "tail: found carry, which cannot be combined with max_staleness or replay_routing"
+        if self.tail == "carry" and self.replay_routing:
+            yield "tail: found carry, which cannot be combined with replay_routing"

@@ -1,0 +1,204 @@
+"""The scheduling policy: which steps are sampled, when a step is complete, and when weights go out.
+
+`Scheduler` has no clock, threads or I/O, so that a simulation can drive it as `Sampler` does.
+`dealing.Dispatcher` decides which engine samples each job.
+
+Step t trains the weights of version t. With both `tail: carry` and `max_staleness: n`, the
+prompts of step t are admitted once the engines have version t - n. A response joins step t or one
+of the next `carry.max_carries` steps that draw from its pool, which bounds its age (`max_age`).
+"""
+
+import math
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from megadistill.config.rollout import RolloutConfig
+
+PoolsAt = Callable[[int], Collection[str]]
+"""Returns the pools that a step is expected to draw from."""
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Job:
+    """One response that has been admitted and not yet trained on."""
+
+    step: int
+    """The step that drew its prompt."""
+    index: int
+    """The prompt's position in that step."""
+    pool: str
+    carries: int = 0
+    """Number of steps that it could have joined, but was not finished for."""
+    is_finished: bool = False
+
+
+@dataclass(slots=True)
+class Batch:
+    """The jobs that can join one step."""
+
+    size: int
+    """Number of prompts that the step drew."""
+    jobs: dict[int, Job] = field(default_factory=dict)
+    """The step's own jobs by index, followed by the carried ones."""
+    num_finished: int = 0
+    required: set[Job] = field(default_factory=set)
+    """Unfinished jobs that may not be carried any further."""
+    has_carried: bool = False
+    """Whether the jobs that were carried over from earlier steps have been added."""
+
+
+class Scheduler:
+    """The state of all admitted jobs. Steps must be admitted and closed in order."""
+
+    def __init__(
+        self, config: RolloutConfig, num_steps: int, pools_at: PoolsAt | None = None
+    ) -> None:
+        """Create a scheduler. Without `pools_at`, every step is expected to draw from all pools."""
+        self.continuous = config.is_continuous
+        """Whether sequences stay in flight across steps and weight syncs."""
+        self.pools_at = pools_at
+        self.carried: list[Job] = []
+        """The jobs that wait for the next step that draws from their pool."""
+        self._config = config
+        self._carry = config.carry if config.tail == "carry" else None
+        self._num_steps = num_steps
+        self._batches: dict[int, Batch] = {}
+        self._batch_of: dict[Job, Batch] = {}
+
+    def steps_ahead(self, step: int) -> range:
+        """Return the later steps that may be sampled once `step` has begun."""
+        depth = self._config.max_staleness
+        if not self.syncs_after(step):
+            depth = 0
+        return range(step + 1, min(step + depth + 1, self._num_steps))
+
+    def admissions(self, step: int) -> list[list[int]]:
+        """Return the steps to admit when `step` begins, in groups that are sampled together."""
+        groups = [[step], self.steps_ahead(step)]
+        new = [[later for later in group if not self.is_admitted(later)] for group in groups]
+        return [group for group in new if group]
+
+    def syncs_after(self, steps_taken: int) -> bool:
+        """Return whether the engines get new weights after this many steps."""
+        return steps_taken % self._config.sync_every == 0
+
+    def is_admitted(self, step: int) -> bool:
+        """Return whether `step` has been admitted and not closed."""
+        return step in self._batches
+
+    def admit(self, step: int, pools: Sequence[str]) -> list[Job]:
+        """Create the jobs of `step`, given the pool of each of its prompts."""
+        jobs = [Job(step=step, index=index, pool=pool) for index, pool in enumerate(pools)]
+        self.restore(step, jobs)
+        return jobs
+
+    def restore(self, step: int, jobs: Iterable[Job]) -> None:
+        """Add the jobs of a checkpoint from which the run resumes at `step`."""
+        for job in sorted(jobs, key=lambda job: (job.step, job.index)):
+            if job.step < step:
+                self.carried.append(job)
+            else:
+                batch = self._batches.setdefault(job.step, Batch(size=0))
+                batch.size += 1
+                self._add(batch, job.index, job)
+
+    def jobs(self) -> list[Job]:
+        """Return every job that has not been trained on."""
+        return [*self._batch_of, *self.carried]
+
+    def finish(self, job: Job) -> None:
+        """Record that an engine has finished `job`."""
+        job.is_finished = True
+        if (batch := self._batch_of.get(job)) is not None:
+            batch.num_finished += 1
+            batch.required.discard(job)
+
+    def members(self, step: int) -> dict[int, Job]:
+        """Return the jobs that can join `step`, by their position in its batch.
+
+        If jobs can be carried, this and the methods below need all earlier steps to be closed.
+        """
+        return self._open(step).jobs
+
+    def finished(self, step: int) -> dict[int, Job]:
+        """Return the `members` that are finished."""
+        return {index: job for index, job in self.members(step).items() if job.is_finished}
+
+    def unfinished(self, step: int) -> dict[int, Job]:
+        """Return the `members` that are not finished."""
+        return {index: job for index, job in self.members(step).items() if not job.is_finished}
+
+    def required(self, step: int) -> Collection[Job]:
+        """Return the unfinished jobs that `step` must wait for, however many others finish."""
+        return self._open(step).required
+
+    def num_missing(self, step: int) -> int:
+        """Return how many more of its `members` must finish before `step` can be complete."""
+        batch = self._open(step)
+        fraction = self._carry.after if self._carry else 1
+        return max(math.ceil(fraction * len(batch.jobs)) - batch.num_finished, 0)
+
+    def is_complete(self, step: int) -> bool:
+        """Return whether enough responses are finished to train `step`."""
+        return not self.num_missing(step) and not self.required(step)
+
+    def close(self, step: int) -> dict[int, Job]:
+        """Return the jobs that `step` trains on, and carry over the rest of its members."""
+        finished = self.finished(step)
+        for job in self._batches.pop(step).jobs.values():
+            del self._batch_of[job]
+            if not job.is_finished:
+                job.carries += 1
+                self.carried.append(job)
+        return finished
+
+    def max_age(self) -> int:
+        """Return the largest number of steps between sampling a token and training on it."""
+        if self._carry is None:
+            return self._config.max_staleness
+        if self.pools_at is None:
+            return self._config.max_staleness + self._carry.most
+        steps_by_pool: dict[str, list[int]] = {}
+        for step in range(self._num_steps):
+            for pool in self.pools_at(step):
+                steps_by_pool.setdefault(pool, []).append(step)
+        most = self._carry.most
+        return max(
+            min(self._config.max_staleness, step) + steps[min(number + most, len(steps) - 1)] - step
+            for steps in steps_by_pool.values()
+            for number, step in enumerate(steps)
+        )
+
+    def _open(self, step: int) -> Batch:
+        """Return the batch of `step`, after adding the jobs that were carried from its pools."""
+        batch = self._batches[step]
+        if batch.has_carried or self._carry is None:
+            return batch
+        batch.has_carried = True
+        pools = {job.pool for job in batch.jobs.values()}
+        joining = [job for job in self.carried if job.pool in pools]
+        self.carried = [job for job in self.carried if job.pool not in pools]
+        joining.sort(key=lambda job: (-job.step, job.index))
+        for index, job in enumerate(joining, batch.size):
+            self._add(batch, index, job)
+        # `tail: carry` alone leaves the last responses untrained, as it always has.
+        ending = self._last_drawn(step, pools) if self.continuous else ()
+        batch.required = {
+            job
+            for job in batch.jobs.values()
+            if not job.is_finished and (job.carries >= self._carry.most or job.pool in ending)
+        }
+        return batch
+
+    def _last_drawn(self, step: int, pools: set[str]) -> set[str]:
+        """Return those of `pools` that no step after `step` draws from."""
+        for later in range(step + 1, self._num_steps):
+            pools = pools.difference(self.pools_at(later) if self.pools_at else pools)
+            if not pools:
+                break
+        return pools
+
+    def _add(self, batch: Batch, index: int, job: Job) -> None:
+        batch.jobs[index] = job
+        batch.num_finished += job.is_finished
+        self._batch_of[job] = batch
