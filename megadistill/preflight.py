@@ -27,6 +27,7 @@ from megadistill.data.tokenizer_files import (
     unused_tokens,
 )
 from megadistill.resolve import resolve
+from megadistill.rollout.long_tail_checks import draft_problems, option_problems
 from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rundir import RunDir
 
@@ -131,13 +132,14 @@ def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str
         *_device_problems(config),
         *_lora_problems(specs, config),
         *_replay_problems(specs, config),
+        *draft_problems(specs, config),
         *_heldout_problems(specs, config),
     ]
 
 
 def setting_problems(config: RunConfig) -> list[str]:
     """Return the conflicts between config sections that do not depend on the models."""
-    problems = _overlap_problems(config)
+    problems = _overlap_problems(config) + option_problems(config)
     if config.rollout is not None:
         needed = config.data.max_prompt_tokens + config.rollout.max_tokens
         if config.context < needed:

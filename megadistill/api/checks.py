@@ -1,5 +1,6 @@
 """Run every preflight check of a training run and report all problems together."""
 
+import logging
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
@@ -23,8 +24,11 @@ from megadistill.preflight import (
     setting_problems,
     used_pools,
 )
+from megadistill.rollout.long_tail_checks import sampling_warnings
 from megadistill.rundir import RunDir
 from megadistill.support.extensions import extension_problems
+
+log = logging.getLogger(__name__)
 
 Check = Callable[[], object]
 """A function that raises `ValueError` if it finds a problem."""
@@ -65,6 +69,8 @@ def check_run(
     is_done = run.has_done(config)
     if not is_done:
         problems += custom_problems(config)
+        for warning in sampling_warnings(config):
+            log.warning("Warning: %s", warning)
     if not models:
         problems += setting_problems(config)
     elif not is_done:

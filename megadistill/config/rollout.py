@@ -6,7 +6,7 @@ from typing import Literal
 from pydantic import Field
 
 from megadistill.config.fields import Config, Fraction, NaturalInt, PositiveFloat, PositiveInt
-from megadistill.config.inference import EngineConfig
+from megadistill.config.long_tail import LongTailConfig
 
 
 class CarryConfig(Config):
@@ -20,7 +20,7 @@ class CarryConfig(Config):
     """
 
 
-class RolloutConfig(EngineConfig):
+class RolloutConfig(LongTailConfig):
     """The vLLM engines that sample the student's responses."""
 
     engines: PositiveInt = 1

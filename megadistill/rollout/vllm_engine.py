@@ -20,13 +20,14 @@ from vllm.config.lora import MaxLoRARanks
 from vllm.engine.arg_utils import EngineArgs
 from vllm.lora.request import LoRARequest
 from vllm.outputs import RequestOutput
-from vllm.sampling_params import RequestOutputKind
+from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.config import RunConfig
 from megadistill.convert.families import num_shared_ids
 from megadistill.resolve import ADAPTER_WEIGHTS, resolve
 from megadistill.rollout import wire
+from megadistill.rollout.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.serve import More, RequestError
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
@@ -58,6 +59,8 @@ class VllmEngine:
         self._colocated = config.rollout.placement == "colocated"
         settings = engine_settings(config, gpu=gpu)
         self._stop_ids = eos_token_ids(settings.model)
+        loops = loop_detection(config.rollout)
+        self._loops = RepetitionDetectionParams(**loops) if loops else None
         arguments = engine_arguments(config, settings)
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
@@ -241,6 +244,7 @@ class VllmEngine:
             max_tokens=min(request.max_tokens, self._max_model_len - len(request.token_ids)),
             stop_token_ids=self._stop_ids,
             logit_bias=self._logit_bias,
+            repetition_detection=self._loops,
             logprobs=0,
             detokenize=False,
             output_kind=RequestOutputKind.DELTA if body.cuttable else RequestOutputKind.FINAL_ONLY,
@@ -319,7 +323,7 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
             "enable_prefix_caching": True,
             "async_scheduling": False,
         }
-    return {
+    arguments = {
         **vllm_arguments(settings),
         **adapters,
         **IN_PROCESS,
@@ -334,3 +338,4 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         "worker_extension_cls": f"{WorkerExtension.__module__}.{WorkerExtension.__qualname__}",
         **replay,
     }
+    return with_long_tail(arguments, config)

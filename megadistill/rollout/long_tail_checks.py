@@ -1,0 +1,115 @@
+"""Preflight checks of a run's long-tail settings. They import neither vLLM nor torch."""
+
+from collections.abc import Iterator, Mapping
+
+from megadistill.config import RunConfig
+from megadistill.config.algorithm import SAMPLED, DistillationConfig
+from megadistill.config.distillation import PrefixTokens
+from megadistill.config.long_tail import SpeculativeConfig
+from megadistill.convert.families import ModelSpec
+from megadistill.resolve import read_settings, resolve
+from megadistill.rollout.vllm_source import argument_problems
+
+SET_ON_CPU = (
+    "enable_chunked_prefill",
+    "enforce_eager",
+    "kv_cache_memory_bytes",
+    "max_num_batched_tokens",
+)
+"""The vLLM arguments that megadistill sets in CPU runs only."""
+WITHOUT_EAGLE3 = ("gemma3_text", "qwen2_moe")
+"""The model families whose vLLM implementations do not return the hidden states for EAGLE-3."""
+OVERSAMPLING = 2
+"""The tolerated ratio of sampled tokens to trained tokens in a response."""
+
+
+def option_problems(config: RunConfig) -> list[str]:
+    """Check `rollout.vllm_options` against the installed vLLM and the run's other settings."""
+    if config.rollout is None:
+        return []
+    options = config.rollout.vllm_options
+    problems = argument_problems(options)
+    if not config.on_gpu:
+        problems += [
+            f"{name}: megadistill sets this vLLM option in CPU runs. Remove it."
+            for name in SET_ON_CPU
+            if name in options
+        ]
+    if config.rollout.replay_routing and "async_scheduling" in options:
+        problems.append(
+            "async_scheduling: rollout.replay_routing sets this vLLM option. Remove it."
+        )
+    return [f"rollout.vllm_options.{problem}" for problem in problems]
+
+
+def draft_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+    """Check `rollout.speculative` against the run's models, which `specs` holds by config key."""
+    draft = config.rollout.speculative if config.rollout else None
+    if draft is None or "student" not in specs:
+        return []
+    student = specs["student"]
+    problems = [
+        f"rollout.speculative: {key} has {spec.vocab_size} token ids and the student has "
+        f"{student.vocab_size}. Engines ban the others with a logit bias, which vLLM does not "
+        "support with speculative decoding. Remove this section."
+        for key, spec in specs.items()
+        if spec.vocab_size < student.vocab_size
+    ]
+    if draft.method == "eagle3" and student.family in WITHOUT_EAGLE3:
+        problems.append(
+            f"rollout.speculative.method: found eagle3, which vLLM does not support for a "
+            f"{student.family} student. Use draft_model or ngram."
+        )
+    try:
+        _check_draft_files(draft, student)
+    except ValueError as error:
+        problems.append(str(error))
+    return problems
+
+
+def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
+    """Raise `ValueError` unless the draft exists, is of its method and fits the student."""
+    if draft.path is None:
+        return
+    key = "rollout.speculative.path"
+    directory = resolve("model", draft.path, key=key, download=False)
+    settings = read_settings(directory / "config.json")
+    if not settings:
+        raise ValueError(f"{key}: {directory} has no config.json; expected a model directory")
+    is_head = "draft_vocab_size" in settings or "eagle3" in str(settings).lower()
+    if is_head != (draft.method == "eagle3"):
+        found = "an EAGLE-3 head" if is_head else "not an EAGLE-3 head"
+        raise ValueError(f"{key}: {draft.path} is {found}, but the method is {draft.method}")
+    # Heads in the format of the `speculators` library nest their shape.
+    shape = settings.get("transformer_layer_config", settings)
+    sizes = {"vocab_size": (shape.get("vocab_size"), student.vocab_size)}
+    if is_head:
+        hidden_size = settings.get("target_hidden_size") or shape.get("hidden_size")
+        sizes["hidden_size"] = (hidden_size, student.hidden_size)
+    for name, (size, expected) in sizes.items():
+        if size not in (None, expected):
+            raise ValueError(
+                f"{key}: its {name} is {size}, expected the student's {expected}. Use a draft that "
+                "was made for the student's base model."
+            )
+
+
+def sampling_warnings(config: RunConfig) -> Iterator[str]:
+    """Report rollout settings that are valid, but waste work or bias the gradient."""
+    rollout = config.rollout
+    algorithm = config.algorithm
+    if rollout is None or not isinstance(algorithm, DistillationConfig):
+        return
+    rule = algorithm.tokens
+    if isinstance(rule, PrefixTokens) and rollout.max_tokens > OVERSAMPLING * rule.tokens:
+        yield (
+            f"rollout.max_tokens: responses are sampled and scored up to {rollout.max_tokens} "
+            f"tokens, but algorithm.tokens trains only on the first {rule.tokens}. Set it to "
+            f"{rule.tokens} to skip that work."
+        )
+    is_uncorrected = algorithm.loss.kind in SAMPLED and algorithm.importance.kind == "none"
+    if rollout.kv_cache_dtype == "fp8" and is_uncorrected:
+        yield (
+            "rollout.kv_cache_dtype: with fp8, the engines sample from a slightly different "
+            "policy, and algorithm.importance none does not correct for that. Use mask or truncate."
+        )
