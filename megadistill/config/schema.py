@@ -1,5 +1,6 @@
 """The configuration of a training run. Larger sections have their own modules."""
 
+import math
 from collections.abc import Iterator, Mapping
 from typing import Annotated, Literal
 
@@ -400,6 +401,29 @@ class RunConfig(Config):
 def scores_student(config: RunConfig) -> bool:
     """Return whether the student needs a scoring pass, apart from the training forward pass."""
     return config.algorithm.scores_student or bool(_dropout(config)) or _is_fp8(config)
+
+
+def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
+    """Return how many tokens of finished rollouts to score at once while sampling continues.
+
+    The result is one micro-batch per data-parallel rank and teacher, since each teacher may have to
+    be copied to the GPU. It is infinite if scoring must wait for the whole batch:
+
+    - Round-robin dispatch promises bitwise identical results.
+    - Colocated engines occupy the GPUs until sampling ends.
+    - With `selection: kept_graph`, the student's graphs are kept for a selection over all rollouts.
+    - The teacher may read the answer to another prompt of the batch.
+    """
+    rollout, parallel = config.rollout, config.parallel
+    assert rollout is not None
+    algorithm = config.algorithm
+    needs_whole_batch = rollout.dealing == "turns" or rollout.placement == "colocated"
+    keeps_graphs = isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph"
+    if needs_whole_batch or keeps_graphs or algorithm.answers_in_context > 1:
+        return math.inf
+    dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
+    num_teachers = len(set(algorithm.teachers.values()))
+    return dp_size * num_teachers * config.batch.micro_batch_tokens
 
 
 def kept_graph_problems(config: RunConfig) -> Iterator[str]:

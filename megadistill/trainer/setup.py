@@ -1,7 +1,6 @@
 """Setup of a run: load and check its components, and restore its latest checkpoint."""
 
 import logging
-import math
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -12,7 +11,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill import __version__
 from megadistill.algorithms import Supervised, make_algorithm
 from megadistill.config import RunConfig, resolve_path
-from megadistill.config.algorithm import DistillationConfig
+from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool
 from megadistill.data.teacher_view import TeacherViews
@@ -129,29 +128,6 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
         num_steps=config.steps,
         part_tokens=scoring_chunk_tokens(config, num_trainers),
     )
-
-
-def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
-    """Return how many tokens of finished rollouts to score at once while sampling continues.
-
-    The result is one micro-batch per data-parallel rank and teacher, since each teacher may have to
-    be copied to the GPU. It is infinite if scoring must wait for the whole batch:
-
-    - Round-robin dispatch promises bitwise identical results.
-    - Colocated engines occupy the GPUs until sampling ends.
-    - With `selection: kept_graph`, the student's graphs are kept for a selection over all rollouts.
-    - The teacher may read the answer to another prompt of the batch.
-    """
-    rollout, parallel = config.rollout, config.parallel
-    assert rollout is not None
-    algorithm = config.algorithm
-    needs_whole_batch = rollout.dealing == "turns" or rollout.placement == "colocated"
-    keeps_graphs = isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph"
-    if needs_whole_batch or keeps_graphs or algorithm.answers_in_context > 1:
-        return math.inf
-    dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
-    num_teachers = len(set(algorithm.teachers.values()))
-    return dp_size * num_teachers * config.batch.micro_batch_tokens
 
 
 def _heldout(
