@@ -266,6 +266,11 @@ class RunDir:
         """List the rollout files in step order."""
         return sorted((self.path / "rollouts").glob("step-*.parquet"))
 
+    @property
+    def rollout_parts(self) -> Path:
+        """The directory of each replica's rollouts, until they are merged into `rollout_file`."""
+        return self.path / "control" / "rollouts"
+
     def heldout_file(self, step: int) -> Path:
         """Return the JSON file with the per-text held-out metrics after `step` steps."""
         return self.report / f"heldout-step-{step:06d}.json"

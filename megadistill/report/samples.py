@@ -1,17 +1,17 @@
 """Example rollouts for the report, with each token shaded by its teacher-student gap."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from megadistill.config import RunConfig
 from megadistill.metrics import read_metrics
 from megadistill.resolve import resolve
+from megadistill.rollout.store import read_rows
 from megadistill.rundir import RunDir
 
 MAX_TOKENS = 320
@@ -119,19 +119,36 @@ def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
 
 
 def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
+    """Choose a branch's examples. The file is read twice, so that it need not fit in memory."""
+    summaries = []
+    means = []
     try:
-        rows = [row for row in pq.read_table(file).to_pylist() if row["branch"] == branch]
+        for row in _branch_rows(file, branch):
+            summaries.append({"selected": row["selected"], "score": row["score"]})
+            means.append(float(_gaps(row).mean()) if len(row["response_ids"]) else 0.0)
+        chosen = _chosen(summaries, means)
+        rows = {i: row for i, row in enumerate(_branch_rows(file, branch)) if i in chosen}
     except (pa.ArrowInvalid, OSError):  # The file is truncated or was deleted.
         return []
-    gaps = [
-        np.asarray(row["teacher_logprobs"], dtype=np.float64) - np.asarray(row["student_logprobs"])
-        for row in rows
-    ]
-    means = [float(gap.mean()) if len(gap) else 0.0 for gap in gaps]
     return [
-        _example(rows[index], gaps[index], " · ".join(why), decode)
-        for index, why in _chosen(rows, means).items()
+        _example(_with_lists(rows[index]), _gaps(rows[index]), " · ".join(why), decode)
+        for index, why in chosen.items()
     ]
+
+
+def _branch_rows(file: Path, branch: str) -> Iterator[dict[str, Any]]:
+    return (row for row in read_rows(file) if row["branch"] == branch)
+
+
+def _gaps(row: Mapping[str, Any]) -> Any:
+    return np.asarray(row["teacher_logprobs"], dtype=np.float64) - row["student_logprobs"]
+
+
+def _with_lists(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        name: value.tolist() if isinstance(value, np.ndarray) else value
+        for name, value in row.items()
+    }
 
 
 def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float]) -> dict[int, list[str]]:

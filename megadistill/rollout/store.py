@@ -2,10 +2,11 @@
 
 import datetime
 import json
-from collections.abc import Iterable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import pyarrow as pa
@@ -14,25 +15,79 @@ import pyarrow.parquet as pq
 
 from megadistill.types import ChatOptions, Prompt, Rollout
 
+Item = TypeVar("Item")
+
+ROLLOUT_SCHEMA = pa.schema(
+    {
+        "prompt_id": pa.string(),
+        "pool": pa.string(),
+        "messages": pa.list_(pa.struct({"role": pa.string(), "content": pa.string()})),
+        "chat": pa.string(),
+        "prompt_ids": pa.list_(pa.int64()),
+        "answer": pa.string(),
+        "response_ids": pa.list_(pa.int32()),
+        "rollout_logprobs": pa.list_(pa.float32()),
+        "policy_version": pa.int64(),
+        "versions": pa.list_(pa.int32()),
+        "finish_reason": pa.string(),
+    }
+)
+"""The types of `columns`."""
+
+_ROUTING_SCHEMA = pa.schema({"routing": pa.binary(), "routing_shape": pa.list_(pa.int64())})
+
+GROUP_BYTES = 4 << 20
+"""The uncompressed size of a row group, which bounds the memory that writing a file needs."""
+
 
 def write_rollouts(file: Path, rollouts: Sequence[Rollout]) -> None:
     """Write `rollouts` to `file`. Their arrays are read back bitwise identical."""
-    rows = [columns(rollout) | _routing_columns(rollout) for rollout in rollouts]
-    pq.write_table(pa.Table.from_pylist(rows), file, compression="zstd", use_dictionary=False)
+    schema = pa.unify_schemas([ROLLOUT_SCHEMA, _ROUTING_SCHEMA])
+    rows = (columns(rollout) | _routing_columns(rollout) for rollout in rollouts)
+    write_parquet(file, schema, record_batches(rows, schema))
 
 
 def read_rollouts(file: Path) -> list[Rollout]:
-    """Read the rollouts that `write_rollouts` wrote."""
-    return [_rollout_from_row(row) for row in pq.read_table(file).to_pylist()]
+    """Read the rollouts that `write_rollouts` wrote, or those of a step of the rollout log."""
+    return [_rollout_from_row(row) for row in read_rows(file)]
+
+
+def record_batches(
+    rows: Iterable[Mapping[str, Any]], schema: pa.Schema
+) -> Iterator[pa.RecordBatch]:
+    """Convert rows to columns, about `GROUP_BYTES` at a time. NumPy arrays are copied in bulk."""
+    for group in _groups(rows, _row_bytes):
+        arrays = [pa.array([row[field.name] for row in group], field.type) for field in schema]
+        yield pa.record_batch(arrays, schema=schema)
+
+
+def write_parquet(file: Path, schema: pa.Schema, batches: Iterable[pa.RecordBatch]) -> None:
+    """Stream `batches` to a Parquet file, joining small ones into row groups of `GROUP_BYTES`."""
+    # Dictionaries and statistics of per-token values take time and help no reader.
+    scalars = [field.name for field in schema if pa.types.is_primitive(field.type)]
+    with pq.ParquetWriter(
+        file, schema, compression="zstd", use_dictionary=False, write_statistics=scalars
+    ) as writer:
+        for group in _groups(batches, pa.RecordBatch.get_total_buffer_size):
+            writer.write_batch(pa.concat_batches(group))
+
+
+def read_rows(file: Path) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a rollout file, with NumPy arrays in place of lists of numbers."""
+    with pq.ParquetFile(file) as reader:
+        for batch in reader.iter_batches(batch_size=32, use_threads=False):
+            for row in zip(*map(_values, batch.columns), strict=True):
+                yield dict(zip(batch.schema.names, row, strict=True))
 
 
 def response_lengths(files: Iterable[Path]) -> dict[str, int]:
     """Return the length of each prompt's latest response in `files`, given oldest first."""
     by_prompt: dict[str, int] = {}
     for file in files:
-        table = pq.read_table(file, columns=["prompt_id", "response_ids"])
-        lengths = pc.list_value_length(table["response_ids"])
-        by_prompt |= zip(table["prompt_id"].to_pylist(), lengths.to_pylist(), strict=True)
+        with pq.ParquetFile(file) as reader:
+            for batch in reader.iter_batches(batch_size=256, columns=["prompt_id", "response_ids"]):
+                lengths = pc.list_value_length(batch["response_ids"])
+                by_prompt |= zip(batch["prompt_id"].to_pylist(), lengths.to_pylist(), strict=True)
     return by_prompt
 
 
@@ -52,6 +107,35 @@ def columns(rollout: Rollout) -> dict[str, Any]:
         "versions": rollout.versions_R,
         "finish_reason": rollout.finish_reason,
     }
+
+
+def _groups(items: Iterable[Item], num_bytes: Callable[[Item], int]) -> Iterator[list[Item]]:
+    """Split `items` into consecutive groups that each end once they reach `GROUP_BYTES`."""
+    group: list[Item] = []
+    total = 0
+    for item in items:
+        group.append(item)
+        total += num_bytes(item)
+        if total >= GROUP_BYTES:
+            yield group
+            group = []
+            total = 0
+    if group:
+        yield group
+
+
+def _row_bytes(row: Mapping[str, Any]) -> int:
+    """Estimate a row's size. Prompts count, since they may be longer than the responses."""
+    return sum(
+        value.nbytes if isinstance(value, np.ndarray) else sys.getsizeof(value)
+        for value in row.values()
+    )
+
+
+def _values(column: pa.Array) -> list[Any]:
+    if pa.types.is_list(column.type) and pa.types.is_primitive(column.type.value_type):
+        return [np.array(item.values) if item.is_valid else None for item in column]
+    return list(column.to_pylist())
 
 
 def _chat_column(prompt: Prompt) -> str:
@@ -99,7 +183,7 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
         id=row["prompt_id"],
         pool=row["pool"],
         messages=tuple(row["messages"]),
-        token_ids=tuple(row["prompt_ids"]),
+        token_ids=tuple(np.asarray(row["prompt_ids"]).tolist()),
         answer=row["answer"],
     )
     return Rollout(
