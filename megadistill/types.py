@@ -66,8 +66,6 @@ class Prompt:
     """The chat template's inputs besides the messages."""
     target: Target | None = None
     """The tokens to train on, which follow `token_ids`. It is set by `data.targets.with_target`."""
-    row: int | None = field(default=None, compare=False)
-    """The index of a drawn prompt in its pool's `train`, by which any rank can look it up."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -55,7 +55,7 @@ class PromptPool:
 
     def draw(self, position: int, count: int) -> list[Prompt]:
         """Return `count` prompts of an infinite stream, starting at `position`."""
-        return [replace(self.train[row], row=row) for row in self.rows(position, count)]
+        return [self.train[row] for row in self.rows(position, count)]
 
     def rows(self, position: int, count: int) -> list[int]:
         """Return the indices in `train` of the prompts that `draw` returns.
