@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from megadistill.algorithms.gaps import log_odds
+from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.weights import ResponseWeights
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.losses.custom import METRIC_PREFIX
@@ -25,24 +26,23 @@ def branch_metrics(
     scores: Sequence[float],
     num_kept: int,
     weights: Sequence[ResponseWeights],
+    peers: Replicas = ALONE,
 ) -> dict[str, float]:
-    """Compute one branch's metrics for a step from its responses and their weights."""
-    importance = np.concatenate([response.importance_R for response in weights]).astype(np.float64)
+    """Compute one branch's metrics for a step from its responses and their weights.
+
+    `group` and `weights` are this replica's; `scores` and `num_kept` cover the whole branch.
+    """
+    totals: dict[str, Total] = {}
+    if group:
+        totals = _weight_totals(config, weights) | _rollout_totals(group) | _support_totals(group)
     low, median, high = np.quantile(scores, [0.1, 0.5, 0.9])
     return {
-        "selected_fraction": num_kept / len(group),
+        "selected_fraction": num_kept / len(scores),
         "score_mean": float(np.mean(scores)),
         "score_p10": float(low),
         "score_p50": float(median),
         "score_p90": float(high),
-        "importance": float(importance.mean()),
-        "masked_fraction": float((importance == 0).mean()),
-        "counted": float(
-            np.concatenate([response.rule_R for response in weights]).mean(dtype=np.float64)
-        ),
-        **_clipping_metrics(config, weights),
-        **rollout_metrics(group),
-        **_support_metrics(group),
+        **means(peers, totals),
     }
 
 
@@ -61,24 +61,28 @@ def choice_metrics(
     return {"selection_different": different, "selection_rank_agreement": agreement}
 
 
-def _clipping_metrics(
+def _weight_totals(
     config: DistillationConfig, weights: Sequence[ResponseWeights]
-) -> dict[str, float]:
-    """Return the fractions of tokens at an importance bound and at the advantage floor."""
-    metrics: dict[str, float] = {}
+) -> dict[str, Total]:
+    """Sum the importance weights and the token rule, and count the masked and clipped tokens."""
+    importance = np.concatenate([response.importance_R for response in weights])
+    totals = {
+        "importance": Total.of(importance.astype(np.float64)),
+        "masked_fraction": Total.of(importance == 0),
+        "counted": Total.of(np.concatenate([response.rule_R for response in weights]), np.float64),
+    }
     if config.importance.kind == "truncate":
         low, high = np.asarray(config.importance.bounds, dtype=np.float32)
-        importance = np.concatenate([response.importance_R for response in weights])
-        metrics["truncated_fraction"] = float(((importance <= low) | (importance >= high)).mean())
+        totals["truncated_fraction"] = Total.of((importance <= low) | (importance >= high))
     if config.advantage.floor is not None:
         advantages = np.concatenate([response.advantage_R for response in weights])
         floor = np.float32(log_odds(config.advantage.floor))
-        metrics["floored_fraction"] = float((advantages <= floor).mean())
-    return metrics
+        totals["floored_fraction"] = Total.of(advantages <= floor)
+    return totals
 
 
-def _support_metrics(group: Sequence[Scored]) -> dict[str, float]:
-    """Return the overlap of the two models' top-K IDs and the teacher's top-K mass, if known."""
+def _support_totals(group: Sequence[Scored]) -> dict[str, Total]:
+    """Sum the overlap of the two models' top-K IDs and the teacher's top-K mass, if known."""
     overlaps = []
     masses = []
     for item in group:
@@ -91,7 +95,7 @@ def _support_metrics(group: Sequence[Scored]) -> dict[str, float]:
             ids = np.sort(np.hstack([student.ids_RK[:, :size], teacher.ids_RK[:, :size]]))
             overlaps.append((ids[:, 1:] == ids[:, :-1]).sum(axis=1) / size)
     named = {"top_k_overlap": overlaps, "teacher_top_k_mass": masses}
-    return {name: float(np.concatenate(v).mean()) for name, v in named.items() if v}
+    return {name: Total.of(np.concatenate(v)) for name, v in named.items() if v}
 
 
 def token_means(sums: Mapping[str, float]) -> dict[str, float]:
@@ -109,19 +113,23 @@ def token_means(sums: Mapping[str, float]) -> dict[str, float]:
     }
 
 
-def rollout_metrics(group: Sequence[Scored]) -> dict[str, float]:
+def rollout_metrics(group: Sequence[Scored], peers: Replicas = ALONE) -> dict[str, float]:
     """Compute a group's rollout metrics, which are token means unless the name says otherwise."""
+    return means(peers, _rollout_totals(group) if group else {})
+
+
+def _rollout_totals(group: Sequence[Scored]) -> dict[str, Total]:
     gap = np.concatenate([item.gap_R for item in group]).astype(np.float64)
     student = np.concatenate([item.student.logprobs_R for item in group])
     rollout = np.concatenate([item.rollout.logprobs_R for item in group])
     lengths = [len(item.gap_R) for item in group]
     capped = [item.rollout.finish_reason == "length" for item in group]
     return {
-        "gap": float(gap.mean()),
-        "gap_absolute": float(np.abs(gap).mean()),
-        "gap_positive": float(np.maximum(gap, 0).mean()),
-        "gap_exp": float(np.exp(gap).mean()),
-        "log_ratio_absolute": float(np.abs(student - rollout).mean()),
-        "response_tokens": float(np.mean(lengths)),
-        "capped_fraction": float(np.mean(capped)),
+        "gap": Total.of(gap),
+        "gap_absolute": Total.of(np.abs(gap)),
+        "gap_positive": Total.of(np.maximum(gap, 0)),
+        "gap_exp": Total.of(np.exp(gap)),
+        "log_ratio_absolute": Total.of(np.abs(student - rollout)),
+        "response_tokens": Total.of(lengths),
+        "capped_fraction": Total.of(capped),
     }

@@ -5,6 +5,7 @@ from itertools import combinations
 
 import numpy as np
 
+from megadistill.algorithms.peers import ALONE, Replicas, Total, means, merge, quantile
 from megadistill.algorithms.protocol import Selection
 from megadistill.config.schema import ChecksConfig
 from megadistill.types import FloatArray, Scored
@@ -14,24 +15,34 @@ PREFIX = "fp8/"
 
 
 def score_errors(
-    fp8: Sequence[Scored], exact: Sequence[Scored], select: Callable[[Sequence[Scored]], Selection]
+    fp8: Sequence[Scored],
+    exact: Sequence[Scored],
+    select: Callable[[Sequence[Scored]], Selection],
+    indices: Sequence[int] | None = None,
+    peers: Replicas = ALONE,
 ) -> dict[str, float]:
     """Compare the FP8 and bf16 scores of the same responses, given in the same order.
 
     Returns the errors of the gaps in nats, and the fraction of pairs of responses within a branch
-    that `select` ranks in the opposite order.
+    that `select` ranks in the opposite order. If the responses are sharded over `peers`, `indices`
+    are the positions of this replica's.
     """
-    errors = gap_errors([item.gap_R for item in fp8], [item.gap_R for item in exact])
-    flips = rank_flips([item.branch for item in fp8], select(fp8).scores, select(exact).scores)
+    errors = gap_errors([item.gap_R for item in fp8], [item.gap_R for item in exact], peers)
+    numbered = enumerate(fp8) if indices is None else zip(indices, fp8, strict=True)
+    branches = merge(peers, {index: item.branch for index, item in numbered})
+    flips = rank_flips(list(branches.values()), select(fp8).scores, select(exact).scores)
     return errors | {f"{PREFIX}rank_flips": flips}
 
 
-def gap_errors(fp8: Sequence[FloatArray], exact: Sequence[FloatArray]) -> dict[str, float]:
+def gap_errors(
+    fp8: Sequence[FloatArray], exact: Sequence[FloatArray], peers: Replicas = ALONE
+) -> dict[str, float]:
     """Return the mean error of the token gaps and the 99th percentile of its magnitude."""
-    error_R = np.concatenate(fp8).astype(np.float64) - np.concatenate(exact)
+    empty_R = np.empty(0, np.float64)
+    error_R = np.concatenate([empty_R, *fp8]) - np.concatenate([empty_R, *exact])
     return {
-        f"{PREFIX}mean_gap_error": float(error_R.mean()),
-        f"{PREFIX}p99_gap_error": float(np.quantile(np.abs(error_R), 0.99)),
+        **means(peers, {f"{PREFIX}mean_gap_error": Total.of(error_R)}),
+        f"{PREFIX}p99_gap_error": quantile(peers, np.abs(error_R), 0.99),
     }
 
 

@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Self, TypeGuard
+from typing import Any, ClassVar, Self, TypeGuard
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
@@ -21,6 +21,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill import losses
 from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, token_means
 from megadistill.algorithms.gaps import mean_absolute_gap, mean_positive_gap, select_by_mass
+from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.schedules import BranchSchedule, Counteraction, Reading, make_schedule
 from megadistill.algorithms.weights import (
@@ -78,13 +79,31 @@ SCORES: Mapping[str, Callable[[FloatArray], float]] = {
 }
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BranchChoice:
+    """The selection within one branch. Responses are identified by their position in the batch."""
+
+    scores: Mapping[int, float]
+    kept: Sequence[int]
+    length: float
+    """The sum of `ResponseWeights.length` over the kept responses."""
+    num_tokens: int
+    """The number of tokens in the kept responses."""
+    metrics: Mapping[str, float]
+    weights: Mapping[int, ResponseWeights]
+    """The weights of the kept responses that this replica holds. The other fields are global."""
+
+
 @dataclass
 class Mopd:
-    """On-policy distillation. Every rank computes the same weights from the same rollouts.
+    """On-policy distillation. Every rank makes the same selection, and weights its own rollouts.
 
     A custom algorithm subclasses this and overrides methods such as `score`, `keep`, `advantages`
     and `teacher_spans`; see docs/extending.md.
     """
+
+    supports_sharding: ClassVar[bool] = False
+    """Whether a subclass's overrides give the same results on a replica's share of the batch."""
 
     config: DistillationConfig
     schedule: BranchSchedule
@@ -172,47 +191,43 @@ class Mopd:
         return [rollout.span for rollout in rollouts]
 
     def select(self, scored: Sequence[Scored]) -> Selection:
-        """Score, select and weight the global batch. This may be called several times per step."""
-        weighted: dict[int, ResponseWeights] = {}
+        """Score, select and weight a whole batch. This may be called several times per step."""
+        return self.select_shard(scored, range(len(scored)), ALONE)
+
+    def select_shard(
+        self, scored: Sequence[Scored], indices: Sequence[int], peers: Replicas
+    ) -> Selection:
+        """Score, select and weight a batch of which this replica holds the positions `indices`.
+
+        The samples are this replica's, and the rest of the result is global.
+
+        Must be called on all ranks.
+        """
+        shard = dict(zip(indices, scored, strict=True))
+        branch_of = merge(peers, {index: item.branch for index, item in shard.items()})
+        choices: dict[str, BranchChoice] = {}
+        for branch in self.branches:
+            if members := [index for index, name in branch_of.items() if name == branch]:
+                choices[branch] = self._choose(branch, members, shard, peers)
+        self._readings = {
+            branch: Reading(choice.metrics["gap"], choice.metrics["gap_absolute"])
+            for branch, choice in choices.items()
+        }
+        factors = self._factors(choices)
+        selected: list[int] = []
+        samples: list[Sample] = []
         scores: dict[int, float] = {}
         metrics: dict[str, float] = {}
-        self._readings = {}
-        for branch in self.branches:
-            members = [index for index, item in enumerate(scored) if item.branch == branch]
-            if not members:
-                continue
-            group = [scored[index] for index in members]
-            exact = [self._finite_score(branch, item) for item in group]
-            branch_scores = exact
-            if self.config.selection == "rollout":
-                branch_scores = [self._finite_score(branch, as_sampled(item)) for item in group]
-            if not any(branch_scores):
-                log.warning("branch %s: every score is 0, so all samples are kept", branch)
-            kept = list(range(len(group)))
-            if self.selects:
-                kept = sorted({int(index) for index in self.keep(branch, branch_scores)})
-            weights = response_weights(
-                self.config,
-                group,
-                explores=self._explores,
-                seed=self.seed + self.steps_taken,
-                advantages=self.advantages(branch, group),
-            )
-            for position in kept:
-                weighted[members[position]] = replace(weights[position], num_kept=len(kept))
-            scores |= dict(zip(members, branch_scores, strict=True))
-            values = branch_metrics(self.config, group, branch_scores, len(kept), weights)
-            if self._compares_choices:
-                values |= choice_metrics(branch_scores, exact, kept, self.keep(branch, exact))
-            self._readings[branch] = Reading(values["gap"], values["gap_absolute"])
-            metrics |= {f"{branch}/{name}": value for name, value in values.items()}
-        order = [
-            i for branch in self.branches for i in sorted(weighted) if scored[i].branch == branch
-        ]
-        factors = self._factors(scored, weighted)
-        metrics |= _token_shares(scored, weighted)
-        samples = [self._sample(scored[i], weighted[i], factors[scored[i].branch]) for i in order]
-        return Selection(samples=samples, selected=order, scores=scores, metrics=metrics)
+        for branch, choice in choices.items():
+            selected += choice.kept
+            samples += [
+                self._sample(shard[index], weights, factors[branch])
+                for index, weights in choice.weights.items()
+            ]
+            scores |= choice.scores
+            metrics |= {f"{branch}/{name}": value for name, value in choice.metrics.items()}
+        metrics |= _token_shares(choices)
+        return Selection(samples=samples, selected=selected, scores=scores, metrics=metrics)
 
     def score(self, branch: str, item: Scored) -> float:
         """Return the selection score s_b of one response, Eq. (6) or (7)."""
@@ -306,22 +321,71 @@ class Mopd:
             )
         return score
 
-    def _factors(
-        self, scored: Sequence[Scored], weighted: Mapping[int, ResponseWeights]
-    ) -> dict[str, float]:
+    def _choose(
+        self, branch: str, members: Sequence[int], shard: Mapping[int, Scored], peers: Replicas
+    ) -> BranchChoice:
+        """Select and weight one branch's responses, which are at `members` in the batch."""
+        positions = [position for position, index in enumerate(members) if index in shard]
+        local = {members[position]: shard[members[position]] for position in positions}
+        group = list(local.values())
+        exact = self._gather_scores(branch, local, peers)
+        scores = exact
+        if self.config.selection == "rollout":
+            sampled = {index: as_sampled(item) for index, item in local.items()}
+            scores = self._gather_scores(branch, sampled, peers)
+        if not any(scores):
+            log.warning("branch %s: every score is 0, so all samples are kept", branch)
+        kept = list(range(len(members)))
+        if self.selects:
+            kept = sorted({int(position) for position in self.keep(branch, scores)})
+        with shared_errors(peers):
+            advantages = self.advantages(branch, group) if group else []
+        weights = response_weights(
+            self.config,
+            group,
+            explores=self._explores,
+            seed=self.seed + self.steps_taken,
+            advantages=advantages,
+            positions=positions,
+            peers=peers,
+        )
+        metrics = branch_metrics(self.config, group, scores, len(kept), weights, peers)
+        if self._compares_choices:
+            metrics |= choice_metrics(scores, exact, kept, self.keep(branch, exact))
+        kept_indices = {members[position] for position in kept}
+        kept_weights = {
+            index: replace(response, num_kept=len(kept))
+            for index, response in zip(local, weights, strict=True)
+            if index in kept_indices
+        }
+        sizes = merge(peers, {i: (w.length, len(w.rule_R)) for i, w in kept_weights.items()})
+        return BranchChoice(
+            scores=dict(zip(members, scores, strict=True)),
+            kept=sorted(kept_indices),
+            length=sum(length for length, _ in sizes.values()),
+            num_tokens=sum(num_tokens for _, num_tokens in sizes.values()),
+            metrics=metrics,
+            weights=kept_weights,
+        )
+
+    def _gather_scores(
+        self, branch: str, local: Mapping[int, Scored], peers: Replicas
+    ) -> list[float]:
+        """Return the scores of all replicas' responses of a branch, in the order of the batch."""
+        with shared_errors(peers):
+            scores = {index: self._finite_score(branch, item) for index, item in local.items()}
+        return list(merge(peers, scores).values())
+
+    def _factors(self, choices: Mapping[str, BranchChoice]) -> dict[str, float]:
         """Return each branch's loss factor: r_b, times the schedule's, times the normalizer's."""
-        lengths: dict[str, float] = {}
-        prompts: dict[str, int] = {}
-        for index, item in enumerate(scored):
-            prompts[item.branch] = prompts.get(item.branch, 0) + 1
-            if index in weighted:
-                lengths[item.branch] = lengths.get(item.branch, 0.0) + weighted[index].length
+        lengths = {branch: choice.length for branch, choice in choices.items() if choice.kept}
         factors = {b: self.scale(b) * self.schedule.factor(b) for b in lengths}
         if self.config.normalise == "sequence":
             return factors
         total = sum(lengths.values())
         if self.config.normalise == "share":
-            shares = {b: prompts[b] / len(scored) for b in lengths}
+            batch_size = sum(len(choice.scores) for choice in choices.values())
+            shares = {b: len(choices[b].scores) / batch_size for b in lengths}
             balanced = share_factors(shares, lengths)
             factors = {branch: factors[branch] * balanced[branch] for branch in factors}
         return {branch: factor / total if total else 0.0 for branch, factor in factors.items()}
@@ -390,14 +454,9 @@ def share_factors(shares: Mapping[str, float], lengths: Mapping[str, float]) -> 
     }
 
 
-def _token_shares(
-    scored: Sequence[Scored], weighted: Mapping[int, ResponseWeights]
-) -> dict[str, float]:
+def _token_shares(choices: Mapping[str, BranchChoice]) -> dict[str, float]:
     """Return each branch's fraction of the trained tokens."""
-    tokens: dict[str, int] = {}
-    for index in weighted:
-        branch = scored[index].branch
-        tokens[branch] = tokens.get(branch, 0) + len(scored[index].gap_R)
+    tokens = {branch: choice.num_tokens for branch, choice in choices.items() if choice.kept}
     total = sum(tokens.values())
     return {f"{branch}/token_share": count / total for branch, count in tokens.items()}
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
+from megadistill.algorithms.peers import Replicas
 from megadistill.config.distillation import BranchConfig
 from megadistill.losses import Loss as Loss
 from megadistill.types import (
@@ -22,9 +23,13 @@ Measure = Callable[[Loss], Mapping[str, float]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Selection:
-    """The samples that one step trains on, with their diagnostics."""
+    """The samples that one step trains on, with their diagnostics.
+
+    If the batch is sharded, only `samples` is local to a replica.
+    """
 
     samples: Sequence[Sample]
+    """The kept rollouts in the order of `selected`, followed by any other samples."""
     selected: Sequence[int]
     """Indices of the kept rollouts."""
     scores: Mapping[int, float]
@@ -90,6 +95,15 @@ class OnPolicy(Algorithm, Protocol):
         If the student had no scoring pass, this is called again after the step with the log-probs
         of the training forward pass, to compute the metrics.
         """
+
+
+class ShardedOnPolicy(OnPolicy, Protocol):
+    """An on-policy algorithm whose replicas each hold only their own rollouts."""
+
+    def select_shard(
+        self, scored: Sequence[Scored], indices: Sequence[int], peers: Replicas
+    ) -> Selection:
+        """Do what `select` does for a batch of which this replica holds the positions `indices`."""
 
 
 @runtime_checkable

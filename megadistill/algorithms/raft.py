@@ -11,6 +11,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import rollout_metrics, token_means
+from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
 from megadistill.algorithms.raft_prompt import conditioned, raw_text
 from megadistill.algorithms.sft import answer_sample
@@ -112,17 +113,29 @@ class Raft:
 
     def select(self, scored: Sequence[Scored]) -> Selection:
         """Keep every response, with token weights 1 / (N L_i) of Eq. (10), and add the answers."""
-        samples = [self._response(item, len(scored)) for item in scored]
+        return self.select_shard(scored, range(len(scored)), ALONE)
+
+    def select_shard(
+        self, scored: Sequence[Scored], indices: Sequence[int], peers: Replicas
+    ) -> Selection:
+        """Do what `select` does for a batch of which this replica holds the positions `indices`.
+
+        Must be called on all ranks.
+        """
+        gaps = [float(np.mean(item.gap_R)) for item in scored]
+        scores = merge(peers, dict(zip(indices, gaps, strict=True)))
+        samples = [self._response(item, len(scores)) for item in scored]
         if self.config.sft:
-            samples += [
-                answer_sample(*answered_ids(prompt, self.tokenizer), len(scored))
-                for prompt in (item.rollout.prompt for item in scored)
-            ]
-        metrics = rollout_metrics(scored)
+            with shared_errors(peers):
+                samples += [
+                    answer_sample(*answered_ids(prompt, self.tokenizer), len(scores))
+                    for prompt in (item.rollout.prompt for item in scored)
+                ]
+        metrics = rollout_metrics(scored, peers)
         return Selection(
             samples=samples,
-            selected=range(len(scored)),
-            scores={index: float(np.mean(item.gap_R)) for index, item in enumerate(scored)},
+            selected=range(len(scores)),
+            scores=scores,
             metrics={f"{BRANCH}/{name}": value for name, value in metrics.items()},
         )
 

@@ -2,11 +2,13 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms.diagnostics import token_means
+from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.protocol import Measure, Selection
 from megadistill.config.schema import RunConfig
 from megadistill.losses import Loss, masked_cross_entropy
@@ -19,6 +21,9 @@ class Sft:
 
     A custom supervised algorithm subclasses this and overrides `samples`; see docs/extending.md.
     """
+
+    supports_sharding: ClassVar[bool] = False
+    """Whether a subclass's overrides give the same results on a replica's share of the batch."""
 
     batch_size: int
 
@@ -39,13 +44,23 @@ class Sft:
 
     def samples(self, answers: Sequence[tuple[Prompt, Sequence[int]]]) -> Selection:
         """Give each answer token the weight 1 / (N T_i), times the weight of its turn."""
-        samples = [answer_sample(prompt, ids, len(answers)) for prompt, ids in answers]
+        return self.samples_shard(answers, ALONE)
+
+    def samples_shard(
+        self, answers: Sequence[tuple[Prompt, Sequence[int]]], peers: Replicas
+    ) -> Selection:
+        """Do what `samples` does for a batch of which this replica holds `answers`.
+
+        Must be called on all ranks.
+        """
+        num_samples = sum(peers.gather(len(answers)))
+        samples = [answer_sample(prompt, ids, num_samples) for prompt, ids in answers]
         lengths = [np.count_nonzero(sample.weights_R) for sample in samples]
         return Selection(
             samples=samples,
-            selected=range(len(samples)),
+            selected=range(num_samples),
             scores={},
-            metrics={"sft/response_tokens": float(np.mean(lengths))},
+            metrics=means(peers, {"sft/response_tokens": Total.of(lengths)}),
         )
 
 

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from megadistill.algorithms.gaps import log_odds
+from megadistill.algorithms.peers import ALONE, Replicas, quantile
 from megadistill.config.distillation import (
     AcceptedTokens,
     EntropyTokens,
@@ -18,12 +19,14 @@ from megadistill.config.distillation import (
 from megadistill.types import FloatArray, Int32Array, Scored
 
 
-def largest_share(entropy_R: Sequence[FloatArray], share: float) -> list[FloatArray]:
+def largest_share(
+    entropy_R: Sequence[FloatArray], share: float, peers: Replicas = ALONE
+) -> list[FloatArray]:
     """Select the fraction `share` of tokens with the highest entropy (Relaxed OPD, phase II).
 
-    The threshold is the linearly interpolated 1 - share quantile over all responses together.
+    The threshold is the linearly interpolated 1 - share quantile over all replicas' responses.
     """
-    threshold = np.quantile(np.concatenate(entropy_R), 1 - share)
+    threshold = quantile(peers, np.concatenate([np.empty(0, np.float32), *entropy_R]), 1 - share)
     return [(values_R >= threshold).astype(np.float32) for values_R in entropy_R]
 
 
@@ -46,18 +49,30 @@ def accepted_in_draws(overlap_R: FloatArray, num_draws: int, seed: Sequence[int]
     return (drawn_R < chance_R).astype(np.float32)
 
 
-def token_weights(
-    rule: Tokens, group: Sequence[Scored], *, explores: bool, floor: float | None, seed: int
+def token_weights(  # noqa: PLR0913 - the first five are public API
+    rule: Tokens,
+    group: Sequence[Scored],
+    *,
+    explores: bool,
+    floor: float | None,
+    seed: int,
+    positions: Sequence[int] | None = None,
+    peers: Replicas = ALONE,
 ) -> list[FloatArray]:
-    """Apply a token rule to one branch's responses. `explores` is true in Relaxed OPD's phase I."""
+    """Apply a token rule to one branch's responses. `explores` is true in Relaxed OPD's phase I.
+
+    If the branch is sharded over `peers`, `positions` are the places of `group` within it.
+    """
     if isinstance(rule, EntropyTokens):
         if explores:
             assert floor is not None
             bound = log_odds(floor)
             return [(item.gap_R >= bound).astype(np.float32) for item in group]
-        return largest_share([_require(item.student.entropy_R) for item in group], rule.share)
+        entropies = [_require(item.student.entropy_R) for item in group]
+        return largest_share(entropies, rule.share, peers)
     if isinstance(rule, AcceptedTokens):
-        accepted = [_accepted(rule, item, [seed, index]) for index, item in enumerate(group)]
+        numbered = enumerate(group) if positions is None else zip(positions, group, strict=True)
+        accepted = [_accepted(rule, item, [seed, position]) for position, item in numbered]
         return [values_R + np.float32(rule.weight) * (1 - values_R) for values_R in accepted]
     if isinstance(rule, PrefixTokens):
         return [(np.arange(len(item.gap_R)) < rule.tokens).astype(np.float32) for item in group]

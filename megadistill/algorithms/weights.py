@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from megadistill.algorithms.gaps import advantage, importance_weights
+from megadistill.algorithms.peers import ALONE, Replicas
 from megadistill.algorithms.tokens import token_weights
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.distillation import EntropyTokens
@@ -93,20 +94,29 @@ def response_advantage(config: DistillationConfig, item: Scored) -> FloatArray:
     )
 
 
-def response_weights(
+def response_weights(  # noqa: PLR0913 - the first five are public API
     config: DistillationConfig,
     group: Sequence[Scored],
     *,
     explores: bool,
     seed: int,
     advantages: Sequence[FloatArray] | None = None,
+    positions: Sequence[int] | None = None,
+    peers: Replicas = ALONE,
 ) -> list[ResponseWeights]:
     """Compute the factors of every response of one branch.
 
     `explores` is true during phase I of Relaxed OPD. `advantages` replaces the configured ones.
+    If the branch is sharded over `peers`, `positions` are the places of `group` within it.
     """
     rules = token_weights(
-        config.tokens, group, explores=explores, floor=config.advantage.floor, seed=seed
+        config.tokens,
+        group,
+        explores=explores,
+        floor=config.advantage.floor,
+        seed=seed,
+        positions=positions,
+        peers=peers,
     )
     if advantages is None:
         advantages = [response_advantage(config, item) for item in group]
