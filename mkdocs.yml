@@ -46,6 +46,7 @@ nav:
   - Running:
       - Slurm: slurm.md
       - Checkpoints and resuming: resuming.md
+      - The rollout log: rollout-log.md
       - Performance: performance.md
       - Scaling: scaling.md
       - Troubleshooting: troubleshooting.md
