@@ -132,4 +132,5 @@ def _rollout_totals(group: Sequence[Scored]) -> dict[str, Total]:
         "log_ratio_absolute": Total.of(np.abs(student - rollout)),
         "response_tokens": Total.of(lengths),
         "capped_fraction": Total.of(capped),
+        "loop_fraction": Total.of([item.rollout.finish_reason == "loop" for item in group]),
     }
