@@ -1,11 +1,14 @@
 """The interface between the training loop and the rollout engines, implemented by `EnginePool`."""
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, Self
 
+import numpy as np
 import torch
 
+from megadistill.rollout import wire
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
 
@@ -21,6 +24,90 @@ FIRST_TEACHER_VERSION = 1_000_000
 def teacher_version(index: int) -> int:
     """Return the weights version under which teacher `index` is synced to sample held-out text."""
     return FIRST_TEACHER_VERSION + index
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ticket:
+    """A rollout's size and location. `Fetcher.fetch` exchanges it for the rollout."""
+
+    pool: str
+    prompt_id: str
+    num_prompt_tokens: int
+    num_response_tokens: int
+    finish_reason: wire.FinishReason
+    versions: tuple[int, ...]
+    """The distinct weights versions of its tokens, oldest first."""
+    engine: int = 0
+    """Index of the engine that holds it."""
+    key: int = 0
+    """That engine's name for it."""
+    rollout: Rollout | None = None
+    """The rollout itself, if no engine holds it because it was sampled in this process."""
+
+    @classmethod
+    def of(cls, rollout: Rollout) -> Self:
+        """Return a ticket that contains `rollout`."""
+        versions_R = rollout.versions_R
+        versions = [rollout.policy_version] if versions_R is None else np.unique(versions_R)
+        return cls(
+            pool=rollout.prompt.pool,
+            prompt_id=rollout.prompt.id,
+            num_prompt_tokens=len(rollout.prompt.token_ids),
+            num_response_tokens=len(rollout.response_ids_R),
+            finish_reason=rollout.finish_reason,
+            versions=tuple(map(int, versions)),
+            rollout=rollout,
+        )
+
+    @classmethod
+    def held(cls, engine: int, header: wire.Header, *, pool: str, prompt_id: str) -> Self:
+        """Return the ticket of a sequence that `engine` has announced."""
+        return cls(
+            pool=pool,
+            prompt_id=prompt_id,
+            num_prompt_tokens=header.num_prompt_tokens,
+            num_response_tokens=header.num_response_tokens,
+            finish_reason=header.finish_reason,
+            versions=header.versions,
+            engine=engine,
+            key=header.key,
+        )
+
+    @property
+    def num_tokens(self) -> int:
+        return self.num_prompt_tokens + self.num_response_tokens
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """A response to sample."""
+
+    source: Prompt | Ticket
+    """A new prompt, or the partial rollout to continue."""
+    seed: int
+    max_tokens: int | None = None
+    """The limit on the whole response. None means `rollout.max_tokens`."""
+    turn: int | None = None
+    """Its turn in round-robin dispatch. None means its position among the orders."""
+
+    @property
+    def pool(self) -> str:
+        return self.source.pool
+
+    @property
+    def prompt_id(self) -> str:
+        return self.source.id if isinstance(self.source, Prompt) else self.source.prompt_id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quota:
+    """The point at which to cut a batch, in terms of its orders' positions."""
+
+    count: int
+    """How many of `among` must finish."""
+    among: frozenset[int]
+    required: frozenset[int]
+    """The orders that must all finish."""
 
 
 class RolloutEngine(Protocol):

@@ -1,94 +1,51 @@
-"""Rank 0's rollout scheduling: synchronous, asynchronous, streamed and partial rollouts."""
+"""Rank 0's rollout scheduling: synchronous, asynchronous, streamed and partial rollouts.
+
+`Sampler` carries out the decisions of a `Scheduler`. It handles tickets, never token arrays.
+
+The engines work in rounds, between which they get new weights. The exception is continuous
+sampling with `dispatch: queue`, where a single batch stays open for the whole run.
+"""
 
 import math
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
+from statistics import fmean
 
-import numpy as np
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout.protocol import RolloutEngine
+from megadistill.rollout.client import EnginePool
+from megadistill.rollout.connection import EngineError, EngineTimeoutError
+from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool_batch import PoolBatch
+from megadistill.rollout.protocol import Order, Quota, RolloutEngine, Ticket
+from megadistill.rollout.responses import not_begun
+from megadistill.rollout.scheduler import Job, PoolsAt, Scheduler
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
 from megadistill.weight_sync.files import Published
 
 
-class Arrivals:
-    """A buffer that passes one step's rollouts from the engines' threads to the trainer's."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pending:
+    """A job that has not been trained on, as a checkpoint stores it."""
 
-    def __init__(self, count: int) -> None:
-        """Create a buffer that expects `count` rollouts."""
-        self.sampling_s = 0.0
-        self.waited_s = 0.0
-        self._ended = False
-        self._error: BaseException | None = None
-        self._count = count
-        self._num_arrived = 0
-        self._buffer: dict[int, Rollout] = {}
-        self._changed = threading.Condition()
-
-    def put(self, index: int, rollout: Rollout) -> int:
-        """Add the rollout of prompt `index` and return how many have arrived so far."""
-        with self._changed:
-            self._buffer[index] = rollout
-            self._num_arrived += 1
-            self._changed.notify_all()
-            return self._num_arrived
-
-    def end(self, sampling_s: float, error: BaseException | None = None) -> None:
-        """Mark sampling as finished after `sampling_s` seconds. `wait` raises any `error`."""
-        with self._changed:
-            if not self._ended:
-                self._ended = True
-                self._error = error
-                self.sampling_s = sampling_s
-                self._changed.notify_all()
-
-    def end_with(self, sampling: Future[float]) -> None:
-        """Mark sampling as finished, with the duration or the error of the `sampling` future."""
-        error = sampling.exception()
-        self.end(0.0 if error else sampling.result(), error)
-
-    def wait(self, num_tokens: float = math.inf) -> dict[int, Rollout]:
-        """Wait until `num_tokens` tokens are buffered or sampling ends.
-
-        Returns the buffered rollouts by prompt index, without removing them.
-        """
-        start = time.perf_counter()
-        with self._changed:
-            self._changed.wait_for(
-                lambda: (
-                    self._ended
-                    or (self._num_arrived < self._count and self._num_tokens() >= num_tokens)
-                )
-            )
-            self.waited_s += time.perf_counter() - start
-            if self._error is not None:
-                raise self._error
-            return dict(sorted(self._buffer.items()))
-
-    def take(self, num_tokens: float) -> tuple[dict[int, Rollout], bool]:
-        """Wait like `wait`, then remove and return the rollouts and whether sampling has ended."""
-        with self._changed:
-            rollouts = self.wait(num_tokens)
-            self._buffer = {}
-            return rollouts, self._ended
-
-    def _num_tokens(self) -> int:
-        """Count the prompt and response tokens in the buffer."""
-        return sum(
-            len(rollout.prompt.token_ids) + len(rollout.response_ids_R)
-            for rollout in self._buffer.values()
-        )
+    step: int
+    index: int
+    carries: int
+    source: Prompt | Ticket
+    """Its prompt if it has not begun, and otherwise its complete or partial rollout."""
+    is_copy: bool = False
+    """Whether `source` is a copy of a sequence in flight, which must be released once saved."""
 
 
 class Sampler:
-    """Rank 0's interface to the engines, which sample in a background thread."""
+    """Rank 0's interface to the engines, which sample in the background."""
 
     def __init__(
         self,
@@ -104,55 +61,126 @@ class Sampler:
         `take` returns at least `part_tokens` tokens at a time, or a whole step by default.
         """
         self.look_ahead = config.max_staleness
-        """Number of steps that are sampled together while the trainer runs as many steps."""
-        self._overlaps = self.look_ahead > 0 or part_tokens < math.inf
+        """Number of later steps that may be sampled during a step."""
         self.version = 0
         """The weights version that the engines hold."""
-        self._hidden_s = 0.0
-        """Seconds of the last step's sampling that overlapped with the trainer's work."""
+        self.scheduler = Scheduler(config, num_steps)
         self._engines = engines
+        self._pool = engines if isinstance(engines, EnginePool) else None
+        self.fetcher = self._pool.fetcher if self._pool else Fetcher()
+        """This process's client for the rollouts of tickets."""
+        self._config = config
         self._seed = seed
         self._num_steps = num_steps
-        self._carry = config.carry if config.tail == "carry" else None
-        self._carried: list[Rollout] = []
-        """Partial rollouts that have not been continued yet."""
-        self._colocated = config.placement == "colocated"
         self._part_tokens = part_tokens
-        if self._colocated:
+        if config.placement == "colocated":
             engines.sleep()
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sampler")
-        self._pending: dict[int, Arrivals] = {}
+        self._stream: PoolBatch[Job] | None = None
+        """The batch that stays open, if sampling is continuous and dispatched from a queue."""
+        if self._pool and config.is_continuous and config.dealing == "queue":
+            self._stream = self._pool.batch(self._finish)
+        self._metrics: dict[str, float] = {}
 
-    def take(self, step: int) -> tuple[dict[int, Rollout], bool]:
+        self._changed = threading.Condition()
+        """Guards the scheduler and all attributes below."""
+        self._unfinished: dict[Job, Prompt | Ticket] = {}
+        """The state of each unfinished job that has not been handed to `_stream`."""
+        self._tickets: dict[Job, Ticket] = {}
+        """The finished jobs that have not been taken."""
+        self._taken: list[Ticket] = []
+        """What has been taken of the current step."""
+        self._wanted: set[Job] = set()
+        """The unfinished jobs of the step that the trainer is waiting for."""
+        self._num_ready_tokens = 0
+        self._num_rounds = 0
+        """Rounds that are running or queued."""
+        self._error: BaseException | None = None
+        self._since = time.perf_counter()
+        self._sampling_s: dict[int, float] = {}
+        self._waited_s = 0.0
+
+    @property
+    def session(self) -> str:
+        """The name under which the engines hold this run's sequences."""
+        return self._pool.session if self._pool else ""
+
+    @property
+    def pools_at(self) -> PoolsAt | None:
+        """The pools of each step, which tell whether an unfinished response gets another step."""
+        return self.scheduler.pools_at
+
+    @pools_at.setter
+    def pools_at(self, pools_at: PoolsAt) -> None:
+        self.scheduler.pools_at = pools_at
+
+    def steps_ahead(self, step: int) -> range:
+        """Return the later steps to `prefetch` when `step` begins."""
+        return self.scheduler.steps_ahead(step)
+
+    def is_admitted(self, step: int) -> bool:
+        """Return whether `prefetch` already has the prompts of `step`."""
+        return self.scheduler.is_admitted(step)
+
+    def prefetch(self, batches: Mapping[int, Sequence[Prompt]]) -> None:
+        """Start sampling the given steps together in the background.
+
+        Steps that are already pending or past the end of the run are skipped.
+        """
+        with self._changed:
+            steps = [s for s in batches if s < self._num_steps and not self.is_admitted(s)]
+            for step in steps:
+                jobs = self.scheduler.admit(step, [prompt.pool for prompt in batches[step]])
+                self._unfinished |= zip(jobs, batches[step], strict=True)
+            if steps and not self._config.is_continuous:
+                self._start_round(steps)
+        self._feed_stream()
+
+    def take_tickets(self, step: int) -> tuple[dict[int, Ticket], bool]:
         """Return a step's newly finished rollouts by prompt index, and whether they are the last.
 
         Blocks until `part_tokens` tokens are available or the step is complete. Rollouts carried
         over from earlier steps are indexed after the step's own prompts.
         """
-        arrivals = self._pending[step]
-        rollouts, is_last = arrivals.take(self._part_tokens)
-        if is_last:
-            del self._pending[step]
-            self._hidden_s = max(arrivals.sampling_s - arrivals.waited_s, 0.0)
-        return rollouts, is_last
+        self._feed_stream()
+        self._wait_for(step)
+        with self._changed:
+            if self.scheduler.is_complete(step):
+                self._changed.wait_for(lambda: self._error or self._is_over(step))
+            is_last = self._is_over(step)
+            if self._error is not None and (self._stream or not is_last):
+                raise self._error
+            jobs = self.scheduler.close(step) if is_last else self.scheduler.finished(step)
+            new = {index: job for index, job in jobs.items() if job in self._tickets}
+            tickets = {index: self._tickets.pop(job) for index, job in new.items()}
+            self._taken += tickets.values()
+            for index, job in new.items():
+                self._check_age(job, tickets[index])
+            if is_last:
+                self._measure(step)
+                self._continue_with(step + 1)
+        return tickets, is_last
+
+    def take(self, step: int) -> tuple[dict[int, Rollout], bool]:
+        """Like `take_tickets`, but fetch the rollouts into this process."""
+        tickets, is_last = self.take_tickets(step)
+        rollouts = self.fetcher.fetch(list(tickets.values()))
+        return dict(zip(tickets, rollouts, strict=True)), is_last
 
     def measured(self) -> dict[str, float]:
         """Return the sampler's metrics for the last step."""
-        metrics = {"time/rollout_hidden": self._hidden_s} if self._overlaps else {}
-        return metrics | ({"rollout/carried": len(self._carried)} if self._carry else {})
+        return dict(self._metrics)
 
     def aside(self, step: int, prompts: Sequence[Prompt]) -> list[Rollout]:
         """Generate rollouts before `step` that are not used for training, with separate seeds."""
-        return self.generate(
-            prompts,
-            [self._sampling_seed(-step, index, prompt) for index, prompt in enumerate(prompts)],
-        )
+        seeds = [seed_for(self._seed, -step, item.id, index) for index, item in enumerate(prompts)]
+        return self.generate(prompts, seeds)
 
     def generate(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], max_tokens: int | None = None
     ) -> list[Rollout]:
         """Generate rollouts that are not used for training, with the engines' current weights."""
-        self.wait_pending()  # An engine handles one request at a time.
+        self.wait_for_round()
         with self._awake():
             return self._engines.generate(
                 prompts, seeds, max_tokens=max_tokens, expected_version=self.version
@@ -171,111 +199,304 @@ class Sampler:
         self.version = version
         return sent
 
-    def prefetch(self, batches: Mapping[int, Sequence[Prompt]]) -> None:
-        """Start sampling the given steps together in the background.
+    def wait_for_round(self) -> None:
+        """Wait until the engines can take new weights, and raise any error of theirs.
 
-        Steps that are already pending or past the end of the run are skipped.
+        Sequences of a batch that stays open are not waited for.
         """
-        new_batches = {
-            step: prompts
-            for step, prompts in batches.items()
-            if step not in self._pending and step < self._num_steps
-        }
-        if not new_batches:
-            return
-        arrivals = {step: Arrivals(len(prompts)) for step, prompts in new_batches.items()}
-        self._pending |= arrivals
-        sampling = self._thread.submit(self._sample, new_batches, arrivals, self.version)
-        for step_arrivals in arrivals.values():
-            sampling.add_done_callback(step_arrivals.end_with)
+        with self._changed:
+            self._changed.wait_for(lambda: not self._num_rounds)
+            if self._error is not None:
+                raise self._error
+
+    def pending(self) -> list[Pending]:
+        """Return the state of every job that has not been trained on, and change none."""
+        self.wait_for_round()
+        copies = self._stream.snapshot() if self._stream and self._stream.is_endless else {}
+        with self._changed:
+            sources = self._unfinished | self._tickets | copies
+            return [
+                Pending(
+                    step=job.step,
+                    index=job.index,
+                    carries=job.carries,
+                    source=sources[job],
+                    is_copy=job in copies,
+                )
+                for job in self.scheduler.jobs()
+            ]
+
+    def restore(self, step: int, pending: Iterable[Pending]) -> None:
+        """Restore what `pending` returned when the checkpoint before `step` was saved."""
+        with self._changed:
+            jobs = []
+            for item in pending:
+                source = item.source
+                job = Job(step=item.step, index=item.index, pool=source.pool, carries=item.carries)
+                jobs.append(job)
+                if isinstance(source, Ticket) and source.finish_reason != "cut":
+                    job.is_finished = True
+                    self._tickets[job] = source
+                else:
+                    self._unfinished[job] = source
+            self.scheduler.restore(step, jobs)
 
     def wait_pending(self) -> list[Rollout]:
         """Wait for background sampling, and return the prefetched and the partial rollouts.
 
-        They are not consumed, so `take` still returns them.
+        They are not consumed, so `take` still returns them. Unlike `pending`, this fetches them.
         """
-        ahead = [
-            rollout
-            for arrivals_of_step in self._pending.values()
-            for rollout in arrivals_of_step.wait().values()
+        pending = self.pending()
+        tickets = [
+            item.source if isinstance(item.source, Ticket) else Ticket.of(not_begun(item.source))
+            for item in pending
         ]
-        return [*ahead, *self._carried]
+        rollouts = self.fetcher.fetch(tickets, release=False)
+        pairs = zip(tickets, pending, strict=True)
+        self.fetcher.release([ticket for ticket, item in pairs if item.is_copy])
+        return rollouts
 
     def restore_pending(self, step: int, rollouts: Sequence[Rollout], step_size: int) -> None:
         """Restore the rollouts that `wait_pending` returned when the checkpoint was saved.
 
         The complete ones are assigned to `step` and the following steps, `step_size` to each.
         """
-        self._carried = [rollout for rollout in rollouts if rollout.finish_reason == "cut"]
-        ahead = [rollout for rollout in rollouts if rollout.finish_reason != "cut"]
-        for start in range(0, len(ahead), step_size):
-            arrivals = self._pending[step + start // step_size] = Arrivals(step_size)
-            for index, rollout in enumerate(ahead[start : start + step_size]):
-                arrivals.put(index, rollout)
-            arrivals.end(0.0)
+        if self._config.is_continuous:
+            raise ValueError(
+                "restore_pending cannot tell the steps of continuously sampled rollouts "
+                "(rollout.tail: carry with max_staleness). Use Sampler.pending and Sampler.restore."
+            )
+        tickets = self.fetcher.hold(rollouts, range(len(rollouts)), self.session)
+        ahead = [ticket for ticket in tickets if ticket.finish_reason != "cut"]
+        carried = [ticket for ticket in tickets if ticket.finish_reason == "cut"]
+        pending = [
+            Pending(step=step + n // step_size, index=n % step_size, carries=0, source=ticket)
+            for n, ticket in enumerate(ahead)
+        ]
+        pending += [
+            Pending(step=step - 1, index=n, carries=max(len(ticket.versions), 1), source=ticket)
+            for n, ticket in enumerate(carried)
+        ]
+        self.restore(step, pending)
+
+    def close(self) -> None:
+        """Stop the engines' work on a batch that stays open, without waiting for them."""
+        if self._stream is not None:
+            self._stream.cut()
+
+    def _wait_for(self, step: int) -> None:
+        """Wait until `step` is over, a part of it is ready, or sampling fails."""
+        start = time.perf_counter()
+        timeout_s = self._config.timeout_s if self._stream else None
+        with self._changed:
+            self._continue_with(step)
+            members = self.scheduler.members(step).values()
+            self._wanted = {job for job in members if not job.is_finished}
+            ready = [self._tickets[job] for job in members if job in self._tickets]
+            self._num_ready_tokens = sum(ticket.num_tokens for ticket in ready)
+            is_ready = self._changed.wait_for(
+                lambda: self._error or self._is_over(step) or self._has_part(step), timeout_s
+            )
+            self._waited_s += time.perf_counter() - start
+            if is_ready:
+                return
+            late = list(self._wanted)
+        assert self._stream is not None
+        raise EngineTimeoutError(
+            f"{self._stream.busiest(late)}: step {step + 1} still lacks {len(late)} responses "
+            f"after {timeout_s} s. If the engines are only slow, increase rollout.timeout_s."
+        )
+
+    def _has_part(self, step: int) -> bool:
+        is_large = self._num_ready_tokens >= self._part_tokens
+        return is_large and not self.scheduler.is_complete(step)
+
+    def _is_over(self, step: int) -> bool:
+        """Return whether `step` is complete, and no round can still change its members."""
+        waits_for_round = self._config.tail == "carry" or not self.look_ahead
+        if waits_for_round and (self._num_rounds or self._error):
+            return False
+        return self.scheduler.is_complete(step)
+
+    def _finish(self, job: Job, ticket: Ticket) -> None:
+        """Record a finished response. This is called from the engines' threads."""
+        if ticket.finish_reason == "cut":  # The open batch has been closed.
+            return
+        with self._changed:
+            self.scheduler.finish(job)
+            self._unfinished.pop(job, None)
+            self._tickets[job] = ticket
+            if self._config.tail == "wait" and self.scheduler.is_complete(job.step):
+                self._end_sampling(job.step)
+            if job in self._wanted:
+                self._wanted.remove(job)
+                self._num_ready_tokens += ticket.num_tokens
+                self._changed.notify_all()
+
+    def _fail(self, error: BaseException) -> None:
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
+    def _feed_stream(self) -> None:
+        """Hand all new and restored jobs to the batch that stays open, oldest step first."""
+        if self._stream is None or not self._unfinished:
+            return
+        with self._changed:
+            by_step: dict[int, dict[Job, Order]] = {}
+            for job, order in self._lasting_orders().items():
+                by_step.setdefault(job.step, {})[job] = order
+            self._unfinished = {}
+        for orders in by_step.values():
+            self._stream.add(orders)
+        if not self._stream.is_endless:
+            self._since = time.perf_counter()
+            self._stream.start(self.version, self._fail)
+
+    def _continue_with(self, step: int) -> None:
+        """Start the round that completes `step`, if continuous sampling is done in rounds."""
+        is_idle = self._config.is_continuous and not (self._stream or self._num_rounds)
+        is_usable = is_idle and self._error is None and self.is_admitted(step)
+        if is_usable and not self.scheduler.is_complete(step):
+            self._start_round([step])
+
+    def _lasting_orders(self) -> dict[Job, Order]:
+        """Return an order for every unfinished job, whose seed and turn no resume can change."""
+        orders = {}
+        for job in sorted(self._unfinished, key=lambda job: (job.step, job.index)):
+            source = self._unfinished[job]
+            name = source.id if isinstance(source, Prompt) else source.prompt_id
+            if isinstance(source, Ticket) and source.num_response_tokens:
+                name += f"+{source.num_response_tokens}"  # The same seed would repeat its noise.
+            seed = seed_for(self._seed, job.step, name, job.index)
+            orders[job] = Order(source=source, seed=seed, turn=job.index)
+        return orders
+
+    def _round_orders(self, steps: Sequence[int]) -> dict[Job, Order]:
+        """Return the orders of the given steps, including the jobs carried into them."""
+        orders = {}
+        for step in steps:
+            for index, job in self.scheduler.unfinished(step).items():
+                source = self._unfinished[job]
+                name = source.id if isinstance(source, Prompt) else source.prompt_id
+                orders[job] = Order(source=source, seed=seed_for(self._seed, step, name, index))
+        return orders
+
+    def _start_round(self, steps: Sequence[int]) -> None:
+        """Queue a round that ends once the last of `steps` is complete."""
+        last = steps[-1]
+        quota = None
+        if self._config.is_continuous:
+            orders = self._lasting_orders()
+            position = {job: number for number, job in enumerate(orders)}
+            quota = Quota(
+                count=self.scheduler.num_missing(last),
+                among=frozenset(position[job] for job in self.scheduler.unfinished(last).values()),
+                required=frozenset(position[job] for job in self.scheduler.required(last)),
+            )
+        else:
+            orders = self._round_orders(steps)
+        step_size = len(self.scheduler.members(last)) if len(steps) > 1 else None
+        self._num_rounds += 1
+        self._thread.submit(self._run_round, last, orders, self.version, step_size, quota)
+
+    def _run_round(
+        self,
+        step: int,
+        orders: Mapping[Job, Order],
+        version: int,
+        step_size: int | None,
+        quota: Quota | None,
+    ) -> None:
+        jobs = list(orders)
+        carries = self._config.tail == "carry"
+
+        def finished(position: int, ticket: Ticket) -> bool:
+            with self._changed:
+                self._finish(jobs[position], ticket)
+                return carries and self.scheduler.is_complete(step)
+
+        try:
+            self._since = time.perf_counter()
+            with self._awake():
+                tickets = self._sample(list(orders.values()), version, finished, step_size, quota)
+            with self._changed:
+                self._unfinished |= {
+                    jobs[position]: ticket
+                    for position, ticket in tickets.items()
+                    if ticket.finish_reason == "cut"
+                }
+                if carries:
+                    self._end_sampling(step)
+        except BaseException as error:  # noqa: BLE001 - re-raised in the trainer's thread
+            self._fail(error)
+        finally:
+            with self._changed:
+                self._num_rounds -= 1
+                self._changed.notify_all()
 
     def _sample(
         self,
-        batches: Mapping[int, Sequence[Prompt]],
-        arrivals: Mapping[int, Arrivals],
+        orders: Sequence[Order],
         version: int,
-    ) -> float:
-        """Sample the given steps and return the seconds that the last one took."""
-        pools = {prompt.pool for prompts in batches.values() for prompt in prompts}
-        carried = [rollout for rollout in self._carried if rollout.prompt.pool in pools]
-        requests: list[tuple[int, int, Prompt | Rollout]] = [
-            (step, index, prompt)
-            for step, prompts in batches.items()
-            for index, prompt in enumerate(prompts)
-        ]
-        step = requests[-1][0]
-        size = len(batches[step])
-        requests += [(step, size + index, rollout) for index, rollout in enumerate(carried)]
-        must_finish = {
-            position
-            for position, (*_, item) in enumerate(requests)
-            if self._reached_max_carries(item)
-        }
-        min_finished = math.ceil(self._carry.after * len(requests)) if self._carry else math.inf
-        start = time.perf_counter()
+        finished: Callable[[int, Ticket], bool],
+        step_size: int | None,
+        quota: Quota | None,
+    ) -> dict[int, Ticket]:
+        """Call `EnginePool.sample`, or do the same with an engine that only has `generate`."""
+        if self._pool is not None:
+            return self._pool.sample(orders, version, finished, step_size=step_size, quota=quota)
+        items: list[Prompt | Rollout] = []
+        for order in orders:
+            source = order.source
+            items += [source] if isinstance(source, Prompt) else self.fetcher.fetch([source])
+        rollouts = self._engines.generate(
+            items,
+            [order.seed for order in orders],
+            expected_version=version,
+            finished=lambda position, rollout: finished(position, Ticket.of(rollout)),
+            step_size=step_size,
+        )
+        return dict(enumerate(map(Ticket.of, rollouts)))
 
-        def finished(position: int, rollout: Rollout) -> bool:
-            nonlocal start
-            step, index, _ = requests[position]
-            must_finish.discard(position)
-            num_finished = arrivals[step].put(index, rollout)
-            if self.look_ahead and num_finished == len(batches[step]):
-                arrivals[step].end(time.perf_counter() - start)
-                start = time.perf_counter()
-            return num_finished >= min_finished and not must_finish
+    def _end_sampling(self, step: int) -> None:
+        now = time.perf_counter()
+        self._sampling_s[step] = now - self._since
+        self._since = now
 
-        with self._awake():
-            rollouts = self._engines.generate(
-                [item for *_, item in requests],
-                [self._sampling_seed(*request) for request in requests],
-                expected_version=version,
-                finished=finished,
-                step_size=size if len(batches) > 1 else None,
+    def _check_age(self, job: Job, ticket: Ticket) -> None:
+        oldest = job.step - self.look_ahead
+        if self._config.is_continuous and ticket.versions[0] < oldest:
+            raise EngineError(
+                f"prompt {ticket.prompt_id!r} of step {job.step + 1}: found tokens of weights "
+                f"version {ticket.versions[0]}, expected at least {oldest} with "
+                f"rollout.max_staleness {self.look_ahead}"
             )
-        self._carried = [rollout for rollout in self._carried if rollout.prompt.pool not in pools]
-        self._carried += [rollout for rollout in rollouts if rollout.finish_reason == "cut"]
-        return time.perf_counter() - start
 
-    def _reached_max_carries(self, item: Prompt | Rollout) -> bool:
-        """Return whether a partial rollout has been carried so often that this step must end it."""
-        if self._carry is None or isinstance(item, Prompt):
-            return False
-        num_versions = 1 if item.versions_R is None else len(np.unique(item.versions_R))
-        return num_versions >= self._carry.most
-
-    def _sampling_seed(self, step: int, sample: int, item: Prompt | Rollout) -> int:
-        prompt = item if isinstance(item, Prompt) else item.prompt
-        return seed_for(self._seed, step, prompt.id, sample)
+    def _measure(self, step: int) -> None:
+        """Compute the metrics of the step that has just been closed."""
+        if self._stream is not None:
+            self._end_sampling(step)
+        hidden_s = max(self._sampling_s.pop(step, 0.0) - self._waited_s, 0.0)
+        ages = [step - ticket.versions[0] for ticket in self._taken]
+        carries = self._config.tail == "carry"
+        self._metrics = {}
+        if self.look_ahead or self._part_tokens < math.inf:
+            self._metrics["time/rollout_hidden"] = hidden_s
+        if carries:
+            self._metrics["rollout/carried"] = len(self.scheduler.carried)
+            self._metrics["rollout/responses"] = len(ages)
+        if carries or self.look_ahead:
+            self._metrics["rollout/staleness_mean"] = fmean(ages)
+            self._metrics["rollout/staleness_max"] = max(ages)
+        self._taken = []
+        self._wanted = set()
+        self._waited_s = 0.0
 
     @contextmanager
     def _awake(self) -> Iterator[None]:
         """Wake colocated engines for the block, and put them back to sleep even after an error."""
-        if not self._colocated:
+        if self._config.placement != "colocated":
             yield
             return
         self._engines.wake()

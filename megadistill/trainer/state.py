@@ -1,7 +1,7 @@
 """The state of a run between steps, and how it is checkpointed and restored with the weights."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -52,17 +52,26 @@ class RunState:
 
 
 AHEAD = "ahead.parquet"
-"""The checkpoint file with asynchronous rollouts that were sampled for upcoming steps."""
+"""The file in which versions 0.1 and 0.2 saved all pending rollouts of a checkpoint."""
+
+WriteShare = Callable[[Path], None]
+"""Writes one rank's share of the pending rollouts into a checkpoint's directory."""
 
 
 def save(
-    run: RunDir, engine: TrainingEngine, state: RunState, keep: int, ahead: Sequence[Rollout] = ()
+    run: RunDir,
+    engine: TrainingEngine,
+    state: RunState,
+    keep: int,
+    ahead: Sequence[Rollout] = (),
+    *,
+    pending: WriteShare | None = None,
 ) -> None:
     """Start writing a checkpoint atomically in the background.
 
     This blocks only until the previous checkpoint is finished. Old checkpoints are deleted once the
-    new one is complete. `ahead` holds the rollouts that rank 0 has already sampled for upcoming
-    steps.
+    new one is complete. Rollouts for upcoming steps are saved either in shares by `pending`, or
+    from `ahead` by rank 0 alone.
 
     Must be called on all ranks.
     """
@@ -72,6 +81,9 @@ def save(
         if ahead:
             write_rollouts(directory / AHEAD, ahead)
     engine.barrier()
+    if pending is not None:
+        pending(run.checkpoint(state.step))
+        engine.barrier()
 
     def complete(crc32: Mapping[str, str]) -> None:
         run.complete_checkpoint(state.step, crc32)
@@ -104,7 +116,7 @@ def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
 
 
 def restore_ahead(run: RunDir, state: RunState) -> list[Rollout]:
-    """Return the asynchronous rollouts that were saved with `state`, if any."""
+    """Return the rollouts that were saved with `state` as `ahead`, if any."""
     file = run.checkpoint(state.step) / AHEAD
     return read_rollouts(file) if file.exists() else []
 

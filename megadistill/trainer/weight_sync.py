@@ -12,12 +12,12 @@ def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
     """Send the student to the engines if a weight sync is due, and return its metrics.
 
     With asynchronous rollouts the engines sample `rollout.max_staleness` steps ahead, so they
-    need new weights only that often.
+    need new weights only that often, unless they sample continuously.
 
     Must be called on all ranks.
     """
     rollout = parts.config.rollout
-    if rollout is not None and steps_taken % max(rollout.max_staleness, 1):
+    if rollout is not None and steps_taken % rollout.sync_every:
         return {}
     return send_student(parts, steps_taken)
 
@@ -25,9 +25,9 @@ def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
 def send_student(parts: Parts, version: int) -> dict[str, float]:
     """Send the student's weights to the engines, and return metrics on rank 0.
 
-    Rollouts in flight finish first. The engines confirm the version and the checksum. This does
-    nothing in a run without engines, or in one that trains on reference answers, whose engines
-    only ever sample from the initial student.
+    A round of sampling ends first, but continuously sampled rollouts stay in flight. The engines
+    confirm the version and the checksum. This does nothing in a run without engines, or in one that
+    trains on reference answers, whose engines only ever sample from the initial student.
 
     Must be called on all ranks.
     """
@@ -44,7 +44,7 @@ def send_student(parts: Parts, version: int) -> dict[str, float]:
         for _ in tensors:
             raise AssertionError("only rank 0 receives tensors")
     else:
-        parts.sampler.wait_pending()
+        parts.sampler.wait_for_round()
         if adapter_only and parts.published >= FIRST_TEACHER_VERSION:
             # The adapter applies to the initial student, but the engines hold a teacher.
             parts.sampler.publish(0, published_at(resolve("model", student.path)))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from megadistill.rollout import wire
-from megadistill.rollout.dealing import PromptQueue, by_load, longest_first, round_robin
+from megadistill.rollout.released import PromptQueue, by_load, longest_first, round_robin
 
 
 def requests(count: int) -> list[wire.Request]:

@@ -1,0 +1,98 @@
+"""Pending rollouts in checkpoints: those sampled ahead, carried over, or still in flight.
+
+Each replica's leader fetches and writes one share, so no rank holds them all. On resuming, the
+leaders put them back on the engines, whatever the number of replicas or engines is by then.
+"""
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.protocol import Ticket
+from megadistill.rollout.responses import not_begun
+from megadistill.rollout.sampler import Pending
+from megadistill.rollout.store import read_rollouts, write_rollouts
+from megadistill.trainer.parts import Parts
+from megadistill.trainer.state import RunState, WriteShare, restore_ahead
+from megadistill.trainer.whole_batch import replica_of
+from megadistill.types import Prompt, Rollout
+
+PROMPTS = "pending-prompts"
+"""The share of the prompts that no engine has begun, which only rank 0 needs."""
+ROLLOUTS = "pending-rollouts"
+PER_FILE = 256
+"""The number of rollouts in a file, and so in a leader's memory at a time."""
+
+
+def pending_share(parts: Parts) -> WriteShare | None:
+    """Return a function that writes this rank's share of the pending rollouts to a checkpoint.
+
+    Must be called on all ranks.
+    """
+    if parts.config.rollout is None:
+        return None
+    pending = parts.sampler.pending() if parts.sampler else []
+    prompts = [item for item in pending if isinstance(item.source, Prompt)]
+    begun = parts.engine.broadcast([item for item in pending if isinstance(item.source, Ticket)])
+    replica = replica_of(parts.engine)
+    share = begun[replica.index :: replica.count] if replica.is_leader else []
+
+    def write(directory: Path) -> None:
+        for name, items in ((PROMPTS, prompts), (f"{ROLLOUTS}-{replica.index}", share)):
+            for number, start in enumerate(range(0, len(items), PER_FILE)):
+                file = directory / f"{name}-{number}.parquet"
+                _write(file, items[start : start + PER_FILE], parts.fetcher)
+
+    return write
+
+
+def restore_pending(parts: Parts, state: RunState) -> None:
+    """Give the sampler the pending rollouts of the checkpoint that `state` came from.
+
+    Must be called on all ranks, once rank 0 is connected to the engines.
+    """
+    config = parts.config
+    sampler = parts.sampler
+    if config.rollout is None or state.step == 0:
+        return
+    directory = parts.run.checkpoint(state.step)
+    session, files = parts.engine.broadcast(
+        (sampler.session if sampler else "", sorted(directory.glob(f"{ROLLOUTS}-*.parquet")))
+    )
+    replica = replica_of(parts.engine)
+    fetcher = parts.fetcher
+    share: list[Pending] = []
+    for file in files[replica.index :: replica.count] if replica.is_leader else ():
+        items, rollouts = _read(file)
+        tickets = fetcher.hold(rollouts, [item.index for item in items], session)
+        share += [replace(item, source=ticket) for item, ticket in zip(items, tickets, strict=True)]
+    pending = [item for items in replica.gather(share) for item in items]
+    if sampler is None:
+        return
+    for file in directory.glob(f"{PROMPTS}-*.parquet"):
+        pending += _read(file)[0]
+    sampler.restore(state.step, pending)
+    if rollouts := restore_ahead(parts.run, state):  # Versions 0.1 and 0.2 wrote a single file.
+        sampler.restore_pending(state.step, rollouts, config.batch.size * config.batch.responses)
+
+
+def _write(file: Path, items: Sequence[Pending], fetcher: Fetcher) -> None:
+    """Write the rollouts of `items` to `file`, and their places in the schedule next to it."""
+    tickets = [
+        item.source if isinstance(item.source, Ticket) else Ticket.of(not_begun(item.source))
+        for item in items
+    ]
+    write_rollouts(file, fetcher.fetch(tickets, release=False))
+    fetcher.release([ticket for ticket, item in zip(tickets, items, strict=True) if item.is_copy])
+    places = [{"step": item.step, "index": item.index, "carries": item.carries} for item in items]
+    file.with_suffix(".json").write_text(json.dumps(places))
+
+
+def _read(file: Path) -> tuple[list[Pending], list[Rollout]]:
+    """Invert `_write`. The items' sources are their prompts."""
+    rollouts = read_rollouts(file)
+    places = json.loads(file.with_suffix(".json").read_text())
+    pairs = zip(places, rollouts, strict=True)
+    return [Pending(**place, source=rollout.prompt) for place, rollout in pairs], rollouts
