@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any, Literal
 
 from megadistill.config import RunConfig
-from megadistill.config.distillation import SharesSchedule
+from megadistill.config.distillation import PrefixTokens, SharesSchedule
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 
@@ -104,6 +104,7 @@ class _Sample:
     count: float
     gap: float
     capped: float
+    """The fraction that did not end: those that hit the limit, or were stopped in a loop."""
     tokens: float
 
 
@@ -249,8 +250,12 @@ def _ending_readings(
     limit = config.rollout.max_tokens
     first = samples[0]
     is_preserved = config.algorithm.all_branches()[name].role == "preserve"
-    # A terse specialist should reach a short limit more often as it recovers.
-    may_grow = not is_preserved and config.algorithm.kind != "raft" and limit < AMPLE_TOKENS
+    # A terse specialist should reach a short limit more often as it recovers. A run that trains on
+    # prefixes has a short limit by design.
+    rule = getattr(config.algorithm, "tokens", None)
+    is_short = limit < AMPLE_TOKENS or (isinstance(rule, PrefixTokens) and limit <= rule.tokens)
+    may_grow = not is_preserved and config.algorithm.kind != "raft" and is_short
+    or_looped = " or were stopped in a loop" if config.rollout.stop_loops else ""
     for latest in _windows(samples[1:], overlap=True):
         severity = _capped_severity(first, latest)
         if is_preserved:
@@ -263,8 +268,9 @@ def _ending_readings(
             severity=severity,
             text=(
                 f"From step {first.step} to step {latest.step}, the share of responses that hit "
-                f"the limit of {limit} tokens went from {first.capped:.0%} to {latest.capped:.0%}, "
-                f"and their mean length from {first.tokens:.0f} to {latest.tokens:.0f} tokens."
+                f"the limit of {limit} tokens{or_looped} went from {first.capped:.0%} to "
+                f"{latest.capped:.0%}, and their mean length from {first.tokens:.0f} to "
+                f"{latest.tokens:.0f} tokens."
             ),
         )
 
@@ -291,6 +297,7 @@ def _samples(config: RunConfig, name: str, rows: Sequence[Row]) -> Iterator[_Sam
     for row in rows:
         if all(key in row for key in keys):
             gap, capped, tokens = (row[key] for key in keys)
+            capped += row.get(f"{name}/loop_fraction", 0.0)
             yield _Sample(step=row["step"], count=count, gap=gap, capped=capped, tokens=tokens)
 
 

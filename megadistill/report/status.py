@@ -55,6 +55,7 @@ OF_BRANCH = (
     ("{branch}/masked_fraction", "masked", "{:.1%}"),
     ("{branch}/truncated_fraction", "clipped", "{:.1%}"),
     ("{branch}/capped_fraction", "truncated", "{:.0%}"),
+    ("{branch}/loop_fraction", "looped", "{:.1%}"),
     ("{branch}/floored_fraction", "floored", "{:.1%}"),
     ("time/teacher/{teacher}", "teacher s", "{:.1f}"),
     ("switch/{teacher}/gib", "loaded GiB", "{:.1f}"),
@@ -265,6 +266,8 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
         ]
         for key, heading, form in OF_BRANCH
     }
+    if not any(row.get(f"{name}/loop_fraction") for name, row in last.items()):
+        del columns["looped"]  # Without `rollout.stop_loops`, 0% would not mean that none loops.
     shown = {heading: cells for heading, cells in columns.items() if any(cells)}
     table = Table(box=None, pad_edge=False)
     table.add_column("branch", overflow="fold", min_width=len("branch"))

@@ -34,9 +34,6 @@ def with_long_tail(arguments: Mapping[str, Any], config: RunConfig) -> dict[str,
         added["enable_prefix_caching"] = True
     if rollout.speculative is not None:
         added["speculative_config"] = _speculative_config(rollout.speculative)
-    if "kv_cache_memory_bytes" in arguments and (rollout.speculative or rollout.prefix_caching):
-        # A CPU's cache is otherwise sized for the student's running sequences alone.
-        added["kv_cache_memory_bytes"] = rollout.kv_cache_gib << 30
     return _merge({**arguments, **added}, rollout.vllm_options)
 
 

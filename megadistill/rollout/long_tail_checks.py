@@ -47,6 +47,13 @@ def draft_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     draft = config.rollout.speculative if config.rollout else None
     if draft is None or "student" not in specs:
         return []
+    if not config.on_gpu:
+        # In vLLM 0.32, `_expand_kernel_impl` writes to an integer copy of its output, so draft
+        # tokens are verified at a temperature that is read from uninitialized memory.
+        return [
+            "rollout.speculative: needs a GPU. vLLM's CPU build verifies draft tokens at the wrong "
+            "temperature and returns NaN log-probs. Set it to null."
+        ]
     student = specs["student"]
     problems = [
         f"rollout.speculative: {key} has {spec.vocab_size} token ids and the student has "

@@ -120,6 +120,22 @@ def test_longer_responses_warn_unless_they_are_the_recovery(changes, branch, lat
     assert found(config(**changes), rows) == [("ending", branch, 2, None)] * warns
 
 
+def test_stopped_loops_count_as_responses_that_do_not_end():
+    rows = [sampled(1), sampled(2, capped=0.25)]
+    stopping = config(rollout={"max_tokens": 48, "stop_loops": True})
+    assert not found(stopping, rows)
+    rows[1]["domain/loop_fraction"] = 0.25
+    (alarm,) = find_alarms(stopping, rows)
+    assert "loop went from 0% to 50%" in alarm.evidence
+
+
+def test_a_recovering_student_may_outgrow_the_prefix_that_it_trains_on():
+    rows = [sampled(1, "general"), sampled(2, "general", capped=1.0)]
+    algorithm = camopd_tree()["algorithm"] | {"tokens": {"kind": "prefix", "tokens": 2048}}
+    assert found(config(rollout={"max_tokens": 2048}), rows)
+    assert not found(config(rollout={"max_tokens": 2048}, algorithm=algorithm), rows)
+
+
 def test_a_lucky_first_step_of_few_responses_is_no_baseline():
     rows = [sampled(1), *(sampled(step, capped=0.5) for step in range(2, 20))]
     assert not found(config(batch={"size": 2}), rows)
