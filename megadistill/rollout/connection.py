@@ -1,12 +1,11 @@
 """An HTTP client for one engine, with timeouts, retries and errors that name the engine."""
 
-import ssl
+import http.client
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 
-import httpx2
 from pydantic import ValidationError
 
 from megadistill.rollout import frames, wire
@@ -15,6 +14,9 @@ CONNECT_RETRIES = 2
 """Only failed connections are retried, because the engine has then seen none of the request."""
 CONNECT_TIMEOUT_S = 5.0
 """Timeout of each connection attempt."""
+RETRY_DELAY_S = 0.5
+"""The first retry is immediate, and each further one waits this much longer."""
+READ_BYTES = 1 << 20
 JSON = "application/json"
 
 
@@ -28,7 +30,11 @@ class EngineTimeoutError(EngineError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connection:
-    """A client for one engine. Each request uses a new connection."""
+    """A client for one engine. Each request uses a new connection.
+
+    It uses `http.client`, because rank 0 makes thousands of requests a step and httpx needs several
+    times the CPU time for each. It also ignores proxies, as traffic within a job must.
+    """
 
     index: int
     address: wire.EngineAddress
@@ -45,7 +51,7 @@ class Connection:
         """Query the engine's state."""
         with self._request("GET", "/health", b"", 2 * CONNECT_TIMEOUT_S) as response:
             content = response.read()
-            if response.status_code != 200:
+            if response.status != 200:
                 raise EngineError(f"{self.name}: /health failed: {_error_message(content)}")
             return wire.Health.model_validate_json(content)
 
@@ -100,46 +106,57 @@ class Connection:
     @contextmanager
     def _request(
         self, method: str, path: str, content: bytes, idle_s: float, media_type: str = JSON
-    ) -> Iterator[httpx2.Response]:
+    ) -> Iterator[http.client.HTTPResponse]:
         """Yield a streaming response, and close the connection when the block ends."""
-        url = f"http://{self.address.host}:{self.address.port}{path}"
-        # The protocol is plain HTTP, so skip loading CA certificates, which takes 30 ms.
-        transport = httpx2.HTTPTransport(
-            verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), retries=CONNECT_RETRIES
-        )
         headers = {"Authorization": f"Bearer {self.token}", "Content-Type": media_type}
         start = time.monotonic()
         try:
-            with (
-                # Traffic within the job must ignore any proxy that the environment configures.
-                httpx2.Client(
-                    transport=transport,
-                    timeout=httpx2.Timeout(idle_s, connect=CONNECT_TIMEOUT_S),
-                    trust_env=False,
-                ) as client,
-                client.stream(method, url, content=content, headers=headers) as response,
-            ):
-                yield response
-        except httpx2.ConnectTimeout as error:
-            raise EngineTimeoutError(
-                f"{self.name}: could not connect within {time.monotonic() - start:.0f} s"
-            ) from error
-        except httpx2.TimeoutException as error:
+            with closing(self._connect()) as link:
+                link.sock.settimeout(idle_s)
+                # An engine may refuse a request before reading it. Its response then says why.
+                with suppress(BrokenPipeError, ConnectionResetError):
+                    link.request(method, path, content, headers)
+                with link.getresponse() as response:
+                    yield response
+        except TimeoutError as error:
             raise EngineTimeoutError(
                 f"{self.name}: {path}: no response for {idle_s:g} s "
                 f"({time.monotonic() - start:.0f} s after the request)"
             ) from error
-        except httpx2.TransportError as error:
+        except (OSError, http.client.HTTPException) as error:
             raise EngineError(f"{self.name}: {path}: connection lost: {error}") from error
         except (ValidationError, frames.FrameError) as error:
             raise EngineError(f"{self.name}: {path}: malformed response: {error}") from error
 
+    def _connect(self) -> http.client.HTTPConnection:
+        link = http.client.HTTPConnection(self.address.host, self.address.port, CONNECT_TIMEOUT_S)
+        start = time.monotonic()
+        for attempt in range(CONNECT_RETRIES):
+            with suppress(OSError):
+                link.connect()
+                return link
+            time.sleep(RETRY_DELAY_S * attempt)
+        try:
+            link.connect()
+        except TimeoutError as error:
+            raise EngineTimeoutError(
+                f"{self.name}: could not connect within {time.monotonic() - start:.0f} s"
+            ) from error
+        return link
 
-def _lines(response: httpx2.Response) -> Iterator[wire.Line]:
+
+def _lines(response: http.client.HTTPResponse) -> Iterator[wire.Line]:
     """Parse a response as it arrives, in whichever encoding the engine used."""
-    if response.headers.get("Content-Type") == frames.MEDIA_TYPE:
-        return frames.decode(response.iter_bytes(), wire.LINE)
-    return map(wire.LINE.validate_json, response.iter_lines())
+    chunks = iter(lambda: response.read1(READ_BYTES), b"")
+    if response.getheader("Content-Type") == frames.MEDIA_TYPE:
+        yield from frames.decode(chunks, wire.LINE)
+        return
+    rest = b""
+    for chunk in chunks:
+        *texts, rest = (rest + chunk).split(b"\n")
+        yield from map(wire.LINE.validate_json, texts)
+    if rest:
+        yield wire.LINE.validate_json(rest)
 
 
 def _error_message(content: bytes) -> str:

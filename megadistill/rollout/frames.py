@@ -26,8 +26,8 @@ Value = TypeVar("Value")
 MEDIA_TYPE = "application/x-megadistill-frames"
 LENGTHS = struct.Struct("<IQ")
 """The start of a frame: the number of bytes in the document and in the arrays."""
-MAX_DOCUMENT_BYTES = 64 << 20
-"""A limit that is far above any real document, so that text is not mistaken for a huge frame."""
+MAX_DOCUMENT_BYTES = 256 << 20
+"""A limit on the document's size, so that text is not mistaken for a huge frame."""
 
 _LOCATION: TypeAdapter[tuple[NonNegativeInt, tuple[NonNegativeInt, ...]]] = TypeAdapter(
     tuple[NonNegativeInt, tuple[NonNegativeInt, ...]]

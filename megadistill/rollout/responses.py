@@ -6,21 +6,19 @@ from megadistill.rollout import wire
 from megadistill.types import Int32Array, Prompt, Rollout, Routing
 
 
-def start_of(item: Prompt | Rollout, *, request_id: int, seed: int, max_tokens: int) -> wire.Start:
+def start_of(
+    item: Prompt | Rollout, *, request_id: int, seed: int, max_tokens: int, note: str = ""
+) -> wire.Start:
     """Build the request that samples a prompt or continues a partial rollout.
 
     `max_tokens` limits the whole response.
     """
     prompt = item if isinstance(item, Prompt) else item.prompt
-    prefix = None
-    if isinstance(item, Rollout):
-        prefix = wire.Tokens(
-            ids_R=item.response_ids_R, logprobs_R=item.logprobs_R, versions_R=_versions(item)
-        )
     return wire.Start(
         id=request_id,
+        note=note,
         prompt_ids_P=np.array(prompt.token_ids, dtype=np.int32),
-        prefix=prefix,
+        prefix=_tokens(item) if isinstance(item, Rollout) else None,
         seed=seed,
         max_tokens=max_tokens,
     )
@@ -38,6 +36,18 @@ def rollout_of(prompt: Prompt, held: wire.Held) -> Rollout:
         finish_reason=held.finish_reason,
         versions_R=response.versions_R if has_older_tokens else None,
         routing_NLE=held.routing_NLE,
+    )
+
+
+def held_of(rollout: Rollout, note: str = "") -> wire.Held:
+    """Convert a rollout to a sequence that an engine can hold. This reverses `rollout_of`."""
+    return wire.Held(
+        note=note,
+        prompt_ids_P=np.array(rollout.prompt.token_ids, dtype=np.int32),
+        response=_tokens(rollout),
+        finish_reason=rollout.finish_reason,
+        version=rollout.policy_version,
+        routing_NLE=rollout.routing_NLE,
     )
 
 
@@ -64,6 +74,12 @@ def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
         finish_reason=sequence.finish_reason,
         versions_R=versions_R if len(versions_R) > num_new else None,
         routing_NLE=_routing(sequence.routing),
+    )
+
+
+def _tokens(rollout: Rollout) -> wire.Tokens:
+    return wire.Tokens(
+        ids_R=rollout.response_ids_R, logprobs_R=rollout.logprobs_R, versions_R=_versions(rollout)
     )
 
 

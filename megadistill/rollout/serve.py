@@ -1,8 +1,9 @@
 """The HTTP server of an engine process: it authenticates and queues requests and streams results.
 
-FastAPI runs on its own thread and only queues jobs. The engine runs on a single thread, in
-`EngineServer.work`, for two reasons: CUDA's current device and OpenMP's workers are per thread, and
-running jobs one at a time ensures that the weights never change during a job.
+FastAPI runs on its own thread, where it queues jobs, sends heartbeats and serves held sequences.
+The engine runs on a single thread, in `EngineServer.work`, for two reasons: CUDA's current device
+and OpenMP's workers are per thread, and running jobs between the engine's steps ensures that the
+weights never change during a step.
 """
 
 import asyncio
@@ -10,18 +11,21 @@ import hmac
 import queue
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, cast
 
 import uvicorn
 from fastapi import Depends, FastAPI, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
-from pydantic import ValidationError
+from pydantic import TypeAdapter, ValidationError
+from starlette.background import BackgroundTask
 from starlette.exceptions import HTTPException as AnyHTTPException
 from starlette.requests import ClientDisconnect
 
-from megadistill.rollout import wire
+from megadistill.rollout import frames, wire
+from megadistill.rollout.batches import Batches, Decoder
+from megadistill.rollout.wire import RequestError
 
 REQUEST_TIMEOUT_S = 60
 """Seconds a client may take to send the body of its request."""
@@ -37,12 +41,11 @@ More = queue.SimpleQueue[wire.More]
 """A queue of additions to the running batch."""
 
 
-class RequestError(ValueError):
-    """The engine cannot serve this request, but it remains usable."""
-
-
 class HostedEngine(Protocol):
-    """The interface that the server needs from an engine."""
+    """The interface that the server needs from an engine.
+
+    An engine that serves open batches also has them as its attribute `batches`.
+    """
 
     version: int
     checksum: str | None
@@ -68,13 +71,26 @@ class Job:
     """Response lines, read only by the web server's thread. None marks the end."""
     cancelled: threading.Event = field(default_factory=threading.Event)
     more: More = field(default_factory=queue.SimpleQueue)
+    framed: bool = False
+    """Whether the request was a binary frame, so that the response consists of frames too."""
 
     def answer(self, line: wire.Line | None) -> None:
         """Send a response line from the engine's thread."""
         self.loop.call_soon_threadsafe(self.lines.put_nowait, line)
 
+    def answer_batch(self, line: wire.BatchLine) -> None:
+        """Send a line of an open batch, and end the response after its last one."""
+        self.answer(line)
+        if isinstance(line, wire.End | wire.Failure):
+            self.answer(None)
+
 
 BODIES: dict[str, type[wire.Body]] = {
+    "/open": wire.Open,
+    "/add": wire.Add,
+    "/fetch": wire.Keys,
+    "/release": wire.Keys,
+    "/hold": wire.Hold,
     "/generate": wire.Generate,
     "/more": wire.More,
     "/weights": wire.Weights,
@@ -83,6 +99,7 @@ BODIES: dict[str, type[wire.Body]] = {
     "/sleep": wire.Empty,
     "/wake": wire.Empty,
 }
+SCHEMAS = {path: TypeAdapter(body) for path, body in BODIES.items()}
 
 
 class EngineServer:
@@ -90,7 +107,10 @@ class EngineServer:
 
     def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
         self.engine = engine
+        self._batches = getattr(engine, "batches", None) or Batches(cast("Decoder", engine))
         self._job: Job | None = None
+        self._progress = 0
+        """A counter that the engine's thread advances for as long as it is not stuck."""
         self._token = token
         self._jobs: queue.Queue[Job] = queue.Queue()
         listener = socket.create_server((host, 0))
@@ -114,31 +134,52 @@ class EngineServer:
         self._thread.start()
 
     def work(self) -> None:
-        """Run jobs in order on the calling thread. An engine failure ends the process."""
-        while True:
-            try:
-                job = self._job = self._jobs.get(timeout=WAKE_EVERY_S)
-            except queue.Empty:
-                continue
-            try:
-                for line in self._run_job(job):
-                    job.answer(line)
-            except RequestError as error:
-                job.answer(wire.Failure(message=str(error), status=400))
-            except Exception as error:
-                # vLLM's state is unknown after a failure, so report the error and then crash.
-                job.answer(wire.Failure(message=f"{type(error).__name__}: {error}"))
-                job.answer(None)
-                self.close()
-                raise
-            finally:
-                self._job = None
-            job.answer(None)
+        """Run the engine on the calling thread: first any queued jobs, in order, then a step.
+
+        An engine failure ends the process.
+        """
+        try:
+            while True:
+                self._progress += 1
+                try:
+                    job = self._jobs.get(block=not self._batches.has_work, timeout=WAKE_EVERY_S)
+                except queue.Empty:
+                    self._batches.step()
+                else:
+                    self._serve(job)
+        except Exception as error:
+            # vLLM's state is unknown after a failure, so report the error and then crash.
+            crash = wire.Failure(message=f"{type(error).__name__}: {error}")
+            self._batches.report_crash(crash)
+            if self._job is not None:
+                self._job.answer_batch(crash)
+            while not self._jobs.empty():
+                self._jobs.get().answer_batch(crash)
+            self.close()
+            raise
 
     def close(self) -> None:
         """Stop listening once the pending responses have been sent."""
         self._web.should_exit = True
         self._thread.join()
+
+    def _serve(self, job: Job) -> None:
+        """Run one job. The response to `Open` stays open until its batch ends."""
+        self._job = job
+        self._batches.drop_abandoned()
+        try:
+            if isinstance(job.body, wire.Open):
+                self._batches.begin_session(job.body.session)
+                self._batches.open(job.body, job.answer_batch, job.cancelled.is_set)
+                self._job = None
+                return
+            for line in self._run_job(job):
+                self._progress += 1
+                job.answer(line)
+        except RequestError as error:
+            job.answer(wire.Failure(message=str(error), status=400))
+        self._job = None
+        job.answer(None)
 
     def _run_job(self, job: Job) -> Iterator[wire.Line]:
         body = job.body
@@ -148,16 +189,30 @@ class EngineServer:
                     f"found weights version {self.engine.version}, expected {body.version}"
                 )
             yield from self.engine.generate(body, job.cancelled.is_set, job.more)
+        elif isinstance(body, wire.Add):
+            self._batches.add(body)
+        elif isinstance(body, wire.Hold):
+            self._batches.begin_session(body.session)
+            for position, sequence in enumerate(body.sequences):
+                yield self._batches.held.put(sequence).header(position)
+            yield wire.End(count=len(body.sequences))
         elif isinstance(body, wire.Weights | wire.Stream):
             yield self.engine.load_weights(body)
         else:
-            if isinstance(body, wire.Meeting):
-                self.engine.meet(body)
-            elif job.path == "/sleep":
-                self.engine.sleep()
-            elif job.path == "/wake":
-                self.engine.wake()
+            self._run_command(job)
             yield wire.Done()
+
+    def _run_command(self, job: Job) -> None:
+        if isinstance(job.body, wire.Meeting):
+            self.engine.meet(job.body)
+        elif job.path == "/sleep":
+            if count := self._batches.num_unfinished:
+                raise RequestError(
+                    f"cannot sleep with {count} unfinished sequences. Cut their batch first."
+                )
+            self.engine.sleep()
+        elif job.path == "/wake":
+            self.engine.wake()
 
     def _application(self) -> FastAPI:
         app = FastAPI(openapi_url=None, dependencies=[Depends(self._authorize)])
@@ -170,7 +225,9 @@ class EngineServer:
             return failure(error.detail, error.status_code)
 
         @app.exception_handler(ValidationError)
-        async def handle_invalid_body(_: Request, error: ValidationError) -> Response:
+        @app.exception_handler(frames.FrameError)
+        @app.exception_handler(RequestError)
+        async def handle_invalid_body(_: Request, error: ValueError) -> Response:
             return failure(str(error), 400)
 
         return app
@@ -181,33 +238,67 @@ class EngineServer:
             raise HTTPException(401, "missing or wrong token")
 
     async def _health(self) -> wire.Health:
-        return wire.Health(
-            version=self.engine.version, checksum=self.engine.checksum, busy=self._job is not None
-        )
+        busy = self._job is not None or self._batches.num_unfinished > 0
+        return wire.Health(version=self.engine.version, checksum=self.engine.checksum, busy=busy)
 
     async def _handle_post(self, request: Request) -> Response:
         """Queue a job and stream its response. The first line determines the HTTP status."""
-        length = request.headers.get("Content-Length", "")
-        if not length.isdecimal():
-            raise HTTPException(411, "Content-Length is missing")
-        if int(length) > wire.MAX_BODY_BYTES:
-            raise HTTPException(
-                413, f"the body has {length} bytes, but the limit is {wire.MAX_BODY_BYTES}"
-            )
         path = request.url.path
-        try:
-            async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                content = await request.body()
-        except (TimeoutError, ClientDisconnect) as error:
-            raise HTTPException(408, "the request body was not received") from error
-        body = BODIES[path].model_validate_json(content)
+        framed = request.headers.get("Content-Type") == frames.MEDIA_TYPE
+        body = _parse(path, await _read_body(request), framed=framed)
         if isinstance(body, wire.More):
             return self._extend_batch(body)
-        job = Job(path, body, asyncio.get_running_loop())
+        if isinstance(body, wire.Keys):
+            return self._fetch_or_release(path, body)
+        job = Job(path, body, asyncio.get_running_loop(), framed=framed)
+        if isinstance(body, wire.Add):
+            return self._queue_addition(job, body)
         self._jobs.put(job)
         first = await job.lines.get()
         status = first.status if isinstance(first, wire.Failure) else 200
-        return StreamingResponse(stream(job, first), status, media_type="application/x-ndjson")
+        if isinstance(body, wire.Open):
+            self._send_heartbeats(job, body.heartbeat_s, self._progress)
+        return StreamingResponse(
+            stream(job, first),
+            status,
+            media_type=frames.MEDIA_TYPE if framed else "application/x-ndjson",
+            # This also runs if the client left before `stream` could start.
+            background=BackgroundTask(_cancel, job),
+        )
+
+    def _send_heartbeats(self, job: Job, interval_s: float, progress: int) -> None:
+        """Send `Alive` at every interval until the response ends, unless the engine is stuck."""
+
+        def beat() -> None:
+            if job.cancelled.is_set():
+                return
+            # A weight sync can take minutes, and its own request has a timeout.
+            running = self._job
+            is_syncing = running is not None and isinstance(
+                running.body, wire.Weights | wire.Stream | wire.Meeting
+            )
+            if is_syncing or self._progress != progress:
+                job.lines.put_nowait(wire.Alive())
+            self._send_heartbeats(job, interval_s, self._progress)
+
+        job.loop.call_later(interval_s, beat)
+
+    def _fetch_or_release(self, path: str, body: wire.Keys) -> Response:
+        """Serve held sequences directly, so that they do not wait for a step or a weight sync."""
+        if path == "/release":
+            self._batches.held.release(body.keys)
+            return answer(wire.Done())
+        sequences = self._batches.held.get(body.keys)
+        lines: list[wire.Line] = [*sequences, wire.End(count=len(sequences))]
+        return StreamingResponse(_frames_of(lines), media_type=frames.MEDIA_TYPE)
+
+    def _queue_addition(self, job: Job, body: wire.Add) -> Response:
+        """Confirm `body` without waiting for the engine. Errors appear in the batch's response."""
+        if self._batches.is_open(body.batch):
+            self._jobs.put(job)
+        elif body.requests or body.snapshot or not body.cut:
+            raise HTTPException(409, f"batch {body.batch!r} is not open")
+        return answer(wire.Done())
 
     def _extend_batch(self, body: wire.More) -> Response:
         """Pass `body` directly to the running batch. As a queued job, it would arrive too late."""
@@ -219,11 +310,44 @@ class EngineServer:
         return answer(wire.Done())
 
 
+async def _read_body(request: Request) -> bytes:
+    length = request.headers.get("Content-Length", "")
+    if not length.isdecimal():
+        raise HTTPException(411, "Content-Length is missing")
+    if int(length) > wire.MAX_BODY_BYTES:
+        raise HTTPException(
+            413, f"the body has {length} bytes, but the limit is {wire.MAX_BODY_BYTES}"
+        )
+    try:
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            return await request.body()
+    except (TimeoutError, ClientDisconnect) as error:
+        raise HTTPException(408, "the request body was not received") from error
+
+
+def _parse(path: str, content: bytes, *, framed: bool) -> wire.Body:
+    if not framed:
+        return SCHEMAS[path].validate_json(content)
+    bodies = list(frames.decode([content], SCHEMAS[path]))
+    if len(bodies) != 1:
+        raise RequestError(f"found {len(bodies)} frames in the body, expected 1")
+    return bodies[0]
+
+
+async def _cancel(job: Job) -> None:
+    job.cancelled.set()
+
+
+async def _frames_of(lines: Sequence[wire.Line]) -> AsyncIterator[bytes]:
+    for line in lines:
+        yield frames.encode(line)
+
+
 async def stream(job: Job, line: wire.Line | None) -> AsyncIterator[bytes]:
     """Yield a job's response, starting with `line`. If the client disconnects, cancel the job."""
     try:
         while line is not None:
-            yield to_ascii_json(line).encode() + b"\n"
+            yield frames.encode(line) if job.framed else to_ascii_json(line).encode() + b"\n"
             line = await job.lines.get()
     finally:
         job.cancelled.set()

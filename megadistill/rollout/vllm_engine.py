@@ -1,18 +1,12 @@
 """A wrapper of vLLM's synchronous engine, configured to be deterministic for a given batch."""
 
-import base64
 import logging
 import os
-import queue
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Literal, get_args
+from typing import Any, get_args
 
-import numpy as np
-import numpy.typing as npt
 from torch.distributed import distributed_c10d
 from vllm import SamplingParams
 from vllm.config import WeightTransferConfig
@@ -27,22 +21,30 @@ from megadistill.config import RunConfig
 from megadistill.convert.families import num_shared_ids
 from megadistill.resolve import ADAPTER_WEIGHTS, resolve
 from megadistill.rollout import wire
+from megadistill.rollout.batches import Batches, Decode, Decoded
+from megadistill.rollout.generate import generate
 from megadistill.rollout.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.model_files import eos_token_ids
-from megadistill.rollout.serve import More, RequestError
+from megadistill.rollout.serve import More
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rollout.vllm_worker import BACKEND, WorkerExtension
+from megadistill.rollout.wire import RequestError
 from megadistill.support.gloo import GlooOfOneDevice
+from megadistill.types import Int32Array
 from megadistill.weight_sync.checksum import file_checksum
 
 log = logging.getLogger(__name__)
 
-Reason = Literal["stop", "length", "cut"]
-
+FINISH_REASONS: dict[str, wire.FinishReason] = {
+    "stop": "stop",
+    "length": "length",
+    "repetition": "loop",
+}
+"""Our name for each of vLLM's reasons to finish a sequence."""
+ADAPTER_ID = 1
+"""vLLM's ID of every adapter version. A running request looks its adapter up by ID at each step."""
 BANNED_LOGIT_BIAS = -100.0
 """The logit bias that bans a token; the lowest value that vLLM accepts."""
-POLL_S = 0.05
-"""How long an engine waits for more requests before it checks whether the client disconnected."""
 
 
 class VllmEngine:
@@ -53,8 +55,9 @@ class VllmEngine:
         self.version = 0
         self.checksum: str | None = None
         self._adapter: LoRARequest | None = None
-        self._unfinished: dict[str, PartialOutput] = {}
-        """Unfinished sequences, by vLLM request ID."""
+        self.batches = Batches(self)
+        self._num_syncs = 0
+        """Salts the prefix cache. Unlike the version, it never returns to an earlier value."""
         self._gpu = gpu
         self._colocated = config.rollout.placement == "colocated"
         settings = engine_settings(config, gpu=gpu)
@@ -78,71 +81,63 @@ class VllmEngine:
     def generate(
         self, body: wire.Generate, cancelled: Callable[[], bool], more: More
     ) -> Iterator[wire.Sequence | wire.Alive | wire.End]:
-        """Sample the requests as one batch, together with any that arrive through `more`.
+        """Sample the requests as one batch, together with any that arrive through `more`."""
+        return generate(self.batches, body, cancelled, more)
 
-        Raises `RequestError` for an invalid request, which drops the whole batch. The initial
-        requests are validated before any work starts.
+    def check(self, request_id: int, token_ids_N: Int32Array) -> None:
+        """Raise `RequestError` if these tokens cannot be continued."""
+        if self._engine.is_sleeping():
+            raise RequestError(f"request {request_id}: the engine is asleep. Call /wake first.")
+        length = len(token_ids_N)
+        if not length:
+            raise RequestError(f"request {request_id}: the prompt is empty")
+        if length >= self._max_model_len:
+            raise RequestError(
+                f"request {request_id}: a prompt of {length} tokens leaves no room in the context "
+                f"of {self._max_model_len} tokens. Increase rollout.max_model_len."
+            )
+        for token in (token_ids_N.min(), token_ids_N.max()):
+            if not 0 <= token < self._vocab_size:
+                raise RequestError(
+                    f"request {request_id}: found token id {token}, "
+                    f"expected 0 to {self._vocab_size - 1}"
+                )
+
+    def add(self, request: Decode) -> None:
+        """Queue a request in vLLM."""
+        prompt = {
+            "type": "token",
+            "prompt_token_ids": request.token_ids_N.tolist(),
+            # vLLM cannot reset its prefix cache while requests run, but a cached block only matches
+            # requests with the same salt.
+            "cache_salt": f"sync {self._num_syncs}",
+        }
+        params = self._sampling_params(request)
+        self._engine.add_request(request.name, prompt, params, lora_request=self._adapter)
+
+    def abort(self, names: list[str]) -> None:
+        self._engine.abort_request(names)
+
+    def step(self) -> list[Decoded]:
+        """Run one vLLM step and return the new tokens. With drafts, a request may gain several."""
+        return [_decoded(output) for output in self._engine.step()]
+
+    def settle(self) -> list[Decoded]:
+        """Complete the steps that asynchronous scheduling has in flight.
+
+        vLLM labels tokens with the weights version at the time that it returns them, which would be
+        wrong for a step that was launched before a weight sync.
         """
-        start = last_heartbeat = time.monotonic()
-        # Queue everything before the first step. Starting on the first arrivals would batch
-        # differently each time, and bf16 results depend on the batch.
-        self._add_requests(body.requests, body)
-        last = body.last
-        cut = False
-        count = len(body.requests)
-        num_tokens = 0
-        try:
-            while self._unfinished or not last:
-                if cancelled():
-                    log.warning("the client disconnected; dropping a batch of %d requests", count)
-                    return
-                for addition in _drain(more, wait=not self._unfinished):
-                    self._add_requests(addition.requests, body)
-                    count += len(addition.requests)
-                    last = last or addition.last
-                    cut = cut or addition.cut
-                for sequence in self._abort_all() if cut else self._step():
-                    num_tokens += len(sequence.token_ids)
-                    yield sequence
-                if time.monotonic() - last_heartbeat > wire.HEARTBEAT_S:
-                    last_heartbeat = time.monotonic()
-                    yield wire.Alive()
-        finally:
-            list(self._abort_all())
-        seconds = time.monotonic() - start
-        log.info(
-            "version %d: %d sequences, %d tokens in %.2f s (%.0f tokens/s)",
-            self.version,
-            count,
-            num_tokens,
-            seconds,
-            num_tokens / seconds,
-        )
-        yield wire.End(count=count)
-
-    def _step(self) -> Iterator[wire.Sequence]:
-        """Run one vLLM step and yield the sequences that it finishes."""
-        for output in self._engine.step():
-            assert isinstance(output, RequestOutput)
-            completion = output.outputs[0]
-            assert completion.logprobs is not None
-            partial = self._unfinished[output.request_id]
-            for token, entries in zip(completion.token_ids, completion.logprobs, strict=True):
-                partial.token_ids.append(token)
-                partial.logprobs.append(entries[token].logprob)
-            if output.finished:
-                del self._unfinished[output.request_id]
-                reason = completion.finish_reason
-                assert reason in ("stop", "length"), f"vLLM finished a sequence with {reason!r}"
-                routing = routing_of(completion.routed_experts)
-                yield self._sequence(output.request_id, partial, reason, routing)
-
-    def _abort_all(self) -> Iterator[wire.Sequence]:
-        """Abort all unfinished sequences and yield them with the tokens that they have so far."""
-        if self._unfinished:
-            self._engine.abort_request(list(self._unfinished))
-        while self._unfinished:
-            yield self._sequence(*self._unfinished.popitem(), "cut")
+        in_flight = self._engine.engine_core.engine_core.batch_queue
+        if not in_flight or self._engine.is_sleeping():
+            return []
+        # This is what `AsyncLLM.pause_generation(mode="keep", clear_cache=False)` does.
+        self._engine.sleep(level=0, mode="keep")
+        decoded = []
+        while in_flight:
+            decoded += self.step()
+        self._engine.wake_up(["scheduling"])
+        return decoded
 
     def meet(self, body: wire.Meeting) -> None:
         """Make the workers join the group through which the trainer streams weights."""
@@ -152,12 +147,17 @@ class VllmEngine:
     def load_weights(self, body: wire.Weights | wire.Stream) -> wire.Loaded:
         """Replace the running model's weights, or its LoRA adapter if the file holds one.
 
+        Unfinished sequences keep their KV cache, unless the engine switches between having an
+        adapter and having none: vLLM fixes that for each request, so they are prefilled again.
+
         Raises `RequestError` if a file is missing.
         """
         start = time.monotonic()
         files = body.files if isinstance(body, wire.Weights) else []
         if missing := [file for file in files if not Path(file).is_file()]:
             raise RequestError(f"version {body.version}: no such file: {', '.join(missing)}")
+        self.batches.before_new_weights()
+        had_adapter = self._adapter is not None
         self._drop_adapter()
         if files and Path(files[0]).name == ADAPTER_WEIGHTS:
             received = {self._load_adapter(body.version, Path(files[0]))}
@@ -170,10 +170,13 @@ class VllmEngine:
                 f"expected {' '.join(expected)}"
             )
         self._engine.set_weight_version(str(body.version))
-        self._engine.reset_prefix_cache()
+        self._num_syncs += 1
+        if not self.batches.num_unfinished:
+            self._engine.reset_prefix_cache()
         (checksum,) = received
         self.version = body.version
         self.checksum = checksum
+        self.batches.after_new_weights(keep_cache=had_adapter == (self._adapter is not None))
         log.info("version %d: weights loaded in %.2f s", body.version, time.monotonic() - start)
         return wire.Loaded(version=self.version, checksum=checksum)
 
@@ -187,7 +190,7 @@ class VllmEngine:
 
     def _load_adapter(self, version: int, file: Path) -> str:
         """Apply a LoRA adapter on top of the current weights and return its checksum."""
-        self._adapter = LoRARequest(f"version {version}", version + 1, str(file.parent))
+        self._adapter = LoRARequest(f"version {version}", ADAPTER_ID, str(file.parent))
         self._engine.add_lora(self._adapter)
         return file_checksum([file])
 
@@ -209,86 +212,35 @@ class VllmEngine:
         """Stop vLLM's workers."""
         self._engine.engine_core.shutdown()
 
-    def _add_requests(self, requests: Sequence[wire.Request], body: wire.Generate) -> None:
-        """Queue requests in vLLM, but only if all of them are valid."""
-        for request in requests:
-            self._check_request(request)
-        for request in requests:
-            prompt = {"type": "token", "prompt_token_ids": request.token_ids}
-            name = str(request.id)
-            params = self._sampling_params(request, body)
-            self._engine.add_request(name, prompt, params, lora_request=self._adapter)
-            self._unfinished[name] = PartialOutput()
-
-    def _check_request(self, request: wire.Request) -> None:
-        length = len(request.token_ids)
-        if length >= self._max_model_len:
-            raise RequestError(
-                f"request {request.id}: a prompt of {length} tokens leaves no room in the context "
-                f"of {self._max_model_len} tokens. Increase rollout.max_model_len."
-            )
-        worst = max(request.token_ids, key=lambda token: (token < 0, token))
-        if not 0 <= worst < self._vocab_size:
-            raise RequestError(
-                f"request {request.id}: found token id {worst}, "
-                f"expected 0 to {self._vocab_size - 1}"
-            )
-
-    def _sampling_params(self, request: wire.Request, body: wire.Generate) -> SamplingParams:
-        sampling = body.sampling
+    def _sampling_params(self, request: Decode) -> SamplingParams:
+        sampling = request.sampling
+        kind = RequestOutputKind.DELTA if request.incremental else RequestOutputKind.FINAL_ONLY
         return SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
             top_k=sampling.top_k,
             seed=request.seed,
-            max_tokens=min(request.max_tokens, self._max_model_len - len(request.token_ids)),
+            max_tokens=min(request.max_tokens, self._max_model_len - len(request.token_ids_N)),
             stop_token_ids=self._stop_ids,
             logit_bias=self._logit_bias,
             repetition_detection=self._loops,
             logprobs=0,
             detokenize=False,
-            output_kind=RequestOutputKind.DELTA if body.cuttable else RequestOutputKind.FINAL_ONLY,
-        )
-
-    def _sequence(
-        self,
-        name: str,
-        partial: "PartialOutput",
-        reason: Reason,
-        routing: wire.Routing | None = None,
-    ) -> wire.Sequence:
-        return wire.Sequence(
-            id=int(name),
-            token_ids=partial.token_ids,
-            logprobs=partial.logprobs,
-            finish_reason=reason,
-            version=int(self.version),
-            routing=routing,
+            output_kind=kind,
         )
 
 
-@dataclass(frozen=True, slots=True)
-class PartialOutput:
-    """The tokens and log-probs that vLLM has produced so far for one sequence."""
-
-    token_ids: list[int] = field(default_factory=list)
-    logprobs: list[float] = field(default_factory=list)
-
-
-def _drain(more: More, *, wait: bool) -> Iterator[wire.More]:
-    """Yield the queued additions. With `wait`, block up to `POLL_S` for the first one."""
-    with suppress(queue.Empty):
-        while True:
-            yield more.get(timeout=POLL_S) if wait else more.get_nowait()
-            wait = False
-
-
-def routing_of(experts_NLE: npt.NDArray[np.integer] | None) -> wire.Routing | None:
-    """Encode the MoE routing that vLLM returned for a sequence, if it was requested."""
-    if experts_NLE is None:
-        return None
-    numbers = experts_NLE.astype("<u2").tobytes()
-    return wire.Routing(shape=experts_NLE.shape, experts=base64.b64encode(numbers))
+def _decoded(output: RequestOutput) -> Decoded:
+    completion = output.outputs[0]
+    pairs = zip(completion.token_ids, completion.logprobs, strict=True)
+    routing_NLE = completion.routed_experts
+    return Decoded(
+        name=output.request_id,
+        token_ids=list(completion.token_ids),
+        logprobs=[entries[token].logprob for token, entries in pairs],
+        finish_reason=FINISH_REASONS[completion.finish_reason] if output.finished else None,
+        routing_NLE=None if routing_NLE is None else routing_NLE.astype("<u2"),
+    )
 
 
 def engine_settings(config: RunConfig, *, gpu: bool) -> EngineSettings:

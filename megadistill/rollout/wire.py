@@ -5,6 +5,7 @@
     POST /add      Add      -> Done; adds to, resumes, interrupts or closes an open batch
     POST /fetch    Keys     -> one Held per key, in order, then End
     POST /release  Keys     -> Done
+    POST /hold     Hold     -> one Header per sequence, in order, then End
     POST /meet     Meeting  -> Done, once all ranks have joined the weight sync group
     POST /stream   Stream   -> Loaded
     POST /weights  Weights  -> Loaded
@@ -42,6 +43,10 @@ HEARTBEAT_S = 1.0
 
 FinishReason = Literal["stop", "length", "loop", "cut"]
 Seed = Annotated[int, Field(ge=0, lt=1 << 31)]
+
+
+class RequestError(ValueError):
+    """The engine cannot serve this request, but it remains usable."""
 
 
 class Message(BaseModel):
@@ -115,6 +120,8 @@ class Start(Message):
 
     id: int
     """The caller's name for it, unique among the batch's unfinished sequences."""
+    note: str = ""
+    """Anything that the caller wants to get back with the fetched sequence."""
     prompt_ids_P: Int32Vector
     prefix: Tokens | None = None
     """The response so far, if it began on another engine or before a checkpoint."""
@@ -141,6 +148,8 @@ class Until(Message):
 
     num_finished: Annotated[int, Field(ge=0)] = 0
     """Sequences finished since the batch was opened. Cut ones do not count."""
+    among: list[int] | None = None
+    """If given, `num_finished` instead counts which of these IDs are no longer unfinished."""
     ids: list[int] = []
     """Sequences that must no longer be unfinished."""
 
@@ -165,6 +174,12 @@ class Open(Message):
     """Where to pause. None runs freely."""
     last: bool = False
     """Whether the batch ends once nothing is unfinished, instead of waiting for `Add`."""
+    cuttable: bool = True
+    """Whether to track tokens after every step. If not, the engine does less work per step, but
+    a cut, a snapshot or a weight sync finds the unfinished sequences without their new tokens.
+    """
+    heartbeat_s: Annotated[float, Field(gt=0)] = HEARTBEAT_S
+    """Seconds between heartbeats. They go on during weight syncs, but stop if a step hangs."""
 
 
 class Add(Message):
@@ -294,7 +309,9 @@ class Held(Message):
     """A fetched sequence."""
 
     kind: Literal["held"] = "held"
-    key: int
+    key: int = -1
+    """Assigned by the engine when it stores the sequence."""
+    note: str = ""
     prompt_ids_P: Int32Vector
     response: Tokens
     finish_reason: FinishReason
@@ -326,6 +343,14 @@ class Held(Message):
             version=self.version,
             versions=tuple(np.unique(self.response.versions_R).tolist()),
         )
+
+
+class Hold(Message):
+    """Sequences from a checkpoint for the engine to hold. Each `Header.id` is a position here."""
+
+    session: str
+    """As in `Open`."""
+    sequences: list[Held]
 
 
 class Alive(Message):
@@ -390,7 +415,7 @@ class EngineAddress(Message):
     """The reason why it could not start. In that case `port` is 0."""
 
 
-Body = Open | Add | Keys | Generate | More | Weights | Meeting | Stream | Empty
-FRAMED = (Open, Add, Keys)
+Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty
+FRAMED = (Open, Add, Keys, Hold)
 """The requests that are sent as binary frames."""
 LINE: TypeAdapter[Line] = TypeAdapter(Line)

@@ -14,9 +14,13 @@ import torch.distributed as dist
 
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
+from megadistill.rollout.batches import Batches, Decode, Decoded
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import Connection
-from megadistill.rollout.serve import EngineServer, More, RequestError
+from megadistill.rollout.generate import generate
+from megadistill.rollout.serve import EngineServer
+from megadistill.rollout.wire import RequestError
+from megadistill.support.atomic import write_atomic
 from megadistill.types import Prompt
 from megadistill.weight_sync.broadcast import Link, receive
 from megadistill.weight_sync.checksum import Checksum
@@ -36,43 +40,46 @@ class EchoEngine:
         self.gate = threading.Event()
         """A prompt that begins with 99 waits for it."""
         self.cancellations = 0
-        self.taken: list[int] = []
-        """Requests of the last batch, as they came."""
+        """Number of times that requests were aborted."""
+        self.batches = Batches(self)
+        self.added: list[Decode] = []
+        self.running: dict[str, Decode] = {}
+        self.keep_cache = True
 
-    def generate(
-        self, body: wire.Generate, cancelled: Callable[[], bool], more: More
-    ) -> Iterator[wire.Sequence | wire.Alive | wire.End]:
-        requests, last, count = list(body.requests), body.last, 0
-        self.taken = [len(requests)]
-        for request in requests:
-            if not any(request.token_ids):
-                raise RequestError(f"request {request.id}: only zeros")
-        while requests or not last:
-            if not requests:
-                further = more.get(timeout=5)
-                requests, last = list(further.requests), further.last
-                self.taken.append(len(requests))
-                continue
-            request, count = requests.pop(0), count + 1
-            while request.token_ids[0] == 99 and not self.gate.wait(0.02):
-                if cancelled():
-                    self.cancellations += 1
-                    return
-                yield wire.Alive()
-            yield wire.Sequence(
-                id=request.id,
-                token_ids=request.token_ids[::-1][: request.max_tokens],
-                logprobs=[-0.5] * min(len(request.token_ids), request.max_tokens),
-                finish_reason="stop",
-                version=self.version,
-            )
-        yield wire.End(count=count)
+    def generate(self, body, cancelled, more):
+        return generate(self.batches, body, cancelled, more)
+
+    def check(self, request_id, token_ids_N):
+        if not token_ids_N.any():
+            raise RequestError(f"request {request_id}: only zeros")
+
+    def add(self, request):
+        self.added.append(request)
+        self.running[request.name] = request
+
+    def abort(self, names):
+        self.cancellations += 1
+        for name in names:
+            del self.running[name]
+
+    def step(self):
+        """Finish the oldest request."""
+        name, request = next(iter(self.running.items()))
+        if request.token_ids_N[0] == 99 and not self.gate.wait(0.02):
+            return []
+        del self.running[name]
+        ids = request.token_ids_N[::-1][: request.max_tokens].tolist()
+        return [Decoded(ids, [-0.5] * len(ids), name=name, finish_reason="stop")]
+
+    def settle(self):
+        return []
 
     def meet(self, body: wire.Meeting) -> None:
         self.link = Link(body, body.first_worker + 1, torch.device("cpu"))
 
     def load_weights(self, body: wire.Weights | wire.Stream) -> wire.Loaded:
         """Refuses weights with a tensor of the name "accident"."""
+        self.batches.before_new_weights()
         if isinstance(body, wire.Weights):
             self.checksum = body.checksum
         else:
@@ -83,6 +90,7 @@ class EchoEngine:
                 total.add(name, tensor)
             self.checksum = total.hexdigest()
         self.version = body.version
+        self.batches.after_new_weights(keep_cache=self.keep_cache)
         return wire.Loaded(version=body.version, checksum=self.checksum)
 
     def sleep(self) -> None:
@@ -93,6 +101,72 @@ class EchoEngine:
 
     def close(self) -> None:
         self.calls.append("close")
+
+
+class CountingEngine(EchoEngine):
+    """A toy decoder behind the real `Batches`. Each step adds the last token plus one.
+
+    A sequence stops at a multiple of 100, so the prompt `(95,)` gets five tokens. A token's
+    log-prob is -1 minus the version that sampled it. Negative tokens are refused.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.running: dict[str, tuple[int, int]] = {}
+        """The last token and the remaining budget of each request."""
+        self.before_step: Callable[[], None] = lambda: None
+
+    def check(self, request_id, token_ids_N):
+        if token_ids_N.min() < 0:
+            raise RequestError(f"request {request_id}: found token id {token_ids_N.min()}")
+
+    def add(self, request):
+        self.added.append(request)
+        self.running[request.name] = (int(request.token_ids_N[-1]), request.max_tokens)
+
+    def step(self):
+        self.before_step()
+        reports = []
+        for name, (last, budget) in list(self.running.items()):
+            token = last + 1
+            reason = "stop" if token % 100 == 0 else "length" if budget == 1 else None
+            self.running[name] = (token, budget - 1)
+            if reason:
+                del self.running[name]
+            reports.append(Decoded([token], [-1.0 - self.version], name=name, finish_reason=reason))
+        return reports
+
+
+def ask(link, path, body):
+    """Return all lines of an engine's response."""
+    return list(link.ask(path, body, idle_s=60, total_s=60))
+
+
+class OpenBatch:
+    """A minimal client of one open batch."""
+
+    SAMPLING = wire.Sampling(temperature=1.0, top_p=1.0, top_k=0)
+
+    def __init__(self, link, requests, *, name="batch", idle_s=60, **fields):
+        self.link = link
+        self.name = name
+        fields = {"session": "test", "version": 0, "sampling": self.SAMPLING} | fields
+        body = wire.Open(batch=name, requests=requests, **fields)
+        self.lines = link.ask("/open", body, idle_s=idle_s, total_s=120)
+        self.latest = next(self.lines)
+        assert self.latest == wire.Opened()
+
+    def add(self, **fields):
+        assert ask(self.link, "/add", wire.Add(batch=self.name, **fields)) == [wire.Done()]
+
+    def headers(self, kind):
+        """Return the headers that precede the next other line, which must be of this kind."""
+        headers = []
+        while isinstance(line := next(self.lines), wire.Header):
+            headers.append(line)
+        assert isinstance(line, kind)
+        self.latest = line
+        return headers
 
 
 def address(port: int, **changes: str | int | None) -> wire.EngineAddress:
@@ -191,4 +265,4 @@ def wait_until(condition: Callable[[], bool], seconds: float = 5.0) -> None:
 
 def write_address(file: Path, values: wire.EngineAddress) -> None:
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(values.model_dump_json())
+    write_atomic(file, values.model_dump_json())
