@@ -8,7 +8,7 @@ of one teacher, D hidden size, K top-k IDs, L layers, E routed experts.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -40,19 +40,44 @@ class PackingRules:
     """Whether a prefix that several sequences share is computed only once."""
 
 
-def assign(lengths: Sequence[int], num_ranks: int) -> list[list[int]]:
+def assign(lengths: Sequence[int], num_ranks: int, loads: Sequence[int] = ()) -> list[list[int]]:
     """Assign sequences to ranks, balancing tokens. Return each rank's sorted sequence indices.
 
     Sequences are taken longest first, and each goes to the rank with the fewest tokens. Ties go to
-    the lower index, so that every rank computes the same assignment.
+    the lower index, so that every rank computes the same assignment. `loads` are the tokens that
+    the ranks already hold.
     """
-    loads = [0] * num_ranks
+    loads = list(loads) or [0] * num_ranks
     indices: list[list[int]] = [[] for _ in range(num_ranks)]
     for index in sorted(range(len(lengths)), key=lambda i: (-lengths[i], i)):
         rank = loads.index(min(loads))
         loads[rank] += lengths[index]
         indices[rank].append(index)
     return [sorted(rank_indices) for rank_indices in indices]
+
+
+def assign_together(
+    lengths: Sequence[int],
+    prompts: Sequence[Hashable],
+    num_ranks: int,
+    max_tokens: int,
+    loads: Sequence[int] = (),
+) -> list[list[int]]:
+    """Assign sequences like `assign`, but keep those with equal `prompts` together.
+
+    A group is split if it exceeds `max_tokens` or a rank's even share.
+    """
+    by_prompt: dict[Hashable, list[int]] = {}
+    for index, prompt in enumerate(prompts):
+        by_prompt.setdefault(prompt, []).append(index)
+    max_group_tokens = min(max_tokens, (sum(lengths) + sum(loads)) // num_ranks)
+    units = [
+        [members[i] for i in part]
+        for members in by_prompt.values()
+        for part in pack([lengths[index] for index in members], max_group_tokens)
+    ]
+    parts = assign([sum(lengths[index] for index in unit) for unit in units], num_ranks, loads)
+    return [sorted(index for unit in part for index in units[unit]) for part in parts]
 
 
 def pack(lengths: Sequence[int], max_tokens: int) -> list[list[int]]:
@@ -118,24 +143,48 @@ def micro_batches(
     Samples without scored tokens are skipped. Raises `ValueError` if a sample scores its first
     token or has more scored tokens than tokens.
     """
+    plan = plan_micro_batches([sample.span for sample in samples], indices, rules)
+    return [micro_batch(samples, ids, rules) for ids in plan]
+
+
+def plan_micro_batches(
+    spans: Sequence[TokenSpan], indices: Sequence[int], rules: PackingRules
+) -> list[list[int]]:
+    """Return the indices that `micro_batches` puts into each micro-batch, without packing them."""
     for index in indices:
-        check_span(samples[index].span)
-    scored = [i for i in indices if samples[i].span.num_scored]
+        check_span(spans[index])
+    scored = [i for i in indices if spans[i].num_scored]
     if rules.cp > 1:
-        return [
-            _context_parallel_slice(_pack_samples([samples[i]], [i], rules), rules) for i in scored
-        ]
-    spans = [samples[i].span for i in scored]
+        return [[i] for i in scored]
     max_tokens = rules.max_tokens
-    batches = []
-    for members in _partition(spans, max_tokens, rules, partial(pack, max_tokens=max_tokens)):
-        ids = [scored[i] for i in members]
-        packed = partial(_pack_samples, [samples[i] for i in ids], ids)
-        if rules.share_prefixes and len(ids) > 1:
-            batches.append(share_prefixes(packed(replace(rules, multiple=1)), rules.multiple))
-        else:
-            batches.append(packed(rules))
-    return batches
+    parts = _partition(
+        [spans[i] for i in scored], max_tokens, rules, partial(pack, max_tokens=max_tokens)
+    )
+    return [[scored[i] for i in members] for members in parts]
+
+
+def micro_batch(
+    samples: Sequence[Sample] | Mapping[int, Sample],
+    ids: Sequence[int],
+    rules: PackingRules,
+    join: Callable[[str, torch.Tensor], torch.Tensor] = lambda _, hidden_SD: hidden_SD,
+) -> MicroBatch:
+    """Pack `samples[i]` for each i in `ids`, which are one item of `plan_micro_batches`.
+
+    `join(teacher, hidden states)` completes hidden states of which the samples hold only some
+    columns. It gets the same rows on all context-parallel ranks.
+    """
+    has_shared_prefixes = rules.share_prefixes and len(ids) > 1
+    padding = replace(rules, multiple=1) if has_shared_prefixes else rules
+    batch = _pack_samples([samples[i] for i in ids], ids, padding)
+    teachers = {
+        name: replace(rows, hidden_SD=join(name, rows.hidden_SD))
+        for name, rows in batch.teachers.items()
+    }
+    batch = replace(batch, teachers=teachers)
+    if rules.cp > 1:
+        return _context_parallel_slice(batch, rules)
+    return share_prefixes(batch, rules.multiple) if has_shared_prefixes else batch
 
 
 def empty_micro_batch(rules: PackingRules) -> MicroBatch:
@@ -263,7 +312,9 @@ def _teachers(samples: Sequence[Sample]) -> dict[str, TeacherRows]:
             assert sample.divergence_weights_R is not None
             active_S = torch.from_numpy(sample.divergence_weights_R.nonzero()[0])
             rows.setdefault(sample.teacher, []).append(start + active_S)
-            hidden.setdefault(sample.teacher, []).append(sample.hidden_RD[active_S])
+            hidden_RD = sample.hidden_RD
+            hidden_SD = hidden_RD if len(active_S) == len(hidden_RD) else hidden_RD[active_S]
+            hidden.setdefault(sample.teacher, []).append(hidden_SD)
         start += sample.span.num_scored
     teachers = {
         name: TeacherRows(rows_S=torch.cat(rows[name]), hidden_SD=torch.cat(hidden[name]))

@@ -8,7 +8,7 @@ Shape legend: T packed tokens of this rank, W rows, D hidden size.
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 import torch
 from megatron.core.distributed import DistributedDataParallel
@@ -32,10 +32,18 @@ MicroBatchLoss = Callable[[Tensor, MicroBatch], tuple[Tensor, Metrics]]
 """`(hidden_WD, micro-batch) -> (sum over rows, named sums)`."""
 
 
+class Batches(Protocol):
+    """Micro-batches that may be packed only when they are reached. A pass iterates them once."""
+
+    def __len__(self) -> int: ...
+
+    def __iter__(self) -> Iterator[MicroBatch]: ...
+
+
 @torch.no_grad()
 def forward(
     model: torch.nn.Module,
-    batches: Sequence[MicroBatch],
+    batches: Batches,
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> list[Result]:
@@ -53,7 +61,7 @@ def forward(
 
 def forward_with_graphs(
     model: DistributedDataParallel,
-    batches: Sequence[MicroBatch],
+    batches: Batches,
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> tuple[list[Tensor], list[Result]]:
@@ -73,7 +81,7 @@ def forward_with_graphs(
 
 def forward_backward(
     model: DistributedDataParallel,
-    batches: Sequence[MicroBatch],
+    batches: Batches,
     world: World,
     loss: MicroBatchLoss,
     outputs: Sequence[Tensor] = (),
@@ -116,7 +124,7 @@ def rows_of(output: Tensor, batch: MicroBatch, model: torch.nn.Module, world: Wo
 
 def _run(
     model: torch.nn.Module,
-    batches: Sequence[MicroBatch],
+    batches: Batches,
     world: World,
     finish: Callable[..., Any],
     outputs: Sequence[Tensor] = (),
@@ -136,8 +144,8 @@ def _run(
         data_iterator=iter(batches),
         model=model,
         num_microbatches=len(batches),
-        # Lengths vary, so the stages exchange the shape of every hidden state that they send.
-        seq_length=len(batches[0].token_ids_T),
+        # Unused: lengths vary, so the stages exchange the shape of every hidden state.
+        seq_length=0,
         micro_batch_size=1,
         **options,
     )

@@ -1,4 +1,4 @@
-"""Log-probs and divergences of token spans, computed by models that are sharded over all ranks.
+"""Log-probs and divergences of token spans, computed by the ranks of one replica.
 
 Shape legend: R scored tokens of a span, W rows of a micro-batch, D hidden size, K IDs.
 """
@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-import numpy.typing as npt
 import torch
 import torch.distributed as dist
 from megatron.core.models.gpt import GPTModel
@@ -17,39 +16,34 @@ from torch import Tensor
 
 from megadistill.config.schema import HeadBackend
 from megadistill.convert.adapters import PART
-from megadistill.data.packing import (
-    PackingRules,
-    empty_micro_batch,
-    micro_batches,
-    pack,
-    shares,
-    unweighted,
-)
+from megadistill.data.packing import PackingRules, plan_micro_batches, unweighted
 from megadistill.head import VocabularyHead, divergences, score
+from megadistill.megatron.batches import MicroBatches, padded, replica_batches
 from megadistill.megatron.compat.megatron_call import calls_megatron
+from megadistill.megatron.hidden import num_columns, own_columns
 from megadistill.megatron.layers.adapters import without_adapters
 from megadistill.megatron.layers.fp8 import without_fp8
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.schedule import Result, forward
+from megadistill.megatron.tables import Tables, first_position
 from megadistill.megatron.world import World
 from megadistill.types import (
     FloatArray,
     Int32Array,
     MicroBatch,
-    Sample,
     ScoreRequest,
     TokenScores,
     TokenSpan,
     TopK,
 )
 
-SLAB_ELEMENTS = 2**26
-"""The maximum number of elements in one all-reduce of a batch's results."""
+MAX_HELD_ELEMENTS = 2**28
+"""The number of a teacher's hidden-state values that a rank keeps at a time for a divergence."""
 
-MAX_EXCHANGED_ELEMENTS = 2**29
-"""The number of a teacher's hidden-state values that a divergence gathers on a host at a time."""
+_DTYPES = torch.float32, torch.float32, torch.int32, torch.float32, torch.float32
+"""The dtype in which each group of `_columns` is kept."""
 
-Forward = Callable[[Sequence[MicroBatch], Callable[[Tensor, MicroBatch], Any]], list[Any]]
+Forward = Callable[[MicroBatches, Callable[[Tensor, MicroBatch], Any]], list[Any]]
 """`(micro-batches, visit) -> visit(hidden_WD, micro-batch)` for each micro-batch."""
 
 
@@ -72,7 +66,7 @@ class Scorable:
         return (p for name, p in named if self.adapted or PART not in name)
 
     def forward(
-        self, batches: Sequence[MicroBatch], visit: Callable[[Tensor, MicroBatch], Result]
+        self, batches: MicroBatches, visit: Callable[[Tensor, MicroBatch], Result]
     ) -> list[Result]:
         """Apply `visit` to each micro-batch's hidden states `[W, D]` on the last stage."""
         self.model.eval()
@@ -80,7 +74,7 @@ class Scorable:
             if not self.adapted:
                 stack.enter_context(without_adapters(self.model))
                 # This is a teacher, so it must not replay the student's expert routing.
-                batches = [replace(batch, routing_TLE=None) for batch in batches]
+                batches = replace(batches, replays_routing=False)
             if not self.fp8:
                 stack.enter_context(without_fp8(self.model))
             return forward(self.model, batches, self.world, visit)
@@ -97,71 +91,90 @@ class Scorable:
         )
 
 
-def local_micro_batches(
-    samples: Sequence[Sample], rules: PackingRules, world: World
-) -> list[MicroBatch]:
-    """Pack this data-parallel rank's share of `samples` into at least one micro-batch.
-
-    Expert-parallel ranks process their micro-batches together, so they are padded to equal counts.
-    """
-    indices_by_rank = shares([sample.span for sample in samples], world.groups.dp.size(), rules)
-    local = micro_batches(samples, indices_by_rank[world.groups.dp.rank()], rules)
-    max_count = torch.tensor(max(1, len(local)), device=world.device)
-    if world.groups.ep.size() > 1:
-        dist.all_reduce(max_count, dist.ReduceOp.MAX, group=world.groups.ep)
-    return local + [empty_micro_batch(rules)] * (int(max_count) - len(local))
-
-
 @calls_megatron
-def read_spans(
+def read_spans(  # noqa: PLR0913 - the last three are options
     scorable: Scorable,
     spans: Sequence[TokenSpan],
     rules: PackingRules,
     request: ScoreRequest,
     ids: Sequence[Int32Array] | None = None,
     forward: Forward | None = None,
+    *,
+    whole_hidden: bool = False,
 ) -> list[TokenScores]:
     """Compute what `request` asks for at each span's scored tokens, plus log-probs at `ids`.
 
-    Every rank passes the same arguments and gets the same result. Values are exchanged in fp32, and
-    hidden states in the model's dtype.
+    The ranks of a replica pass the same spans and get the same result, except that each gets only
+    its own columns of the hidden states unless `whole_hidden`. Must be called on all ranks.
     """
-    _check_request(scorable, spans, request, ids)
+    check_request(scorable, spans, request, ids)
     world = scorable.world
+    config = scorable.model.config
     head = scorable.head() if world.is_last_stage else None
+    tables = Tables(spans, world)
+    widths = [1, int(request.entropy), request.top_k, request.top_k, ids[0].shape[1] if ids else 0]
+    fields = [tables.new(width, dtype) for width, dtype in zip(widths, _DTYPES, strict=True)]
+    whole = tables.new(config.hidden_size * (request.hidden and whole_hidden), config.params_dtype)
+    split = _SplitHidden(scorable, spans) if request.hidden and not whole_hidden else None
 
-    def visit(hidden_WD: Tensor, batch: MicroBatch) -> tuple[Tensor, Tensor]:
+    def visit(hidden_WD: Tensor, batch: MicroBatch) -> None:
         assert head is not None
-        num_kept = len(hidden_WD) if request.hidden and world.is_reporting_rank else 0
-        return _columns(head, hidden_WD, batch, request), hidden_WD[:num_kept].cpu()
+        if len(hidden_WD):
+            columns = _columns(head, hidden_WD, batch, request).cpu().split(widths, 1)
+            rows_W = tables.rows(batch).cpu()
+            for table, values in zip([*fields, whole], [*columns, hidden_WD], strict=True):
+                tables.write(table, rows_W, values)
+        if split is not None:
+            split.keep(hidden_WD, batch)
 
     samples = [
         unweighted(span, None if ids is None else _support(ids[index]))
         for index, span in enumerate(spans)
     ]
-    batches = local_micro_batches(samples, rules, world)
-    values = (forward or scorable.forward)(batches, visit)
-    widths = 1, int(request.entropy), request.top_k, request.top_k, ids[0].shape[1] if ids else 0
-    rows = [columns for columns, _ in values]
-    tables = _gather_by_span(spans, batches, rows, (sum(widths), torch.float32), world)
-    hidden: list[Tensor] | None = None
-    if request.hidden:
-        config = scorable.model.config
-        width = config.hidden_size, config.params_dtype
-        hidden = _gather_by_span(spans, batches, [states for _, states in values], width, world)
+    (forward or scorable.forward)(replica_batches(samples, rules, world), visit)
+    by_span = zip(*(tables.by_span(table) for table in fields), strict=True)
+    hidden = split.by_span if split else tables.by_span(whole)
     return [
-        _split_columns(table, widths, None if hidden is None else hidden[index])
-        for index, table in enumerate(tables)
+        _token_scores(parts, hidden_RD if request.hidden else None)
+        for parts, hidden_RD in zip(by_span, hidden, strict=True)
     ]
 
 
-def _check_request(
+class _SplitHidden:
+    """This rank's columns of a model's hidden states at the scored tokens of `spans`."""
+
+    def __init__(self, scorable: Scorable, spans: Sequence[TokenSpan]) -> None:
+        config = scorable.model.config
+        world = scorable.world
+        width = num_columns(config.hidden_size, world) if world.is_last_stage else 0
+        self.by_span = [torch.empty(s.num_scored, width, dtype=config.params_dtype) for s in spans]
+        self._spans = spans
+        self._world = world
+
+    def keep(self, hidden_WD: Tensor, batch: MicroBatch) -> None:
+        """Copy a micro-batch's states to the host. Must be called on the whole last stage."""
+        if not batch.sample_ids:
+            return
+        if self._world.groups.cp.size() > 1:
+            # The micro-batch is one sequence, of which this rank has computed only some rows.
+            span = self._spans[batch.sample_ids[0]]
+            hidden_RD = hidden_WD.new_zeros(span.num_scored, hidden_WD.shape[1])
+            hidden_RD[batch.position_ids_T[batch.rows_W] - first_position(span)] = hidden_WD
+            dist.all_reduce(hidden_RD, group=self._world.groups.cp)
+            hidden_WD = hidden_RD
+        lengths = [self._spans[index].num_scored for index in batch.sample_ids]
+        parts = own_columns(hidden_WD, self._world).split(lengths)
+        for index, hidden_RC in zip(batch.sample_ids, parts, strict=True):
+            self.by_span[index].copy_(hidden_RC)
+
+
+def check_request(
     scorable: Scorable,
     spans: Sequence[TokenSpan],
     request: ScoreRequest,
     ids: Sequence[Int32Array] | None,
 ) -> None:
-    """Validate the request on every rank, before any of them blocks in a collective."""
+    """Raise `ValueError` if the request does not fit the model, or `ids` do not fit the spans."""
     if not 0 <= request.top_k <= scorable.vocab_size:
         raise ValueError(
             f"top_k: found {request.top_k}, expected at most the vocabulary size, "
@@ -181,7 +194,7 @@ def _check_request(
 
 
 def _support(ids_RK: Int32Array) -> TopK:
-    return TopK(ids_RK=ids_RK, logprobs_RK=np.zeros(ids_RK.shape, dtype=np.float32))
+    return TopK(ids_RK=ids_RK, logprobs_RK=np.broadcast_to(np.float32(0), ids_RK.shape))
 
 
 def _columns(
@@ -190,9 +203,6 @@ def _columns(
     """Return fp32 columns: log-prob, entropy, top-K IDs, top-K log-probs, log-probs at `ids`."""
     target_W1 = batch.targets_W[:, None]
     ids_WK = target_W1[:, :0] if batch.top_ids_WK is None else batch.top_ids_WK
-    num_columns = 1 + request.entropy + 2 * request.top_k + ids_WK.shape[1]
-    if not len(hidden_WD):
-        return hidden_WD.new_zeros(0, num_columns, dtype=torch.float32)
     # At temperature 1, one pass over the vocabulary yields everything.
     single_pass = request.temperature == 1.0
     first = score(
@@ -217,16 +227,15 @@ def _columns(
     return torch.cat([column.float() for column in columns], 1)
 
 
-def _split_columns(table: Tensor, widths: Sequence[int], hidden_RD: Tensor | None) -> TokenScores:
-    """Split one span's table from `_columns` into its fields."""
-    parts = [part.numpy().copy() for part in torch.split(table, list(widths), 1)]
-    logprob_R1, entropy_R1, top_ids_RK, top_logprobs_RK, at_ids_RK = parts
-    top_k = TopK(ids_RK=top_ids_RK.astype(np.int32), logprobs_RK=top_logprobs_RK)
+def _token_scores(parts: Sequence[Tensor], hidden_RD: Tensor | None) -> TokenScores:
+    """Name one span's groups of `_columns`. The K-wide ones stay views of the replica's tables."""
+    logprob_R1, entropy_R1, top_ids_RK, top_logprobs_RK, at_ids_RK = (p.numpy() for p in parts)
+    top_k = TopK(ids_RK=top_ids_RK, logprobs_RK=top_logprobs_RK)
     return TokenScores(
-        logprobs_R=logprob_R1[:, 0],
-        entropy_R=entropy_R1[:, 0] if widths[1] else None,
-        top_k=top_k if widths[2] else None,
-        at_ids_RK=at_ids_RK if widths[4] else None,
+        logprobs_R=logprob_R1[:, 0].copy(),
+        entropy_R=entropy_R1[:, 0].copy() if entropy_R1.shape[1] else None,
+        top_k=top_k if top_ids_RK.shape[1] else None,
+        at_ids_RK=at_ids_RK if at_ids_RK.shape[1] else None,
         hidden_RD=hidden_RD,
     )
 
@@ -238,64 +247,79 @@ def token_divergences(
     """Compute KL(teacher || student), KL(student || teacher) and sum_v min(student, teacher).
 
     The result is fp32 `[R, 3]` per span, over the full vocabulary. The teacher reads a span's
-    `for_teacher` if it has one.
-    """
-    if any(span.for_teacher for span in spans):
-        max_rows = MAX_EXCHANGED_ELEMENTS // teacher.model.config.hidden_size
-        by_index: dict[int, FloatArray] = {}
-        for indices in pack([span.num_scored for span in spans], max_rows):
-            tables = _divergences_across_prompts(
-                student, teacher, [spans[index] for index in indices], rules
-            )
-            by_index |= zip(indices, tables, strict=True)
-        return [by_index[index] for index in range(len(spans))]
-    world = student.world
-    batches = local_micro_batches([unweighted(span) for span in spans], rules, world)
-    # Keep the batch's hidden states on the host, since they can take tens of gigabytes.
-    hidden = [model.forward(batches, lambda rows, _: rows.cpu()) for model in (student, teacher)]
-    values = [_compare(student, teacher, *pair) for pair in zip(*hidden, strict=True)]
-    return [
-        table.numpy()
-        for table in _gather_by_span(spans, batches, values, (3, torch.float32), world)
-    ]
-
-
-def _divergences_across_prompts(
-    student: Scorable, teacher: Scorable, spans: Sequence[TokenSpan], rules: PackingRules
-) -> list[FloatArray]:
-    """Compute `token_divergences` when the two models read different prompts.
-
-    Their sequences differ in length, so a token's two hidden states may be computed in different
-    micro-batches or on different ranks. Every rank therefore gathers all of the teacher's.
+    `for_teacher` if it has one. The two models take turns on a few micro-batches at a time, so that
+    few of the teacher's hidden states wait on the host. Must be called on all ranks.
     """
     world = student.world
-    teacher_spans = [span.for_teacher or span for span in spans]
-    batches = local_micro_batches([unweighted(span) for span in teacher_spans], rules, world)
-    hidden = teacher.forward(batches, lambda rows, _: rows.cpu())
-    width = teacher.model.config.hidden_size, teacher.model.config.params_dtype
-    gathered = torch.cat(_gather_by_span(teacher_spans, batches, hidden, width, world))
-    starts = _first_rows(spans)
+    tables = Tables(spans, world)
+    table = tables.new(3)
 
-    def visit(student_WD: Tensor, batch: MicroBatch) -> Tensor:
-        teacher_WD = gathered[_table_rows(spans, starts, batch).cpu()]
-        return _compare(student, teacher, student_WD, teacher_WD)
+    def visit(student_WD: Tensor, batch: MicroBatch) -> None:
+        for rows in batch.teachers.values():
+            values_W3 = _compare(student, teacher, student_WD, rows.hidden_SD)
+            tables.write(table, tables.rows(batch), values_W3)
 
-    batches = local_micro_batches([unweighted(span) for span in spans], rules, world)
-    values = student.forward(batches, visit)
-    tables = _gather_by_span(spans, batches, values, (3, torch.float32), world)
-    return [table.numpy() for table in tables]
+    max_rows = MAX_HELD_ELEMENTS // num_columns(teacher.model.config.hidden_size, world)
+    plan = plan_micro_batches(spans, range(len(spans)), rules)
+    for turn in padded(_turns(plan, spans, max_rows), world):
+        student.forward(_with_teacher_states(teacher, spans, turn, rules), visit)
+    return [part.numpy() for part in tables.by_span(table)]
+
+
+def _turns(
+    plan: Sequence[list[int]], spans: Sequence[TokenSpan], max_rows: int
+) -> list[list[list[int]]]:
+    """Split a plan into runs of micro-batches with at most `max_rows` rows, or one micro-batch."""
+    turns: list[list[list[int]]] = []
+    rows_left = 0
+    for ids in plan:
+        num_rows = sum(spans[index].num_scored for index in ids)
+        if num_rows > rows_left:
+            turns.append([])
+            rows_left = max_rows
+        turns[-1].append(ids)
+        rows_left -= num_rows
+    return turns
+
+
+def _with_teacher_states(
+    teacher: Scorable, spans: Sequence[TokenSpan], plan: list[list[int]], rules: PackingRules
+) -> MicroBatches:
+    """Run the teacher on the spans in `plan`; return the micro-batches with its states."""
+    world = teacher.world
+    indices = sorted(index for ids in plan for index in ids)
+    teacher_spans = [spans[index].for_teacher or spans[index] for index in indices]
+    positions = {index: position for position, index in enumerate(indices)}
+    # Where it can, the teacher packs as the student does, so that equal models agree exactly.
+    teacher_plan = [[positions[index] for index in ids] for ids in plan]
+    if any(spans[index].for_teacher for index in indices):
+        teacher_plan = plan_micro_batches(teacher_spans, range(len(indices)), rules)
+    batches = MicroBatches(
+        samples=[unweighted(span) for span in teacher_spans],
+        plan=padded(teacher_plan, world),
+        rules=rules,
+        world=world,
+    )
+    hidden = _SplitHidden(teacher, teacher_spans)
+    teacher.forward(batches, hidden.keep)
+    samples = {
+        index: replace(
+            unweighted(spans[index]),
+            divergence_weights_R=np.ones(len(hidden_RC), dtype=np.float32),
+            teacher="teacher",
+            hidden_RD=hidden_RC,
+        )
+        for index, hidden_RC in zip(indices, hidden.by_span, strict=True)
+    }
+    sizes = {"teacher": teacher.model.config.hidden_size}
+    return replace(batches, samples=samples, plan=padded(plan, world), hidden_sizes=sizes)
 
 
 def _compare(
     student: Scorable, teacher: Scorable, student_WD: Tensor, teacher_WD: Tensor
 ) -> Tensor:
     """Return the fp32 `[W, 3]` columns of `token_divergences` for one micro-batch."""
-    device = student.world.device
-    if not len(student_WD):
-        return torch.zeros(0, 3, dtype=torch.float32, device=device)
-    result = divergences(
-        student.head(), student_WD.to(device), teacher.head(), teacher_WD.to(device)
-    )
+    result = divergences(student.head(), student_WD, teacher.head(), teacher_WD)
     return torch.stack((result.forward_kl_T, result.reverse_kl_T, result.overlap_T), 1).float()
 
 
@@ -307,62 +331,3 @@ def mean_divergences(tables: Sequence[FloatArray]) -> tuple[FloatArray, FloatArr
 
 def _mean(values_R: FloatArray) -> float:
     return float(values_R.mean(dtype=np.float64)) if len(values_R) else float("nan")
-
-
-def by_sample(
-    samples: Sequence[Sample], batches: Sequence[MicroBatch], told: Sequence[Tensor], world: World
-) -> list[FloatArray]:
-    """Regroup per-row values by sample, as fp32 `[R]` arrays on every rank.
-
-    `told` has one `[W]` tensor for each local micro-batch that has rows.
-    """
-    spans = [sample.span for sample in samples]
-    batches = [batch for batch in batches if len(batch.rows_W)]
-    columns = [rows_W[:, None].float() for rows_W in told]
-    tables = _gather_by_span(spans, batches, columns, (1, torch.float32), world)
-    return [table[:, 0].numpy() for table in tables]
-
-
-def _gather_by_span(
-    spans: Sequence[TokenSpan],
-    batches: Sequence[MicroBatch],
-    values: Sequence[Tensor],
-    columns: tuple[int, torch.dtype],
-    world: World,
-) -> list[Tensor]:
-    """Assemble all ranks' `[W, columns]` rows into an `[R, columns]` host tensor per span.
-
-    Each row is written by exactly one rank, so summing over ranks is exact. Only one slab of the
-    table is on the device at a time.
-    """
-    lengths = [span.num_scored for span in spans]
-    starts = _first_rows(spans)
-    num_columns, dtype = columns
-    num_rows = int(starts[-1])
-    table = torch.zeros(num_rows, num_columns, dtype=dtype)
-    if world.is_reporting_rank:
-        for batch, rows in zip(batches, values, strict=True):
-            table[_table_rows(spans, starts, batch).cpu()] = rows.cpu()
-    for slab in torch.split(table, max(1, SLAB_ELEMENTS // num_columns)):
-        moved = slab.to(world.device)
-        dist.all_reduce(moved)
-        slab.copy_(moved)
-    return list(torch.split(table, lengths)) if spans else []
-
-
-def _first_rows(spans: Sequence[TokenSpan]) -> npt.NDArray[np.int64]:
-    """Return each span's first row in the table of all scored tokens, then the number of rows."""
-    return np.cumsum([0, *(span.num_scored for span in spans)], dtype=np.int64)
-
-
-def _table_rows(
-    spans: Sequence[TokenSpan], starts: npt.NDArray[np.int64], batch: MicroBatch
-) -> Tensor:
-    """Return the index of each micro-batch row in the table of all scored tokens."""
-    positions = torch.split(batch.position_ids_T[batch.rows_W], list(batch.rows_per_sample))
-    indices = [positions[0][:0]] if positions else [torch.empty(0, dtype=torch.int64)]
-    for index, sample_positions in zip(batch.sample_ids, positions, strict=False):
-        # The row at position p predicts token p + 1.
-        first_scored = len(spans[index].token_ids_N) - spans[index].num_scored
-        indices.append(sample_positions + 1 - first_scored + int(starts[index]))
-    return torch.cat(indices)

@@ -17,11 +17,11 @@ from megatron.core.optimizer import OptimizerConfig as MegatronOptimizerConfig
 from torch import Tensor
 
 from megadistill.config.schema import OptimizerConfig
-from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron.compat.cpu import speed_up_gradient_accumulation
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
+    Batches,
     MicroBatchLoss,
     Result,
     forward,
@@ -76,7 +76,7 @@ class Student:
 
     @calls_megatron
     def keep(
-        self, batches: Sequence[MicroBatch], visit: Callable[[Tensor, MicroBatch], Result]
+        self, batches: Batches, visit: Callable[[Tensor, MicroBatch], Result]
     ) -> tuple[list[Tensor], list[Result]]:
         """Run the forward pass, and return its outputs for `step` and the results of `visit`."""
         self.parallel_model.train()
@@ -86,19 +86,18 @@ class Student:
     @calls_megatron
     def step(
         self,
-        batches: Sequence[MicroBatch],
+        batches: Batches,
         loss: MicroBatchLoss,
         learning_rate: float,
         accepts: Accepts,
         outputs: Sequence[Tensor] = (),
-    ) -> tuple[float, float, dict[str, float], bool, list[Tensor]]:
+    ) -> tuple[float, float, dict[str, float], bool]:
         """Take one optimizer step on the summed loss of every rank's micro-batches.
 
         If `keep` has already run the forward pass, pass its `outputs`. Returns:
 
         - the loss, the gradient norm before clipping, and the metrics, each over all ranks;
-        - whether `accepts` approved the step (if not, the weights are unchanged);
-        - the log-probs `[W]` of each local micro-batch with rows, if the loss reports them.
+        - whether `accepts` approved the step (if not, the weights are unchanged).
         """
         assert self.optimizer is not None, "a student with trains=False cannot take a step"
         self.parallel_model.train()
@@ -109,17 +108,16 @@ class Student:
             self._reset_expert_counts()
         reports = forward_backward(self.parallel_model, batches, self.world, loss, outputs)
         total, metrics = self._sum_over_ranks(reports)
-        logprobs = [named[LOGPROBS] for _, named in reports if LOGPROBS in named]
         self.optimizer.prepare_grads()
         grad_norm = float(self.optimizer.get_grad_norm())
         if not accepts(total, grad_norm):
-            return total, grad_norm, metrics, False, logprobs
+            return total, grad_norm, metrics, False
         for group in self.optimizer.param_groups:
             group["lr"] = learning_rate
             # `wd_mult` is zero for norms and biases, which are not decayed.
             group["weight_decay"] = self._weight_decay * group["wd_mult"]
         _, grad_norm, _ = self.optimizer.step()
-        return total, float(grad_norm), metrics, True, logprobs
+        return total, float(grad_norm), metrics, True
 
     def expert_load(self) -> dict[str, float]:
         """Return the last step's expert load balance metrics, which are empty for a dense model."""
@@ -128,7 +126,7 @@ class Student:
         return expert_load(self._choices, self.model.config.num_layers)
 
     @calls_megatron
-    def gradient(self, batches: Sequence[MicroBatch], loss: MicroBatchLoss) -> None:
+    def gradient(self, batches: Batches, loss: MicroBatchLoss) -> None:
         """Compute the reduced gradient into the gradient buffers, without updating the weights."""
         self.parallel_model.train()
         self.parallel_model.restore_grad_buffers(synchronize=False)
@@ -152,7 +150,7 @@ class Student:
         return {name: p.main_grad for name, p in named if p.requires_grad}
 
     @calls_megatron
-    def measure(self, batches: Sequence[MicroBatch], loss: MicroBatchLoss) -> dict[str, float]:
+    def measure(self, batches: Batches, loss: MicroBatchLoss) -> dict[str, float]:
         """Sum the metrics of `loss` over every rank's micro-batches, without gradients."""
         self.model.eval()
         reports = forward(

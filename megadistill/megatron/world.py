@@ -28,6 +28,8 @@ class World:
 
     device: torch.device
     groups: ProcessGroupCollection
+    replica_group: dist.ProcessGroup
+    """The tensor-, context- and pipeline-parallel ranks that work on the same sequences."""
     opened_here: bool
     """Whether `connect` initialized torch.distributed, in which case `disconnect` destroys it."""
     meetings: Iterator[int] = field(default_factory=itertools.count)
@@ -42,6 +44,20 @@ class World:
     def size(self) -> int:
         """The number of trainer processes."""
         return dist.get_world_size()
+
+    @property
+    def place(self) -> str:
+        """This rank and its parallel coordinates, for error messages."""
+        groups = self.groups
+        return (
+            f"rank {self.rank} of {self.size} (dp {groups.dp.rank()}, pp {groups.pp.rank()}, "
+            f"cp {groups.cp.rank()}, tp {groups.tp.rank()}; {self.device})"
+        )
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is the first rank of its replica."""
+        return self.replica_group.rank() == 0
 
     def await_first(self) -> None:
         """Block on the host until rank 0 arrives.
@@ -124,7 +140,8 @@ def connect(
     )
     groups = ProcessGroupCollection.use_mpu_process_groups()
     _seed(seed, groups)
-    return World(device=device, groups=groups, opened_here=opened_here)
+    replica_group = _replica_group(groups, timeout)
+    return World(device=device, groups=groups, replica_group=replica_group, opened_here=opened_here)
 
 
 def disconnect(world: World) -> None:
@@ -183,6 +200,20 @@ def _open(device: torch.device, timeout: timedelta) -> None:
         # With a device, NCCL connects now, so network problems surface before the first step.
         device_id=device if device.type == "cuda" else None,
     )
+
+
+def _replica_group(groups: ProcessGroupCollection, timeout: timedelta) -> dist.ProcessGroup:
+    """Return this rank's replica. Megatron's model-parallel group omits context parallelism."""
+    group: dist.ProcessGroup = groups.mp
+    if groups.cp.size() > 1:
+        replica_of = [0] * dist.get_world_size()
+        dist.all_gather_object(replica_of, groups.dp.rank())
+        created = [  # Every rank takes part in creating every group.
+            dist.new_group([r for r, other in enumerate(replica_of) if other == index], timeout)
+            for index in range(groups.dp.size())
+        ]
+        group = created[groups.dp.rank()]
+    return group
 
 
 def _check_size(parallel: ParallelConfig, size: int) -> None:
