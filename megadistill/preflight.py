@@ -345,11 +345,13 @@ def _overlap_problems(config: RunConfig) -> list[str]:
     if rollout is None or not rollout.max_staleness:
         return []
     limits = {"rollout.placement colocated": 0} if rollout.placement == "colocated" else {}
-    if config.evaluate.probe.every:
+    if config.evaluate.probe.every and not rollout.is_continuous:
         limits["evaluate.probe"] = 1
     if isinstance(algorithm, DistillationConfig):
         if algorithm.loss.kind in SAMPLED and algorithm.importance.kind == "none":
-            limits["algorithm.importance none"] = 1
+            # A carried token can be several steps older than `max_staleness`.
+            carry = " and rollout.tail carry" if rollout.is_continuous else ""
+            limits[f"algorithm.importance none{carry}"] = 0 if carry else 1
         schedule = getattr(algorithm, "schedule", None)
         if isinstance(schedule, CounteractionSchedule):
             limits["algorithm.schedule counteraction"] = 1

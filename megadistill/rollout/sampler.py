@@ -6,6 +6,7 @@ The engines work in rounds, between which they get new weights. The exception is
 sampling with `dispatch: queue`, where a single batch stays open for the whole run.
 """
 
+import logging
 import math
 import threading
 import time
@@ -29,6 +30,8 @@ from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
 from megadistill.weight_sync.files import Published
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -289,6 +292,8 @@ class Sampler:
         start = time.perf_counter()
         timeout_s = self._config.timeout_s if self._stream else None
         with self._changed:
+            if self._config.is_continuous:
+                self.scheduler.review(step)  # An adaptive schedule may have changed its plans.
             self._continue_with(step)
             members = self.scheduler.members(step).values()
             self._wanted = {job for job in members if not job.is_finished}
@@ -489,6 +494,12 @@ class Sampler:
         if carries or self.look_ahead:
             self._metrics["rollout/staleness_mean"] = fmean(ages)
             self._metrics["rollout/staleness_max"] = max(ages)
+        if self._config.is_continuous and step + 1 == self._num_steps and self.scheduler.carried:
+            log.warning(
+                "%d carried responses were not trained on, because the schedule did not draw "
+                "from their pool again as it had planned to.",
+                len(self.scheduler.carried),
+            )
         self._taken = []
         self._wanted = set()
         self._waited_s = 0.0

@@ -132,6 +132,18 @@ class Scheduler:
         """Return the unfinished jobs that `step` must wait for, however many others finish."""
         return self._open(step).required
 
+    def review(self, step: int) -> None:
+        """Decide which jobs `step` requires. Repeat this if `pools_at` may have changed."""
+        if self._carry is None:
+            return
+        batch = self._open(step)
+        unfinished = [job for job in batch.jobs.values() if not job.is_finished]
+        # `tail: carry` alone never waits at the end of a run, and leaves the last responses unused.
+        ending = self._last_drawn(step, {job.pool for job in unfinished}) if self.continuous else ()
+        batch.required = {
+            job for job in unfinished if job.carries >= self._carry.most or job.pool in ending
+        }
+
     def num_missing(self, step: int) -> int:
         """Return how many more of its `members` must finish before `step` can be complete."""
         batch = self._open(step)
@@ -181,13 +193,7 @@ class Scheduler:
         joining.sort(key=lambda job: (-job.step, job.index))
         for index, job in enumerate(joining, batch.size):
             self._add(batch, index, job)
-        # `tail: carry` alone leaves the last responses untrained, as it always has.
-        ending = self._last_drawn(step, pools) if self.continuous else ()
-        batch.required = {
-            job
-            for job in batch.jobs.values()
-            if not job.is_finished and (job.carries >= self._carry.most or job.pool in ending)
-        }
+        self.review(step)
         return batch
 
     def _last_drawn(self, step: int, pools: set[str]) -> set[str]:

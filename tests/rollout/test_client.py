@@ -1,8 +1,9 @@
 import socket
 import threading
 import time
-from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
+from datetime import date
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
@@ -11,23 +12,23 @@ import pytest
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout import connection, wire
+from megadistill.rollout import connection, pool_batch, wire
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import EngineError, EngineTimeoutError
-from megadistill.rollout.protocol import RolloutEngine
+from megadistill.rollout.protocol import Order, RolloutEngine
 from megadistill.rollout.serve import RequestError
 from megadistill.rundir import RunDir
+from megadistill.types import ChatOptions, Prompt, Target
 from megadistill.weight_sync.checksum import checksum
 from tests.rollout.fakes import (
     TOKEN,
-    EchoEngine,
+    CountingEngine,
     address,
     free_port,
     pool_of,
     prompt,
     scripted,
     send,
-    sequence,
     serving,
     trainers_store,
     wait_until,
@@ -39,39 +40,52 @@ NAMED = r"rollout engine 0 on node7 at 127\.0\.0\.1:\d+"
 
 def generate_one(port: int, timeout_s: int = 5, **settings: Any) -> None:
     pool = pool_of(port, timeout_s=timeout_s, **settings)
-    pool.generate([prompt(1), prompt(2)], [0, 1], expected_version=0)
+    orders = [Order(source=prompt(token), seed=token) for token in (1, 2)]
+    pool.sample(orders, 0, lambda *_: False)
+
+
+def header(index: int, version: int = 0) -> wire.Header:
+    return wire.Header(
+        id=index,
+        key=index,
+        num_prompt_tokens=1,
+        num_response_tokens=2,
+        finish_reason="stop",
+        version=version,
+        versions=(version,),
+    )
 
 
 def test_rollouts_come_back_in_prompt_order_from_several_engines() -> None:
-    first, second = EchoEngine(), EchoEngine()
+    first, second = CountingEngine(), CountingEngine()
     with serving(first) as port, serving(second) as other:
         engine: RolloutEngine = pool_of(port, other)
-        prompts = [prompt(index, 7) for index in range(1, 6)]
+        prompts = [prompt(7, 100 * index - 2) for index in range(1, 6)]
         rollouts = engine.generate(prompts, list(range(5)), expected_version=0)
     assert [rollout.prompt for rollout in rollouts] == prompts
     assert [rollout.response_ids_R.tolist() for rollout in rollouts] == [
-        [7, index] for index in range(1, 6)
+        [100 * index - 1, 100 * index] for index in range(1, 6)
     ]
-    assert rollouts[0].logprobs_R.tolist() == [-0.5, -0.5]
+    assert rollouts[0].logprobs_R.tolist() == [-1.0, -1.0]
     assert {rollout.policy_version for rollout in rollouts} == {0}
 
 
 def test_a_response_of_many_network_reads_comes_back_whole() -> None:
     ids = [index % 1000 for index in range(100_000)]
-    with serving(EchoEngine()) as port:
-        first, second = pool_of(port, max_tokens=len(ids)).generate(
-            [prompt(*ids), prompt(1, 2)], [0, 1], expected_version=0
+    with serving(CountingEngine()) as port:
+        first, second = pool_of(port).generate(
+            [prompt(*ids), prompt(1, 98)], [0, 1], expected_version=0
         )
-    assert first.response_ids_R.tolist() == ids[::-1]
-    assert second.response_ids_R.tolist() == [2, 1]
+    assert first.span.token_ids_N.tolist() == [*ids, 1000]
+    assert second.response_ids_R.tolist() == [99, 100]
 
 
 def test_the_cap_on_tokens_can_be_lowered_for_one_batch() -> None:
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         (rollout,) = pool_of(port).generate(
             [prompt(1, 2, 3)], [0], expected_version=0, max_tokens=2
         )
-    assert rollout.response_ids_R.tolist() == [3, 2]
+    assert rollout.response_ids_R.tolist() == [4, 5]
 
 
 def test_an_empty_batch_asks_nobody() -> None:
@@ -84,7 +98,7 @@ def test_as_many_seeds_as_prompts_are_expected() -> None:
 
 
 def test_a_wrong_token_is_refused() -> None:
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         wrong = pool_of(port, token="wrong")
         with pytest.raises(EngineError, match=f"{NAMED}.*wrong token"):
             wrong.generate([prompt(1)], [0], expected_version=0)
@@ -92,7 +106,7 @@ def test_a_wrong_token_is_refused() -> None:
 
 def test_an_engine_with_other_weights_refuses_the_batch() -> None:
     with (
-        serving(EchoEngine()) as port,
+        serving(CountingEngine()) as port,
         pytest.raises(EngineError, match="found weights version 0, expected 4"),
     ):
         pool_of(port).generate([prompt(1)], [0], expected_version=4)
@@ -100,23 +114,23 @@ def test_an_engine_with_other_weights_refuses_the_batch() -> None:
 
 def test_a_rollout_of_another_version_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, sequence(0), sequence(1, version=3))) as port,
+        scripted(lambda handler: send(handler, header(0), header(1, version=3))) as port,
         pytest.raises(EngineError, match=f"{NAMED}.*found weights version 3, expected 0"),
     ):
         generate_one(port)
 
 
 def test_a_refused_request_says_why_and_leaves_the_engine_usable() -> None:
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         pool = pool_of(port)
-        with pytest.raises(EngineError, match="request 1: only zeros"):
-            pool.generate([prompt(1), prompt(0)], [0, 1], expected_version=0)
+        with pytest.raises(EngineError, match="request 1: found token id -1"):
+            pool.generate([prompt(1), prompt(-1)], [0, 1], expected_version=0)
         assert len(pool.generate([prompt(1)], [0], expected_version=0)) == 1
 
 
 def test_a_missing_sequence_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, sequence(1), wire.End(count=1))) as port,
+        scripted(lambda handler: send(handler, header(1), wire.End(count=1))) as port,
         pytest.raises(EngineError, match=r"without 1 of 2 sequences, e\.g\. \[0\]"),
     ):
         generate_one(port)
@@ -124,7 +138,7 @@ def test_a_missing_sequence_is_an_error() -> None:
 
 @pytest.mark.parametrize("end", [[], [wire.End(count=3)]])
 def test_an_answer_that_does_not_end_as_it_should_is_an_error(end: list[wire.End]) -> None:
-    lines: list[wire.Line] = [sequence(0), sequence(1), *end]
+    lines: list[wire.Line] = [header(0), header(1), *end]
     with (
         scripted(lambda handler: send(handler, *lines)) as port,
         pytest.raises(EngineError, match=r"ended with .*, expected End\(count=2\)"),
@@ -134,24 +148,41 @@ def test_an_answer_that_does_not_end_as_it_should_is_an_error(end: list[wire.End
 
 def test_a_doubled_sequence_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, sequence(1), sequence(1))) as port,
+        scripted(lambda handler: send(handler, header(1), header(1))) as port,
         pytest.raises(EngineError, match=r"sequence 1 .*duplicate"),
     ):
         generate_one(port)
 
 
-def test_a_sequence_with_too_few_logprobs_is_an_error() -> None:
-    short = wire.Sequence(id=0, token_ids=[1, 2], logprobs=[-1.0], finish_reason="stop", version=0)
-    with (
-        scripted(lambda handler: send(handler, short)) as port,
-        pytest.raises(EngineError, match="found 2 tokens and 1 log-prob"),
-    ):
-        generate_one(port)
+def test_a_fetched_sequence_that_differs_from_its_ticket_is_an_error() -> None:
+    with serving(CountingEngine()) as port:
+        pool = pool_of(port)
+        (ticket,) = pool.sample([Order(source=prompt(95), seed=0)], 0, lambda *_: False).values()
+        with pytest.raises(EngineError, match=f"{NAMED}.*found 5 tokens.*expected 4"):
+            pool.fetcher.fetch([replace(ticket, num_response_tokens=4)])
+
+
+def test_the_fetched_prompt_is_the_one_that_was_sent() -> None:
+    sent = Prompt(
+        id="a\u2028b",
+        pool="p",
+        messages=({"role": "user", "content": "é \ud800", "name": "x"},),
+        token_ids=(3, 99),
+        answer="b",
+        answer_fields={"reasoning": "c"},
+        chat=ChatOptions(tools=({"name": "f"},), variables={"v": [1]}, date=date(2026, 1, 2)),
+        target=Target(token_ids=(1, 2), weights=(1.0, 0.5)),
+    )
+    engine = CountingEngine()
+    with serving(engine) as port:
+        (rollout,) = pool_of(port).generate([sent], [0], expected_version=0)
+    assert rollout.prompt == sent
+    assert len(engine.batches.held) == 0
 
 
 def test_a_garbage_line_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, sequence(0), b"<html>\n")) as port,
+        scripted(lambda handler: send(handler, header(0), b"<html>\n")) as port,
         pytest.raises(EngineError, match=f"(?s){NAMED}.*malformed"),
     ):
         generate_one(port)
@@ -159,7 +190,7 @@ def test_a_garbage_line_is_an_error() -> None:
 
 def test_an_engine_that_dies_midway_is_an_error() -> None:
     with (
-        scripted(lambda handler: send(handler, sequence(0))) as port,
+        scripted(lambda handler: send(handler, header(0))) as port,
         pytest.raises(EngineError, match="without 1 of 2 sequences"),
     ):
         generate_one(port)
@@ -168,7 +199,7 @@ def test_an_engine_that_dies_midway_is_an_error() -> None:
 def test_a_failure_reported_midway_is_an_error() -> None:
     failure = wire.Failure(message="RuntimeError: out of memory")
     with (
-        scripted(lambda handler: send(handler, sequence(0), failure)) as port,
+        scripted(lambda handler: send(handler, header(0), failure)) as port,
         pytest.raises(EngineError, match=f"{NAMED}.*out of memory"),
     ):
         generate_one(port)
@@ -176,7 +207,7 @@ def test_a_failure_reported_midway_is_an_error() -> None:
 
 def test_a_silent_engine_times_out() -> None:
     def hang(handler: BaseHTTPRequestHandler) -> None:
-        send(handler, sequence(0))
+        send(handler, header(0))
         time.sleep(60)
 
     with (
@@ -224,7 +255,7 @@ def test_nobody_listening_is_tried_again_and_then_an_error() -> None:
 def test_an_engine_that_listens_a_little_later_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "CONNECT_RETRIES", 7)  # half a minute, for a busy machine
     port = free_port()
-    answers: list[wire.Line] = [sequence(0), sequence(1), wire.End(count=2)]
+    answers: list[wire.Line] = [header(0), header(1), wire.End(count=2)]
 
     def begin() -> None:
         with scripted(lambda handler: send(handler, *answers), port):
@@ -240,7 +271,7 @@ def test_no_proxy_sees_what_is_asked_of_an_engine(monkeypatch: pytest.MonkeyPatc
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     monkeypatch.delenv("no_proxy", raising=False)
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         assert pool_of(port).engines[0].health().version == 0
         assert len(pool_of(port).generate([prompt(1)], [0], expected_version=0)) == 1
 
@@ -248,8 +279,8 @@ def test_no_proxy_sees_what_is_asked_of_an_engine(monkeypatch: pytest.MonkeyPatc
 def test_no_text_ends_a_line() -> None:
     said = "one\u2028two\x0bthree\x85"
 
-    class Refusing(EchoEngine):
-        def generate(self, *_: object) -> Iterator[wire.Sequence]:
+    class Refusing(CountingEngine):
+        def check(self, *_: object) -> None:
             raise RequestError(said)
 
     with serving(Refusing()) as port, pytest.raises(EngineError, match=said):
@@ -257,51 +288,48 @@ def test_no_text_ends_a_line() -> None:
 
 
 def test_one_failing_engine_stops_the_work_of_the_others() -> None:
-    working = EchoEngine()
+    working = CountingEngine()
+    working.before_step = lambda: time.sleep(0.2)
     failure = wire.Failure(message="broken")
     with serving(working) as port, scripted(lambda handler: send(handler, failure)) as other:
         with pytest.raises(EngineError, match="broken"):
-            pool_of(port, other).generate([prompt(99), prompt(1)], [0, 1], expected_version=0)
-        wait_until(lambda: working.cancellations == 1)
+            pool_of(port, other).generate([prompt(1), prompt(1)], [0, 1], expected_version=0)
+        wait_until(lambda: len(working.batches.held) == 1, 15)
+        assert working.batches.held.get([0])[0].finish_reason == "cut"
 
 
 def test_engines_take_from_the_queue_when_they_have_room() -> None:
-    """One engine is held up by its first prompt; the other does the rest."""
-    stuck, quick = EchoEngine(), EchoEngine()
-    prompts = [prompt(99), *(prompt(index, index) for index in range(1, 12))]
+    """One engine is held up by its first prompts; the other does the rest."""
+    stuck, quick = CountingEngine(), CountingEngine()
+    stuck.before_step = lambda: wait_until(lambda: len(quick.added) == 10, 20)
+    prompts = [prompt(index, 99 - index) for index in range(12)]
     with serving(stuck) as port, serving(quick) as other:
-        pool = pool_of(port, other, dealing="queue", max_num_seqs=2)
-
-        def let_go() -> None:
-            wait_until(lambda: sum(quick.taken) == 10, 20)
-            stuck.gate.set()
-
-        threading.Thread(target=let_go).start()
+        pool = pool_of(port, other, timeout_s=30, dealing="queue", max_num_seqs=2)
         rollouts = pool.generate(prompts, range(12), expected_version=0)
     assert [rollout.prompt for rollout in rollouts] == prompts
-    assert [rollout.response_ids_R.tolist() for rollout in rollouts] == [
-        list(one.token_ids) for one in prompts
-    ]
-    assert (stuck.taken, sum(quick.taken)) == ([2, 0], 10)
-    assert pool.lengths == {one.id: len(one.token_ids) for one in prompts}
+    assert (len(stuck.added), len(quick.added)) == (2, 10)
+    assert pool.lengths == {item.id: index + 1 for index, item in enumerate(prompts)}
 
 
-def test_an_engine_that_takes_no_further_prompts_is_named() -> None:
+def test_an_engine_that_takes_no_further_prompts_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(handler: BaseHTTPRequestHandler) -> None:
-        if handler.path == "/more":
-            time.sleep(60)
-        else:
-            send(handler, sequence(0))
+        if handler.path == "/open":
+            send(handler, wire.Opened(), header(0))
+            for _ in range(600):
+                handler.wfile.write(wire.LINE.dump_json(wire.Alive()) + b"\n")
+                time.sleep(0.1)
+        time.sleep(60)
 
+    monkeypatch.setattr(pool_batch, "IDLE_TIMEOUT_S", 1.0)
     with (
         scripted(refuse) as port,
-        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*/more: no response .*1 s"),
+        pytest.raises(EngineTimeoutError, match=f"{NAMED}.*/add: no response .*1 s"),
     ):
-        generate_one(port, timeout_s=1, dealing="queue", max_num_seqs=1)
+        generate_one(port, timeout_s=30, dealing="queue", max_num_seqs=1)
 
 
 def test_publishing_reaches_every_engine_and_changes_the_version() -> None:
-    first, second = EchoEngine(), EchoEngine()
+    first, second = CountingEngine(), CountingEngine()
     with serving(first) as port, serving(second) as other:
         pool = pool_of(port, other)
         pool.publish(3, [Path("a.safetensors")], "c0ffee")
@@ -328,7 +356,7 @@ def test_publishing_is_refused_unless_version_and_checksum_are_echoed(line: wire
 
 
 def test_tensors_reach_every_engine_from_memory() -> None:
-    first, second = EchoEngine(), EchoEngine()
+    first, second = CountingEngine(), CountingEngine()
     with trainers_store(), serving(first) as port, serving(second) as other:
         pool = pool_of(port, other)
         for version in (1, 2):
@@ -341,14 +369,14 @@ def test_tensors_reach_every_engine_from_memory() -> None:
 
 
 def test_an_engine_that_fails_while_tensors_come_is_named() -> None:
-    with trainers_store(), serving(EchoEngine()) as port, serving(EchoEngine()) as other:
+    with trainers_store(), serving(CountingEngine()) as port, serving(CountingEngine()) as other:
         tensors = [("accident", torch.ones(2))]
         with pytest.raises(EngineError, match=r"engine [01] on node7.*accident happened"):
             pool_of(port, other).stream(1, tensors)
 
 
 def test_sleep_and_wake_reach_the_engine() -> None:
-    engine = EchoEngine()
+    engine = CountingEngine()
     with serving(engine) as port:
         pool = pool_of(port)
         pool.sleep()
@@ -360,7 +388,7 @@ def test_connecting_waits_until_every_engine_has_written_its_address(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = RunDir(tmp_path)
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         write_address(run.engine_file(0), address(port))
         (tmp_path / "control" / "token").write_text(TOKEN)
 
@@ -377,7 +405,7 @@ def test_an_engine_that_does_not_come_up_is_named_with_its_log(tmp_path: Path) -
     log = run.log_file("engine-1", 0)
     log.parent.mkdir()
     log.touch()
-    with serving(EchoEngine()) as port:
+    with serving(CountingEngine()) as port:
         write_address(run.engine_file(0), address(port))
         (tmp_path / "control" / "token").write_text(TOKEN)
         with pytest.raises(EngineTimeoutError) as raised:
