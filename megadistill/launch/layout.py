@@ -164,10 +164,7 @@ def _gpu_split(
         return all_gpus, _assign_engines(rollout, range(nodes), nodes, range(gpus_per_node))
     engine_nodes = second_component or config.cluster.rollout_nodes
     if rollout.placement == "split" or (nodes == 1 and engine_nodes == 0):
-        first = _first_engine_gpu(rollout, gpus_per_node)
-        engine_range = range(first, gpus_per_node)
-        engines = _assign_engines(rollout, [nodes - 1], nodes, engine_range)
-        return [*all_gpus[:-1], range(first)], engines
+        return _split_nodes(rollout, nodes, gpus_per_node)
     if nodes == 1:
         raise ValueError(
             f"cluster.rollout_nodes: found {engine_nodes}, expected 0 in a single-node job, where "
@@ -204,16 +201,33 @@ def _assign_engines(
     return engines
 
 
-def _first_engine_gpu(rollout: RolloutConfig, gpus_per_node: int) -> int:
-    """Return the first engine GPU of a shared node. The trainers use the GPUs before it."""
-    engine_gpus = rollout.engines * rollout.tp
-    if engine_gpus >= gpus_per_node:
+def _split_nodes(
+    rollout: RolloutConfig, nodes: int, gpus_per_node: int
+) -> tuple[list[Sequence[int]], Engines]:
+    """Give the engines the last GPUs of the last nodes, and the trainers the GPUs before them."""
+    per_node = gpus_per_node // rollout.tp
+    most = min(nodes * per_node, (nodes * gpus_per_node - 1) // rollout.tp)
+    if rollout.engines > most:
         raise ValueError(
-            f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, which leaves "
-            f"none of the node's {gpus_per_node} GPUs for the trainers. To give engines whole "
-            "nodes, set rollout.placement=dedicated and cluster.rollout_nodes."
+            f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, expected at "
+            f"most {most} on {nodes} node(s) with {gpus_per_node} GPUs each, because the trainers "
+            "need a GPU too. Add nodes, or share the GPUs with rollout.placement=colocated."
         )
-    return gpus_per_node - engine_gpus
+    trainer_gpus: list[Sequence[int]] = []
+    engines: Engines = []
+    for node in range(nodes):
+        end = rollout.engines - (nodes - 1 - node) * per_node
+        indices = range(max(0, end - per_node), end)
+        first = gpus_per_node - len(indices) * rollout.tp
+        shares = pairwise(range(first, gpus_per_node + 1, rollout.tp))
+        trainer_gpus.append(range(first))
+        engines.append(
+            tuple(
+                Role(kind="engine", index=index, gpus=tuple(range(*share)))
+                for index, share in zip(indices, shares, strict=True)
+            )
+        )
+    return trainer_gpus, engines
 
 
 def _check_world(

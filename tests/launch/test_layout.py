@@ -57,6 +57,16 @@ GPU_CASES: list[tuple[str, dict[str, Any], int, int, Expected]] = [
         (12, [(ranks(0, 7), []), (ranks(8, 11), [(4, 5), (6, 7)])]),
     ),
     (
+        "split: engines that overflow the last node go to the node before it",
+        {"rollout": {"engines": 3, "tp": 4, "placement": "split"}, "parallel": {"tp": 4}},
+        3,
+        8,
+        (
+            12,
+            [(ranks(0, 7), []), (ranks(8, 11), [(4, 5, 6, 7)]), ([], [(0, 1, 2, 3), (4, 5, 6, 7)])],
+        ),
+    ),
+    (
         "colocated: engines share the trainers' GPUs",
         {"rollout": {"engines": 2, "tp": 2, "placement": "colocated"}, "parallel": {"dp": 8}},
         2,
@@ -240,10 +250,10 @@ def test_a_second_component_that_fits_nothing_is_refused(
             r"cluster.rollout_nodes: \D*4\D*1 to 3",
         ),
         (
-            {"rollout": {"engines": 8, "placement": "split"}},
+            {"rollout": {"engines": 16, "placement": "split"}},
             2,
             8,
-            r"rollout.engines: \D*8 .*rollout.tp 1\D*8 GPUs",
+            r"rollout.engines: \D*16 .*rollout.tp 1\D*15 .*8 GPUs",
         ),
         (
             {"rollout": {"engines": 4, "placement": "split"}, "parallel": {"tp": 3}},
