@@ -9,10 +9,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from megadistill.config import RunConfig
-from megadistill.config.schema import ParallelConfig, scores_student
+from megadistill.config.schema import ParallelConfig, scores_student, scoring_chunk_tokens
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware
+from megadistill.planning.lengths import Lengths
+from megadistill.planning.sampling import (
+    Carry,
+    EngineModel,
+    Workload,
+    batch_s,
+    blockwise_s,
+    continuous_s,
+    tail_s,
+)
 from megadistill.preflight import num_trained
 
 GIB = 2**30
@@ -24,22 +34,17 @@ SPLIT_SHARE = 0.97
 """The assumed fraction of throughput left after each doubling of tensor parallelism."""
 WAIT_SHARE = 0.92
 """The same for pipeline and context parallelism, where ranks also wait for the longest sequence."""
+OVERLAP_SHARE = 0.6
+"""The fraction of sampling time during which enough responses have finished to score them."""
 OPTIMIZER_TRAFFIC = 80
 """Bytes per parameter that an optimizer step reads and writes."""
+FP8_CACHE_READ = 0.73
+"""The time to read an FP8 KV cache, relative to bf16.
 
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Lengths:
-    """Mean sequence lengths in a step, in tokens."""
-
-    prompt: float
-    response: float
-    longest: float
-    """The maximum response length."""
-    answer: float = 0.0
-    """The length of the reference answers, if the algorithm trains on them."""
-    prefix: float = 0.0
-    """The length of the prefix that all prompts share, such as a system prompt."""
+The vLLM blog's "The State of FP8 KV-Cache and Attention Quantization in vLLM" (2026-04-22) measures
+Llama-3.1-8B on an H100. The ratio is 0.54 for one request. For eight, a decoding step takes 12.93
+instead of 15.18 ms, of which 6.58 and 6.44 ms do not depend on the context.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,41 +95,90 @@ class Job:
 def step_seconds(job: Job) -> dict[str, float]:
     """Estimate the seconds of each phase of a step.
 
-    With `max_staleness`, rollout time that overlaps other phases is not counted. Neither are
-    checkpoints, which are written asynchronously.
+    Rollout time that overlaps other phases is not counted. Neither are checkpoints, which are
+    written asynchronously.
     """
     config = job.config
-    hardware = job.hardware
     lengths = job.lengths
     algorithm = config.algorithm
     seconds = dict.fromkeys(("rollout", "score", "publish"), 0.0)
-    passes: float = 3 if config.student.lora is None else 2  # frozen weights need no gradient
-    passes += {"none": 0, "selective": 0.75, "full": 1}[config.parallel.recompute]
-    seconds["train"] = _update_s(job)
+    seconds["train"] = update_s(job)
     if algorithm.longest_answered is not None:
-        seconds["train"] += passes * _pass_s(job, job.student, lengths.prompt, lengths.answer)
+        answers_s = _pass_s(job, job.student, lengths.prompt, lengths.answer)
+        seconds["train"] += training_passes(job) * answers_s
     if algorithm.needs_rollouts:
         teacher = max(job.teachers.values(), key=lambda spec: spec.num_parameters)
         teacher_prompt = lengths.prompt + algorithm.answers_in_context * lengths.answer
-        seconds["rollout"] = _rollout_s(job)
-        seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response)
+        seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response, sampled=True)
         forward_s = _pass_s(
-            job, job.student, lengths.prompt, lengths.response, alone=job.keeps_graphs
+            job, job.student, lengths.prompt, lengths.response, sampled=True, alone=job.keeps_graphs
         )
         if scores_student(config):
             seconds["score"] += forward_s
-            if job.keeps_graphs:  # the backward pass reuses the scoring forward pass
-                passes -= 1
-        seconds["train"] += job.kept * passes * forward_s
-        rate = hardware.storage if config.publishes_files or hardware.cores else hardware.network
-        lora = config.student.lora
-        published = float(job.student.num_parameters)
-        if lora is not None and lora.publish == "adapter":
-            published *= job.trained
-        seconds["publish"] = published * job.weight_bytes / rate
-    if config.rollout and config.rollout.max_staleness:
-        seconds["rollout"] = max(0.0, seconds["rollout"] - seconds["score"] - seconds["train"])
+        seconds["train"] += job.kept * training_passes(job) * forward_s
+        seconds["publish"] = publish_s(job)
+        seconds["rollout"] = _waiting_s(job, seconds)
     return seconds
+
+
+def training_passes(job: Job) -> float:
+    """Return the cost of training on a sequence, in forward passes."""
+    config = job.config
+    passes: float = 3 if config.student.lora is None else 2  # frozen weights need no gradient
+    if job.keeps_graphs and scores_student(config):  # the scoring forward pass is reused
+        passes -= 1
+    return passes + {"none": 0, "selective": 0.75, "full": 1}[config.parallel.recompute]
+
+
+def publish_s(job: Job) -> float:
+    """Estimate the seconds of one weight sync."""
+    config = job.config
+    hardware = job.hardware
+    rate = hardware.storage if config.publishes_files or hardware.cores else hardware.network
+    lora = config.student.lora
+    published = float(job.student.num_parameters)
+    if lora is not None and lora.publish == "adapter":
+        published *= job.trained
+    return published * job.weight_bytes / rate
+
+
+def _waiting_s(job: Job, seconds: Mapping[str, float]) -> float:
+    """Estimate how long the trainers wait for rollouts, given the `seconds` of the other phases."""
+    rollout = job.config.rollout
+    assert rollout is not None
+    work = Workload(
+        engine=engine_model(job),
+        engines=min(rollout.engines, job.sequences),
+        count=math.ceil(job.sequences / rollout.engines),
+        lengths=job.lengths,
+    )
+    carry = None
+    if rollout.tail == "carry":
+        carry = Carry(after=rollout.carry.after, most=rollout.carry.most)
+    ahead = rollout.max_staleness
+    score_s = seconds["score"]
+    overlapped_s = _overlapped_share(job) * score_s
+    if not ahead:
+        sampling_s = batch_s(work, carry)
+        return sampling_s - min(overlapped_s, OVERLAP_SHARE * sampling_s)
+    trainer_s = score_s + seconds["train"]
+    after_s = trainer_s - overlapped_s
+    if carry is None:
+        period_s = blockwise_s(work, ahead, trainer_s, after_s)
+    elif rollout.dealing == "turns":  # Every step cuts the batch.
+        period_s = batch_s(work, carry)
+    else:
+        period_s = continuous_s(work, carry, ahead, after_s)
+    # Once in a run, sampling has no training to overlap with.
+    return max(0.0, period_s - trainer_s) + tail_s(work) / job.config.steps
+
+
+def _overlapped_share(job: Job) -> float:
+    """Return the fraction of a step's rollouts that can be scored before the last one finishes."""
+    lengths = job.lengths
+    tokens = job.sequences * (lengths.prompt + lengths.response)
+    chunk = scoring_chunk_tokens(job.config, job.layout.trainer_world)
+    return max(0.0, 1 - chunk / tokens) if lengths.variance else 0.0
 
 
 def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
@@ -136,8 +190,12 @@ def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
     body: float = spec.num_parameters - (1 if spec.tied_embeddings else 2) * head
     if spec.mixture:
         body -= expert_parameters(spec) * (1 - spec.mixture.top_k / spec.mixture.num_experts)
-    attention = 2 * spec.num_layers * spec.num_heads * spec.head_dim * tokens**2
-    return 2 * (body * tokens + head * rows) + attention
+    return 2 * (body * tokens + head * rows) + _attention_flops(spec) * tokens**2
+
+
+def _attention_flops(spec: ModelSpec) -> int:
+    """Count the FLOPs of causal attention, per square of the sequence length."""
+    return 2 * spec.num_layers * spec.num_heads * spec.head_dim
 
 
 def expert_parameters(spec: ModelSpec) -> int:
@@ -155,29 +213,43 @@ def _local_parameters(spec: ModelSpec, parallel: ParallelConfig) -> float:
 
 
 def _pass_s(
-    job: Job, spec: ModelSpec, prompt: float, response: float, *, alone: bool = False
+    job: Job,
+    spec: ModelSpec,
+    prompt: float,
+    response: float,
+    *,
+    sampled: bool = False,
+    alone: bool = False,
 ) -> float:
     """Estimate the seconds of one forward pass over the step's sequences.
 
-    With `alone`, every sequence has its own micro-batch.
+    `sampled` responses vary in length. With `alone`, every sequence has its own micro-batch.
     """
-    parallel = job.config.parallel
-    hardware = job.hardware
     tokens = prompt + response
     # The replica that gets the longest response has at least that much work.
     longest = (prompt + max(response, job.lengths.longest)) / tokens
     load = max(job.sequences / job.replicas, longest)
-    model_ranks = parallel.tp * parallel.pp * parallel.cp
-    saved = 0 if alone else _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
-    flops = load * (forward_flops(spec, tokens, response) - saved) / model_ranks
+    flops = forward_flops(spec, tokens, response)
+    if sampled:  # Attention is quadratic in the length.
+        flops += _attention_flops(spec) * job.lengths.variance
+    if not alone:
+        flops -= _shared_tokens(job, prompt, response) * forward_flops(spec, 1, 0)
+    batches = max(1, math.ceil(load * tokens / job.config.batch.micro_batch_tokens))
+    return replica_pass_s(job, spec, load * flops, load * tokens, batches)
+
+
+def replica_pass_s(job: Job, spec: ModelSpec, flops: float, tokens: float, batches: int) -> float:
+    """Estimate the seconds of a forward pass in which one replica runs `batches` micro-batches."""
+    parallel = job.config.parallel
+    hardware = job.hardware
+    flops /= parallel.tp * parallel.pp * parallel.cp
     waiting = math.pow(WAIT_SHARE, math.log2(parallel.pp * parallel.cp))
     speed = hardware.pass_share * math.pow(SPLIT_SHARE, math.log2(parallel.tp)) * waiting
     matmul_s = flops / (speed * hardware.flops * _trainer_cores(job))
-    batches = max(1, math.ceil(load * tokens / job.config.batch.micro_batch_tokens))
     bubble = (batches + parallel.pp - 1) / batches
     # Each layer all-reduces [T, H] twice per pass. Context parallelism also moves keys and values.
     layers = spec.num_layers / parallel.pp
-    rank_tokens = load * tokens / parallel.cp
+    rank_tokens = tokens / parallel.cp
     reduced = 4 * (parallel.tp - 1) / parallel.tp * spec.hidden_size
     keys = 2 * (parallel.cp - 1) * spec.num_kv_heads * spec.head_dim / parallel.tp
     moved_bytes = layers * rank_tokens * (reduced + keys) * job.weight_bytes
@@ -195,7 +267,7 @@ def _shared_tokens(job: Job, prompt: float, response: float) -> float:
     return prompt - prefix / together - (prompt - prefix) / min(batch.responses, together)
 
 
-def _update_s(job: Job) -> float:
+def update_s(job: Job) -> float:
     """Estimate the seconds to reduce fp32 gradients, update a shard and all-gather the weights."""
     parallel = job.config.parallel
     hardware = job.hardware
@@ -207,37 +279,33 @@ def _update_s(job: Job) -> float:
     return moved_bytes / link + OPTIMIZER_TRAFFIC * parameters / shards / hardware.bandwidth
 
 
-def _rollout_s(job: Job) -> float:
-    """Estimate the seconds of prefill and decoding.
-
-    Each decoding step reads the weights and the KV caches of the running sequences. The longest
-    sequences finish alone.
-    """
+def engine_model(job: Job) -> EngineModel:
+    """Derive an engine's costs from the model and the hardware."""
     rollout = job.config.rollout
     spec = job.student
     hardware = job.hardware
-    lengths = job.lengths
     assert rollout is not None
     width = _engine_width(job)
-    per_engine = math.ceil(job.sequences / rollout.engines)
-    context = lengths.prompt + lengths.response / 2
-    concurrent = max(1, min(per_engine, rollout.max_num_seqs, int(cache_tokens(job) / context)))
     flops = hardware.flops * hardware.pass_share * width
     bandwidth = hardware.bandwidth * hardware.decode_share * width
-
-    fixed_s = hardware.decode_s + (rollout.tp > 1) * 2 * spec.num_layers * hardware.reduce_s
-
-    def decode_s(count: int) -> float:
-        weights: float = spec.num_parameters
-        if spec.mixture:  # experts that no token is routed to are not read
-            active = min(1, count * spec.mixture.top_k / spec.mixture.num_experts)
-            weights -= expert_parameters(spec) * (1 - active)
-        read_bytes = weights * job.weight_bytes + count * context * cache_bytes(job)
-        return fixed_s + read_bytes / bandwidth + count * forward_flops(spec, 1, 1) / flops
-
-    prefill_s = per_engine * forward_flops(spec, lengths.prompt, 1) / flops
-    decoding_s = per_engine / concurrent * lengths.response * decode_s(concurrent)
-    return prefill_s + decoding_s + (lengths.longest - lengths.response) * decode_s(1)
+    overhead_s = hardware.decode_s + (rollout.tp > 1) * 2 * spec.num_layers * hardware.reduce_s
+    reduced = 4 * spec.num_layers * (rollout.tp - 1) / rollout.tp * spec.hidden_size
+    reduce_s = reduced * job.weight_bytes / hardware.node_link
+    experts = expert_parameters(spec)
+    read_bytes: float = cache_bytes(job)
+    if rollout.kv_cache_dtype == "fp8":
+        read_bytes *= job.weight_bytes * FP8_CACHE_READ
+    return EngineModel(
+        fixed_s=overhead_s + (spec.num_parameters - experts) * job.weight_bytes / bandwidth,
+        experts_s=experts * job.weight_bytes / bandwidth,
+        routed=spec.mixture.top_k / spec.mixture.num_experts if spec.mixture else 0.0,
+        sequence_s=forward_flops(spec, 1, 1) / flops + reduce_s,
+        cached_token_s=read_bytes / bandwidth,
+        prompt_token_s=forward_flops(spec, 1, 0) / flops + reduce_s,
+        attention_s=_attention_flops(spec) / flops,
+        cache_tokens=cache_tokens(job),
+        max_sequences=rollout.max_num_seqs,
+    )
 
 
 def cache_bytes(job: Job) -> int:
@@ -246,7 +314,8 @@ def cache_bytes(job: Job) -> int:
     rollout = job.config.rollout
     assert rollout is not None
     heads = max(spec.num_kv_heads, rollout.tp)
-    return 2 * spec.num_layers * heads * spec.head_dim * job.weight_bytes
+    value_bytes = 1 if rollout.kv_cache_dtype == "fp8" else job.weight_bytes
+    return 2 * spec.num_layers * heads * spec.head_dim * value_bytes
 
 
 def cache_tokens(job: Job) -> float:
@@ -265,12 +334,9 @@ def trainer_memory(job: Job) -> dict[str, float]:
     spec = job.student
     parallel = config.parallel
     parameters = _local_parameters(spec, parallel)
-    teachers = {model.path: job.teachers[name] for name, model in config.teachers.items()}
-    if config.student.lora is not None:
-        teachers.pop(config.student.path, None)  # it is the student with its adapters disabled
-    sizes = [_local_parameters(teacher, parallel) for teacher in teachers.values()]
+    sizes = teacher_parameters(job)
     # A GPU holds one teacher at a time. The others are offloaded to host memory.
-    teacher_parameters = sum(sizes) if job.hardware.cores else max(sizes, default=0)
+    resident = sum(sizes) if job.hardware.cores else max(sizes, default=0)
     lengths = job.lengths
     batch_tokens = (
         job.sequences / job.replicas * (lengths.prompt + max(lengths.response, lengths.answer))
@@ -282,11 +348,20 @@ def trainer_memory(job: Job) -> dict[str, float]:
         "weights": job.weight_bytes * parameters,
         "gradients": 4 * job.trained * parameters,
         "optimizer": 12 * job.trained * spec.num_parameters / job.layout.trainer_world,
-        "teacher": job.weight_bytes * teacher_parameters,
+        "teacher": job.weight_bytes * resident,
         "activations": tokens / parallel.cp * _activation_bytes(job),
         "head": HEAD_BYTES if not job.hardware.cores else HEAD_BYTES / 12,
         "other": job.hardware.process_bytes,
     }
+
+
+def teacher_parameters(job: Job) -> list[float]:
+    """Count the parameters that one trainer rank holds of each distinct teacher."""
+    config = job.config
+    teachers = {model.path: job.teachers[name] for name, model in config.teachers.items()}
+    if config.student.lora is not None:
+        teachers.pop(config.student.path, None)  # it is the student with its adapters disabled
+    return [_local_parameters(teacher, config.parallel) for teacher in teachers.values()]
 
 
 def _activation_bytes(job: Job) -> float:

@@ -60,9 +60,11 @@ H100 = Hardware(
     # Megatron-LM's README reports 41-47% MFU for models of 2B to 462B parameters on H100s. Short
     # and packed sequences achieve less.
     pass_share=0.38,
-    # The remaining values are assumptions that have not been measured.
-    decode_share=0.65,
+    # Chosen so that decoding is no faster than in two published measurements of vLLM with 8B models
+    # on one H100; see docs/scaling.md#comparison-with-published-figures.
+    decode_share=0.8,
     decode_s=1e-3,
+    # The remaining values are assumptions that have not been measured.
     reduce_s=2e-5,
     storage=2.4e9,
     process_bytes=6e9,

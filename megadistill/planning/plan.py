@@ -15,6 +15,7 @@ from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import GIB, Job, Lengths, step_seconds, trainer_memory
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
+from megadistill.planning.host import host_memory, host_problems, node_memory
 from megadistill.planning.suggest import differences, problems, quickest
 from megadistill.preflight import data_problems, model_paths, setting_problems
 from megadistill.report.ledger import allocated_gpus
@@ -83,15 +84,17 @@ def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -
     """Print the estimates, next to the measurements of `run` if given, and any suggestions."""
     console = plain_console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
-    parts = trainer_memory(job)
-    memory = Table("memory per trainer rank", "GiB")
-    for name, size in {**parts, "sum": sum(parts.values())}.items():
-        memory.add_row(name, f"{size / GIB:.1f}")
+    if not job.hardware.cores:
+        console.print(_memory("GPU memory per trainer rank", trainer_memory(job)))
+    host = _memory("host memory per trainer rank", host_memory(job))
+    host.add_row("fullest node, with engines", f"{node_memory(job) / GIB:.1f}")
     seconds = step_seconds(job)
-    console.print(memory, _phases(seconds, _measured(run) if run else {}))
+    console.print(host, _phases(seconds, _measured(run) if run else {}))
     console.print(_totals(job, sum(seconds.values()), price), soft_wrap=True)
+    if job.config.rollout and job.config.rollout.speculative:
+        console.print("The effect of rollout.speculative on time and memory is not modeled.")
     memory_problems = problems(job)
-    for problem in memory_problems:
+    for problem in memory_problems + host_problems(job):
         console.print(f"Does not fit: {problem}", soft_wrap=True)
     best = quickest(job)
     if best is None:
@@ -177,6 +180,15 @@ def _headline(job: Job) -> str:
         f"{engines} engine(s)\n"
         f"Assuming {assumed} (change with --prompt-tokens and --response-tokens)"
     )
+
+
+def _memory(title: str, parts: Mapping[str, float]) -> Table:
+    """Build a table of the parts that take memory, and their sum."""
+    table = Table(title, "GiB")
+    for name, size in {**parts, "sum": sum(parts.values())}.items():
+        if size:
+            table.add_row(name, f"{size / GIB:.1f}")
+    return table
 
 
 def _phases(seconds: Mapping[str, float], measured: Mapping[str, float]) -> Table:

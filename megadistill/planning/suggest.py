@@ -18,12 +18,14 @@ from megadistill.planning.estimate import (
     step_seconds,
     trainer_memory,
 )
+from megadistill.planning.host import batch_memory, engine_memory
 from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
 
 ADVICE = {
     "activations": "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp.",
     "optimizer": "Add trainer ranks, over which it is sharded.",
+    "rollouts": "Lower batch.size or rollout.max_tokens.",
 }
 """How to reduce a trainer's memory, by its largest part."""
 DEFAULT_ADVICE = "Raise parallel.tp or parallel.pp."
@@ -39,6 +41,8 @@ def problems(job: Job) -> list[str]:
     messages = []
     parts = trainer_memory(job)
     hardware = job.hardware
+    if hardware.cores:
+        parts["rollouts"] = sum(batch_memory(job).values())
     needed = sum(parts.values())
     available = hardware.memory
     rollout = job.config.rollout
@@ -53,9 +57,7 @@ def problems(job: Job) -> list[str]:
                 "rollout.kv_cache_gib)."
             )
         if hardware.cores:  # all processes share the machine's memory
-            engine = rollout.kv_cache_gib * GIB + hardware.process_bytes
-            engine += job.student.num_parameters * job.weight_bytes
-            available -= rollout.engines * engine
+            available -= rollout.engines * engine_memory(job)
         elif rollout.placement == "colocated":  # trainers and engines take turns on each GPU
             available -= ENGINE_BYTES
             held = sum(parts[name] for name in ("weights", "optimizer", "other"))
@@ -127,12 +129,23 @@ def _placements(config: RunConfig, cores: int, gpus: int) -> Iterator[RunConfig]
                 if engine_gpus // tp:
                     yield _with_rollout(config, engines=engine_gpus // tp, tp=tp, placement="split")
         else:
-            for engine_nodes in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
-                placed = _with_rollout(
-                    config, engines=engine_nodes * (gpus // tp), tp=tp, placement="dedicated"
-                )
-                cluster = placed.cluster.model_copy(update={"rollout_nodes": engine_nodes})
-                yield placed.model_copy(update={"cluster": cluster})
+            yield from _node_placements(config, tp, gpus)
+
+
+def _node_placements(config: RunConfig, tp: int, gpus: int) -> Iterator[RunConfig]:
+    """Yield configs that divide several nodes between trainers and engines of `tp` GPUs."""
+    assert config.rollout is not None
+    nodes = config.cluster.nodes
+    for engine_nodes in {nodes // 4, nodes // 2, 3 * nodes // 4} - {0}:
+        placed = _with_rollout(
+            config, engines=engine_nodes * (gpus // tp), tp=tp, placement="dedicated"
+        )
+        cluster = placed.cluster.model_copy(update={"rollout_nodes": engine_nodes})
+        yield placed.model_copy(update={"cluster": cluster})
+    if config.rollout.max_staleness:  # The slower side sets the pace, so half nodes matter.
+        for eighths in (3, 5):
+            if engines := nodes * gpus * eighths // 8 // tp:
+                yield _with_rollout(config, engines=engines, tp=tp, placement="split")
 
 
 def _with_rollout(config: RunConfig, **changes: object) -> RunConfig:

@@ -1,0 +1,127 @@
+"""Estimates of host memory, per trainer rank and per node."""
+
+import math
+
+from megadistill.config.algorithm import DistillationConfig, RaftConfig
+from megadistill.config.cluster import ClusterConfig
+from megadistill.config.distillation import (
+    AcceptedTokens,
+    EntropyAwareLoss,
+    FullVocabularyLoss,
+    JsdLoss,
+    TopKLoss,
+)
+from megadistill.launch.sbatch_options import memory_parameters
+from megadistill.planning.estimate import GIB, Job, teacher_parameters, trainer_memory
+
+TOKEN_BYTES = 32
+"""Bytes per token for its ID, its log-probs and its weights."""
+GPU_PROCESS_BYTES = 4e9
+"""The assumed host memory of the libraries in a process that drives a GPU."""
+
+
+def batch_memory(job: Job) -> dict[str, float]:
+    """Estimate the host bytes, by part, that a rank of the last pipeline stage holds of a batch.
+
+    Each replica holds its share of the batch, and a packed copy of one micro-batch.
+    """
+    config = job.config
+    lengths = job.lengths
+    responses = math.ceil(job.sequences / job.replicas)
+    tokens = responses * max(lengths.response, lengths.answer)
+    packed = min(tokens, max(config.batch.micro_batch_tokens, lengths.longest))
+    # A replica keeps the samples that it gives away, and may receive others. Selections of equal
+    # shares differ by about the square root of their size.
+    held = tokens * (1 + (job.kept < 1 and job.replicas > 1) / math.sqrt(responses))
+    token_bytes = TOKEN_BYTES
+    if config.rollout and config.rollout.replay_routing and job.student.mixture:
+        token_bytes += 2 * job.student.num_layers * job.student.mixture.top_k
+    return {
+        "tokens": token_bytes * (held + responses * lengths.prompt),
+        "top-K tables": _table_bytes(job) * (held + 2 * packed),
+        "teacher states": _state_bytes(job) * (held + 2 * packed),
+    }
+
+
+def host_memory(job: Job) -> dict[str, float]:
+    """Estimate a trainer rank's host memory in bytes, by part."""
+    device = trainer_memory(job)
+    if job.hardware.cores:
+        return device | batch_memory(job)
+    weights = job.trained * job.student.num_parameters * job.weight_bytes
+    return batch_memory(job) | {
+        "offloaded teachers": job.weight_bytes * sum(teacher_parameters(job)),
+        # A checkpoint is copied to the host, and then written in the background.
+        "checkpoint": device["optimizer"] + weights / job.layout.trainer_world,
+        "other": GPU_PROCESS_BYTES,
+    }
+
+
+def engine_memory(job: Job) -> float:
+    """Estimate the host bytes of one engine with all its workers."""
+    rollout = job.config.rollout
+    if rollout is None:
+        return 0.0
+    weights = job.student.num_parameters * job.weight_bytes
+    if job.hardware.cores:
+        return weights + rollout.kv_cache_gib * GIB + job.hardware.process_bytes
+    # A sleeping engine keeps its weights on the host.
+    return rollout.tp * GPU_PROCESS_BYTES + (rollout.placement == "colocated") * weights
+
+
+def node_memory(job: Job) -> float:
+    """Estimate the host bytes of the fullest node."""
+    rank = sum(host_memory(job).values())
+    engine = engine_memory(job)
+    return max(len(node.trainers) * rank + len(node.engines) * engine for node in job.layout.nodes)
+
+
+def host_problems(job: Job) -> list[str]:
+    """Report if a node needs more host memory than the job requests from Slurm."""
+    request = _requested_memory(job.config.cluster)
+    needed = node_memory(job) / GIB
+    if request is None or needed <= request[1]:
+        return []
+    key, gib = request
+    return [
+        f"A node needs {needed:.1f} GiB of host memory, but the job requests {gib} GiB. Raise "
+        f"cluster.{key}, or add trainer nodes."
+    ]
+
+
+def _requested_memory(cluster: ClusterConfig) -> tuple[str, int] | None:
+    """Return the key that limits a node's memory, and the GiB. None means that the site does."""
+    parameters = memory_parameters(cluster)
+    if (size := parameters["mem"]) and size != "0":
+        key = "memory_gib" if cluster.memory_gib else "memory_per_gpu_gib"
+        return key, int(size.removesuffix("G"))
+    if (size := parameters.get("mem_per_cpu")) and cluster.cpus_per_node:
+        return "memory_per_cpu_gib", int(size.removesuffix("G")) * cluster.cpus_per_node
+    return None
+
+
+def _table_bytes(job: Job) -> int:
+    """Return the bytes of top-K tables per token. An entry is an ID and a log-prob, of 4 each."""
+    algorithm = job.config.algorithm
+    if isinstance(algorithm, RaftConfig):
+        return 8 * algorithm.top_k
+    if not isinstance(algorithm, DistillationConfig):
+        return 0
+    loss = algorithm.loss
+    rule = algorithm.tokens
+    teacher = rule.size if isinstance(rule, AcceptedTokens) and rule.rule == "greedy" else 0
+    if isinstance(loss, TopKLoss | EntropyAwareLoss):
+        teacher = max(teacher, loss.size)
+    if not isinstance(loss, TopKLoss):
+        return 8 * teacher
+    # The student has a table too, and the teacher may add its log-probs of that table's tokens.
+    return 8 * teacher + (12 if loss.side == "student" else 8) * loss.size
+
+
+def _state_bytes(job: Job) -> int:
+    """Return the bytes per token of a rank's slice of the teacher's last hidden state."""
+    if not isinstance(getattr(job.config.algorithm, "loss", None), FullVocabularyLoss | JsdLoss):
+        return 0
+    parallel = job.config.parallel
+    hidden_size = max(teacher.hidden_size for teacher in job.teachers.values())
+    return math.ceil(hidden_size / (parallel.tp * parallel.cp)) * job.weight_bytes
