@@ -1,39 +1,35 @@
 """The collect phase: draw prompts, sample rollouts, score them, and select training samples.
 
-Only rank 0 talks to the rollout engines. Every rank holds the whole batch and computes the same
-selection; the training engine shards the work internally.
+Rank 0 schedules the rollout engines and broadcasts a small ticket for each finished rollout. Every
+rank derives the same owner of each ticket. The owning data-parallel replica fetches the rollout,
+scores it and keeps it, so no rank holds the whole batch.
 """
 
-import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
+from typing import Protocol, cast
 
-from torch.profiler import record_function
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.algorithms import OnPolicy, Selection, Supervised
+from megadistill.algorithms import OnPolicy, Selection, Sft, Supervised
 from megadistill.algorithms.fp8_budget import score_errors
-from megadistill.data.pools import PromptPool
+from megadistill.algorithms.peers import portable, shared_errors
+from megadistill.algorithms.sharding import branch_shard, select
+from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.targets import answered_ids
-from megadistill.data.teacher_view import TeacherViews, paired
+from megadistill.data.teacher_view import TeacherViews
+from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.protocol import Ticket
 from megadistill.rollout.sampler import Sampler
-from megadistill.types import (
-    Prompt,
-    Rollout,
-    Sample,
-    Scored,
-    ScoreRequest,
-    TokenScores,
-    TokenSpan,
-    TrainingEngine,
-)
+from megadistill.trainer.scoring import RolloutScorer
+from megadistill.trainer.timing import timed as timed
+from megadistill.trainer.whole_batch import WholeBatch
+from megadistill.types import Prompt, Replica, Rollout, Sample, Scored, TokenScores, TrainingEngine
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """The training samples of one step, with their scored rollouts and metrics."""
+    """One replica's training samples and scored rollouts of a step, with the step's metrics."""
 
     branch: str
     """The names of the active branches, joined by `+`."""
@@ -48,9 +44,24 @@ class Batch:
         if not self.indices:
             object.__setattr__(self, "indices", range(len(self.scored)))
 
+    def for_log(self) -> "Batch":
+        """Return a copy without the samples, hidden states and top-K arrays, to free them."""
+        scored = [
+            replace(
+                item,
+                student=TokenScores(logprobs_R=item.student.logprobs_R),
+                teacher=TokenScores(logprobs_R=item.teacher.logprobs_R),
+            )
+            for item in self.scored
+        ]
+        return replace(self, selection=replace(self.selection, samples=()), scored=scored)
+
 
 class Collector(Protocol):
-    """A source of training batches. `cursors` counts the prompts drawn so far from each pool."""
+    """A source of training batches. `cursors` counts the prompts drawn so far from each pool.
+
+    A collector that shards its batches also has the attribute `replica`.
+    """
 
     cursors: dict[str, int]
 
@@ -70,28 +81,43 @@ class AnswerCollector:
         pool: PromptPool,
         tokenizer: PreTrainedTokenizerBase,
         cursors: Mapping[str, int],
+        replica: Replica | None = None,
     ) -> None:
+        """Create a collector of `replica`'s share of each batch, or else of the whole batch."""
         self.cursors = {pool.name: 0} | dict(cursors)
+        self.replica = replica
         self._algorithm = algorithm
         self._pool = pool
         self._tokenizer = tokenizer
 
     def collect(self, step: int) -> Batch:
         (count,) = self._algorithm.draws(step).values()
-        prompts = self._pool.draw(self.cursors[self._pool.name], count)
+        rows = self._pool.rows(self.cursors[self._pool.name], count)
         self.cursors[self._pool.name] += count
-        pairs = [answered_ids(prompt, self._tokenizer) for prompt in prompts]
-        selection = self._algorithm.samples(pairs)
+        replica = self.replica
+        if replica is None or replica.count == 1:
+            selection = self._algorithm.samples(self._answers(rows))
+        else:
+            owned = replica.assign(token_counts(self._pool.train)[rows].tolist())[replica.index]
+            with shared_errors(replica):
+                answers = self._answers([rows[index] for index in owned])
+            selection = cast(Sft, self._algorithm).samples_shard(answers, replica)
         return Batch(branch="sft", selection=selection, metrics=selection.metrics)
 
     def prefetch(self, step: int) -> None:
         """Do nothing, because SFT has no teacher."""
 
+    def _answers(self, rows: Sequence[int]) -> list[tuple[Prompt, Sequence[int]]]:
+        return [answered_ids(self._pool.train[row], self._tokenizer) for row in rows]
+
 
 class OnPolicyCollector:
-    """The collector of the student's own rollouts, each scored by its branch's teacher."""
+    """The collector of the student's own rollouts, each scored by its branch's teacher.
 
-    def __init__(  # noqa: PLR0913 - the first six are public API
+    Every method but `prefetch` must be called on all ranks, and returns this replica's share.
+    """
+
+    def __init__(  # noqa: PLR0913 - the first seven are public API
         self,
         algorithm: OnPolicy,
         pools: Mapping[str, PromptPool],
@@ -100,187 +126,222 @@ class OnPolicyCollector:
         cursors: Mapping[str, int],
         responses: int = 1,
         views: TeacherViews | None = None,
+        *,
+        replica: Replica | None = None,
+        fetcher: Fetcher | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
-        `sampler` is rank 0's connection to the rollout engines. The other ranks pass None.
-        Without `views`, every teacher reads the student's tokens.
+        `sampler` is rank 0's connection to the rollout engines, and `fetcher` is that of every
+        replica's leader. The other ranks pass None. Without a `replica`, every rank holds the whole
+        batch. Without `views`, every teacher reads the student's tokens.
         """
         self._branches = algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
         self.cursors = dict.fromkeys(pool_names, 0) | dict(cursors)
+        self.replica = replica or WholeBatch(engine)
+        self.views = views or TeacherViews()
         self._algorithm = algorithm
         self._pools = pools
         self._engine = engine
         self._sampler = sampler
+        self._fetcher = fetcher or (sampler.fetcher if sampler else Fetcher())
         self._responses = responses
-        self.views = views or TeacherViews()
+        self._scorer = RolloutScorer(
+            algorithm=algorithm, engine=engine, replica=self.replica, views=self.views
+        )
+        if sampler is not None:
+            sampler.pools_at = lambda step: {self._branches[b].pool for b in algorithm.draws(step)}
 
     def collect(self, step: int) -> Batch:
         times: dict[str, float] = {}
-        drawn = self._draw(step, self.cursors)
-        branch_of = [branch for branch, prompts in drawn.items() for _ in prompts]
-        self._start_sampling(step, drawn)
-        scored = self._score_finished(step, branch_of, times)
-        selection = self._algorithm.select(scored)
-        tokens = sum(len(item.rollout.response_ids_R) for item in scored)
+        draws = self._algorithm.draws(step)
+        self._start_sampling(step)
+        self._advance(self.cursors, draws)
+        branch_of = [name for name, count in draws.items() for _ in range(count * self._responses)]
+        shard = self._score_finished(step, branch_of, times)
+        selection = select(self._algorithm, shard, self.replica)
+        local_tokens = sum(len(item.rollout.response_ids_R) for item in shard.values())
+        tokens = sum(self.replica.gather(local_tokens))
         if self._sampler is not None:
             times |= self._sampler.measured()
         sampling_s = times["time/rollout"] + times.get("time/rollout_hidden", 0.0)
         speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
-        metrics = {**selection.metrics, **times, **speed, **self._switch_metrics()}
-        branch = "+".join(drawn)
-        return Batch(branch=branch, selection=selection, scored=scored, metrics=metrics)
+        return Batch(
+            branch="+".join(draws),
+            selection=selection,
+            scored=list(shard.values()),
+            indices=list(shard),
+            metrics={**selection.metrics, **times, **speed, **self._switch_metrics()},
+        )
 
     def prefetch(self, step: int) -> None:
         first = next(iter(self._algorithm.draws(step)))
         self._engine.prefetch(self._branches[first].teacher)
 
-    def sample_aside(self, step: int, count: int) -> list[Scored]:
+    def shard_aside(self, step: int, count: int) -> dict[int, Scored]:
         """Sample and score responses to the first `count` prompts of every branch's pool.
 
         They come from the weights that the engines hold now. The training data is not affected.
+        The keys are their positions among those of all replicas.
         """
-        drawn = {
-            name: self._pools[branch.pool].draw(0, count) for name, branch in self._branches.items()
-        }
-        sampled = self._sampler.aside(step, _flatten(drawn)) if self._sampler else []
-        branch_of = [branch for branch in drawn for _ in range(count)]
-        return self._score(self._engine.broadcast(sampled), branch_of, {})
+        return self._score_shared(self._rollouts_aside(step, count))
+
+    def sample_aside(self, step: int, count: int) -> list[Scored]:
+        """Return the responses of `shard_aside` as a list."""
+        return list(self.shard_aside(step, count).values())
 
     def compare(self, step: int, count: int) -> dict[str, Sequence[Sample]]:
-        """Return, by branch, the samples that the algorithm selects from `sample_aside`."""
-        scored = self.sample_aside(step, count)
+        """Return, by branch, the samples that the algorithm selects from `shard_aside`."""
+        shard = self.shard_aside(step, count)
+        replica = self.replica
         return {
-            branch: self._algorithm.select([s for s in scored if s.branch == branch]).samples
+            branch: select(self._algorithm, branch_shard(shard, branch, replica), replica).samples
             for branch in self._branches
         }
 
     def score(self, rollouts: Mapping[str, Sequence[Rollout]]) -> list[Scored]:
-        """Score each branch's rollouts as the algorithm requires."""
-        branch_of = [branch for branch, group in rollouts.items() for _ in group]
-        flat = [rollout for group in rollouts.values() for rollout in group]
-        return self._score(flat, branch_of, {})
+        """Score each branch's rollouts, which are the same on all ranks."""
+        return list(self._score_shared(rollouts).values())
 
     def fp8_errors(self, step: int, count: int) -> dict[str, float]:
-        """Score `sample_aside` in FP8 and again in bf16, and return the differences as metrics."""
-        fp8 = self.sample_aside(step, count)
-        rollouts = {name: [s.rollout for s in fp8 if s.branch == name] for name in self._branches}
+        """Score `shard_aside` in FP8 and again in bf16, and return the differences as metrics."""
+        rollouts = self._rollouts_aside(step, count)
+        fp8 = self._score_shared(rollouts)
         self._engine.scores_fp8 = False
         bf16 = self.score(rollouts)
         self._engine.scores_fp8 = True
-        return score_errors(fp8, bf16, self._algorithm.select)
 
-    def _draw(self, step: int, cursors: dict[str, int]) -> dict[str, list[Prompt]]:
-        """Draw the step's prompts for each branch, and advance `cursors` past them."""
-        drawn: dict[str, list[Prompt]] = {}
-        for branch, count in self._algorithm.draws(step).items():
-            pool = self._branches[branch].pool
-            prompts = self._pools[pool].draw(cursors[pool], count)
-            drawn[branch] = [prompt for prompt in prompts for _ in range(self._responses)]
-            cursors[pool] += count
-        return drawn
+        def select_among(scored: Sequence[Scored]) -> Selection:
+            return select(self._algorithm, dict(zip(fp8, scored, strict=True)), self.replica)
 
-    def _start_sampling(self, step: int, drawn: Mapping[str, list[Prompt]]) -> None:
-        """Queue this step's rollouts on rank 0, and later steps' if rollouts are asynchronous.
+        return score_errors(list(fp8.values()), bf16, select_among, list(fp8), self.replica)
 
-        The engines get new weights every `look_ahead` steps, and then sample that many steps ahead.
-        """
-        if self._sampler is None:
+    def _start_sampling(self, step: int) -> None:
+        """Queue this step's rollouts on rank 0, and later steps' if rollouts are asynchronous."""
+        sampler = self._sampler
+        if sampler is None:
             return
-        self._sampler.prefetch({step: _flatten(drawn)})
-        depth = self._sampler.look_ahead
         cursors = dict(self.cursors)
-        if depth and step % depth == 0:
-            steps = range(step + 1, step + depth + 1)
-            self._sampler.prefetch({later: _flatten(self._draw(later, cursors)) for later in steps})
+        for steps in ([step], sampler.steps_ahead(step)):
+            batches: dict[int, list[Prompt]] = {}
+            for number in steps:
+                positions = self._advance(cursors, self._algorithm.draws(number))
+                if not sampler.is_admitted(number):
+                    batches[number] = self._prompts(positions, self._responses)
+            sampler.prefetch(batches)
+
+    def _advance(self, cursors: dict[str, int], draws: Mapping[str, int]) -> dict[str, range]:
+        """Move `cursors` past a step's draws, and return each branch's positions in its pool."""
+        positions: dict[str, range] = {}
+        for branch, count in draws.items():
+            pool = self._branches[branch].pool
+            positions[branch] = range(cursors[pool], cursors[pool] + count)
+            cursors[pool] += count
+        return positions
+
+    def _prompts(self, positions: Mapping[str, range], repeats: int) -> list[Prompt]:
+        """Draw the prompts at each branch's `positions`, and repeat each one."""
+        return [
+            prompt
+            for branch, drawn in positions.items()
+            for prompt in self._pools[self._branches[branch].pool].draw(drawn.start, len(drawn))
+            for _ in range(repeats)
+        ]
 
     def _score_finished(
         self, step: int, branch_of: Sequence[str], times: dict[str, float]
-    ) -> list[Scored]:
-        """Score the step's rollouts in chunks as they finish, and return them in prompt order.
+    ) -> dict[int, Scored]:
+        """Fetch and score the step's rollouts in chunks as they finish.
 
-        Rollouts carried over from earlier steps come last. Each belongs to the branch that draws
-        from its pool.
+        Returns this replica's by their position in the batch, which is in prompt order. Rollouts
+        carried over from earlier steps come last. Each belongs to the branch that draws from its
+        pool.
         """
-        by_index: dict[int, Scored] = {}
         branch_by_pool = {self._branches[name].pool: name for name in reversed(branch_of)}
+        loads = [0] * self.replica.count
+        finished: list[int] = []
+        scored: dict[int, Scored] = {}
         is_last_chunk = False
         while not is_last_chunk:
             with timed(times, "time/rollout"):
-                taken = self._sampler.take(step) if self._sampler else ({}, False)
-                chunk, is_last_chunk = self._engine.broadcast(taken)
-            branches = [
-                branch_of[index] if index < len(branch_of) else branch_by_pool[rollout.prompt.pool]
-                for index, rollout in chunk.items()
-            ]
-            if chunk:
+                tickets, is_last_chunk = self._take_tickets(step)
+                branches = {
+                    index: branch_of[index] if index < len(branch_of) else branch_by_pool[t.pool]
+                    for index, t in tickets.items()
+                }
+                lengths = {
+                    i: t.num_prompt_tokens + t.num_response_tokens for i, t in tickets.items()
+                }
+                prompts = {index: (t.pool, t.prompt_id) for index, t in tickets.items()}
+                owned = self._assign(branches, lengths, prompts, loads)
+                rollouts = self._fetch({index: tickets[index] for index in owned})
+            if tickets:
                 with timed(times, "time/score"):
-                    by_index |= zip(
-                        chunk, self._score(list(chunk.values()), branches, times), strict=True
-                    )
-        return [by_index[index] for index in sorted(by_index)]
+                    scored |= self._scorer.score(rollouts, branches, times)
+            finished += tickets
+        # Prompts whose rollouts are carried to a later step leave gaps in the sampler's indices.
+        numbered = enumerate(sorted(finished))
+        return {position: scored[index] for position, index in numbered if index in scored}
 
-    def _score(
-        self, rollouts: Sequence[Rollout], branch_of: Sequence[str], times: dict[str, float]
-    ) -> list[Scored]:
-        """Score rollouts with the student and their teachers, all in the training engine.
+    def _take_tickets(self, step: int) -> tuple[dict[int, Ticket], bool]:
+        """Return rank 0's next tickets and whether they are the last, or raise its error."""
+        try:
+            taken = self._sampler.take_tickets(step) if self._sampler else ({}, False)
+        except Exception as error:
+            self._engine.broadcast(portable(error))
+            raise
+        received = self._engine.broadcast(taken)
+        if isinstance(received, Exception):
+            received.add_note("raised on rank 0")
+            raise received
+        return received
 
-        The rollout engines supply only the log-probs of the behavior policy, mu.
+    def _assign(
+        self,
+        branch_of: Mapping[int, str],
+        lengths: Mapping[int, int],
+        prompts: Mapping[int, tuple[str, str]],
+        loads: list[int],
+    ) -> list[int]:
+        """Return the rollouts that this replica owns, and add every replica's tokens to `loads`.
+
+        Each teacher's rollouts are balanced separately, because teachers score one after another.
         """
-        responses = [rollout.span for rollout in rollouts]
-        request = self._algorithm.scoring.student
-        if request is None:
-            # Use the rollout engine's log-probs until the training forward pass replaces them.
-            student = [TokenScores(logprobs_R=rollout.logprobs_R) for rollout in rollouts]
-        else:
-            student = self._read_student(request, responses, branch_of)
-        spans = self._teacher_spans(rollouts, branch_of)
-        by_index: dict[int, Scored] = {}
-        for teacher, members in self._indices_by_teacher(branch_of).items():
-            student_scores = [student[index] for index in members]
-            with timed(times, f"time/teacher/{teacher}"):
-                teacher_scores = self._read_teacher(
-                    teacher, [spans[index] for index in members], student_scores
-                )
-            for index, scores in zip(members, teacher_scores, strict=True):
-                by_index[index] = Scored(
-                    rollout=rollouts[index],
-                    branch=branch_of[index],
-                    student=student[index],
-                    teacher=scores,
-                )
-        scored = [by_index[index] for index in range(len(rollouts))]
-        return self._add_extra_scores(scored, spans)
+        owned: list[int] = []
+        for members in self._scorer.by_teacher(branch_of).values():
+            shares = self.replica.assign(
+                [lengths[index] for index in members], loads, [prompts[index] for index in members]
+            )
+            for replica, share in enumerate(shares):
+                loads[replica] += sum(lengths[members[member]] for member in share)
+            owned += [members[member] for member in shares[self.replica.index]]
+        return sorted(owned)
 
-    def _teacher_spans(
-        self, rollouts: Sequence[Rollout], branch_of: Sequence[str]
-    ) -> list[TokenSpan]:
-        """Return the input of each rollout's teacher."""
-        viewed: dict[int, Rollout] = {}
-        for teacher, members in self._indices_by_teacher(branch_of).items():
-            group = self.views.rollouts(teacher, [rollouts[index] for index in members])
-            viewed |= zip(members, group, strict=True)
-        return self._algorithm.teacher_spans([viewed[index] for index in range(len(rollouts))])
+    def _fetch(self, tickets: Mapping[int, Ticket]) -> dict[int, Rollout]:
+        """Fetch the tickets' rollouts on the replica's leader, and share them with its ranks."""
+        with shared_errors(self.replica):
+            fetched = self._fetcher.fetch(list(tickets.values())) if self.replica.is_leader else []
+        return dict(zip(tickets, self.replica.share(fetched), strict=True))
 
-    def _read_student(
-        self, request: ScoreRequest, responses: Sequence[TokenSpan], branch_of: Sequence[str]
-    ) -> list[TokenScores]:
-        """Score the responses with the student.
+    def _rollouts_aside(self, step: int, count: int) -> dict[str, list[Rollout]]:
+        """Return the unscored responses of `shard_aside` by branch, on every rank."""
+        sampled: list[Rollout] = []
+        with shared_errors(self.replica):
+            if self._sampler is not None:
+                prompts = self._prompts(dict.fromkeys(self._branches, range(count)), 1)
+                sampled = self._sampler.aside(step, prompts)
+        sampled = self._engine.broadcast(sampled)
+        return {name: sampled[n * count : (n + 1) * count] for n, name in enumerate(self._branches)}
 
-        In FP8, a token's rounding depends on the rest of its micro-batch. The student therefore
-        scores the same groups as the teachers do, so that identical models have gaps of exactly
-        zero.
-        """
-        groups = [list(range(len(responses)))]
-        if self._engine.scores_fp8:
-            groups = list(self._indices_by_teacher(branch_of).values())
-        by_index: dict[int, TokenScores] = {}
-        for members in groups:
-            spans = [responses[index] for index in members]
-            scores = self._engine.read("student", spans, request)
-            by_index |= zip(members, scores, strict=True)
-        return [by_index[index] for index in range(len(responses))]
+    def _score_shared(self, by_branch: Mapping[str, Sequence[Rollout]]) -> dict[int, Scored]:
+        """Score this replica's share of a few rollouts that every rank holds."""
+        branch_of = dict(enumerate(branch for branch, group in by_branch.items() for _ in group))
+        rollouts = dict(enumerate(rollout for group in by_branch.values() for rollout in group))
+        lengths = {i: len(r.prompt.token_ids) + len(r.response_ids_R) for i, r in rollouts.items()}
+        prompts = {index: (r.prompt.pool, r.prompt.id) for index, r in rollouts.items()}
+        owned = self._assign(branch_of, lengths, prompts, [0] * self.replica.count)
+        return self._scorer.score({index: rollouts[index] for index in owned}, branch_of, {})
 
     def _switch_metrics(self) -> dict[str, float]:
         """Return the cost of copying teachers to the GPU since the last step (empty on CPUs)."""
@@ -293,57 +354,3 @@ class OnPolicyCollector:
             ):
                 metrics[key] = metrics.get(key, 0.0) + value
         return metrics
-
-    def _indices_by_teacher(self, branch_of: Sequence[str]) -> dict[str, list[int]]:
-        """Group rollout indices by teacher, so that each teacher is loaded only once."""
-        members: dict[str, list[int]] = {}
-        for name in dict.fromkeys(branch_of):
-            indices = [index for index, branch in enumerate(branch_of) if branch == name]
-            members.setdefault(self._branches[name].teacher, []).extend(indices)
-        return members
-
-    def _read_teacher(
-        self, teacher: str, spans: Sequence[TokenSpan], student: Sequence[TokenScores]
-    ) -> list[TokenScores]:
-        """Score spans with a teacher, also at the student's top-K IDs if the algorithm asks."""
-        plan = self._algorithm.scoring
-        ids = (
-            [scores.top_k.ids_RK for scores in student if scores.top_k]
-            if plan.at_student_ids
-            else None
-        )
-        return self._engine.read(teacher, spans, plan.teacher, ids)
-
-    def _add_extra_scores(
-        self, scored: list[Scored], teacher_spans: Sequence[TokenSpan]
-    ) -> list[Scored]:
-        """Add reference log-probs and full-vocabulary comparisons if the algorithm asks."""
-        plan = self._algorithm.scoring
-        if plan.reference is not None:
-            viewed = self.views.rollouts(plan.reference, [item.rollout for item in scored])
-            logprobs = self._engine.score(plan.reference, [rollout.span for rollout in viewed])
-            pairs = zip(scored, logprobs, strict=True)
-            scored = [replace(item, reference_logprobs_R=logprobs_R) for item, logprobs_R in pairs]
-        if plan.compares:
-            branch_of = [item.branch for item in scored]
-            for teacher, members in self._indices_by_teacher(branch_of).items():
-                spans = [paired(scored[i].rollout.span, teacher_spans[i]) for i in members]
-                rows = self._engine.token_divergences("student", teacher, spans)
-                for index, rows_R3 in zip(members, rows, strict=True):
-                    scored[index] = replace(
-                        scored[index], expected_gap_R=-rows_R3[:, 1], overlap_R=rows_R3[:, 2]
-                    )
-        return scored
-
-
-@contextmanager
-def timed(times: dict[str, float], name: str) -> Iterator[None]:
-    """Add the block's wall-clock seconds to `times[name]`, and label it `name` in profiles."""
-    start = time.perf_counter()
-    with record_function(name):
-        yield
-    times[name] = times.get(name, 0.0) + time.perf_counter() - start
-
-
-def _flatten(drawn: Mapping[str, list[Prompt]]) -> list[Prompt]:
-    return [prompt for prompts in drawn.values() for prompt in prompts]

@@ -4,9 +4,10 @@ import logging
 from dataclasses import replace
 
 from megadistill.algorithms.fp8_budget import over_budget
-from megadistill.trainer.collect import OnPolicyCollector, timed
+from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room
 from megadistill.trainer.state import RunState
+from megadistill.trainer.timing import timed
 
 log = logging.getLogger(__name__)
 

@@ -1,8 +1,9 @@
 """The training loop: collect, step, weight sync, evaluate, log, save.
 
 Every trainer rank runs `train` in lockstep. Many functions here use collectives, so all ranks must
-call them in the same order. `setup.py` builds what the loop needs, and the functions below `train`
-follow the order of its phases.
+call them in the same order. Each data-parallel replica holds only its own share of a batch.
+`setup.py` builds what the loop needs, and the functions below `train` follow the order of its
+phases.
 """
 
 import logging
@@ -14,6 +15,8 @@ from functools import partial
 from statistics import fmean
 
 from megadistill.algorithms import Supervised
+from megadistill.algorithms.peers import ALONE, Replicas, shared_errors
+from megadistill.algorithms.sharding import select
 from megadistill.config.schema import OptimizerConfig
 from megadistill.megatron.training import Accepts
 from megadistill.metrics import read_metrics
@@ -22,14 +25,16 @@ from megadistill.report.profile import Recorder
 from megadistill.report.status import step_line
 from megadistill.rundir import is_whole
 from megadistill.trainer import startup
-from megadistill.trainer.collect import Batch, timed
+from megadistill.trainer.collect import Batch
 from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import check_fp8_scores
 from megadistill.trainer.guard import Guard
 from megadistill.trainer.parts import Parts, make_room, shares_gpus
+from megadistill.trainer.pending import pending_share
 from megadistill.trainer.probe import compare_gradients
-from megadistill.trainer.rollout_log import store_rollouts
+from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.state import RunState, save
+from megadistill.trainer.timing import timed
 from megadistill.trainer.weight_sync import sync_weights
 from megadistill.types import Sample, StepResult, TokenScores
 
@@ -43,6 +48,8 @@ def train(parts: Parts, state: RunState) -> None:
     """
     config = parts.config
     engine = parts.engine
+    if parts.replica.is_leader:
+        parts.rollout_log = RolloutLog(parts.run, parts.replica.index, parts.replica.count)
 
     # A new run first evaluates the untrained student, as the baseline of every curve.
     if state.step == 0:
@@ -63,13 +70,15 @@ def train(parts: Parts, state: RunState) -> None:
             state, metrics = check_fp8_scores(parts, state)
             batch = collect(parts, step)
 
-            # 2. Step. Run the forward and backward passes and update the weights. The guard skips
-            # the update if the loss or the gradient norm spikes or is not finite.
+            # 2. Step. Balance the selected samples over the replicas, run the forward and backward
+            # passes, and update the weights. The guard skips the update if the loss or the
+            # gradient norm spikes or is not finite.
             with timed(times, "time/train"):
                 lr = learning_rate(config.optimizer, step, config.steps)
                 accepts = partial(guard.accepts, batch.branch)
                 result = take_step(parts, batch.selection.samples, lr, accepts, state)
-            batch = fill_student_logprobs(parts, batch, result, first=step == 0)
+            metrics |= utilisation(parts, batch.selection.samples, times["time/train"])
+            batch = fill_student_logprobs(parts, batch, result, first=step == 0).for_log()
 
             # 3. Weight sync. Send the updated student to the rollout engines.
             with timed(times, "time/publish"):
@@ -85,7 +94,8 @@ def train(parts: Parts, state: RunState) -> None:
         metrics |= evaluate(parts, steps_taken)
         prefetch_teacher(parts, steps_taken)  # Evaluation may have evicted the next teacher.
 
-        # 5. Log. Rank 0 writes the metrics, the rollouts and the progress file.
+        # 5. Log. Each replica starts writing its rollouts in the background. Rank 0 writes the
+        # metrics and the progress file.
         log_step(parts, steps_taken, batch, result, metrics | times | sync_metrics)
         profiler.step()
 
@@ -93,8 +103,7 @@ def train(parts: Parts, state: RunState) -> None:
         # follow rank 0's view of the stop file, so that they stop at the same step.
         stopping = engine.broadcast(parts.run.stop_file.exists())
         if stopping or steps_taken % config.checkpoint.every == 0 or steps_taken == config.steps:
-            pending_rollouts = parts.sampler.wait_pending() if parts.sampler else []
-            save(parts.run, engine, state, config.checkpoint.keep, pending_rollouts)
+            save_checkpoint(parts, state)
         if stopping:
             engine.await_save(wait=True)
             return
@@ -141,28 +150,49 @@ def learning_rate(config: OptimizerConfig, step: int, num_steps: int) -> float:
 def take_step(
     parts: Parts, samples: Sequence[Sample], rate: float, accepts: Accepts, state: RunState
 ) -> StepResult:
-    """Take one optimizer step on `samples` at learning rate `rate`.
+    """Take one optimizer step on every replica's `samples` at learning rate `rate`.
+
+    The result's log-probs are those of this replica's trainable samples, wherever they ran.
 
     If `accepts` aborts the run, the weights are still those of `state`, which is checkpointed
     before the error propagates.
 
     Must be called on all ranks.
     """
-    samples = trainable_samples(samples)
-    loss = parts.algorithm.loss(partial(parts.engine.measure, samples))
+    replica = parts.replica
+    balanced = replica.rebalance(trainable_samples(samples, replica))
+    loss = parts.algorithm.loss(partial(replica.measure, balanced.samples))
     try:
-        return parts.engine.step(samples, loss, learning_rate=rate, accepts=accepts)
+        result = replica.step(balanced.samples, loss, learning_rate=rate, accepts=accepts)
     except FloatingPointError:  # Raised on every rank, so collectives are safe here.
+        flush_rollouts(parts)
         parts.engine.await_save(wait=True)
         if state.step and not parts.engine.broadcast(is_whole(parts.run.checkpoint(state.step))):
             save(parts.run, parts.engine, state, parts.config.checkpoint.keep)
             parts.engine.await_save(wait=True)
         raise
+    return replace(result, logprobs=balanced.send_back(result.logprobs))
 
 
-def trainable_samples(samples: Sequence[Sample]) -> Sequence[Sample]:
-    """Drop samples whose token weights are all zero, but keep one, because a step needs one."""
-    return [sample for sample in samples if sample.counts] or samples[:1]
+def trainable_samples(samples: Sequence[Sample], peers: Replicas = ALONE) -> Sequence[Sample]:
+    """Drop samples whose token weights are all zero. If no replica has any other, each keeps one.
+
+    A step needs at least one sample. Must be called on all ranks.
+    """
+    trainable = [sample for sample in samples if sample.counts]
+    return trainable if any(peers.gather(len(trainable))) else samples[:1]
+
+
+def utilisation(parts: Parts, samples: Sequence[Sample], seconds: float) -> dict[str, float]:
+    """Return the MFU metrics of a step, to which each replica's `samples` contribute their part.
+
+    Must be called on all ranks.
+    """
+    if parts.utilisation is None:
+        return {}
+    local = parts.utilisation.metrics(trainable_samples(samples, parts.replica), seconds)
+    shares = parts.replica.gather(local)
+    return {name: sum(share[name] for share in shares) for name in shares[0]}
 
 
 def fill_student_logprobs(parts: Parts, batch: Batch, result: StepResult, *, first: bool) -> Batch:
@@ -170,20 +200,23 @@ def fill_student_logprobs(parts: Parts, batch: Batch, result: StepResult, *, fir
 
     Until now such a batch held the rollout engine's log-probs in their place. The `first` batch is
     therefore checked again here, before the updated weights are synced or saved.
+
+    Must be called on all ranks.
     """
     algorithm = parts.algorithm
-    if not (batch.scored and result.taken) or isinstance(algorithm, Supervised):
+    if not result.taken or isinstance(algorithm, Supervised) or algorithm.scoring.student:
         return batch
-    if algorithm.scoring.student:
+    if not any(parts.replica.gather(len(batch.scored))):
         return batch
-    scored = list(batch.scored)
-    for index, logprobs_R in zip(batch.selection.selected, result.logprobs, strict=False):
-        scored[index] = replace(scored[index], student=TokenScores(logprobs_R=logprobs_R))
-    selection = algorithm.select(scored)
+    shard = dict(zip(batch.indices, batch.scored, strict=True))
+    trained = [index for index in batch.selection.selected if index in shard]
+    for index, logprobs_R in zip(trained, result.logprobs, strict=False):
+        shard[index] = replace(shard[index], student=TokenScores(logprobs_R=logprobs_R))
+    selection = select(algorithm, shard, parts.replica)
     if first:
         startup.check_first_batch(selection.metrics, parts.config.checks)
     metrics = {**batch.metrics, **selection.metrics}
-    return replace(batch, selection=selection, scored=scored, metrics=metrics)
+    return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
 
 
 def evaluate(parts: Parts, steps_taken: int) -> dict[str, float]:
@@ -233,7 +266,13 @@ def log_start(parts: Parts, measured: Mapping[str, float]) -> None:
 def log_step(
     parts: Parts, steps_taken: int, batch: Batch, result: StepResult, extra: Mapping[str, float]
 ) -> None:
-    """Write the step's rollouts, metrics, progress, log line and new warnings, on rank 0 only."""
+    """Write the step's rollouts, and on rank 0 its metrics, progress, log line and new warnings.
+
+    Must be called on all ranks.
+    """
+    with shared_errors(parts.replica):
+        if parts.rollout_log is not None:
+            parts.rollout_log.write(steps_taken, batch)
     if parts.metrics is None:
         return
     max_norm = parts.config.optimizer.clip_grad
@@ -248,10 +287,6 @@ def log_step(
         **batch.metrics,
         **extra,
     }
-    if parts.utilisation is not None:
-        samples = trainable_samples(batch.selection.samples)
-        values |= parts.utilisation.metrics(samples, extra["time/train"])
-    store_rollouts(parts.run.rollout_file(steps_taken), batch)
     row: dict[str, float | str] = {"branch": batch.branch, **values}
     parts.metrics.write(steps_taken, row)
     report_progress(parts, steps_taken, batch.branch)
@@ -269,6 +304,25 @@ def report_progress(parts: Parts, steps_taken: int, phase: str, done: bool = Fal
     """Write the progress file that the launcher and `megadistill status` read."""
     steps = parts.config.steps
     parts.run.write_progress({"step": steps_taken, "steps": steps, "phase": phase, "done": done})
+
+
+def save_checkpoint(parts: Parts, state: RunState) -> None:
+    """Start saving `state`, the weights, and the rollouts that are pending for later steps.
+
+    Must be called on all ranks.
+    """
+    flush_rollouts(parts)
+    save(parts.run, parts.engine, state, parts.config.checkpoint.keep, pending=pending_share(parts))
+
+
+def flush_rollouts(parts: Parts) -> None:
+    """Wait until the rollout log is complete, so that no checkpoint is ahead of it.
+
+    Must be called on all ranks.
+    """
+    with shared_errors(parts.replica):
+        if parts.rollout_log is not None:
+            parts.rollout_log.flush()
 
 
 def finish(parts: Parts) -> None:

@@ -8,9 +8,13 @@ from megadistill.evaluate.heldout import Heldout
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
+from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Collector
+from megadistill.trainer.rollout_log import RolloutLog
+from megadistill.trainer.whole_batch import WholeBatch
+from megadistill.types import Replica
 
 
 @dataclass
@@ -30,9 +34,20 @@ class Parts:
     """The FLOPs counter behind the MFU metrics, set by `assemble`."""
     published: int = 0
     """The weight version that the rollout engines hold. Version 0 is the initial student."""
+    fetcher: Fetcher = field(default_factory=Fetcher)
+    """The connection through which a replica's leader gets its rollouts from the engines."""
+    rollout_log: RolloutLog | None = None
+    """The writer of this replica's rollouts, which `train` opens on each leader."""
+
+    @property
+    def replica(self) -> Replica:
+        """The replica whose share of each batch the collector returns."""
+        return getattr(self.collector, "replica", None) or WholeBatch(self.engine)
 
     def close(self) -> None:
-        """Disconnect from the other ranks and flush the metrics."""
+        """Disconnect from the rollout engines and the other ranks, and flush the metrics."""
+        if self.sampler is not None:
+            self.sampler.close()
         self.engine.close()
         if self.metrics is not None:
             self.metrics.close()

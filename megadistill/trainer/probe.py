@@ -8,7 +8,7 @@ needs neither rollout engines nor an optimizer.
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import combinations
 from pathlib import Path
@@ -19,16 +19,20 @@ import pyarrow.parquet as pq
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.algorithms.coherence import agreement, branch_coherence, dot_error
+from megadistill.algorithms.peers import Total, means
+from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.config import RunConfig
 from megadistill.data.teacher_view import TeacherViews
 from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
-from megadistill.trainer.collect import OnPolicyCollector, timed
+from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room
 from megadistill.trainer.startup import common_tokenizer
-from megadistill.types import FloatArray, Rollout, Scored
+from megadistill.trainer.timing import timed
+from megadistill.trainer.whole_batch import WholeBatch
+from megadistill.types import FloatArray, Replica, Rollout, Sample, Scored
 
 if TYPE_CHECKING:
     from megadistill.evaluate.probe_runs import ProbeArguments
@@ -45,7 +49,7 @@ def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
     Must be called on all ranks.
     """
     algorithm = parts.algorithm
-    engine = parts.engine
+    replica = parts.replica
     collector = parts.collector
     config = parts.config.evaluate.probe
     if not isinstance(algorithm, Mopd):
@@ -55,14 +59,14 @@ def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
     with timed(metrics, "time/probe"):
         if num_prompts := algorithm.num_compared():
             sketches = {
-                branch: engine.sketch(samples, algorithm.loss(partial(engine.measure, samples)))
+                branch: replica.sketch(samples, algorithm.loss(partial(replica.measure, samples)))
                 for branch, samples in collector.compare(steps_taken, num_prompts).items()
             }
             metrics |= algorithm.compare(sketches)
         if config.every and steps_taken % config.every == 0:
             make_room(parts)
-            scored = collector.sample_aside(steps_taken, config.prompts)
-            metrics |= measure(engine, algorithm, scored, views=collector.views)
+            shard = collector.shard_aside(steps_taken, config.prompts)
+            metrics |= measure_shard(replica, algorithm, shard, views=collector.views)
     # Do not log `time/probe` for a step that measured nothing.
     return metrics if len(metrics) > 1 else {}
 
@@ -75,24 +79,42 @@ def measure(
     exact: bool = False,
     views: TeacherViews | None = None,
 ) -> dict[str, float]:
+    """Run `measure_shard` on responses that every rank holds."""
+    shard = dict(enumerate(scored))
+    return measure_shard(WholeBatch(engine), algorithm, shard, exact=exact, views=views)
+
+
+def measure_shard(
+    replica: Replica,
+    algorithm: Mopd,
+    shard: Mapping[int, Scored],
+    *,
+    exact: bool = False,
+    views: TeacherViews | None = None,
+) -> dict[str, float]:
     """Compute the `probe/...` metrics of each branch, branch pair and teacher pair.
 
-    `scored` holds responses from all branches. Each response gets its own backward pass, of which a
-    sketch is kept, or the full gradient if `exact`. The weights do not change.
+    `shard` holds this replica's responses from all branches. Each response gets its own backward
+    pass, of which a sketch is kept, or the full gradient if `exact`. The weights do not change.
 
     Must be called on all ranks.
     """
     metrics: dict[str, float] = {}
     gradients: dict[str, FloatArray] = {}
     for branch in algorithm.branches:
-        responses = [item for item in scored if item.branch == branch]
-        selected = algorithm.select(responses).selected
-        samples = algorithm.without_selection().select(responses).samples
-        loss = algorithm.loss(partial(engine.measure, samples))
+        responses = branch_shard(shard, branch, replica)
+        selected = select(algorithm, responses, replica).selected
+        samples = select(algorithm.without_selection(), responses, replica).samples
+        loss = algorithm.loss(partial(replica.measure, samples))
+        # Every replica takes part in every backward pass, but only the owner has a sample in it.
+        passes: list[list[Sample]] = [[] for _ in range(sum(replica.gather(len(samples))))]
+        positions = list(responses) if replica.count > 1 else range(len(samples))
+        for position, sample in zip(positions, samples, strict=True):
+            passes[position].append(sample)
         # The token weights already include 1 / N. Undo it, so that the mean of these rows is the
         # gradient of a step on all samples.
-        gradients[branch] = len(samples) * np.stack(
-            [engine.sketch([sample], loss, exact=exact) for sample in samples]
+        gradients[branch] = len(passes) * np.stack(
+            [replica.sketch(local, loss, exact=exact) for local in passes]
         )
         coherence = branch_coherence(gradients[branch], selected)
         metrics |= {f"probe/{branch}/{name}": value for name, value in coherence.items()}
@@ -101,11 +123,11 @@ def measure(
         if min(len(gradients[first]), len(gradients[second])) > 1:
             error = dot_error(gradients[first], gradients[second])
             metrics[f"probe/{first}_{second}_dot_error"] = error
-    return metrics | _conflicts(engine, algorithm, scored, views or TeacherViews())
+    return metrics | _conflicts(replica, algorithm, list(shard.values()), views or TeacherViews())
 
 
 def _conflicts(
-    engine: Engine, algorithm: Mopd, scored: Sequence[Scored], views: TeacherViews
+    replica: Replica, algorithm: Mopd, scored: Sequence[Scored], views: TeacherViews
 ) -> dict[str, float]:
     """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`."""
     teachers = dict.fromkeys(branch.teacher for branch in algorithm.branches.values())
@@ -114,13 +136,14 @@ def _conflicts(
     logprobs: dict[str, FloatArray] = {}
     for name in teachers:
         viewed = views.rollouts(name, [item.rollout for item in scored])
-        logprobs[name] = np.concatenate(engine.score(name, [rollout.span for rollout in viewed]))
-    metrics: dict[str, float] = {}
+        scores = replica.score(name, [rollout.span for rollout in viewed])
+        logprobs[name] = np.concatenate([np.empty(0, np.float32), *scores])
+    totals: dict[str, Total] = {}
     for first, second in combinations(teachers, 2):
         difference = np.abs(logprobs[first] - logprobs[second])
-        metrics[f"probe/{first}_{second}_conflict"] = float(difference.mean())
-        metrics[f"probe/{first}_{second}_conflict_share"] = float((difference > CONFLICT).mean())
-    return metrics
+        totals[f"probe/{first}_{second}_conflict"] = Total.of(difference)
+        totals[f"probe/{first}_{second}_conflict_share"] = Total.of(difference > CONFLICT)
+    return means(replica, totals)
 
 
 def probe(run: RunDir, config: RunConfig, arguments: "ProbeArguments") -> dict[str, float]:

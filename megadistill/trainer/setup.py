@@ -9,7 +9,7 @@ from pathlib import Path
 from transformers import PreTrainedTokenizerBase
 
 from megadistill import __version__
-from megadistill.algorithms import Supervised, make_algorithm
+from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.data.manifest import manifest
@@ -22,6 +22,7 @@ from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
 from megadistill.resolve import resolve
 from megadistill.rollout.client import EnginePool
+from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.seeds import seed_for
@@ -31,10 +32,12 @@ from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
 from megadistill.trainer.collect import AnswerCollector, OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room, shares_gpus
+from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
-from megadistill.trainer.state import RunState, fingerprint, restore, restore_ahead
+from megadistill.trainer.state import RunState, fingerprint, restore
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.weight_sync import send_student
+from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
 
@@ -61,22 +64,18 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
         for line in startup.describe_run(run, pools):
             logging.info(line)
     parts.algorithm = algorithm = make_algorithm(config, tokenizer, state.algorithm)
-    if engine.is_writer and config.rollout is not None:
-        parts.sampler = sampler or _connect(run, config, engine.size)
-        if pending_rollouts := restore_ahead(run, state):
-            size = config.batch.size * config.batch.responses
-            parts.sampler.restore_pending(state.step, pending_rollouts, size)
+    if config.rollout is not None:
+        if engine.is_writer:
+            parts.sampler = sampler or _connect(run, config, engine.size)
+        if engine.replica.is_leader:
+            parts.fetcher = Fetcher.connect(run, config.rollout)
+        restore_pending(parts, state)
     if isinstance(algorithm, Supervised):
         (pool,) = config.algorithm.pools.values()
-        parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors)
+        replica = replica_for(engine, algorithm)
+        parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors, replica)
     else:
-        if state.step == 0:
-            branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
-            for branch in branch_by_teacher.values():
-                startup.check_equal_start(config, branch, pools, engine.score)
-        parts.collector = OnPolicyCollector(
-            algorithm, pools, engine, parts.sampler, state.cursors, config.batch.responses, views
-        )
+        parts.collector = _on_policy_collector(parts, algorithm, pools, views, state)
     parts.heldout = _heldout(parts, pools, tokenizer, views)
     if parts.published != state.step:
         send_student(parts, state.step)
@@ -128,6 +127,37 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
         num_steps=config.steps,
         part_tokens=scoring_chunk_tokens(config, num_trainers),
     )
+
+
+def _on_policy_collector(
+    parts: Parts,
+    algorithm: OnPolicy,
+    pools: Mapping[str, PromptPool],
+    views: TeacherViews,
+    state: RunState,
+) -> OnPolicyCollector:
+    """Check a new run's teachers against the student, and build the collector of its rollouts."""
+    config = parts.config
+    engine = parts.engine
+    if state.step == 0:
+        branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
+        for branch in branch_by_teacher.values():
+            startup.check_equal_start(config, branch, pools, engine.score)
+    collector = OnPolicyCollector(
+        algorithm,
+        pools,
+        engine,
+        parts.sampler,
+        state.cursors,
+        config.batch.responses,
+        views,
+        replica=replica_for(engine, algorithm),
+        fetcher=parts.fetcher,
+    )
+    if parts.sampler and config.rollout and config.rollout.is_continuous:
+        max_age = parts.sampler.scheduler.max_age()  # This needs the collector's `pools_at`.
+        logging.info("continuous sampling: a trained token is at most %d steps old", max_age)
+    return collector
 
 
 def _heldout(

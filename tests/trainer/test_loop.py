@@ -30,8 +30,10 @@ from megadistill.rundir import RunDir
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.loop import learning_rate, train
 from megadistill.trainer.parts import Parts
-from megadistill.trainer.state import RunState, restore, restore_ahead
+from megadistill.trainer.pending import restore_pending
+from megadistill.trainer.state import RunState, restore
 from megadistill.trainer.weight_sync import send_student
+from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
 from megadistill.weight_sync.checksum import checksum
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
@@ -127,6 +129,7 @@ def make_pool(name: str) -> PromptPool:
 
 
 POOLS = {name: make_pool(name) for name in ("general", "medical")}
+OFFSETS = {"general": 0.5, "domain": 0.25}
 
 
 @dataclass
@@ -153,6 +156,10 @@ class Stage:
 
 def attempt(folder: Path, **changes: Any) -> Stage:
     """Assemble a run in `folder` as `assemble` does, around fake engines."""
+    return assemble(begin_attempt(folder, **changes), FakeTrainer(dict(OFFSETS)))
+
+
+def begin_attempt(folder: Path, **changes: Any) -> RunDir:
     teachers: Tree = {name: {"path": str(folder / name)} for name in ("general", "domain")}
     for name in teachers:
         (write_model_config(folder / name) / "model.safetensors").touch()
@@ -170,20 +177,32 @@ def attempt(folder: Path, **changes: Any) -> Stage:
     run = RunDir.of(config)
     run.create(config)
     run.begin_attempt()
-    trainer = FakeTrainer({"general": 0.5, "domain": 0.25})
+    return run
+
+
+def assemble(run: RunDir, trainer: FakeTrainer) -> Stage:
+    """Assemble one rank of a run."""
+    config = run.load_config()
     state = restore(run, trainer, config)
     engines = AgreeingEngine(trainer)
     assert config.rollout is not None
     sampler = Sampler(engines, config.rollout, seed=config.seed, num_steps=config.steps)
-    if ahead := restore_ahead(run, state):
-        sampler.restore_pending(state.step, ahead, config.batch.size)
     algorithm = make_algorithm(config, make_tokenizer([]), state.algorithm)
     assert isinstance(algorithm, Mopd)
     parts = Parts(run=run, config=config, engine=cast(Engine, trainer))
-    parts.sampler = sampler
+    parts.sampler = sampler if trainer.is_writer else None
+    restore_pending(parts, state)
     parts.algorithm = algorithm
-    parts.collector = OnPolicyCollector(algorithm, POOLS, trainer, sampler, state.cursors)
-    parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+    parts.collector = OnPolicyCollector(
+        algorithm,
+        POOLS,
+        trainer,
+        parts.sampler,
+        state.cursors,
+        replica=replica_for(trainer, algorithm),
+    )
+    if trainer.is_writer:
+        parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
 
     def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
         return sampler.generate(prompts, [0] * len(prompts), max_tokens)
