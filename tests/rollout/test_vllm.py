@@ -1,5 +1,6 @@
 """Real vLLM engines in processes of their own, against transformers."""
 
+import itertools
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -11,17 +12,18 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import PreTrainedModel
+from transformers import DynamicCache, PreTrainedModel
 
 from megadistill.config.lora import LoraConfig
 from megadistill.rollout import wire
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import EngineError
+from megadistill.rollout.responses import rollout_of, start_of
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.checksum import checksum
 from megadistill.weight_sync.files import publish_adapter, publish_files
-from tests.rollout.fakes import prompt, trainers_store, wait_until
+from tests.rollout.fakes import OpenBatch, ask, prompt, trainers_store, wait_until
 from tests.rollout.tiny_models import (
     EOS,
     llama,
@@ -136,6 +138,68 @@ def contents(rollouts: Sequence[Rollout]) -> list[tuple[list[int], list[float], 
     ]
 
 
+def starts(prompts, first_id=0):
+    return [
+        start_of(item, request_id=index, seed=SEEDS[index], max_tokens=30)
+        for index, item in enumerate(prompts, first_id)
+    ]
+
+
+def fetched(link, headers):
+    """Fetch rollouts in the order of their IDs."""
+    keys = [header.key for header in sorted(headers, key=lambda header: header.id)]
+    return [
+        rollout_of(prompt(*held.prompt_ids_P.tolist()), held)
+        for held in link.fetch(keys, timeout_s=60)
+    ]
+
+
+def across_syncs(link, syncs, prompts=PROMPTS[:4], version=0):
+    """Sample with weight syncs in flight, five steps apart. Each adds the first prompt again."""
+
+    def five_steps(index):
+        timer = start_of(prompt(5, 6), request_id=-1 - index, seed=0, max_tokens=5)
+        return timer, wire.Until(ids=[timer.id])
+
+    timer, until = five_steps(0)
+    batch = OpenBatch(link, [*starts(prompts), timer], until=until, version=version)
+    headers = batch.headers(wire.Paused)
+    for index, sync in enumerate(syncs):
+        sync()
+        timer, until = five_steps(index + 1)
+        batch.add(requests=[*starts(prompts[:1], len(prompts) + index), timer], until=until)
+        headers += batch.headers(wire.Paused)
+    batch.add(last=True)
+    return fetched(link, [header for header in headers + batch.headers(wire.End) if header.id >= 0])
+
+
+def versions(rollout):
+    if rollout.versions_R is None:
+        return [rollout.policy_version] * len(rollout.response_ids_R)
+    return rollout.versions_R.tolist()
+
+
+@torch.inference_mode()
+def mixed_difference(models, rollout, *, prefilled_at=()):
+    """Return the largest error against transformers with one KV cache across all versions.
+
+    The cache is rebuilt at the first token of each version in `prefilled_at`.
+    """
+    ids_1N = torch.from_numpy(rollout.span.token_ids_N).long()[None]
+    cache = DynamicCache()
+    end = len(rollout.prompt.token_ids) - 1
+    logits = []
+    for version, tokens in itertools.groupby(versions(rollout)):
+        count = len(list(tokens))
+        end += count
+        if version in prefilled_at:
+            cache = DynamicCache()
+        new_1N = ids_1N[:, cache.get_seq_length() : end]
+        logits.append(models[version](new_1N, past_key_values=cache).logits[0, -count:])
+    expected_R = sampled(torch.cat(logits).log_softmax(-1), rollout)
+    return (expected_R - torch.from_numpy(rollout.logprobs_R)).abs().max()
+
+
 def test_sampled_logprobs_are_those_of_transformers(
     engines: Running, rollouts: list[Rollout]
 ) -> None:
@@ -204,6 +268,39 @@ def test_a_cut_sequence_goes_on_under_new_weights(engines: Running) -> None:
         found_R = torch.from_numpy(rollout.logprobs_R)
         torch.testing.assert_close(found_R, expected_R, atol=1e-4, rtol=0)
     engines.publish(engines.model, 0)
+
+
+def test_sequences_keep_their_kv_cache_across_weight_syncs(engines: Running) -> None:
+    models = [engines.model, llama(1), llama(2)]
+    syncs = [
+        lambda: engines.pool.stream(1, published_tensors(models[1])),
+        lambda: engines.publish(models[2], 2),
+    ]
+    runs = []
+    for link in engines.pool.engines:
+        runs.append(across_syncs(link, syncs))
+        engines.publish(engines.model, 0)
+    assert contents(runs[0]) == contents(runs[1]), "bit for bit"
+    assert [versions(rollout)[:11] for rollout in runs[0][-3:]] == [
+        [0] * 5 + [1] * 5 + [2],
+        [1] * 5 + [2] * 6,
+        [2] * 11,
+    ]
+    assert max(mixed_difference(models, rollout) for rollout in runs[0]) < 1e-4
+    assert mixed_difference(models, runs[0][-3], prefilled_at=(1, 2)) > 0.1
+
+
+def test_the_json_route_samples_what_an_open_batch_does(engines: Running) -> None:
+    link = engines.pool.engines[0]
+    held = fetched(link, OpenBatch(link, starts(PROMPTS[:4]), last=True).headers(wire.End))
+    requests = [
+        wire.Request(id=index, token_ids=list(item.token_ids), seed=SEEDS[index], max_tokens=30)
+        for index, item in enumerate(PROMPTS[:4])
+    ]
+    body = wire.Generate(requests=requests, sampling=OpenBatch.SAMPLING, version=0)
+    *sequences, _ = ask(link, "/generate", body)
+    sequences.sort(key=lambda sequence: sequence.id)
+    assert [(one.token_ids, one.logprobs, one.finish_reason) for one in sequences] == contents(held)
 
 
 def test_a_response_ends_with_its_end_token_or_at_the_cap(rollouts: list[Rollout]) -> None:
@@ -326,23 +423,53 @@ def test_a_tied_head_follows_in_bf16_and_weights_that_lack_a_tensor_end_the_engi
                 assert not engine.run.engine_file(0).exists()
 
 
+def random_adapter(lora, seed):
+    """Return the tensors of an adapter for `qwen2(0)`, and that model with the adapter merged."""
+    settings = peft.LoraConfig(r=3, lora_alpha=6, target_modules=[*lora.modules])
+    adapted = peft.get_peft_model(qwen2(0), settings)
+    torch.manual_seed(seed)
+    tensors = {
+        name.replace(".default", ""): parameter.data.normal_(std=0.1).clone()
+        for name, parameter in adapted.named_parameters()
+        if parameter.requires_grad
+    }
+    return tensors, adapted.merge_and_unload()
+
+
+def check_syncs_in_flight_with_adapters_and_cached_prefixes(engine, lora):
+    """The engine is at version 0. The prompt fills a cache block, which each new request shares."""
+    student = engine.run.load_config().student
+    models = [engine.model, qwen2(1), qwen2(0)]
+
+    def sync_adapter(version):
+        tensors, merged = random_adapter(lora, version)
+        models.append(merged)
+        published = publish_adapter(iter(tensors.items()), engine.run.weights, version, student)
+        engine.pool.publish(version, published.files, published.checksum)
+
+    syncs = [
+        lambda: engine.publish(models[1], 1),
+        lambda: engine.publish(models[2], 2),
+        lambda: sync_adapter(3),
+        lambda: sync_adapter(4),
+    ]
+    found = across_syncs(engine.pool.engines[0], syncs, [prompt(*range(5, 155))])
+    assert [versions(rollout)[0] for rollout in found] == [0, 1, 2, 3, 4]
+    assert versions(found[0])[::5] == [0, 1, 2, 3, 4, 4]
+    # Only the first adapter makes the engine prefill again.
+    errors = [mixed_difference(models, rollout, prefilled_at=[3]) for rollout in found]
+    assert max(errors) < 1e-4
+
+
 def test_an_adapter_is_published_alone_beside_the_weights(tmp_path: Path) -> None:
     """And whole weights, as a teacher's for held-out texts, go into the same engine."""
     model, other = qwen2(0), qwen2(1)
     lora = LoraConfig(rank=3, alpha=6, publish="adapter")
     path = str(save(model, tmp_path / "base"))
     student = {"path": path, "lora": lora.model_dump()}
-    torch.manual_seed(0)
-    settings = peft.LoraConfig(r=3, lora_alpha=6, target_modules=[*lora.modules])
-    adapted = peft.get_peft_model(qwen2(0), settings)
-    tensors = {
-        name.replace(".default", ""): parameter.data.normal_(std=0.1).clone()
-        for name, parameter in adapted.named_parameters()
-        if parameter.requires_grad
-    }
-    merged = adapted.merge_and_unload()
-    assert isinstance(merged, PreTrainedModel)
-    with running(tmp_path, model, student=student, precision="fp32") as engine:
+    tensors, merged = random_adapter(lora, 0)
+    rollout = {"prefix_caching": True, "max_model_len": 256}
+    with running(tmp_path, model, student=student, precision="fp32", rollout=rollout) as engine:
         base = contents(engine.generate())
         weights, config = engine.run.weights, engine.run.load_config()
         published = publish_adapter(iter(tensors.items()), weights, 1, config.student)
@@ -354,3 +481,4 @@ def test_an_adapter_is_published_alone_beside_the_weights(tmp_path: Path) -> Non
         assert differences(other, engine.generate(version=2)).max() < 1e-4
         engine.publish(model, 0)
         assert contents(engine.generate()) == base
+        check_syncs_in_flight_with_adapters_and_cached_prefixes(engine, lora)
