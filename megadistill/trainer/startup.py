@@ -185,7 +185,8 @@ def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> Non
             raise RuntimeError(
                 f"In the first batch of branch {branch!r}, {quantity} is {value:.4f}, but "
                 f"checks.{key} allows {limit}. The rollout engine is not sampling from the student "
-                "being trained; check its weights, tokenizer and precision."
+                "being trained; check its weights, tokenizer and precision, including "
+                "rollout.kv_cache_dtype."
             )
 
 
