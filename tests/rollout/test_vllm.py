@@ -399,11 +399,27 @@ def test_weights_from_memory_replace_the_old_ones_completely(
     assert contents(engines.generate()) == contents(rollouts)
 
 
+STOP_LOOPS = {"stop_loops": True, "loops": {"max_period": 2, "repeats": 3}}
+
+
+def check_loops_stop_at_once(engine):
+    """Sample almost greedily, which makes a random model repeat itself."""
+    cold = engine.pool.config.model_copy(update={"temperature": 0.05})
+    rollouts = EnginePool(engine.pool.engines, cold).generate(PROMPTS, SEEDS, expected_version=0)
+    assert any(rollout.finish_reason == "loop" for rollout in rollouts)
+    for rollout in rollouts:
+        ids = rollout.response_ids_R.tolist()
+        last = min(len(ids), MAX_TOKENS - 1)  # The length limit takes precedence.
+        ends = [end for end in range(6, last + 1) if ids[end - 6 : end] == ids[end - 2 : end] * 3]
+        assert ends == ([len(ids)] if rollout.finish_reason == "loop" else [])
+
+
 def test_a_tied_head_follows_in_bf16_and_weights_that_lack_a_tensor_end_the_engine(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(EngineError, match=r"lack 1 parameters.*norm"):  # noqa: PT012, SIM117
-        with running(tmp_path, qwen2(0), precision="bf16") as engine:
+        with running(tmp_path, qwen2(0), precision="bf16", rollout=STOP_LOOPS) as engine:
+            check_loops_stop_at_once(engine)
             found = engine.generate()
             assert contents(found) == contents(engine.generate()), "bit for bit"
             assert differences(engine.model, found).mean() < 0.05
