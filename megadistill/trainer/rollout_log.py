@@ -120,10 +120,13 @@ class RolloutLog:
         parts = [directory / f"{index}-of-{self._count}.arrow" for index in range(self._count)]
         directory.mkdir(parents=True, exist_ok=True)
         _write_part(parts[self._index], entries)
-        if step % self._count == self._index:
+        if self._merges(step):
             _await_parts(parts)
             _merge(parts, file, num_rollouts)
             shutil.rmtree(directory, ignore_errors=True)
+
+    def _merges(self, step: int) -> bool:
+        return step % self._count == self._index
 
 
 def store_rollouts(file: Path, batch: Batch) -> None:
