@@ -48,9 +48,12 @@ def main() -> int:
     parser.add_argument(
         "--out", type=Path, help="JSON result file; a .md file is written next to it"
     )
+    parser.add_argument(
+        "--continuous", action="store_true", help="combine tail: carry with max_staleness"
+    )
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="megadistill-chaos-") as name:
-        result = soak(Path(name), options.seed, options.faults, options.minutes)
+        result = soak(Path(name), options.seed, options.faults, options.minutes, options.continuous)
     print(table(result))
     if options.out:
         options.out.write_text(json.dumps(result, indent=1) + "\n")
@@ -58,12 +61,14 @@ def main() -> int:
     return 0 if result["equal"] else 1
 
 
-def soak(folder: Path, seed: int, num_faults: int, minutes: float) -> dict[str, Any]:
+def soak(
+    folder: Path, seed: int, num_faults: int, minutes: float, continuous: bool = False
+) -> dict[str, Any]:
     """Run the whole experiment, and return the result as JSON values."""
     make_models(folder)
     dice = random.Random(seed)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
-        run = Disturbed(cluster=c, folder=folder, dice=dice)
+        run = Disturbed(cluster=c, folder=folder, dice=dice, continuous=continuous)
         faults = [fault for fault in FAULTS if disk or fault != "disk full"]
         try:
             run.submit()
@@ -74,12 +79,12 @@ def soak(folder: Path, seed: int, num_faults: int, minutes: float) -> dict[str, 
             steps = let_finish(run)
         finally:
             c.call("scancel", "--quiet", run.job)
-        reference = run_undisturbed(folder, steps)
+        reference = run_undisturbed(folder, steps, continuous)
         equal_losses = same_rows(run, losses(reference))
         equal_weights = same_weights(run.run, reference)
         return {
             "command": f"python tools/chaos.py --seed {seed} --faults {num_faults} "
-            f"--minutes {minutes:g}",
+            f"--minutes {minutes:g}{' --continuous' * continuous}",
             "date": time.strftime("%Y-%m-%d"),
             "cores": os.cpu_count(),
             "load": os.getloadavg()[2],

@@ -20,6 +20,7 @@ from io import FileIO
 from pathlib import Path
 
 import psutil
+import pyarrow.parquet as pq
 from safetensors.numpy import load_file
 
 from megadistill.metrics import read_metrics
@@ -36,6 +37,7 @@ HANG_TIMEOUT_S = 30
 """`rollout.timeout_s` of the disturbed run: how long an engine may be silent."""
 DISK_MIB = 64
 MANY_STEPS = 100_000
+CONTINUOUS = {"max_tokens": 96, "tail": "carry", "max_staleness": 1, "carry": {"after": 0.5}}
 Row = tuple[int, float, float]  # step, loss, gradient norm
 
 
@@ -47,6 +49,8 @@ class Disturbed:
     folder: Path
     """Holds the models, and the mount `disk` with the run directory."""
     job: str = ""
+    continuous: bool = False
+    """Whether it samples continuously, so that every checkpoint holds unfinished rollouts."""
     lost_lines: set[int] = field(default_factory=set)
     """Steps whose line of metrics a fault destroyed."""
     asked: float = 0.0
@@ -62,12 +66,14 @@ class Disturbed:
         return self.folder / "job.log"
 
     def submit(self, steps: int = MANY_STEPS) -> None:
-        config = write_config(self.folder, "disturbed", steps, runs="disk")
+        config = write_config(self.folder, "disturbed", steps, "disk", self.continuous)
+        # The undisturbed run deals in turns: who samples what, and beside whom, changes nothing.
+        # Continuous sampling, however, is repeatable only in turns.
+        queue = () if self.continuous else ("rollout.dealing=queue", "rollout.max_num_seqs=1")
         self.job = self.cluster.call(
             *("sbatch", "--parsable", "--nodes=2", f"--output={self.log}"),
             *("slurm/camopd_medical.sh", str(config), f"rollout.timeout_s={HANG_TIMEOUT_S}"),
-            # The undisturbed run deals in turns: who samples what, and beside whom, changes nothing.
-            *("rollout.dealing=queue", "rollout.max_num_seqs=1"),
+            *queue,
         )
 
     @property
@@ -146,6 +152,25 @@ class Disturbed:
             p.pid for p in psutil.process_iter(["cmdline"]) if where in (p.info["cmdline"] or [])
         ]
 
+    def num_batches(self) -> int:
+        """How many batches the engine has ended in this attempt."""
+        return self.run.log_file("engine-0", self.attempts - 1).read_text().count(" sequences, ")
+
+    def is_busy(self) -> bool:
+        with suppress(EngineError, FileNotFoundError):
+            address = wire.EngineAddress.model_validate_json(self.run.engine_file(0).read_bytes())
+            # Only the nodes know each other's names; all of them are this machine.
+            local = address.model_copy(update={"host": "127.0.0.1"})
+            return Connection(index=0, address=local, token=self.run.token()).health().busy
+        return False
+
+    def catch(self, moment: Callable[[], bool]) -> None:
+        """Poll for a moment that is too short for `wait`."""
+        deadline = time.monotonic() + PATIENCE_S
+        while not moment():
+            assert time.monotonic() < deadline, self.tail()
+            time.sleep(0.002)
+
     def writing(self) -> Path | None:
         """The checkpoint that is being written."""
         newest = self.run.checkpoints()[:1]
@@ -207,9 +232,8 @@ def kill_while_publishing(role: str) -> Callable[[Disturbed], None]:
 
     def kill(run: Disturbed) -> None:
         engine, victim = run.process("engine-0"), run.process(role)
-        log = run.run.log_file("engine-0", run.attempts - 1)
-        sampled = log.read_text().count(" sequences, ")
-        wait_until(lambda: log.read_text().count(" sequences, ") > sampled, run.tail, PATIENCE_S)
+        sampled = run.num_batches()
+        wait_until(lambda: run.num_batches() > sampled, run.tail, PATIENCE_S)
         engine.suspend()
         time.sleep(TRAIN_S)
         victim.kill()
@@ -252,20 +276,48 @@ def hang_engine(run: Disturbed) -> None:
 def stop_taking_work(run: Disturbed) -> None:
     """The engine halts in the middle of a batch, of which there are prompts in the queue."""
     process = run.process("engine-0")
+    run.catch(run.is_busy)
+    process.suspend()
 
-    def samples() -> bool:
-        with suppress(EngineError, FileNotFoundError):  # without a batch it refuses more
-            address = wire.EngineAddress.model_validate_json(run.run.engine_file(0).read_bytes())
-            # Only the nodes know each other's names; all of them are this machine.
-            local = address.model_copy(update={"host": "127.0.0.1"})
-            engine = Connection(index=0, address=local, token=run.run.token())
-            return bool(list(engine.ask("/more", wire.More(), idle_s=5, total_s=5)))
+
+def kill_while_sampling(run: Disturbed) -> None:
+    trainer = run.process("trainer-0")
+    run.catch(run.is_busy)
+    trainer.kill()
+
+
+def hit_before_fetch(hit: Callable[[psutil.Process], None]) -> Callable[[Disturbed], None]:
+    """The second replica pauses while a batch ends, so the engine still holds its rollouts."""
+
+    def fault(run: Disturbed) -> None:
+        engine, trainer = run.process("engine-0"), run.process("trainer-1")
+
+        def holds() -> bool:
+            trainer.resume()
+            run.catch(run.is_busy)
+            trainer.suspend()
+            sampled = run.num_batches()
+            time.sleep(TRAIN_S)
+            return run.num_batches() > sampled  # Otherwise it was busy loading weights.
+
+        run.catch(holds)
+        hit(engine)
+        trainer.resume()
+
+    return fault
+
+
+def kill_while_logging(run: Disturbed) -> None:
+    """The step's rollouts are written in parts, and have not been merged."""
+    trainer = run.process("trainer-1")
+
+    def has_parts() -> bool:
+        with suppress(FileNotFoundError):
+            return any(run.run.rollout_parts.iterdir())
         return False
 
-    deadline = time.monotonic() + PATIENCE_S
-    while not samples():
-        assert time.monotonic() < deadline, run.tail()
-    process.suspend()
+    run.catch(has_parts)
+    trainer.kill()
 
 
 def truncate_checkpoint(run: Disturbed) -> None:
@@ -300,6 +352,10 @@ FAULTS: dict[str, Callable[[Disturbed], None]] = {
     "time limit": time_limit,
     "scontrol requeue": requeue,
     "engine hangs": hang_engine,
+    "engine killed before a fetch": hit_before_fetch(psutil.Process.kill),
+    "engine hangs before a fetch": hit_before_fetch(psutil.Process.suspend),
+    "trainer 0 killed while sampling": kill_while_sampling,
+    "trainer 1 killed while logging rollouts": kill_while_logging,
     "checkpoint truncated": truncate_checkpoint,
     "metrics line corrupted": corrupt_metrics,
 }
@@ -337,20 +393,23 @@ def let_finish(run: Disturbed) -> int:
     run.cluster.call("scontrol", "requeuehold", run.job)
     run.wait(lambda: not run.roles())
     run.cluster.call("scancel", run.job)
-    steps = run.step + 2
+    # A continuous run samples one step ahead, and treats each pool's last step differently.
+    steps = run.step + (3 if run.continuous else 2)
     run.submit(steps)
     run.wait(lambda: run.state() == "COMPLETED")
     return steps
 
 
-def run_undisturbed(folder: Path, steps: int) -> RunDir:
+def run_undisturbed(folder: Path, steps: int, continuous: bool = False) -> RunDir:
     """The same run through `megadistill train`, with nobody in its way."""
-    config = write_config(folder, "undisturbed", steps)
+    config = write_config(folder, "undisturbed", steps, continuous=continuous)
     finish(start(train_command(config)), timeout_s=3600)
     return RunDir(folder / "runs" / "undisturbed")
 
 
-def write_config(folder: Path, name: str, steps: int, runs: str = "runs") -> Path:
+def write_config(
+    folder: Path, name: str, steps: int, runs: str = "runs", continuous: bool = False
+) -> Path:
     """A tiny run of two trainers and an engine on two nodes, which saves every step."""
     return write_run(
         folder,
@@ -360,12 +419,25 @@ def write_config(folder: Path, name: str, steps: int, runs: str = "runs") -> Pat
         parallel={"dp": 2},
         evaluate={"every": 0},
         cluster={"nodes": 2, "cpus_per_node": 1, "max_attempts": 1000, "time_minutes": 60},
+        **({"rollout": CONTINUOUS} if continuous else {}),
     )
 
 
 def same_rows(run: Disturbed, expected: list[Row]) -> bool:
     """Whether every step is exactly the undisturbed one, none missing and none there twice."""
     return run.rows() == [row for row in expected if row[0] not in run.lost_lines]
+
+
+def same_rollouts(one: RunDir, other: RunDir) -> bool:
+    """Whether both logs have every step, with the same responses in the same order."""
+
+    def responses(run: RunDir) -> dict[str, object]:
+        columns = ["prompt_id", "response_ids"]
+        files = run.rollout_files()
+        return {file.name: pq.read_table(file, columns=columns).to_pylist() for file in files}
+
+    assert other.rollout_files()
+    return responses(one) == responses(other)
 
 
 def same_weights(one: RunDir, other: RunDir) -> bool:

@@ -2,6 +2,7 @@
 
 One job takes six faults in turn, or those that MEGADISTILL_FAULTS names with commas between; `all` are
 all. MEGADISTILL_FAULTS_TABLE is a file for a table of what each has cost, in Markdown.
+With MEGADISTILL_FAULTS_CONTINUOUS=1, the run combines `tail: carry` with `max_staleness`.
 """
 
 import os
@@ -21,6 +22,7 @@ from tests.e2e.faults import (
     Disturbed,
     Outcome,
     let_finish,
+    same_rollouts,
     same_rows,
     same_weights,
     small_disk,
@@ -41,6 +43,7 @@ pytestmark = [
 
 NAMED = os.environ.get("MEGADISTILL_FAULTS") or ",".join(list(FAULTS)[:NUM_TESTED])
 CHOSEN = list(FAULTS) if NAMED == "all" else NAMED.split(",")
+CONTINUOUS = os.environ.get("MEGADISTILL_FAULTS_CONTINUOUS") == "1"
 
 
 @dataclass
@@ -60,7 +63,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     folder = tmp_path_factory.mktemp("faults")
     make_models(folder)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
-        world = World(folder, c, Disturbed(cluster=c, folder=folder), disk)
+        world = World(folder, c, Disturbed(cluster=c, folder=folder, continuous=CONTINUOUS), disk)
         world.disturbed.submit()
         world.disturbed.reach(2)
         yield world
@@ -91,7 +94,8 @@ def undisturbed(world: World) -> RunDir:
 
     So jobs of submitit give what those of the job script give.
     """
-    config = write_config(world.folder, "undisturbed", let_finish(world.disturbed))
+    steps = let_finish(world.disturbed)
+    config = write_config(world.folder, "undisturbed", steps, continuous=CONTINUOUS)
     with used_here(world.cluster):
         said = finish(start(submit_command(config)))
     job = said.split("job ", 1)[1].split(",")[0]
@@ -108,3 +112,7 @@ def test_every_step_is_the_undisturbed_one(world: World, undisturbed: RunDir) ->
 
 def test_the_weights_in_the_end_are_the_undisturbed_ones(world: World, undisturbed: RunDir) -> None:
     assert same_weights(world.disturbed.run, undisturbed)
+
+
+def test_the_rollout_log_is_the_undisturbed_one(world: World, undisturbed: RunDir) -> None:
+    assert same_rollouts(world.disturbed.run, undisturbed)
