@@ -1,5 +1,6 @@
 """Starts vLLM's offline engine in this process, for batch generation."""
 
+import gc
 import os
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
@@ -38,5 +39,9 @@ def start_batch_engine(settings: EngineSettings) -> BatchEngine:
     with quick_imports(*unused_by_vllm(gpu=settings.gpu)):
         # Imported here because vLLM reads the environment on import.
         from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
+        from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
 
+        if not settings.gpu:
+            allocate_kv_cache_lazily()
+        gc.freeze()  # vLLM collects garbage twice while it loads a model.
         return VllmBatch(settings)

@@ -54,7 +54,8 @@ def serve(run: RunDir, index: int) -> None:
     start = time.time()
     host = os.environ.get("MEGADISTILL_HOST", LOCALHOST)
     try:
-        engine = start_engine(run.load_config())
+        config = run.load_config()
+        engine = start_engine(config)
         server = EngineServer(engine, run.token(), listen_address(host))
     except Exception as error:
         # The trainer waits for this file, so report the error there instead of letting it time out.
@@ -65,7 +66,9 @@ def serve(run: RunDir, index: int) -> None:
     try:
         server.work()
     finally:
-        server.engine.close()
+        # Without worker processes, closing only frees memory, which takes a second before the exit.
+        if config.rollout and config.rollout.tp > 1:
+            server.engine.close()
         run.engine_file(index).unlink(missing_ok=True)
 
 
@@ -82,8 +85,11 @@ def start_engine(config: RunConfig) -> HostedEngine:
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=config.on_gpu)):
         # vLLM reads the environment on import.
+        from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
         from megadistill.rollout.vllm_engine import VllmEngine  # noqa: PLC0415
 
+        if not config.on_gpu:
+            allocate_kv_cache_lazily()
         gc.freeze()
         return VllmEngine(config, gpu=config.on_gpu)
 

@@ -42,6 +42,10 @@ request = BatchRequest(key=0, token_ids=prompts[0], seed=0, logprobs=True)
 request = BatchRequest(key=0, token_ids=prompts[0], seed=0, stop_ids=answers[0][0][:1])
 (stopped,) = engine.generate([request], sampling)
 found |= {"hot": [hot.token_ids, hot.logprobs], "stopped": stopped.token_ids}
+# Unlike torch's own allocations, the pages that `cpu_cache` maps cannot be resized.
+(found["lazy cache"],) = engine._engine.collective_rpc(
+    lambda worker: not worker.model_runner.kv_caches[0].untyped_storage().resizable()
+)
 engine.close()
 print(json.dumps(found | {"threads": torch.get_num_threads()}))
 """
@@ -58,6 +62,7 @@ def test_answers_and_likelihoods_match_transformers(
     assert ended.returncode == 0, ended.stderr[-3000:]
     found = json.loads(ended.stdout.splitlines()[-1])
     assert found["threads"] == 1
+    assert found["lazy cache"]
     assert sorted(map(int, found["answers"])) == list(range(len(PROMPTS)))
     for number, prompt in enumerate(PROMPTS):
         ids, reason = found["answers"][str(number)]
