@@ -1,6 +1,17 @@
 """Run the `megadistill` command as `python -m megadistill`."""
 
-from megadistill.cli import main
+from collections.abc import Sequence
+
+from megadistill.support.own_process import run_alone
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    """Run the command line."""
+    # Imported this late because `run_alone` must register its exit handler before any library.
+    from megadistill import cli  # noqa: PLC0415
+
+    cli.main(argv)
+
 
 if __name__ == "__main__":
-    main()
+    run_alone(main)

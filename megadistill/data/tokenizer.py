@@ -20,6 +20,7 @@ from megadistill.data.template import template_of
 from megadistill.data.tokenizer_files import check_ids
 from megadistill.resolve import resolve
 from megadistill.support.imports import explained_imports
+from megadistill.support.own_process import importing_transformers
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ def load_tokenizer(model: str | Path) -> PreTrainedTokenizerBase:
 
 def read_tokenizer(directory: Path) -> PreTrainedTokenizerBase:
     """Load the tokenizer in a directory, which needs no weights. Raises as `load_tokenizer`."""
-    with explained_imports():
+    with importing_transformers():
         from transformers import AutoTokenizer  # noqa: PLC0415 - imports torch, which takes seconds
 
     try:

@@ -3,6 +3,7 @@
 The launcher sets RANK, WORLD_SIZE and MASTER_*. Every rank runs the training loop in `loop.py`.
 """
 
+import importlib
 import logging
 import os
 import signal
@@ -28,6 +29,9 @@ def main() -> int:
         # Only transformers' assisted decoding and Megatron's inference code import these.
         with quick_imports("sklearn", "wandb"):
             from megadistill.trainer import loop, setup  # noqa: PLC0415 - needs quick_imports
+
+            # transformers would load the tokenizer's code on first use, after this block.
+            importlib.import_module("transformers.models.auto.tokenization_auto")
         parts, state = setup.assemble(run)
         loop.train(parts, state)
         parts.close()

@@ -22,7 +22,9 @@ from pathlib import Path
 import psutil
 
 from megadistill.launch.runtime.processes import Exit, kill_group
+from megadistill.support.imports import quick_imports
 from megadistill.support.json_files import as_kind, read_json_lines
+from megadistill.support.own_process import run_alone
 from megadistill.verify.doctor import Finding, Verdict
 from megadistill.verify.findings import Device, StageContext
 
@@ -137,7 +139,8 @@ def read_findings(folder: Path) -> list[Finding]:
 def main(name: str, folder: str, device: Device, extent: str) -> None:
     """Run a stage, writing each finding as soon as it is available."""
     context = StageContext(device=device, quick=extent == "quick", folder=Path(folder))
-    stage = import_module(f"megadistill.verify.{name}")
+    with quick_imports("sklearn"):  # Only transformers' assisted decoding imports it.
+        stage = import_module(f"megadistill.verify.{name}")
     with (context.folder / "findings.jsonl").open("w", encoding="utf-8") as stream:
         for finding in stage.findings(context):
             stream.write(json.dumps(asdict(finding)) + "\n")
@@ -145,4 +148,5 @@ def main(name: str, folder: str, device: Device, extent: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])  # type: ignore[arg-type]  # `run_stage` passes valid arguments
+    # `run_stage` passes valid arguments.
+    run_alone(lambda: main(*sys.argv[1:]))  # type: ignore[arg-type]

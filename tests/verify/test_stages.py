@@ -121,8 +121,8 @@ def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path
     broken = run_stage("weather", "cpu", tmp_path, quick=True, limit_s=100)
     assert (slow.verdict, broken.verdict) == ("fail", "fail")
     assert slow.findings[-1].found == "timed out after 0.1 s: no output"
-    said = "exit code 1: ModuleNotFoundError: No module named 'megadistill.verify.weather'"
-    assert broken.findings[-1].found == said
+    assert broken.findings[-1].found.startswith("exit code 1: ")
+    assert "No module named 'megadistill.verify.weather'" in broken.findings[-1].found
     (log,) = tmp_path.glob("weather-*/stage.log")
     assert str(log) in broken.findings[-1].advice
     assert "megadistill verify --only weather" in broken.findings[-1].advice
