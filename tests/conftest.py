@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+import tests.site.sitecustomize  # noqa: F401 - speeds up this process too
 from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
 from megadistill.resolve import resolve
 from tests.emulator.environment import missing as missing_emulator
@@ -28,7 +29,6 @@ if not Path("/dev/nvidiactl").exists():
     # Read when Triton is first imported, which any library may do.
     os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [SITE, os.environ.get("PYTHONPATH")]))
-gc.set_threshold(200_000)  # As in site/sitecustomize.py, which gives the reason.
 
 
 def pytest_collection_finish() -> None:

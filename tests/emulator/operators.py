@@ -49,6 +49,11 @@ class Operators(TorchDispatchMode):
         super().__init__()
         self._function_mode = function_mode
 
+    @classmethod
+    def _should_skip_dynamo(cls):
+        """Leave out torch's wrapper that hides each call from the compiler, which is off here."""
+        return False
+
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         kwargs = kwargs or {}
         if definition := OPDEFS.get(func._name):

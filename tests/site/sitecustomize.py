@@ -1,4 +1,4 @@
-"""Makes the garbage collector cheaper in every Python process that the tests start.
+"""Makes every Python process that the tests start cheaper, without changing what it runs.
 
 Importing torch and Megatron-Core allocates millions of objects that live until exit. Scanning them
 during the import and again at shutdown takes a third of a short process's CPU time.
@@ -6,7 +6,11 @@ during the import and again at shutdown takes a third of a short process's CPU t
 
 import atexit
 import gc
+import marshal
+import os
 import sys
+from importlib.machinery import PathFinder
+from pathlib import Path
 
 gc.set_threshold(200_000)
 
@@ -15,3 +19,79 @@ gc.set_threshold(200_000)
 def _skip_final_collections():
     if "triton" not in sys.modules:  # It would report its uncollected objects as leaks.
         gc.freeze()
+
+
+def _cache_scan(import_utils):
+    """Store the names that transformers' models export in `__pycache__`, for other processes.
+
+    Every import of transformers would otherwise read the source of all its models twice.
+    """
+    scan = import_utils.create_import_structure_from_path
+    source = Path(import_utils.__file__)
+    models = source.parents[1] / "models"
+    installation = f"{source.stat().st_ino}-{source.stat().st_ctime_ns}"
+    cache = Path(__file__).with_name("__pycache__") / f"transformers-{installation}.marshal"
+
+    def cached_scan(path):
+        if Path(path) not in (models, models / "__init__.py"):
+            return scan(path)
+        if cache.exists():
+            return marshal.loads(cache.read_bytes())
+        structure = scan(path)
+        if os.access(cache.parent, os.W_OK):
+            partial = cache.with_suffix(f".{os.urandom(8).hex()}")
+            partial.write_bytes(marshal.dumps(structure))
+            partial.replace(cache)
+        return structure
+
+    import_utils.create_import_structure_from_path = cached_scan
+
+
+def _patch_language_once(interpreter):
+    """Make Triton's interpreter redirect `triton.language` once per launch and module.
+
+    It would do so at every call of a device function, which takes almost half of its time.
+    """
+    patch = interpreter._patch_lang
+    launch = interpreter.GridExecutor.__call__
+    patched = set()
+
+    def patch_once(function):
+        if id(function.__globals__) in patched:
+            return None  # Only a launch uses the result, and it patches first.
+        patched.add(id(function.__globals__))
+        return patch(function)
+
+    def launch_afresh(executor, *args, **kwargs):
+        patched.clear()  # The previous launch has restored the language.
+        return launch(executor, *args, **kwargs)
+
+    interpreter._patch_lang = patch_once
+    interpreter.GridExecutor.__call__ = launch_afresh
+
+
+_PATCHES = {
+    "transformers.utils.import_utils": _cache_scan,
+    "triton.runtime.interpreter": _patch_language_once,
+}
+
+
+class _Patcher:
+    """A meta path finder that applies one of `_PATCHES` right after its module has executed."""
+
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        spec = PathFinder.find_spec(name, path) if name in _PATCHES else None
+        if spec is None:
+            return None
+        execute = spec.loader.exec_module
+
+        def execute_then_patch(module):
+            execute(module)
+            _PATCHES[name](module)
+
+        spec.loader.exec_module = execute_then_patch
+        return spec
+
+
+sys.meta_path.insert(0, _Patcher)
