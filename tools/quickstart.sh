@@ -8,7 +8,7 @@ set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
-config=configs/embedded/camopd_medical.yaml
+config=configs/embedded/quickstart.yaml
 run=runs/camopd_medical_embedded
 begun=$SECONDS
 
