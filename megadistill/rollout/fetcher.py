@@ -81,9 +81,11 @@ class Fetcher:
         def hold_on(engine: Connection, positions: Sequence[int]) -> list[Ticket]:
             given = [rollouts[position] for position in positions]
             held = [held_of(rollout, note=note_of(rollout.prompt)) for rollout in given]
-            body = wire.Hold(session=session, sequences=held)
-            lines = engine.ask("/hold", body, idle_s=self._timeout_s, total_s=self._timeout_s)
-            headers = [line for line in lines if isinstance(line, wire.Header)]
+            headers: list[wire.Header] = []
+            for group in _bodies(held):
+                body = wire.Hold(session=session, sequences=group)
+                lines = engine.ask("/hold", body, idle_s=self._timeout_s, total_s=self._timeout_s)
+                headers += [line for line in lines if isinstance(line, wire.Header)]
             if len(headers) != len(held):
                 raise EngineError(
                     f"{engine.name}: /hold: found {len(headers)} headers, expected {len(held)}"
@@ -120,6 +122,20 @@ class Fetcher:
             for positions, values in zip(groups.values(), results, strict=True)
             for position, value in zip(positions, values, strict=True)
         }
+
+
+def _bodies(sequences: Sequence[wire.Held]) -> list[list[wire.Held]]:
+    """Split sequences into requests well below the engine's limit, which routing can reach."""
+    groups: list[list[wire.Held]] = []
+    room = 0
+    for held in sequences:
+        if room <= 0:
+            groups.append([])
+            room = wire.MAX_BODY_BYTES // 4
+        groups[-1].append(held)
+        room -= len(held.note) + held.prompt_ids_P.nbytes + 3 * held.response.ids_R.nbytes
+        room -= 0 if held.routing_NLE is None else held.routing_NLE.nbytes
+    return groups
 
 
 def _locations(tickets: Sequence[Ticket]) -> list[tuple[int, int]]:

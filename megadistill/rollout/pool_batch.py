@@ -16,7 +16,7 @@ from megadistill.rollout.dealing import Dispatcher
 from megadistill.rollout.notes import note_of
 from megadistill.rollout.protocol import Order, Quota, Ticket
 from megadistill.rollout.responses import start_of
-from megadistill.types import Prompt
+from megadistill.types import Prompt, Rollout
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -116,7 +116,7 @@ class PoolBatch(Generic[Key]):
             assigned = self._dispatcher.assign()
             self._is_closed = self._dispatcher.empty
             for index, ids in assigned.items():
-                until = quota and _share_of(quota, ids)
+                until = None if quota is None else _share_of(quota, ids)
                 if until is None or until.num_finished or until.ids:
                     self._open(index, ids, until)
             self._wait(lambda channel: channel.has_ended)
@@ -343,6 +343,7 @@ class PoolBatch(Generic[Key]):
     def _request(self, number: int, order: Order) -> wire.Start | wire.Resume:
         limit = self._config.max_tokens if order.max_tokens is None else order.max_tokens
         source = order.source
+        item: Prompt | Rollout
         if isinstance(source, Prompt):
             item, note = source, note_of(source)
         elif source.rollout is not None:

@@ -22,7 +22,7 @@ from megadistill.types import Prompt, Rollout
 PROMPTS = "pending-prompts"
 """The share of the prompts that no engine has begun, which only rank 0 needs."""
 ROLLOUTS = "pending-rollouts"
-PER_FILE = 256
+PER_FILE = 128
 """The number of rollouts in a file, and so in a leader's memory at a time."""
 
 

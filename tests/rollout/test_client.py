@@ -162,6 +162,19 @@ def test_a_fetched_sequence_that_differs_from_its_ticket_is_an_error() -> None:
             pool.fetcher.fetch([replace(ticket, num_response_tokens=4)])
 
 
+def test_rollouts_beyond_the_size_of_one_request_are_put_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with serving(CountingEngine()) as port:
+        pool = pool_of(port)
+        rollouts = pool.generate([prompt(i, 1) for i in range(9)], range(9), expected_version=0)
+        monkeypatch.setattr(wire, "MAX_BODY_BYTES", 8000)
+        fetched = pool.fetcher.fetch(pool.fetcher.hold(rollouts, range(9), pool.session))
+    assert [item.span.token_ids_N.tolist() for item in fetched] == [
+        [index, *range(1, 101)] for index in range(9)
+    ]
+
+
 def test_the_fetched_prompt_is_the_one_that_was_sent() -> None:
     sent = Prompt(
         id="a\u2028b",
