@@ -21,6 +21,8 @@ pytest_plugins = ["tests.tiers"]
 
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
 SITE = str(Path(__file__).with_name("site"))
+LONGEST_FILE = Path(__file__).parent / "megatron" / "test_layouts.py"
+"""It keeps one worker busy for a third of the suite's time, so it starts first."""
 
 
 # Before any other module of the tests, a folder's conftest.py included, imports torch, transformers or wandb.
@@ -66,6 +68,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for name in ("slow", "slurm")
     )
     place = {file: float(n) for n, file in enumerate(slow)}
+    place[LONGEST_FILE] = -1.0
     waiting = [file for file in slurm if file not in slow]
     place |= {file: 2 * n + 0.5 for n, file in enumerate(waiting)}
     items.sort(key=lambda item: place.get(item.path, float("inf")))
