@@ -27,6 +27,7 @@ from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
+from megadistill.support.own_process import run_alone
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room
 from megadistill.trainer.startup import common_tokenizer
@@ -192,4 +193,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_alone(main)
