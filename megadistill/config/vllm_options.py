@@ -45,6 +45,7 @@ DEPENDENCIES = {
     "a KV cache outside the engine is not reset at weight updates": (
         "kv_transfer_config kv_offloading_*"
     ),
+    "megadistill writes the engine's log": "disable_log_stats use_tqdm_on_load",
     "the config is stored in the run directory; set $HF_TOKEN instead": "hf_token",
 }
 """A reason -> patterns of the vLLM arguments that are rejected for it."""

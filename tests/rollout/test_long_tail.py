@@ -16,7 +16,7 @@ from megadistill.preflight import setting_problems
 from megadistill.rollout import vllm_source
 from megadistill.rollout.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.long_tail_checks import SET_ON_CPU, draft_problems, sampling_warnings
-from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments
+from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rundir import RunDir
 from tests.tiny import camopd_tree, make_config
 
@@ -160,7 +160,7 @@ def test_no_argument_that_megadistill_sets_can_be_overridden(tmp_path):
         settings = EngineSettings(
             model=tmp_path, precision="bf16", max_model_len=64, gpu=gpu, limits=on_gpu().rollout
         )
-        free = {name for name in vllm_arguments(settings) if not why_reserved(name)}
+        free = {name for name in vllm_arguments(settings) | IN_PROCESS if not why_reserved(name)}
         assert free == (set() if gpu else set(SET_ON_CPU))
     on_cpu = make_config(camopd_tree(rollout={"vllm_options": {"enforce_eager": False}}))
     (problem,) = setting_problems(on_cpu)
