@@ -5,4 +5,3 @@ include: medical.yaml
 name: gkd_medical
 algorithm:
   loss: {kind: jsd, beta: 0.5}
-rollout: {max_tokens: 1024}  # each host stores the teacher's hidden states for the whole batch

@@ -4,4 +4,3 @@ include: medical.yaml
 name: reverse_kl_medical
 algorithm:
   loss: {kind: reverse_kl}
-rollout: {max_tokens: 1024}  # each host stores the teacher's hidden states for the whole batch
