@@ -6,49 +6,20 @@
 import sys
 from pathlib import Path
 
-from megadistill.config import RunConfig, load
-from megadistill.convert.families import parse_spec
-from megadistill.launch.layout import layout
-from megadistill.planning.estimate import Job, Lengths, step_seconds
-from megadistill.planning.hardware import GPUS
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
+from megadistill.planning.estimate import Job, step_seconds
 from megadistill.planning.suggest import quickest
 from megadistill.report.plots import Columns, save_png
+from tools.scale_bench.idle_jobs import LENGTHS, medical_job
 
-QWEN3_8B = {
-    "model_type": "qwen3",
-    "num_hidden_layers": 36,
-    "hidden_size": 4096,
-    "num_attention_heads": 32,
-    "num_key_value_heads": 8,
-    "intermediate_size": 12288,
-    "vocab_size": 151936,
-    "max_position_embeddings": 40960,
-}
-LENGTHS = Lengths(prompt=256, response=8192, longest=32768)
-CONFIG = Path(__file__).parents[1] / "configs" / "camopd" / "medical.yaml"
 NODES = (1, 2, 4, 8, 16)
 
 
-def modelled(nodes: int, prompts: int) -> Job:
-    """Model the paper's medical run on this many 8-GPU nodes, in the fastest layout."""
-    half = nodes // 2
-    placement = "dedicated" if half else "split"
-    engines = 8 * half or 4
-    changes = [f"cluster.nodes={nodes}", f"cluster.rollout_nodes={half}", f"batch.size={prompts}"]
-    changes += [f"rollout.placement={placement}", f"rollout.engines={engines}"]
-    changes += ["rollout.tp=1", "parallel.tp=1"]
-    config = load(RunConfig, CONFIG, [*changes, "parallel.sequence_parallel=false"])
-    spec = parse_spec(QWEN3_8B)
-    job = Job(
-        config=config,
-        student=spec,
-        teachers=dict.fromkeys(config.teachers, spec),
-        lengths=LENGTHS,
-        hardware=GPUS["h100"],
-        layout=layout(config, nodes, 8),
-        kept=0.8,
-    )
-    best = quickest(job)
+def modelled(nodes: int, prompts: int, recipe: str = "medical") -> Job:
+    """Model a recipe of the medical run on this many 8-GPU nodes, in the fastest layout."""
+    size = f"cluster.nodes={nodes} cluster.rollout_nodes=0 batch.size={prompts}"
+    best = quickest(medical_job(recipe, f"{size} rollout.placement=split rollout.engines=1"))
     assert best is not None
     return best
 
@@ -68,24 +39,23 @@ def row(job: Job) -> str:
 
 
 def main() -> None:
-    """Print both tables and draw the plot."""
+    """Print the tables, and draw the plot if a file is given."""
     panels = []
-    for title, prompts in (
-        ("strong scaling: 512 prompts per step", lambda nodes: 512),
-        ("weak scaling: 128 prompts per node", lambda nodes: 128 * nodes),
+    for title, recipe, prompts in (
+        ("strong scaling: 512 prompts per step", "medical", lambda nodes: 512),
+        ("the same, asynchronous", "medical_async", lambda nodes: 512),
+        ("weak scaling: 128 prompts per node", "medical", lambda nodes: 128 * nodes),
     ):
-        jobs = [modelled(nodes, prompts(nodes)) for nodes in NODES]
+        jobs = [modelled(nodes, prompts(nodes), recipe) for nodes in NODES]
         print(f"\n{title}\n", *map(row, jobs), sep="\n")
         columns = [
             (f"{8 * job.config.cluster.nodes:,}", list(step_seconds(job).values())) for job in jobs
         ]
         names = list(step_seconds(jobs[0]))
         panels.append(Columns(title=f"{title}, seconds", names=names, columns=columns, width=6.5))
-    save_png(
-        Path(sys.argv[1]),
-        panels,
-        "Modeled, not measured: seconds per step of an 8B student by number of GPUs",
-    )
+    if sys.argv[1:]:
+        title = "Modeled, not measured: seconds per step of an 8B student by number of GPUs"
+        save_png(Path(sys.argv[1]), panels, title)
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ rollout:
   placement: split
   engines: 5
   tp: 4
+  # Three steps are in flight at once. These two leave room for longer responses than we simulated.
   memory_fraction: 0.9
   max_num_seqs: 512
   max_staleness: 2

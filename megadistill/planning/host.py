@@ -109,13 +109,11 @@ def _table_bytes(job: Job) -> int:
         return 0
     loss = algorithm.loss
     rule = algorithm.tokens
-    teacher = rule.size if isinstance(rule, AcceptedTokens) and rule.rule == "greedy" else 0
-    if isinstance(loss, TopKLoss | EntropyAwareLoss):
-        teacher = max(teacher, loss.size)
-    if not isinstance(loss, TopKLoss):
-        return 8 * teacher
-    # The student has a table too, and the teacher may add its log-probs of that table's tokens.
-    return 8 * teacher + (12 if loss.side == "student" else 8) * loss.size
+    accepted = rule.size if isinstance(rule, AcceptedTokens) and rule.rule == "greedy" else 0
+    teacher = max(accepted, loss.size if isinstance(loss, TopKLoss | EntropyAwareLoss) else 0)
+    student = loss.size if isinstance(loss, TopKLoss) else min(accepted, 1)
+    at_student_ids = isinstance(loss, TopKLoss) and loss.side == "student"
+    return 8 * (teacher + student) + 4 * at_student_ids * student
 
 
 def _state_bytes(job: Job) -> int:

@@ -84,7 +84,7 @@ def batch_s(work: Workload, carry: Carry | None = None) -> float:
             carried = work.count * np.mean(lengths_Q > reached)
             tokens_s += carried * engine.prefill_s(lengths.prompt + reached)
     steps = _queued_steps(work, work.count) + last
-    weights_s = _weights_s(work, work.count * lengths.response / steps)
+    weights_s = _weights_s(work, work.count * lengths.response / max(steps, 1))
     return float(tokens_s + steps * weights_s)
 
 
@@ -159,7 +159,7 @@ def _concurrency(work: Workload) -> float:
     """Return how many responses an engine has room for."""
     lengths = work.lengths
     # Long responses run for longer, so they make up more than their share of a batch.
-    context = lengths.prompt + (lengths.response + lengths.variance / lengths.response) / 2
+    context = lengths.prompt + (lengths.response + lengths.variance / max(lengths.response, 1)) / 2
     return max(1.0, min(work.engine.max_sequences, work.engine.cache_tokens / context))
 
 

@@ -1,0 +1,83 @@
+"""Search for the fastest settings of the medical run on 32 H100s, and vary the assumptions.
+
+    python -m tools.scale_bench.idle_search [OUTPUT.json]
+
+For each policy, the planner searches the division of the GPUs, the parallel sizes, recomputation
+and the micro-batch size. Its choice is then simulated. This takes about two minutes.
+"""
+
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from megadistill.planning.estimate import Job
+from megadistill.planning.hardware import H100
+from megadistill.planning.suggest import quickest
+from tools.scale_bench.idle import MODES, simulated_rows, write_results
+from tools.scale_bench.idle_jobs import LENGTHS, medical_job
+
+COLOCATED = "rollout.placement=colocated rollout.memory_fraction=0.8"
+POLICIES = {
+    "synchronous": MODES["synchronous"],
+    "synchronous, colocated": f"{MODES['synchronous']} {COLOCATED}",
+    "partial, colocated": f"{MODES['partial']} {COLOCATED}",
+    "staleness 1": "rollout.max_staleness=1 rollout.tail=wait",
+    "staleness 2": MODES["stale"],
+    "staleness 1, partial": "rollout.max_staleness=1",
+    "staleness 2, partial": "",
+    "staleness 3, partial": "rollout.max_staleness=3",
+    "staleness 4, whole batches": "rollout.max_staleness=4 rollout.carry.after=1",
+    "staleness 2, partial, FP8 KV cache": "rollout.kv_cache_dtype=fp8",
+}
+SETTINGS = (
+    "rollout.engines=4",
+    "rollout.engines=6",
+    "rollout.carry.after=0.8",
+    "rollout.carry.max_carries=1",
+    "rollout.max_num_seqs=128",
+    "rollout.memory_fraction=0.85",
+    "parallel.recompute=selective",
+)
+
+
+def best_layouts() -> Iterator[tuple[str, Job]]:
+    """Yield the planner's fastest layout for each policy, named after both."""
+    for policy, overrides in POLICIES.items():
+        job = quickest(medical_job("medical_async", overrides))
+        assert job is not None
+        rollout = job.config.rollout
+        assert rollout is not None
+        parallel = job.config.parallel
+        trainers = f"TP {parallel.tp}, PP {parallel.pp}, CP {parallel.cp}, DP {job.replicas}"
+        engines = f"{rollout.engines} engines of {rollout.tp}"
+        yield f"{policy}: {engines}; {trainers}, recompute {parallel.recompute}", job
+
+
+def assumptions() -> Iterator[tuple[str, Job]]:
+    """Yield the recipe with one assumption of the model changed at a time."""
+    job = medical_job("medical_async")
+    for name, hardware in {
+        "decoding at 65% of the bandwidth": replace(H100, decode_share=0.65),
+        "1 ms more per decoding step": replace(H100, decode_s=H100.decode_s + 1e-3),
+        "matmuls at 30% of peak": replace(H100, pass_share=0.3),
+        "a tenth of the network bandwidth": replace(H100, network=H100.network / 10),
+    }.items():
+        yield name, replace(job, hardware=hardware)
+    for spread in (0.5, 1.1):
+        yield f"lengths with sigma {spread}", replace(job, lengths=replace(LENGTHS, spread=spread))
+
+
+def main() -> None:
+    """Print the three tables, and write their figures to the file on the command line, if any."""
+    changed = ((setting, medical_job("medical_async", setting)) for setting in SETTINGS)
+    results = {
+        "policies": simulated_rows("The best layout of each policy", best_layouts()),
+        "settings": simulated_rows("medical_async with one setting changed", changed),
+        "assumptions": simulated_rows("medical_async with one assumption changed", assumptions()),
+    }
+    write_results(Path(sys.argv[1]) if sys.argv[1:] else None, results)
+
+
+if __name__ == "__main__":
+    main()
