@@ -47,6 +47,7 @@ nav:
       - Slurm: slurm.md
       - Checkpoints and resuming: resuming.md
       - The rollout log: rollout-log.md
+      - The engine protocol: engine-protocol.md
       - Performance: performance.md
       - Scaling: scaling.md
       - Troubleshooting: troubleshooting.md
