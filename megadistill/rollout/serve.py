@@ -250,6 +250,11 @@ class EngineServer:
             return self._extend_batch(body)
         if isinstance(body, wire.Keys):
             return self._fetch_or_release(path, body)
+        if isinstance(body, wire.Open) and not hasattr(self.engine, "batches"):
+            raise RequestError(
+                f"{type(self.engine).__name__} has no attribute `batches`, so it only serves "
+                "/generate. Give it a `megadistill.rollout.batches.Batches`."
+            )
         job = Job(path, body, asyncio.get_running_loop(), framed=framed)
         if isinstance(body, wire.Add):
             return self._queue_addition(job, body)

@@ -10,7 +10,8 @@ import pytest
 
 from megadistill.rollout import serve, wire
 from megadistill.rollout.connection import EngineError
-from megadistill.rollout.serve import EngineServer, More, RequestError
+from megadistill.rollout.serve import EngineServer, More
+from megadistill.rollout.wire import RequestError
 from tests.rollout.fakes import TOKEN, EchoEngine, pool_of, prompt, serving, wait_until
 
 GOOD = b'{"requests": [{"id": 0, "token_ids": [1], "seed": 0, "max_tokens": 1}],'
@@ -192,6 +193,20 @@ def test_an_engine_listens_on_its_address_only() -> None:
     listening = [c.laddr.ip for c in connections if c.laddr.port == server.server_port]
     server.close()
     assert listening == ["127.0.0.1"]
+
+
+def test_an_engine_without_open_batches_says_so_and_still_generates() -> None:
+    class Released:
+        version = 0
+        gate = threading.Event()
+
+        def generate(self, body, cancelled, more):
+            yield wire.End(count=0)
+
+    with serving(Released()) as port:
+        with pytest.raises(EngineError, match=r"Released.*batches"):
+            pool_of(port).generate([prompt(5)], [0], expected_version=0)
+        assert ask(port, "POST", "/generate", GOOD) == (200, b'{"kind":"end","count":0}\n')
 
 
 def test_more_requests_without_a_batch_are_refused() -> None:
