@@ -79,7 +79,7 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
             # This fusion calls FlashInfer's all-reduce regardless of the variable.
             arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
         return arguments
-    # Zeroing the KV cache is a large part of startup, so allocate no more than can be filled.
+    # Reserve no more KV cache than the running sequences can fill.
     blocks = -(-settings.max_model_len // CPU_BLOCK) * limits.max_num_seqs + 1
     per_token = kv_bytes_per_token(read_model_config(settings.model), BYTES[dtype])
     return arguments | {
