@@ -166,7 +166,7 @@ class Scheduler:
 
     def max_age(self) -> int:
         """Return the largest number of steps between sampling a token and training on it."""
-        if self._carry is None:
+        if self._carry is None or self._carry.after == 1:
             return self._config.max_staleness
         if self.pools_at is None:
             return self._config.max_staleness + self._carry.most

@@ -49,12 +49,12 @@ def test_no_response_is_dropped_or_older_than_the_bound(seed):
     assert max(ages_of_run(scheduler, num_steps, any_job)) <= scheduler.max_age()
 
 
-@pytest.mark.parametrize(("staleness", "most", "bound"), [(1, 1, 5), (2, 2, 10)])
-def test_the_bound_is_reached_by_the_slowest_response_of_the_rarest_pool(staleness, most, bound):
+@pytest.mark.parametrize(("settings", "bound"), [((1, 1), 5), ((2, 2), 10), ((3, 2, 1.0), 3)])
+def test_the_bound_is_reached_by_the_slowest_response_of_the_rarest_pool(settings, bound):
     def newest(scheduler, step):
         return next(iter(scheduler.required(step) or scheduler.unfinished(step).values()))
 
-    scheduler = continuous(staleness, most)
+    scheduler = continuous(*settings)
     assert max(ages_of_run(scheduler, 20, newest)) == scheduler.max_age() == bound
 
 

@@ -30,6 +30,8 @@ _IGNORED_LOG_MESSAGES = {
     "megatron.core.models.gpt.gpt_model": "GPTModel IS DEPRECATED",
     "megatron.core.distributed.distributed_data_parallel": "full_param_layout not provided",
     "megatron.core.dist_checkpointing.strategies.torch": "async save is deprecated",
+    # The directory is new. What Megatron finds there are the pending rollouts.
+    "megatron.core.dist_checkpointing.serialization": "Overwriting old incomplete",
 }
 """Megatron-Core 0.19 warnings that users cannot act on, by logger name."""
 
