@@ -39,6 +39,7 @@ def quick_imports(*unused: str) -> Iterator[None]:
     _restorers.append(restore)
     # A None entry makes the import fail.
     sys.modules.update(dict.fromkeys(hidden))  # type: ignore[arg-type]
+    _make_transformers_look_again(hidden)
     # transformers maps modules to distributions, which reads every installed package. It works
     # without the map.
     importlib.metadata.packages_distributions = dict
@@ -53,6 +54,15 @@ def quick_imports(*unused: str) -> Iterator[None]:
         if restore in _restorers:  # A forked child has already restored everything.
             _restorers.remove(restore)
             restore()
+
+
+def _make_transformers_look_again(packages: set[str]) -> None:
+    """Make transformers forget that it found `packages`, or it would try to import them."""
+    checks = sys.modules.get("transformers.utils.import_utils")
+    for package in packages:
+        check = getattr(checks, f"is_{package}_available", None)
+        if check is not None and hasattr(check, "cache_clear"):
+            check.cache_clear()
 
 
 def _restore_in_child() -> None:

@@ -46,6 +46,16 @@ def test_quick_imports_restores_everything_after_an_exception() -> None:
     assert importlib.metadata.packages_distributions is original
 
 
+def test_a_package_that_transformers_has_already_found_can_still_be_hidden(monkeypatch) -> None:
+    is_available = transformers.utils.is_scipy_available
+    assert is_available()
+    monkeypatch.delitem(sys.modules, "scipy", raising=False)
+    with quick_imports("scipy"):
+        found = is_available()
+    is_available.cache_clear()
+    assert not found
+
+
 @pytest.mark.integration
 def test_a_worker_forked_inside_quick_imports_collects_garbage_and_can_import() -> None:
     script = """
