@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +23,15 @@ from megadistill.data.targets import answered_ids
 from megadistill.data.teacher_view import TeacherViews
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
-from megadistill.types import FloatArray, Prompt, Rollout, Scorer, TokenSpan, TrainingEngine
+from megadistill.types import (
+    FloatArray,
+    Prompt,
+    Replica,
+    Rollout,
+    Scorer,
+    TokenSpan,
+    TrainingEngine,
+)
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -49,10 +58,23 @@ def measure_texts(
     `mean` is the dtype in which a text's log-probs are averaged.
     """
     if teacher is None:
-        logprobs = engine.score(student, spans)
-        return {"nll": np.asarray([-float(values.mean(dtype=mean)) for values in logprobs])}
+        return {"nll": np.asarray(_nll(engine, student, spans, mean))}
     forward, reverse = engine.divergences(student, teacher, spans)
     return {"forward_kl": forward, "reverse_kl": reverse}
+
+
+def _nll(
+    engine: Scorer, student: str, spans: Sequence[TokenSpan], mean: type[np.floating]
+) -> list[float]:
+    """Compute each text's NLL. An engine's replicas exchange only these means."""
+    replica: Replica | None = getattr(engine, "replica", None)
+    if replica is None:
+        return [-float(values.mean(dtype=mean)) for values in engine.score(student, spans)]
+    shares = replica.assign([len(span.token_ids_N) - 1 for span in spans])
+    logprobs = replica.score(student, [spans[index] for index in shares[replica.index]])
+    means = replica.gather([-float(values.mean(dtype=mean)) for values in logprobs])
+    by_index = dict(zip(chain(*shares), chain(*means), strict=True))
+    return [by_index[index] for index in range(len(spans))]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
