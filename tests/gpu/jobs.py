@@ -23,7 +23,7 @@ from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
 from tests.gpu.mistakes import plant_all
-from tests.megatron import resuming
+from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
 from tests.megatron.ranks import compare, nll, run_config
 from tests.megatron.reference import random_samples, random_spans
@@ -48,6 +48,10 @@ def run_all(directory, fp32_cases, bf16_cases, fp8_cases):
         "from cpu": continue_cpu_checkpoint(directory),
         "converted": load_converted(directory),
         "memory": memory_around_make_room(directory),
+        "sharded": [
+            sharded.in_layout(directory, {"dp": 2}, sharded.transfers),
+            sharded.in_layout(directory, {"tp": 2}, sharded.transfers, sharded.device_peaks),
+        ],
         "weight sync": {way: sync_weights(directory, way) for way in ("broadcast", "ipc")},
         "mistakes": plant_all(directory),
         "cpu workarounds": cpu_workarounds(),

@@ -176,6 +176,18 @@ def test_making_room_releases_the_gradients_and_the_teacher(measured, models):
     assert memory[True] == memory[False]
 
 
+def test_values_cross_nccl_intact_between_replicas_and_within_one(measured):
+    for checks, *_ in measured["sharded"]:
+        assert checks == {"exchange": True, "share": True, "gather": True}
+
+
+def test_device_memory_does_not_grow_with_the_number_of_micro_batches(measured):
+    """One micro-batch's teacher states or top-K tables take more than 40 KiB."""
+    _, (_, peaks) = measured["sharded"]
+    for name, (two, four) in peaks.items():
+        assert four - two < 16 * 2**10, name
+
+
 @pytest.mark.parametrize("way", ["broadcast", "ipc"])
 def test_weights_reach_another_gpu_unchanged(way, measured, models):
     weights = load_file(models / "shallow" / "model.safetensors")

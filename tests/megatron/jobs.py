@@ -9,6 +9,7 @@ from typing import Any
 
 import megatron.core
 
+from tests.megatron import sharded
 from tests.megatron.adapting import compare_adapted, resume_adapted
 from tests.megatron.passes import compare_passes
 from tests.megatron.ranks import Layout, compare, overlapped, select
@@ -69,7 +70,7 @@ NEWEST_RESUMING: tuple[Job, ...] = (
 )
 ADAPTED = ("one", "one recomputed", "tp2", "tp2 sp", "pp2", "dp2")
 """Layouts in which adapters are compared with those of the peft library."""
-IN_ONE_PASS = ("one", "tp2")
+IN_ONE_PASS = ("one", "tp2", "dp2")
 """Layouts in which gap and loss come from one forward."""
 ADAPTED_RESUMING: tuple[Layout, ...] = ({"tp": 2, "sequence_parallel": True}, {"pp": 2}, {"dp": 2})
 
@@ -90,6 +91,12 @@ def run_jobs(size: int, directory: Path) -> dict[str, Any]:
         "passes": compare_passes(directory, together),
         "taken over": [
             take_over(directory, layout) for layout in ({"dp": 4}, {"tp": 2, "dp": 2}) if size == 4
+        ],
+        "host growth": sharded.host_growth(directory, {"tp": 2, "dp": 2}) if size == 4 else None,
+        "transfers": [
+            sharded.in_layout(directory, layout, sharded.transfers)
+            for layout in ({"dp": 4}, {"cp": 2, "dp": 2})
+            if size == 4
         ],
         "overlapped": overlapped(directory, "qwen3_untied") if size == 2 else None,
         "adapted": compare_adapted(directory, adapted),

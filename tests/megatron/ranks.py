@@ -24,14 +24,19 @@ from megadistill.config.schema import (
 )
 from megadistill.convert import mapping
 from megadistill.convert.families import ModelSpec
+from megadistill.evaluate.heldout import measure_texts
+from megadistill.head import logprobs
 from megadistill.losses import (
+    Loss,
     answer_conditioned,
     full_vocabulary,
     policy_gradient,
     policy_gradient_and,
     top_k,
 )
-from megadistill.megatron import export, training
+from megadistill.losses.divergence_rows import LOGPROBS
+from megadistill.megatron import export, scoring, training
+from megadistill.megatron.batches import local_micro_batches
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import (
     FloatArray,
@@ -112,13 +117,14 @@ def _sharing(engine: Engine) -> dict[str, float]:
         samples.append(Sample(span=span, weights_R=np.full(span.num_scored, 0.1, np.float32)))
 
     def computed() -> tuple[FloatArray, FloatArray]:
-        logprobs = engine.score(STUDENT, [sample.span for sample in samples])
-        return np.concatenate(logprobs), engine.sketch(samples, nll, exact=True)
+        scores = engine.score(STUDENT, [sample.span for sample in samples])
+        return np.concatenate(scores), engine.sketch(samples, nll, exact=True)
 
     batch = engine.config.batch.model_copy(update={"share_prefixes": True})
     with patch.object(engine, "config", engine.config.model_copy(update={"batch": batch})):
         shared = computed()
-        shares = any(one.copies_A is not None for one in engine._batches(samples))
+        batches = local_micro_batches(samples, engine._rules, engine.world)
+        shares = any(one.copies_A is not None for one in batches)
         assert any(engine.join([shares])) == (engine.config.parallel.cp == 1)
     pairs = zip(("shared", "shared gradient"), shared, computed(), strict=True)
     return {name: float(np.abs(a - b).max() / np.abs(b).max()) for name, a, b in pairs}
@@ -207,6 +213,7 @@ def scored_by(
 
 def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
     scores = engine.score(STUDENT, reference.spans)
+    held_out = measure_texts(engine, STUDENT, None, reference.spans)["nll"]
     same = engine.score("same", reference.spans)
     entropy = engine.measure(reference.samples, policy_gradient)["train/entropy_sum"]
     forward_kl, reverse_kl = engine.divergences(STUDENT, "same", reference.spans)
@@ -223,6 +230,7 @@ def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
         ),
         "top-k kl": abs(engine.measure(taught, loss)["divergence/loss"] - reference.kl),
         "logprob": _largest_of(zip(scores, reference.logprobs, strict=True)),
+        "held-out nll": float(np.abs(held_out + [x.mean() for x in reference.logprobs]).max()),
         "entropy": abs(entropy - reference.entropy) / reference.entropy,
         "gap to itself": _largest_of(zip(scores, same, strict=True)),
         "kl to itself": float(max(np.abs(forward_kl).max(), np.abs(reverse_kl).max())),
@@ -246,13 +254,12 @@ def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
         policy_gradient_and, divergence=partial(full_vocabulary, divergence="jsd", beta=0.5)
     )
     measured = engine.measure(samples, loss)["divergence/loss"]
-    heads = engine._with_heads(loss, samples, training=True)
-    engine._student.gradient(engine._batches(samples), heads)
     pairs = list(zip(found["shallow"], reference.teacher, strict=True))
     supported = _supported(engine, reference)
     tail = partial(top_k, direction="reverse", tail=True, temperature=TEMPERATURE)
     on_own_ids = engine.measure(supported, tail)["divergence/loss"]
-    tables = engine.token_divergences(STUDENT, "shallow", with_other_prompts(reference.spans))
+    with patch.object(scoring, "MAX_HELD_ELEMENTS", 1):  # The models take turns at every span.
+        tables = engine.token_divergences(STUDENT, "shallow", with_other_prompts(reference.spans))
     forward_kl = [table[:, 0] for table in tables]
     return {
         "kl across prompts": _largest_of(zip(forward_kl, reference.across_prompts, strict=True)),
@@ -260,7 +267,42 @@ def _distilling(engine: Engine, reference: Reference) -> dict[str, float]:
         "teacher entropy": _largest_of((a.entropy_R, b.entropy_R) for a, b in pairs),
         "teacher at ids": _largest_of((a.at_ids_RK, b.at_ids_RK) for a, b in pairs),
         "jsd": abs(measured - reference.distilled),
-        "jsd gradient": _relative(dict(gradients_of(engine)), reference.distilled_gradients),
+        **_rebalancing(engine, reference, loss),
+    }
+
+
+def _rebalancing(engine: Engine, reference: Reference, loss: Loss) -> dict[str, float]:
+    """The last replica scores every sample while the others idle; then all of them train."""
+    replica = engine.replica
+    owned = list(enumerate(reference.samples)) if replica.index == replica.count - 1 else []
+    samples = {}
+    excess = 0
+    for name in ("shallow", "wide"):
+        taught = {index: sample for index, sample in owned if teacher_of(index) == name}
+        found = replica.read(name, [s.span for s in taught.values()], ScoreRequest(hidden=True))
+        parallel = engine.config.parallel
+        columns = engine._scorable(name).model.config.hidden_size // (parallel.tp * parallel.cp)
+        for (index, sample), scores in zip(taught.items(), found, strict=True):
+            assert scores.hidden_RD is not None
+            samples[index] = replace(sample, teacher=name, hidden_RD=scores.hidden_RD)
+            share = 4 * columns * sample.span.num_scored * engine.world.is_last_stage
+            excess += abs(scores.hidden_RD.untyped_storage().nbytes() - share)
+    rebalanced = replica.rebalance([samples[index] for index, _ in owned])
+    assert rebalanced.samples
+
+    def reporting(head: Any, hidden_WD: Tensor, batch: Any) -> tuple[Tensor, dict[str, Tensor]]:
+        logprobs_W1 = logprobs(head, hidden_WD.detach(), batch.targets_W[:, None])
+        return loss(head, hidden_WD, batch)[0], {LOGPROBS: logprobs_W1[:, 0]}
+
+    result = replica.step(rebalanced.samples, reporting, learning_rate=0, accepts=lambda *_: False)
+    gradient = _relative(dict(gradients_of(engine)), reference.distilled_gradients)
+    assert result.num_tokens == sum(len(span.token_ids_N) - 1 for span in reference.spans)
+    pairs = zip(rebalanced.send_back(result.logprobs), owned, strict=True)
+    gaps = [np.abs(found_R - reference.logprobs[index]).max() for found_R, (index, _) in pairs]
+    return {
+        "jsd gradient": gradient,
+        "bytes beyond the share": excess,
+        "logprob sent back": float(max(gaps, default=0.0)),
     }
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from megadistill.config.schema import Precision
-from tests.megatron import peft_oracle, resuming
+from tests.megatron import peft_oracle, resuming, sharded
 from tests.megatron.conftest import LENGTHS
 from tests.megatron.jobs import (
     ADAPTED,
@@ -37,6 +37,7 @@ pytestmark = [
 
 LIMITS = {
     "logprob": 1e-5,
+    "held-out nll": 1e-5,
     "entropy": 1e-5,
     "top k": 1e-5,
     "top-k kl": 1e-5,
@@ -46,6 +47,8 @@ LIMITS = {
     "kl across prompts": 1e-5,
     "jsd": 1e-5,
     "jsd gradient": 1e-5,
+    "bytes beyond the share": 0,
+    "logprob sent back": 1e-5,
     "gap to itself": 0.0,
     "kl to itself": 0.0,
     "round trip": 0.0,
@@ -135,6 +138,23 @@ def test_kept_graphs_take_the_step_of_a_second_forward(name: str, measured: Meas
     of a packed micro-batch."""
     found = measured(world_size(LAYOUTS[name][0]))["passes"][f"{name}, kept graph"]
     assert max(found.values()) <= 1e-4
+
+
+def test_a_rank_holds_no_more_than_its_share_on_the_host(measured: Measured) -> None:
+    """TP 2 x DP 2 in fp32. One more copy of the states or of the tables would exceed the limits."""
+    found = measured(4)["host growth"]
+    shares = {
+        "full vocabulary": 4 * found["hidden size"] // 2,
+        "top k": 8 * sharded.K,
+        "divergences": 0,
+    }
+    for name, share in shares.items():
+        assert abs(found[name] - share) <= 128, name  # Token IDs and weights take the rest.
+
+
+def test_values_reach_other_ranks_intact(measured: Measured) -> None:
+    for (checks,) in measured(4)["transfers"]:
+        assert checks == {"exchange": True, "share": True, "gather": True}
 
 
 def test_a_rank_without_rows_takes_part_in_an_overlapped_reduction(measured: Measured) -> None:
