@@ -294,11 +294,11 @@ def _top_k(samples: Sequence[Sample]) -> tuple[torch.Tensor | None, torch.Tensor
     if not sizes:
         return None, None
     (size,) = sizes
-    blank = [np.zeros((sample.span.num_scored, size)) for sample in samples]
+    blank = [np.broadcast_to(np.int32(0), (sample.span.num_scored, size)) for sample in samples]
     pairs = list(zip(samples, blank, strict=True))
     return (
-        _int64([(s.top_k.ids_RK if s.top_k else zeros - 1).astype(np.int64) for s, zeros in pairs]),
-        _float32([s.top_k.logprobs_RK if s.top_k else zeros for s, zeros in pairs]),
+        _int64([s.top_k.ids_RK if s.top_k else zeros - 1 for s, zeros in pairs]),
+        _float32([s.top_k.logprobs_RK if s.top_k else 0.0 * zeros for s, zeros in pairs]),
     )
 
 
@@ -385,8 +385,8 @@ def _local_teacher_rows(
 
 
 def _float32(arrays: Sequence[npt.NDArray[np.floating]]) -> torch.Tensor:
-    return torch.from_numpy(np.concatenate(arrays).astype(np.float32))
+    return torch.from_numpy(np.concatenate(arrays, dtype=np.float32))
 
 
 def _int64(arrays: Sequence[npt.NDArray[np.integer]]) -> torch.Tensor:
-    return torch.from_numpy(np.concatenate(arrays).astype(np.int64))
+    return torch.from_numpy(np.concatenate(arrays, dtype=np.int64, casting="unsafe"))
