@@ -13,7 +13,7 @@ from megadistill.config.schema import ParallelConfig, scores_student, scoring_ch
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware
-from megadistill.planning.lengths import Lengths
+from megadistill.planning.lengths import Lengths as Lengths
 from megadistill.planning.sampling import (
     Carry,
     EngineModel,

@@ -61,4 +61,4 @@ def _quantiles(mean: float, longest: float, spread: float) -> npt.NDArray[np.flo
             low = median
         else:
             high = median
-    return np.minimum(high * shape_Q, longest)
+    return np.asarray(np.minimum(high * shape_Q, longest))
