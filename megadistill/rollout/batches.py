@@ -59,7 +59,8 @@ class Decoded(PartialOutput):
 class Decoder(Protocol):
     """A model that samples all of its requests together, one step at a time."""
 
-    version: int
+    @property
+    def version(self) -> int: ...
 
     def check(self, request_id: int, token_ids_N: Int32Array) -> None:
         """Raise `RequestError` if these tokens cannot be continued."""
@@ -227,8 +228,13 @@ class Batches:
     def step(self) -> None:
         """Drop the abandoned batches, then run one step of the decoder if there is work."""
         self.drop_abandoned()
-        if self.has_work:
+        if not self.has_work:
+            return
+        try:
             self._record(self._decoder.step())
+        except wire.RequestError as error:  # From a decoder that validates requests only now.
+            for batch in list(self._open.values()):
+                self._drop(batch, wire.Failure(message=str(error), status=400))
 
     def drop_abandoned(self) -> None:
         """Drop the batches whose clients have disconnected, with the sequences held for them."""

@@ -73,7 +73,7 @@ def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
         policy_version=sequence.version,
         finish_reason=sequence.finish_reason,
         versions_R=versions_R if len(versions_R) > num_new else None,
-        routing_NLE=_routing(sequence.routing),
+        routing_NLE=decode_routing(sequence.routing),
     )
 
 
@@ -89,7 +89,8 @@ def _versions(rollout: Rollout) -> Int32Array:
     return np.full(len(rollout.response_ids_R), rollout.policy_version, dtype=np.int32)
 
 
-def _routing(routing: wire.Routing | None) -> Routing | None:
+def decode_routing(routing: wire.Routing | None) -> Routing | None:
+    """Decode the MoE routing of a JSON message, if it has any."""
     if routing is None:
         return None
     return np.frombuffer(routing.experts, dtype="<u2").reshape(routing.shape)

@@ -13,7 +13,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, cast
+from typing import Protocol
 
 import uvicorn
 from fastapi import Depends, FastAPI, HTTPException, Request, Response
@@ -24,7 +24,8 @@ from starlette.exceptions import HTTPException as AnyHTTPException
 from starlette.requests import ClientDisconnect
 
 from megadistill.rollout import frames, wire
-from megadistill.rollout.batches import Batches, Decoder
+from megadistill.rollout.batches import Batches
+from megadistill.rollout.generate_decoder import GenerateDecoder
 from megadistill.rollout.wire import RequestError
 
 REQUEST_TIMEOUT_S = 60
@@ -44,7 +45,8 @@ More = queue.SimpleQueue[wire.More]
 class HostedEngine(Protocol):
     """The interface that the server needs from an engine.
 
-    An engine that serves open batches also has them as its attribute `batches`.
+    An engine that can report unfinished sequences also has a `Batches` as its attribute `batches`.
+    For any other, the server builds open batches on `generate`.
     """
 
     version: int
@@ -107,7 +109,7 @@ class EngineServer:
 
     def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
         self.engine = engine
-        self._batches = getattr(engine, "batches", None) or Batches(cast("Decoder", engine))
+        self._batches = getattr(engine, "batches", None) or Batches(GenerateDecoder(engine))
         self._job: Job | None = None
         self._progress = 0
         """A counter that the engine's thread advances for as long as it is not stuck."""
@@ -197,6 +199,8 @@ class EngineServer:
                 yield self._batches.held.put(sequence).header(position)
             yield wire.End(count=len(body.sequences))
         elif isinstance(body, wire.Weights | wire.Stream):
+            if not hasattr(self.engine, "batches"):
+                self._batches.before_new_weights()
             yield self.engine.load_weights(body)
         else:
             self._run_command(job)
@@ -250,11 +254,6 @@ class EngineServer:
             return self._extend_batch(body)
         if isinstance(body, wire.Keys):
             return self._fetch_or_release(path, body)
-        if isinstance(body, wire.Open) and not hasattr(self.engine, "batches"):
-            raise RequestError(
-                f"{type(self.engine).__name__} has no attribute `batches`, so it only serves "
-                "/generate. Give it a `megadistill.rollout.batches.Batches`."
-            )
         job = Job(path, body, asyncio.get_running_loop(), framed=framed)
         if isinstance(body, wire.Add):
             return self._queue_addition(job, body)

@@ -195,18 +195,31 @@ def test_an_engine_listens_on_its_address_only() -> None:
     assert listening == ["127.0.0.1"]
 
 
-def test_an_engine_without_open_batches_says_so_and_still_generates() -> None:
+def test_an_engine_that_only_has_generate_serves_the_pool() -> None:
     class Released:
-        version = 0
+        version = 3
         gate = threading.Event()
 
         def generate(self, body, cancelled, more):
-            yield wire.End(count=0)
+            if any(request.token_ids == [0] for request in body.requests):
+                raise RequestError("only zeros")
+            for request in reversed(body.requests):
+                ids = [request.token_ids[0] + 1, request.seed]
+                yield wire.Alive()
+                yield wire.Sequence(
+                    id=request.id, token_ids=ids, logprobs=[-1, -2], finish_reason="stop", version=3
+                )
+            yield wire.End(count=len(body.requests))
 
     with serving(Released()) as port:
-        with pytest.raises(EngineError, match=r"Released.*batches"):
-            pool_of(port).generate([prompt(5)], [0], expected_version=0)
-        assert ask(port, "POST", "/generate", GOOD) == (200, b'{"kind":"end","count":0}\n')
+        pool = pool_of(port, dealing="queue", max_num_seqs=2)
+        with pytest.raises(EngineError, match="only zeros"):
+            pool.generate([prompt(0)], [0], expected_version=3)
+        rollouts = pool.generate(
+            [prompt(10), prompt(20), prompt(30)], [1, 2, 3], expected_version=3
+        )
+    assert [one.response_ids_R.tolist() for one in rollouts] == [[11, 1], [21, 2], [31, 3]]
+    assert {(one.policy_version, *one.logprobs_R) for one in rollouts} == {(3, -1, -2)}
 
 
 def test_more_requests_without_a_batch_are_refused() -> None:
