@@ -120,7 +120,7 @@ def read_spans(  # noqa: PLR0913 - the last three are options
     def visit(hidden_WD: Tensor, batch: MicroBatch) -> None:
         assert head is not None
         if len(hidden_WD):
-            columns = _columns(head, hidden_WD, batch, request).cpu().split(widths, 1)
+            columns = torch.split(_columns(head, hidden_WD, batch, request).cpu(), widths, 1)
             rows_W = tables.rows(batch).cpu()
             for table, values in zip([*fields, whole], [*columns, hidden_WD], strict=True):
                 tables.write(table, rows_W, values)
@@ -163,7 +163,7 @@ class _SplitHidden:
             dist.all_reduce(hidden_RD, group=self._world.groups.cp)
             hidden_WD = hidden_RD
         lengths = [self._spans[index].num_scored for index in batch.sample_ids]
-        parts = own_columns(hidden_WD, self._world).split(lengths)
+        parts = torch.split(own_columns(hidden_WD, self._world), lengths)
         for index, hidden_RC in zip(batch.sample_ids, parts, strict=True):
             self.by_span[index].copy_(hidden_RC)
 

@@ -31,7 +31,7 @@ class Tables:
         """Return the table row of each of the micro-batch's rows, on the micro-batch's device."""
         positions_W = batch.position_ids_T[batch.rows_W]
         indices = [positions_W[:0]]
-        parts = positions_W.split(list(batch.rows_per_sample)) if batch.sample_ids else ()
+        parts = torch.split(positions_W, list(batch.rows_per_sample)) if batch.sample_ids else ()
         for index, positions in zip(batch.sample_ids, parts, strict=True):
             indices.append(positions - first_position(self._spans[index]) + self._starts[index])
         return torch.cat(indices)

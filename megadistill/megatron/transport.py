@@ -116,7 +116,7 @@ def sum_in_replica(table: Tensor, world: World) -> None:
     """Sum a contiguous host tensor over the replica's ranks, in place."""
     if world.replica_group.size() == 1 or not table.numel():
         return
-    for slab in table.view(-1).split(max(1, SLAB_BYTES // table.element_size())):
+    for slab in torch.split(table.view(-1), max(1, SLAB_BYTES // table.element_size())):
         moved = slab.to(world.device)
         dist.all_reduce(moved, group=world.replica_group)
         slab.copy_(moved)
