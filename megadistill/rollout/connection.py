@@ -58,24 +58,27 @@ class Connection:
     def ask(
         self,
         path: str,
-        body: wire.Body,
+        body: wire.Body | bytes,
         *,
         idle_s: float,
         total_s: float,
         cancelled: Callable[[], bool] = lambda: False,
     ) -> Iterator[wire.Line]:
-        """POST `body` and yield the lines of the response, except heartbeats.
+        """POST `body`, or its frame, and yield the lines of the response, except heartbeats.
 
         Raises `EngineTimeoutError` after `idle_s` seconds without a line or `total_s` in total, and
         `EngineError` if the engine fails, disconnects or sends a malformed line. Returns early once
         `cancelled()` is true, which closes the connection and so aborts the engine's job.
         """
         start = time.monotonic()
-        if isinstance(body, wire.FRAMED):
+        if isinstance(body, bytes):
+            content, media_type = body, frames.MEDIA_TYPE
+        elif isinstance(body, wire.FRAMED):
             content, media_type = frames.encode(body), frames.MEDIA_TYPE
         else:
             content, media_type = body.model_dump_json().encode(), JSON
         with self._request("POST", path, content, min(idle_s, total_s), media_type) as response:
+            del body, content  # A batch's response lasts for as long as it is sampled.
             for line in _lines(response):
                 if isinstance(line, wire.Failure):
                     raise EngineError(f"{self.name}: {path}: {line.message}")
@@ -116,6 +119,7 @@ class Connection:
                 # An engine may refuse a request before reading it. Its response then says why.
                 with suppress(BrokenPipeError, ConnectionResetError):
                     link.request(method, path, content, headers)
+                del content
                 with link.getresponse() as response:
                     yield response
         except TimeoutError as error:

@@ -5,16 +5,16 @@ import math
 import queue
 import secrets
 import threading
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout import wire
+from megadistill.rollout import frames, wire
 from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.dealing import Dispatcher
 from megadistill.rollout.notes import note_of
-from megadistill.rollout.protocol import Order, Quota, Ticket
+from megadistill.rollout.protocol import Order, Quota, Source, Ticket, loaded
 from megadistill.rollout.responses import start_of
 from megadistill.types import Prompt, Rollout
 
@@ -142,7 +142,7 @@ class PoolBatch(Generic[Key]):
             self._is_closed = True
             self._send_to_all(_Change(cut=True, last=True))
 
-    def snapshot(self) -> dict[Key, Prompt | Ticket]:
+    def snapshot(self) -> dict[Key, Source]:
         """Return the state of every order that has not arrived, without interrupting any.
 
         The tickets are for copies, which the caller must release.
@@ -179,7 +179,7 @@ class PoolBatch(Generic[Key]):
         longest = max(known)
         return [
             self._lengths.get(order.prompt_id, mean)
-            if isinstance(order.source, Prompt)
+            if not isinstance(order.source, Ticket)
             else longest
             for order in orders
         ]
@@ -228,7 +228,11 @@ class PoolBatch(Generic[Key]):
         channel = self._channels[index] = _Channel(self._engines[index])
         first = _Change(orders=self._hand_over(channel, ids), last=self._is_closed)
         channel.changes.put(first)
-        self._in_background(lambda: self._read(index, until))
+        # Encoded here, one engine at a time, so that the requests are not all in memory at once.
+        frame = frames.encode(self._opening(channel, until))
+        total_s = math.inf if self.is_endless else float(self._config.timeout_s)
+        lines = channel.engine.ask("/open", frame, idle_s=self._idle_s, total_s=total_s)
+        self._in_background(lambda: self._read(index, lines))
 
     def _in_background(self, work: Callable[[], None]) -> None:
         def run() -> None:
@@ -246,14 +250,10 @@ class PoolBatch(Generic[Key]):
         # Not a thread pool: its threads would block exit while they wait for a hung engine.
         threading.Thread(target=run, daemon=True).start()
 
-    def _read(self, index: int, until: wire.Until | None) -> None:
+    def _read(self, index: int, lines: Iterator[wire.Line]) -> None:
         """Open the batch on one engine, and handle its announcements until `End`."""
         channel = self._channels[index]
         engine = channel.engine
-        total_s = math.inf if self.is_endless else float(self._config.timeout_s)
-        lines = engine.ask(
-            "/open", self._opening(channel, until), idle_s=self._idle_s, total_s=total_s
-        )
         line: wire.Line | None = None
         try:
             for line in lines:
@@ -342,7 +342,7 @@ class PoolBatch(Generic[Key]):
 
     def _request(self, number: int, order: Order) -> wire.Start | wire.Resume:
         limit = self._config.max_tokens if order.max_tokens is None else order.max_tokens
-        source = order.source
+        source = loaded(order.source)
         item: Prompt | Rollout
         if isinstance(source, Prompt):
             item, note = source, note_of(source)

@@ -1,9 +1,9 @@
 """The interface between the training loop and the rollout engines, implemented by `EnginePool`."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, Self
+from typing import TYPE_CHECKING, Protocol, Self
 
 import numpy as np
 import torch
@@ -11,6 +11,9 @@ import torch
 from megadistill.rollout import wire
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.broadcast import Sent
+
+if TYPE_CHECKING:
+    from megadistill.data.pools import PromptPool
 
 Finished = Callable[[int, Rollout], bool]
 """A callback that takes a prompt's index and its rollout, and returns whether to interrupt the
@@ -79,11 +82,41 @@ class Ticket:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DrawnPrompt:
+    """A prompt that stays in its pool until it is sent, so that rank 0 holds no batch of them."""
+
+    id: str
+    pool: str
+    prompts: Sequence[Prompt]
+    row: int
+    """Its index in `prompts`."""
+
+    @classmethod
+    def draw(cls, pool: "PromptPool", positions: range) -> Iterator[Self]:
+        """Yield the prompts that `PromptPool.draw` returns at these positions."""
+        for row in pool.rows(positions.start, len(positions)):
+            prompt = pool.train[row]
+            yield cls(id=prompt.id, pool=prompt.pool, prompts=pool.train, row=row)
+
+    def load(self) -> Prompt:
+        """Read the prompt from its pool."""
+        return self.prompts[self.row]
+
+
+Source = Prompt | DrawnPrompt | Ticket
+"""A new prompt, or the partial rollout to continue."""
+
+
+def loaded(source: Source) -> Prompt | Ticket:
+    """Return `source`, with a drawn prompt read from its pool."""
+    return source.load() if isinstance(source, DrawnPrompt) else source
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Order:
     """A response to sample."""
 
-    source: Prompt | Ticket
-    """A new prompt, or the partial rollout to continue."""
+    source: Source
     seed: int
     max_tokens: int | None = None
     """The limit on the whole response. None means `rollout.max_tokens`."""
@@ -96,7 +129,7 @@ class Order:
 
     @property
     def prompt_id(self) -> str:
-        return self.source.id if isinstance(self.source, Prompt) else self.source.prompt_id
+        return self.source.prompt_id if isinstance(self.source, Ticket) else self.source.id
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,7 +23,15 @@ from megadistill.rollout.client import EnginePool
 from megadistill.rollout.connection import EngineError, EngineTimeoutError
 from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.pool_batch import PoolBatch
-from megadistill.rollout.protocol import Order, Quota, RolloutEngine, Ticket
+from megadistill.rollout.protocol import (
+    DrawnPrompt,
+    Order,
+    Quota,
+    RolloutEngine,
+    Source,
+    Ticket,
+    loaded,
+)
 from megadistill.rollout.responses import not_begun
 from megadistill.rollout.scheduler import Job, PoolsAt, Scheduler
 from megadistill.rollout.seeds import seed_for
@@ -87,7 +95,7 @@ class Sampler:
 
         self._changed = threading.Condition()
         """Guards the scheduler and all attributes below."""
-        self._unfinished: dict[Job, Prompt | Ticket] = {}
+        self._unfinished: dict[Job, Source] = {}
         """The state of each unfinished job that has not been handed to `_stream`."""
         self._tickets: dict[Job, Ticket] = {}
         """The finished jobs that have not been taken."""
@@ -125,7 +133,7 @@ class Sampler:
         """Return whether `prefetch` already has the prompts of `step`."""
         return self.scheduler.is_admitted(step)
 
-    def prefetch(self, batches: Mapping[int, Sequence[Prompt]]) -> None:
+    def prefetch(self, batches: Mapping[int, Sequence[Prompt | DrawnPrompt]]) -> None:
         """Start sampling the given steps together in the background.
 
         Steps that are already pending or past the end of the run are skipped.
@@ -223,7 +231,7 @@ class Sampler:
                     step=job.step,
                     index=job.index,
                     carries=job.carries,
-                    source=sources[job],
+                    source=loaded(sources[job]),
                     is_copy=job in copies,
                 )
                 for job in self.scheduler.jobs()
@@ -370,7 +378,7 @@ class Sampler:
         orders = {}
         for job in sorted(self._unfinished, key=lambda job: (job.step, job.index)):
             source = self._unfinished[job]
-            name = source.id if isinstance(source, Prompt) else source.prompt_id
+            name = source.prompt_id if isinstance(source, Ticket) else source.id
             if isinstance(source, Ticket) and source.num_response_tokens:
                 name += f"+{source.num_response_tokens}"  # The same seed would repeat its noise.
             seed = seed_for(self._seed, job.step, name, job.index)
@@ -383,7 +391,7 @@ class Sampler:
         for step in steps:
             for index, job in self.scheduler.unfinished(step).items():
                 source = self._unfinished[job]
-                name = source.id if isinstance(source, Prompt) else source.prompt_id
+                name = source.prompt_id if isinstance(source, Ticket) else source.id
                 orders[job] = Order(source=source, seed=seed_for(self._seed, step, name, index))
         return orders
 
@@ -453,7 +461,7 @@ class Sampler:
             return self._pool.sample(orders, version, finished, step_size=step_size, quota=quota)
         items: list[Prompt | Rollout] = []
         for order in orders:
-            source = order.source
+            source = loaded(order.source)
             items += [source] if isinstance(source, Prompt) else self.fetcher.fetch([source])
         rollouts = self._engines.generate(
             items,

@@ -19,7 +19,7 @@ from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.targets import answered_ids
 from megadistill.data.teacher_view import TeacherViews
 from megadistill.rollout.fetcher import Fetcher
-from megadistill.rollout.protocol import Ticket
+from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.scoring import RolloutScorer
 from megadistill.trainer.timing import timed as timed
@@ -224,7 +224,7 @@ class OnPolicyCollector:
             return
         cursors = dict(self.cursors)
         for steps in ([step], sampler.steps_ahead(step)):
-            batches: dict[int, list[Prompt]] = {}
+            batches: dict[int, list[DrawnPrompt]] = {}
             for number in steps:
                 positions = self._advance(cursors, self._algorithm.draws(number))
                 if not sampler.is_admitted(number):
@@ -240,12 +240,12 @@ class OnPolicyCollector:
             cursors[pool] += count
         return positions
 
-    def _prompts(self, positions: Mapping[str, range], repeats: int) -> list[Prompt]:
+    def _prompts(self, positions: Mapping[str, range], repeats: int) -> list[DrawnPrompt]:
         """Draw the prompts at each branch's `positions`, and repeat each one."""
         return [
             prompt
             for branch, drawn in positions.items()
-            for prompt in self._pools[self._branches[branch].pool].draw(drawn.start, len(drawn))
+            for prompt in DrawnPrompt.draw(self._pools[self._branches[branch].pool], drawn)
             for _ in range(repeats)
         ]
 
@@ -330,7 +330,7 @@ class OnPolicyCollector:
         with shared_errors(self.replica):
             if self._sampler is not None:
                 prompts = self._prompts(dict.fromkeys(self._branches, range(count)), 1)
-                sampled = self._sampler.aside(step, prompts)
+                sampled = self._sampler.aside(step, [prompt.load() for prompt in prompts])
         sampled = self._engine.broadcast(sampled)
         return {name: sampled[n * count : (n + 1) * count] for n, name in enumerate(self._branches)}
 
