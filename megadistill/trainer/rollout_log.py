@@ -126,7 +126,8 @@ class RolloutLog:
             shutil.rmtree(directory, ignore_errors=True)
 
     def _merges(self, step: int) -> bool:
-        return step % self._count == self._index
+        """Return whether it is this leader's turn. Rank 0 has none, as it also schedules."""
+        return 1 + step % (self._count - 1) == self._index
 
 
 def store_rollouts(file: Path, batch: Batch) -> None:

@@ -69,9 +69,9 @@ def measure(case: Case) -> dict[str, Any]:
             turns = [[0], [case.num_ranks - case.tp]]
         for ranks in turns:
             _wait([_start(stack, _run_rank, case, folder, number, wanted) for number in ranks])
-            num_logged = pq.read_metadata(directory.rollout_file(1)).num_rows
-            if num_logged != case.responses:
-                raise RuntimeError(f"{case}: the log has {num_logged} rollouts.")
+        num_logged = pq.read_metadata(directory.rollout_file(1)).num_rows
+        if num_logged != case.responses:
+            raise RuntimeError(f"{case}: the log has {num_logged} rollouts.")
         last = read_metrics(directory.metrics_file)[-1]
         return {
             "selected_fraction": last[f"{cases.POOL}/selected_fraction"],

@@ -60,7 +60,7 @@ def measure(case: Case, folder: Path, rank: int, wanted: Semaphore) -> Usage:
     else:  # The schedule packs each micro-batch as it needs it, which is host work.
         patch.object(schedule, "_run", unmeasured(schedule._run)).start()
         patch.object(batches.MicroBatches, "_pack", packing(batches.MicroBatches._pack)).start()
-    if case.peers == "synthetic":
+    if case.peers == "synthetic" and rank:
         peers.merge_first_step(case, engine.replica.index, peer_parts)
     patch.object(rollout_log, "_merge", merging(rollout_log._merge)).start()
     # These depend on the size of the model, and not on the batch.
