@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from megadistill.data import host_tensors
 from megadistill.megatron.transport import sum_in_replica
 from megadistill.megatron.world import World
 from megadistill.types import FloatArray, MicroBatch, TokenSpan
@@ -25,7 +26,7 @@ class Tables:
 
     def new(self, num_columns: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Return a table of zeros."""
-        return torch.zeros(self._starts[-1], num_columns, dtype=dtype)
+        return host_tensors.empty(self._starts[-1], num_columns, dtype=dtype).zero_()
 
     def rows(self, batch: MicroBatch) -> Tensor:
         """Return the table row of each of the micro-batch's rows, on the micro-batch's device."""
