@@ -8,9 +8,9 @@ from megadistill.support.own_process import run_alone
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command line."""
     # Imported this late because `run_alone` must register its exit handler before any library.
-    from megadistill import cli  # noqa: PLC0415
+    from megadistill.cli import main as run_command  # noqa: PLC0415
 
-    cli.main(argv)
+    run_command(argv)
 
 
 if __name__ == "__main__":
