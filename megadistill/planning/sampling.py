@@ -81,7 +81,7 @@ def batch_s(work: Workload, carry: Carry | None = None) -> float:
     else:
         last = min(last, _carried_after(lengths, carry))
         for reached in np.arange(last, lengths.longest, last):  # Carried responses are read again.
-            carried = work.count * np.mean(lengths_Q > reached)
+            carried = work.count * float(np.mean(lengths_Q > reached))
             tokens_s += carried * engine.prefill_s(lengths.prompt + float(reached))
     steps = _queued_steps(work, work.count) + last
     weights_s = _weights_s(work, work.count * lengths.response / max(steps, 1))
