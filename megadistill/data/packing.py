@@ -16,7 +16,6 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from megadistill.data import host_tensors
 from megadistill.data.prefixes import groups, num_computed, share_prefixes
 from megadistill.types import MicroBatch, Sample, TeacherRows, TokenSpan, TopK
 
@@ -318,7 +317,7 @@ def _teachers(samples: Sequence[Sample]) -> dict[str, TeacherRows]:
             hidden.setdefault(sample.teacher, []).append(hidden_SD)
         start += sample.span.num_scored
     teachers = {
-        name: TeacherRows(rows_S=torch.cat(rows[name]), hidden_SD=host_tensors.cat(hidden[name]))
+        name: TeacherRows(rows_S=torch.cat(rows[name]), hidden_SD=torch.cat(hidden[name]))
         for name in rows
     }
     return {name: teacher for name, teacher in teachers.items() if len(teacher.rows_S)}

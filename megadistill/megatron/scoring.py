@@ -16,7 +16,6 @@ from torch import Tensor
 
 from megadistill.config.schema import HeadBackend
 from megadistill.convert.adapters import PART
-from megadistill.data import host_tensors
 from megadistill.data.packing import PackingRules, plan_micro_batches, unweighted
 from megadistill.head import VocabularyHead, divergences, score
 from megadistill.megatron.batches import MicroBatches, padded, replica_batches
@@ -148,9 +147,7 @@ class _SplitHidden:
         config = scorable.model.config
         world = scorable.world
         width = num_columns(config.hidden_size, world) if world.is_last_stage else 0
-        self.by_span = [
-            host_tensors.empty(s.num_scored, width, dtype=config.params_dtype) for s in spans
-        ]
+        self.by_span = [torch.empty(s.num_scored, width, dtype=config.params_dtype) for s in spans]
         self._spans = spans
         self._world = world
 

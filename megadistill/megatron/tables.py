@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from megadistill.data import host_tensors
 from megadistill.megatron.transport import sum_in_replica
 from megadistill.megatron.world import World
 from megadistill.types import FloatArray, MicroBatch, TokenSpan
@@ -26,7 +25,7 @@ class Tables:
 
     def new(self, num_columns: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Return a table of zeros."""
-        return host_tensors.empty(self._starts[-1], num_columns, dtype=dtype).zero_()
+        return torch.zeros(self._starts[-1], num_columns, dtype=dtype)
 
     def rows(self, batch: MicroBatch) -> Tensor:
         """Return the table row of each of the micro-batch's rows, on the micro-batch's device."""
