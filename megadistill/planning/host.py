@@ -14,8 +14,8 @@ from megadistill.config.distillation import (
 from megadistill.launch.sbatch_options import memory_parameters
 from megadistill.planning.estimate import GIB, Job, teacher_parameters, trainer_memory
 
-TOKEN_BYTES = 32
-"""Bytes per token for its ID, its log-probs and its weights."""
+TOKEN_BYTES = 128
+"""Bytes per token for its ID, log-probs, weights and temporaries (tools/bench_scale.py)."""
 GPU_PROCESS_BYTES = 4e9
 """The assumed host memory of the libraries in a process that drives a GPU."""
 
