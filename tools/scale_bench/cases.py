@@ -81,8 +81,8 @@ def floor(loss: str) -> Case:
 
 def tiny(loss: str, tp: int, dp: int) -> Case:
     """Return a case of real processes that run a tiny model on 64 responses per replica."""
-    sizes = {"responses": 64 * dp, "mean_tokens": 256, "prompt_tokens": 32, "hidden_size": 256}
-    return Case(loss=loss, tp=tp, dp=dp, peers="real", model="tiny", **sizes)
+    case = Case(loss=loss, tp=tp, dp=dp, peers="real", model="tiny")
+    return replace(case, responses=64 * dp, mean_tokens=256, prompt_tokens=32, hidden_size=256)
 
 
 def groups() -> dict[str, list[Case]]:
@@ -185,7 +185,13 @@ def write_model(case: Case, directory: Path) -> None:
 def write_prompts(case: Case, file: Path) -> None:
     """Write one batch of prompts as the table that trainer ranks memory-map."""
     random = np.random.default_rng(0)
-    fields = {"answer": None, "answer_fields": {}, "tools": [], "variables": {}, "date": None}
+    fields: dict[str, Any] = {
+        "answer": None,
+        "answer_fields": {},
+        "tools": [],
+        "variables": {},
+        "date": None,
+    }
     rows = []
     for index in range(case.responses):
         message = {"role": "user", "content": random.bytes(2 * case.prompt_tokens).hex()}

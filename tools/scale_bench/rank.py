@@ -87,7 +87,7 @@ def _engine(case: Case, run: RunDir, rank: int, unmeasured: CpuTimer) -> Engine:
     folder = run.path.parent
     if case.peers == "real":
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        store = dist.FileStore(str(folder / "rendezvous"), case.num_ranks)
+        store = dist.FileStore(str(folder / "rendezvous"), case.num_ranks)  # type: ignore[attr-defined]
         dist.init_process_group("gloo", store=store, rank=rank, world_size=case.num_ranks)
         return Engine(run.load_config())
     peers.join_fake_group(case, rank)
