@@ -301,10 +301,15 @@ NAMES: dict[str, dict[str, str]] = {
         "TeacherTopK", "TopKStatistics", "teacher_top_k", "topk_temperature_kl"
     ),
     "megatron.compat.cpu": {"sum_gradients_quickly": "speed_up_gradient_accumulation"},
+    "megatron.engine": {"check_samples": "megatron.released:check_samples"},
     "megatron.frozen": {"ALONE": "TIMEOUT"},
     "megatron.layers.experts": {"torch_mixture": "torch_moe_spec"},
     "megatron.schedule": {"Loss": "MicroBatchLoss"},
-    "megatron.scoring": {"own_batches": "megatron.batches:local_micro_batches"},
+    "megatron.scoring": {
+        "SLAB_ELEMENTS": "megatron.released:SLAB_ELEMENTS",
+        "by_sample": "megatron.released:by_sample",
+        "own_batches": "megatron.batches:local_micro_batches",
+    },
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {
         "GIVEN": "planning.new_sources:CONTEXTS",

@@ -18,6 +18,7 @@ from megadistill.megatron.hidden import num_columns, own_columns
 from megadistill.megatron.kept import KeptGraphs
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.offload import TeacherOffloader
+from megadistill.megatron.sample_shapes import check_shapes
 from megadistill.megatron.schedule import MicroBatchLoss
 from megadistill.megatron.scoring import Scorable, mean_divergences, read_spans, token_divergences
 from megadistill.megatron.sketch import gradient_sketch
@@ -255,27 +256,12 @@ class EngineReplica:
 
     def check_samples(self, samples: Sequence[Sample]) -> None:
         """Raise `ValueError` if a sample's per-token arrays have the wrong shape."""
-        for index, sample in enumerate(samples):
-            for name, num_rows in _row_counts(sample).items():
-                if num_rows != sample.span.num_scored:
-                    raise ValueError(
-                        f"samples[{index}].{name}: found {num_rows} rows, expected one per scored "
-                        f"token, {sample.span.num_scored}"
-                    )
-            if sample.hidden_RD is None:
-                continue
-            if sample.divergence_weights_R is None:
-                raise ValueError(
-                    f"samples[{index}].divergence_weights_R: missing. A sample with hidden states "
-                    f"of {sample.teacher!r} needs one divergence weight per scored token."
-                )
-            size = self._hidden_size(str(sample.teacher))
-            own = num_columns(size, self._world) if self._world.is_last_stage else 0
-            if sample.hidden_RD.shape[1] not in (size, own):
-                raise ValueError(
-                    f"samples[{index}].hidden_RD: found a hidden size of "
-                    f"{sample.hidden_RD.shape[1]}, expected {size} of teacher {sample.teacher!r}"
-                )
+
+        def widths(teacher: str) -> list[int]:
+            size = self._hidden_size(teacher)
+            return [size, num_columns(size, self._world) if self._world.is_last_stage else 0]
+
+        check_shapes(samples, widths)
 
     def _checked_tokens(self, samples: Sequence[Sample]) -> int:
         """Check the samples, and return the number of input tokens of all replicas."""
@@ -334,14 +320,3 @@ class EngineReplica:
 def _teachers(samples: Sequence[Sample]) -> list[str]:
     """Return the names of the teachers whose hidden states the samples hold."""
     return sorted({s.teacher for s in samples if s.teacher is not None and s.hidden_RD is not None})
-
-
-def _row_counts(sample: Sample) -> dict[str, int]:
-    """Return the length of each per-token array that the sample has."""
-    arrays = {
-        "weights_R": sample.weights_R,
-        "divergence_weights_R": sample.divergence_weights_R,
-        "top_k": sample.top_k.ids_RK if sample.top_k else None,
-        "hidden_RD": sample.hidden_RD,
-    }
-    return {name: len(rows) for name, rows in arrays.items() if rows is not None}
