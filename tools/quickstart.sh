@@ -9,7 +9,7 @@ set -euo pipefail
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
 config=configs/embedded/quickstart.yaml
-run=runs/camopd_medical_embedded
+run=runs/quickstart
 begun=$SECONDS
 
 say() { printf '\n== %s  [%d:%02d]\n' "$*" $(((SECONDS - begun) / 60)) $(((SECONDS - begun) % 60)); }

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/campaign.json
-# The quickstart's CPU run as a campaign:
+# The CaMOPD example for CPUs as a campaign:
 #
 #   megadistill campaign submit configs/campaign/embedded.yaml --local
 #
