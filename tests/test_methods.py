@@ -1,6 +1,7 @@
 """Every shipped method takes two real steps on tiny models; only the rollouts are made up."""
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from transformers import Qwen3Config, Qwen3ForCausalLM
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import DistillationConfig
-from megadistill.megatron.engine import STUDENT, Engine
+from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter, read_metrics
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
@@ -40,17 +41,23 @@ SMALL = (
 
 
 class HonestEngine(FakeRolloutEngine):
-    """Says what the trainer's student says of the tokens that it makes up."""
+    """Reports the initial student's log-probs for the tokens that it makes up.
 
-    def __init__(self, engine: Engine) -> None:
+    It has a model of its own, because asynchronous runs sample while the trainer is busy.
+    """
+
+    def __init__(self, student: Path) -> None:
         super().__init__()
-        self.trainer = engine
+        self.model = Qwen3ForCausalLM.from_pretrained(student)
 
     def generate(self, *arguments: Any, **options: Any) -> list[Rollout]:
         rollouts = super().generate(*arguments, **options)
-        scores = self.trainer.score(STUDENT, [one.span for one in rollouts])
-        for rollout, logprobs_R in zip(rollouts, scores, strict=True):
-            rollout.logprobs_R[:] = logprobs_R
+        for rollout in rollouts:
+            ids_N = torch.from_numpy(rollout.span.token_ids_N).long()
+            with torch.no_grad():
+                logprobs_NV = self.model(ids_N[None]).logits[0, :-1].log_softmax(-1)
+            sampled_N = logprobs_NV.gather(-1, ids_N[1:, None])[:, 0]
+            rollout.logprobs_R[:] = sampled_N[-rollout.span.num_scored :].numpy()
         return rollouts
 
 
@@ -100,16 +107,16 @@ def test_a_shipped_method_trains(method: str, models: Path, tmp_path: Path) -> N
     assert isinstance(algorithm, Mopd)
     parts = Parts(run=run, config=config, engine=engine)
     parts.algorithm = algorithm
-    parts.sampler = Sampler(HonestEngine(engine), config.rollout, seed=0, num_steps=2)
+    parts.sampler = Sampler(HonestEngine(models / "domain"), config.rollout, seed=0, num_steps=2)
     pools = {name: make_pool(name) for name in config.algorithm.pools.values()}
     parts.collector = OnPolicyCollector(
         algorithm, pools, engine, parts.sampler, {}, config.batch.responses
     )
     parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
     before = {name: tensor.clone() for name, tensor in engine.hf_tensors()}
-    train(parts, RunState(models={}))
-    changed = {name for name, tensor in engine.hf_tensors() if not tensor.equal(before[name])}
-    parts.close()
+    with closing(parts):
+        train(parts, RunState(models={}))
+        changed = {name for name, tensor in engine.hf_tensors() if not tensor.equal(before[name])}
     assert "model.layers.0.mlp.down_proj.weight" in changed
     rows = read_metrics(run.metrics_file)
     assert [row["step"] for row in rows] == [0, 1, 2]

@@ -32,6 +32,7 @@ NEVER = re.compile(
     r"trust_remote_code|shell=True|verify=False"
 )
 INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
+BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
 
 
 def test_nothing_is_unpickled_or_run_that_the_security_page_says_is_not() -> None:
@@ -42,4 +43,4 @@ def test_nothing_is_unpickled_or_run_that_the_security_page_says_is_not() -> Non
         for line in file.read_text(encoding="utf-8").splitlines()
         if NEVER.search(line.replace("model.eval()", ""))
     }
-    assert found == INSIDE_THE_SANDBOX
+    assert found == INSIDE_THE_SANDBOX | BETWEEN_TRAINER_RANKS

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
@@ -34,8 +35,8 @@ def by_sample(
     if world.is_reporting_rank:
         for batch, values_W in zip([b for b in batches if len(b.rows_W)], told, strict=True):
             tables.write(table, tables.rows(batch), values_W[:, None])
-    for slab in table.split(SLAB_ELEMENTS):
+    for slab in torch.split(table, SLAB_ELEMENTS):
         moved = slab.to(world.device)
         dist.all_reduce(moved)
         slab.copy_(moved)
-    return [part[:, 0].numpy() for part in table.split([span.num_scored for span in spans])]
+    return [part[:, 0].numpy() for part in torch.split(table, [span.num_scored for span in spans])]
