@@ -256,8 +256,13 @@ def _ending_readings(
     is_short = limit < AMPLE_TOKENS or (isinstance(rule, PrefixTokens) and limit <= rule.tokens)
     may_grow = not is_preserved and config.algorithm.kind != "raft" and is_short
     or_looped = " or were stopped in a loop" if config.rollout.stop_loops else ""
+    baseline = first
+    if config.rollout.tail == "carry" and first.step:
+        # The first step lacks the responses that it carried over, which may all be truncated.
+        finished = config.rollout.carry.after
+        baseline = replace(first, capped=finished * first.capped + 1 - finished)
     for latest in _windows(samples[1:], overlap=True):
-        severity = _capped_severity(first, latest)
+        severity = _capped_severity(baseline, latest)
         if is_preserved:
             severity = max(severity, latest.tokens / max(first.tokens, 1.0) / LENGTH_FACTOR)
         if may_grow:  # It is then a problem only if the teacher likes the responses less, too.

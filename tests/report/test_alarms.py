@@ -181,3 +181,14 @@ def test_damaged_metrics_do_not_hide_the_state(tmp_path):
     run = make_run(tmp_path / "run")
     write_rows(run, [{"step": 3, "loss": "high"}])
     assert "'high'" in Run(run.path).status().warnings[0]
+
+
+def test_long_responses_that_the_first_step_carried_over_raise_no_warning():
+    def kinds(capped, **rollout):
+        rows = [sampled(4), sampled(8, capped=capped)]
+        return [kind for kind, *_ in found(config(rollout={"max_tokens": 48, **rollout}), rows)]
+
+    carrying = {"tail": "carry", "carry": {"after": 0.5}}
+    assert kinds(0.5) == ["ending"]
+    assert kinds(0.5, **carrying) == []
+    assert kinds(1.0, **carrying) == ["ending"]
