@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from megadistill.config import RunConfig
 from megadistill.config.algorithm import SAMPLED, DistillationConfig
 from megadistill.config.distillation import PrefixTokens
-from megadistill.config.long_tail import SpeculativeConfig
+from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.convert.families import ModelSpec
 from megadistill.resolve import read_settings, resolve
 from megadistill.rollout.vllm_source import argument_problems
@@ -24,11 +24,11 @@ OVERSAMPLING = 2
 
 
 def option_problems(config: RunConfig) -> list[str]:
-    """Check `rollout.vllm_options` against the installed vLLM and the run's other settings."""
+    """Check the settings that are passed to vLLM, as far as that needs no model."""
     if config.rollout is None:
         return []
     options = config.rollout.vllm_options
-    problems = argument_problems(options)
+    problems = argument_problems(options) or [*_budget_problems(config)]
     if not config.on_gpu:
         problems += [
             f"{name}: megadistill sets this vLLM option in CPU runs. Remove it."
@@ -39,7 +39,27 @@ def option_problems(config: RunConfig) -> list[str]:
         problems.append(
             "async_scheduling: rollout.replay_routing sets this vLLM option. Remove it."
         )
-    return [f"rollout.vllm_options.{problem}" for problem in problems]
+    problems = [f"rollout.vllm_options.{problem}" for problem in problems]
+    if config.rollout.speculative and not config.on_gpu:
+        # In vLLM 0.32, `_expand_kernel_impl` writes to an integer copy of its output, so draft
+        # tokens are verified at a temperature that is read from uninitialized memory.
+        problems.append(
+            "rollout.speculative: needs a GPU. vLLM's CPU build verifies draft tokens at the wrong "
+            "temperature and returns NaN log-probs. Set it to null."
+        )
+    return problems
+
+
+def _budget_problems(config: RunConfig) -> Iterator[str]:
+    """Check the tokens per engine step as vLLM's `SchedulerConfig` will when a GPU job starts."""
+    assert config.rollout is not None
+    options = config.rollout.vllm_options
+    budget = options.get("max_num_batched_tokens")
+    least, reason = config.rollout.max_num_seqs, "rollout.max_num_seqs"
+    if options.get("enable_chunked_prefill") is False and config.context > least:
+        least, reason = config.context, "the context length, because chunked prefill is off"
+    if config.on_gpu and isinstance(budget, int) and budget < least:
+        yield f"max_num_batched_tokens: found {budget}, expected at least {least} ({reason})"
 
 
 def draft_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
@@ -47,13 +67,6 @@ def draft_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     draft = config.rollout.speculative if config.rollout else None
     if draft is None or "student" not in specs:
         return []
-    if not config.on_gpu:
-        # In vLLM 0.32, `_expand_kernel_impl` writes to an integer copy of its output, so draft
-        # tokens are verified at a temperature that is read from uninitialized memory.
-        return [
-            "rollout.speculative: needs a GPU. vLLM's CPU build verifies draft tokens at the wrong "
-            "temperature and returns NaN log-probs. Set it to null."
-        ]
     student = specs["student"]
     problems = [
         f"rollout.speculative: {key} has {spec.vocab_size} token ids and the student has "
@@ -102,7 +115,7 @@ def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
 
 
 def sampling_warnings(config: RunConfig) -> Iterator[str]:
-    """Report rollout settings that are valid, but waste work or bias the gradient."""
+    """Report rollout settings that are valid, but do nothing, waste work or bias the gradient."""
     rollout = config.rollout
     algorithm = config.algorithm
     if rollout is None or not isinstance(algorithm, DistillationConfig):
@@ -114,6 +127,8 @@ def sampling_warnings(config: RunConfig) -> Iterator[str]:
             f"tokens, but algorithm.tokens trains only on the first {rule.tokens}. Set it to "
             f"{rule.tokens} to skip that work."
         )
+    if rollout.loops != LoopConfig() and not rollout.stop_loops:
+        yield "rollout.loops: this has no effect unless rollout.stop_loops is true."
     is_uncorrected = algorithm.loss.kind in SAMPLED and algorithm.importance.kind == "none"
     if rollout.kv_cache_dtype == "fp8" and is_uncorrected:
         yield (

@@ -192,7 +192,7 @@ def test_drafts_are_rejected_with_a_logit_bias_and_on_a_cpu():
     rollout = {"speculative": {"method": "ngram"}}
     specs = {"student": parse_spec(STUDENT)}
     assert not draft_problems(specs, on_gpu(**rollout))
-    (problem,) = draft_problems(specs, make_config(camopd_tree(rollout=rollout)))
+    (problem,) = setting_problems(make_config(camopd_tree(rollout=rollout)))
     assert problem.startswith("rollout.speculative: needs a GPU")
     specs["teachers.small"] = parse_spec(STUDENT | {"vocab_size": 500})
     (problem,) = draft_problems(specs, on_gpu(**rollout))
@@ -233,3 +233,26 @@ def test_an_fp8_cache_without_importance_weights_warns():
     assert not list(sampling_warnings(load(RunConfig, file, [fp8])))
     (warning,) = sampling_warnings(load(RunConfig, file, [fp8, "algorithm.importance.kind=none"]))
     assert warning.startswith("rollout.kv_cache_dtype: ")
+
+
+@pytest.mark.vllm
+@pytest.mark.parametrize("budget", [-1, 7, 8, 79, 80])
+@pytest.mark.parametrize("chunked", [True, False])
+def test_a_token_budget_is_rejected_exactly_if_vllm_rejects_it(budget, chunked):
+    from vllm.config import SchedulerConfig
+
+    options = {"max_num_batched_tokens": budget, "enable_chunked_prefill": chunked}
+    config = on_gpu(max_tokens=16, max_num_seqs=8, vllm_options=options)
+    try:
+        SchedulerConfig(max_model_len=80, is_encoder_decoder=False, max_num_seqs=8, **options)
+    except ValueError:
+        (problem,) = setting_problems(config)
+        assert problem.startswith(f"rollout.vllm_options.max_num_batched_tokens: found {budget}")
+    else:
+        assert not setting_problems(config)
+
+
+def test_a_definition_of_loops_warns_unless_they_are_stopped():
+    (warning,) = sampling_warnings(on_gpu(max_tokens=16, loops={"repeats": 4}))
+    assert warning.startswith("rollout.loops: ")
+    assert not [*sampling_warnings(on_gpu(max_tokens=16, loops={"repeats": 4}, stop_loops=True))]

@@ -15,7 +15,7 @@ from megadistill.launch.runtime.heartbeats import NO_SPACE, Failure, Heartbeats,
 from megadistill.rundir import RunDir
 from megadistill.support.json_files import as_kind, read_json_lines
 
-LOST = "it was requeued, or its job was lost"
+LOST = "it was killed or requeued, or its job was lost"
 RETENTION_S = 3600.0
 """How long an old attempt's heartbeat files are kept, since a node may still be reading them."""
 
