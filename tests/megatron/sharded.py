@@ -92,16 +92,19 @@ def host_growth(directory, layout):
 
     def peak(job, num_spans):
         seen = []
-        job(num_spans, lambda: seen.append(host_bytes()))
+        job(num_spans, lambda: (gc.collect(), seen.append(host_bytes())))
         return max(seen)
 
     found = {"hidden size": engine._scorable("wide").model.config.hidden_size}
     gc.collect()
+    gc.freeze()  # This makes it cheap to collect garbage before every measurement.
     for name, job in jobs.items():
         peak(job, 1)  # The first call allocates workspaces.
-        few = peak(job, 2)
-        growth = (peak(job, NUM_SPANS) - few) / ((NUM_SPANS - 2) * span.num_scored)
-        found[name] = max(engine.join([growth]))
+        # The median ignores a one-time allocation, such as a growing cache, in one of the pairs.
+        pairs = [(peak(job, 2), peak(job, NUM_SPANS)) for _ in range(3)]
+        growth = np.median([many - few for few, many in pairs])
+        found[name] = max(engine.join([growth / ((NUM_SPANS - 2) * span.num_scored)]))
+    gc.unfreeze()
     engine.close()
     renew_world()
     return found
