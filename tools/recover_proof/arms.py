@@ -42,6 +42,11 @@ class Domain:
         return ROOT / self.name
 
     @property
+    def shared(self) -> Path:
+        """The weight averages and the held-out test rows, which are the same in every run."""
+        return self.root / "shared"
+
+    @property
     def specialist(self) -> Path:
         return ROOT.parent / f"{self.name}_specialist" / "export"
 
@@ -73,7 +78,7 @@ DOMAINS = {
         train=DATA / "medquad_short_6000.jsonl",
         test={
             "kind": "token_f1",
-            "path": str(ROOT / "medquad/default-0/data/domain_test.jsonl"),
+            "path": str(ROOT / "medquad/shared/domain_test.jsonl"),
             "max_tokens": 256,
         },
         rates={"camopd": (1.25e-5, 2.5e-5, 5e-5), "replay": (5e-5, 1e-4)},

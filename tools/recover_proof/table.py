@@ -16,19 +16,26 @@ HEADER = "| Model | Domain score, % | Kept, % | IF-Eval, % | Regained, % |\n" + 
 
 
 def store(domain: Domain) -> None:
-    """Write one file per benchmark, with a column for each model that has been tested."""
+    """Add a column to each benchmark's file for every model that has been tested here.
+
+    The other columns are kept, so the proof can be divided among machines.
+    """
     for benchmark in BENCHMARKS:
-        files = {system: results_file(domain, system, benchmark) for system in SYSTEMS}
-        scores = {name: load_scores(file, "none") for name, file in files.items() if file.exists()}
-        if not scores:
+        rows = {row["item"]: row for row in _rows(domain, benchmark)}
+        for system in SYSTEMS:
+            if (file := results_file(domain, system, benchmark)).exists():
+                scores = load_scores(file, "none")
+                if rows and rows.keys() != set(scores.items):
+                    raise ValueError(f"{file} has other items than {_file(domain, benchmark)}.")
+                for item, value in zip(scores.items, scores.values_I, strict=True):
+                    rows.setdefault(item, {"item": item})[system] = f"{value:.4g}"
+        if not rows:
             continue
-        columns = [dict(zip(one.items, one.values_I, strict=True)) for one in scores.values()]
+        columns = [name for name in ("item", *SYSTEMS) if name in next(iter(rows.values()))]
         with _file(domain, benchmark).open("w", newline="", encoding="utf-8") as stream:
-            writer = csv.writer(stream, lineterminator="\n")
-            writer.writerow(["item", *scores])
-            writer.writerows(
-                [item, *(f"{one[item]:.4g}" for one in columns)] for item in columns[0]
-            )
+            writer = csv.DictWriter(stream, columns, lineterminator="\n")
+            writer.writeheader()
+            writer.writerows(rows.values())
 
 
 def table(domain: Domain) -> str:
@@ -49,10 +56,16 @@ def _file(domain: Domain, benchmark: str) -> Path:
     return RESULTS / f"{domain.name}_{benchmark}.csv"
 
 
+def _rows(domain: Domain, benchmark: str) -> list[dict[str, str]]:
+    if not (file := _file(domain, benchmark)).exists():
+        return []
+    with file.open(newline="", encoding="utf-8") as stream:
+        return list(csv.DictReader(stream))
+
+
 def _read(domain: Domain, benchmark: str) -> dict[str, Array]:
     """Return each row's score on every item."""
-    with _file(domain, benchmark).open(newline="", encoding="utf-8") as stream:
-        rows = list(csv.DictReader(stream))
+    rows = _rows(domain, benchmark)
     seeds: dict[str, list[list[float]]] = {}
     for system, label in SYSTEMS.items():
         if system in rows[0]:

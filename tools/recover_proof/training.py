@@ -40,11 +40,15 @@ def train(domain: Domain, name: str) -> None:
             "ifeval": 0,
         }
         run_pipeline(parse(RecoverConfig, tree | settings), _program)
-    if name != "default-0":
-        kept = Path(_best([Outcome.read(root)]).path).resolve()
-        for model in [*root.glob("models/*"), *root.glob("runs/*/export*")]:
-            if not kept.is_relative_to(model.resolve()):
-                shutil.rmtree(model)
+    domain.shared.mkdir(exist_ok=True)
+    shutil.copy(root / "data/domain_test.jsonl", domain.shared)
+    for average in root.glob("models/average-*"):
+        if not (domain.shared / average.name).exists():
+            average.rename(domain.shared / average.name)
+    kept = Path(_best([Outcome.read(root)]).path).resolve()
+    for model in [*root.glob("models/*"), *root.glob("runs/*/export*")]:
+        if not kept.is_relative_to(model.resolve()):
+            shutil.rmtree(model)
 
 
 def model_of(domain: Domain, system: str) -> str:
@@ -53,7 +57,7 @@ def model_of(domain: Domain, system: str) -> str:
     `system` is an input, a weight average, a run, or a baseline, which stands for the best trained
     model of all its rates. That is the model that `recover` would choose, on validation rows.
     """
-    given = {f"average-{n}": domain.root / f"default-0/models/average-{n}" for n in SHARES}
+    given = {f"average-{n}": domain.shared / f"average-{n}" for n in SHARES}
     if system in ("base", "specialist", *given):
         return str({"base": BASE, "specialist": domain.specialist, **given}[system])
     names = [name for name in domain.runs() if name == system or name.startswith(f"{system}-")]
