@@ -231,6 +231,8 @@ class TeacherRows:
     hidden_SD: torch.Tensor
     weight_VD: torch.Tensor | None = None
     """This rank's shard of the teacher's LM head weight, filled in by the engine."""
+    soft_cap: float | None = None
+    """The soft cap of the teacher's logits, filled in by the engine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,6 +44,12 @@ class Backend(Protocol):
     def make_tile(self, logits_CV: Tensor, dtype: torch.dtype) -> Tensor:
         """Return memory for a gradient tile, which may alias the logits."""
 
+    def cap(self, logits_CV: Tensor, limit: float, slopes_CV: Tensor | None) -> None:
+        """Replace z with `limit * tanh(z / limit)`, and write its derivative to the slopes."""
+
+    def scale_tile(self, tile_CV: Tensor, slopes_CV: Tensor) -> None:
+        """Multiply the tile by the slopes, in place."""
+
     def statistics(self, logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
         """Compute the softmax statistics of this shard without modifying the logits."""
 

@@ -23,7 +23,8 @@ from megadistill.head.alignment import align
 from megadistill.head.backend import Divergence, backend_of
 from megadistill.head.checks import check_hidden, check_pair, check_weights
 from megadistill.head.gradients import GradientSums
-from megadistill.head.projection import logits_buffer, project, tile_dtype
+from megadistill.head.logits import compute_logits, slopes_buffer, through_cap
+from megadistill.head.projection import logits_buffer, tile_dtype
 from megadistill.head.vocabulary import VocabularyHead
 
 FORWARD_KL = Divergence(name="forward_kl")
@@ -137,14 +138,16 @@ class _Pair:
             logits_buffer(self.teacher_hidden_TD, *shape, self.teacher.compute_dtype),
         )
 
-    def project(self, rows: slice, buffers: tuple[Tensor, Tensor]) -> tuple[Tensor, Tensor]:
+    def project(
+        self, rows: slice, buffers: tuple[Tensor, Tensor], cap_slopes: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """Write the student's and the teacher's logits to the buffers, and return them."""
         student_CV, teacher_CV = (buffer[: rows.stop - rows.start] for buffer in buffers)
         student_CD = self.student_hidden_TD[rows].detach()
         teacher_CD = self.teacher_hidden_TD[rows]
         return (
-            project(student_CD, self.student.true_weight, self.temperature, student_CV),
-            project(teacher_CD, self.teacher.true_weight, self.temperature, teacher_CV),
+            compute_logits(self.student, student_CD, self.temperature, student_CV, cap_slopes),
+            compute_logits(self.teacher, teacher_CD, self.temperature, teacher_CV),
         )
 
 
@@ -180,11 +183,13 @@ def _sweep(pair: _Pair, weights_T: Tensor, kind: Divergence, sums: GradientSums)
     values_T = torch.empty_like(weights_T)
     buffers = pair.buffers()
     tiles = backend.make_tile(buffers[0], tile_dtype(head.weight_VD)) if sums.wanted else None
+    cap_slopes = slopes_buffer(head, buffers[0]) if sums.wanted else None
     for rows in pair.rows():
-        logits = pair.project(rows, buffers)
+        logits = pair.project(rows, buffers, cap_slopes)
         tile_CV = None if tiles is None else tiles[: rows.stop - rows.start]
         values_T[rows] = backend.divergence(kind, logits, tile_CV, head)
         if tile_CV is not None:
+            through_cap(head, tile_CV, cap_slopes)
             scale_C = weights_T[rows] / pair.temperature
             sums.add(head, pair.student_hidden_TD, rows, tile_CV, scale_C)
     return values_T

@@ -13,7 +13,8 @@ from torch.autograd.function import once_differentiable
 from megadistill.head.backend import backend_of
 from megadistill.head.checks import check_hidden, check_ids
 from megadistill.head.gradients import GradientSums
-from megadistill.head.projection import logits_buffer, project, tile_dtype
+from megadistill.head.logits import compute_logits, slopes_buffer, through_cap
+from megadistill.head.projection import logits_buffer, tile_dtype
 from megadistill.head.rows import RowStatistics, place
 from megadistill.head.score import sweep_statistics
 from megadistill.head.vocabulary import VocabularyHead
@@ -66,14 +67,16 @@ def _sweep(ctx: Any, slopes_TK: Tensor, sums: GradientSums) -> None:
     chunks = head.chunks(hidden_TD.shape[0])
     logits = logits_buffer(hidden_TD, chunks[0].stop, head.num_true_rows, head.compute_dtype)
     tiles = backend.make_tile(logits, tile_dtype(head.weight_VD))
+    cap_slopes = slopes_buffer(head, logits)
     slope_T = slopes_TK.sum(-1)
     for rows in chunks:
         z_CV = logits[: rows.stop - rows.start]
         tile_CV = tiles[: rows.stop - rows.start]
-        project(hidden_TD[rows], head.true_weight, ctx.temperature, z_CV)
+        compute_logits(head, hidden_TD[rows], ctx.temperature, z_CV, cap_slopes)
         backend.softmax_tile(z_CV, tile_CV, total.rows(rows), -slope_T[rows])
         entries_CK = _entries(ids_TK[rows], slopes_TK[rows], logprobs_TK[rows])
         place(head, tile_CV, ids_TK[rows], entries_CK)
+        through_cap(head, tile_CV, cap_slopes)
         sums.add(head, hidden_TD, rows, tile_CV)
 
 

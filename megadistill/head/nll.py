@@ -17,7 +17,8 @@ from torch.autograd.function import once_differentiable
 from megadistill.head.backend import backend_of
 from megadistill.head.checks import check_hidden, check_targets, check_weights
 from megadistill.head.gradients import GradientSums
-from megadistill.head.projection import logits_buffer, project, tile_dtype
+from megadistill.head.logits import compute_logits, slopes_buffer, through_cap
+from megadistill.head.projection import logits_buffer, tile_dtype
 from megadistill.head.rows import pick, place, sum_ranks
 from megadistill.head.score import sweep_statistics
 from megadistill.head.vocabulary import VocabularyHead
@@ -114,11 +115,12 @@ def _sweep(
     chunks = head.chunks(hidden_TD.shape[0])
     logits = logits_buffer(hidden_TD, chunks[0].stop, head.num_true_rows, head.compute_dtype)
     tiles = backend.make_tile(logits, tile_dtype(head.weight_VD))
+    cap_slopes = slopes_buffer(head, logits)
     for rows in chunks:
         z_CV = logits[: rows.stop - rows.start]
         tile_CV = tiles[: rows.stop - rows.start]
         targets_C1 = targets_T[rows, None]
-        project(hidden_TD[rows], head.true_weight, temperature, z_CV)
+        compute_logits(head, hidden_TD[rows], temperature, z_CV, cap_slopes)
         picked_C1 = sum_ranks(pick(head, z_CV, targets_C1), head.group)
         total, factor_C = backend.soften(z_CV, tile_CV, head)
         logprobs_T[rows] = total.logprobs(picked_C1).squeeze(1)
@@ -126,5 +128,6 @@ def _sweep(
         weights_T[rows] = weigh(rows, logprobs_T[rows])
         # The target's entry is p - 1. expm1(log p) keeps it accurate when p is close to 1.
         place(head, tile_CV, targets_C1, (logprobs_T[rows].expm1() / factor_C)[:, None])
+        through_cap(head, tile_CV, cap_slopes)
         sums.add(head, hidden_TD, rows, tile_CV, factor_C * weights_T[rows] / temperature)
     return weights_T, logprobs_T, entropy_T

@@ -7,7 +7,8 @@ from torch import Tensor
 
 from megadistill.head.backend import backend_of
 from megadistill.head.checks import check_hidden, check_ids, check_top_k
-from megadistill.head.projection import logits_buffer, project
+from megadistill.head.logits import compute_logits
+from megadistill.head.projection import logits_buffer
 from megadistill.head.rows import (
     RowStatistics,
     combine,
@@ -100,7 +101,7 @@ def sweep_statistics(
     tops: list[tuple[Tensor, Tensor]] = []
     for rows in chunks:
         z_CV = logits[: rows.stop - rows.start]
-        project(hidden_TD[rows], weight_VD, temperature, z_CV)
+        compute_logits(head, hidden_TD[rows], temperature, z_CV)
         picked.append(pick(head, z_CV, ids_TK[rows]))
         if top_k:
             values_CK, columns_CK = largest(z_CV, min(top_k, z_CV.shape[1]))

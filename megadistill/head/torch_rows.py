@@ -20,6 +20,21 @@ def make_tile(logits_CV: Tensor, dtype: torch.dtype) -> Tensor:
     return logits_CV if dtype == logits_CV.dtype else torch.empty_like(logits_CV, dtype=dtype)
 
 
+def cap(logits_CV: Tensor, limit: float, slopes_CV: Tensor | None) -> None:
+    """Apply the soft cap in place, and write its derivative, 1 - tanh^2, to the slopes."""
+    for block in row_blocks(logits_CV):
+        tanh_BV = logits_CV[block].div_(limit).tanh_()
+        if slopes_CV is not None:
+            torch.square(tanh_BV, out=slopes_CV[block]).neg_().add_(1.0)
+        tanh_BV *= limit
+
+
+def scale_tile(tile_CV: Tensor, slopes_CV: Tensor) -> None:
+    """Multiply the tile by the slopes."""
+    for block in row_blocks(tile_CV):
+        tile_CV[block].mul_(slopes_CV[block])
+
+
 def statistics(logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
     """Compute this shard's statistics, holding the exponentials of one block at a time."""
     blocks = row_blocks(logits_CV)

@@ -20,6 +20,34 @@ OVERLAP: tl.constexpr = tl.constexpr(3)
 
 
 @triton.jit
+def cap_kernel(
+    logits_ptr,
+    logits_stride,
+    slopes_ptr,
+    slopes_stride,
+    num_columns,
+    limit_ptr,
+    WITH_SLOPES: tl.constexpr,
+    BLOCK: tl.constexpr,
+):
+    """Replace z with `limit * tanh(z / limit)`, and write `1 - tanh^2` to the slopes."""
+    row = tl.program_id(0).to(tl.int64)
+    logits_ptr += row * logits_stride
+    slopes_ptr += row * slopes_stride
+    limit = tl.load(limit_ptr)
+    lanes = tl.arange(0, BLOCK)
+    for start in range(0, num_columns, BLOCK):
+        inside = start + lanes < num_columns
+        z = tl.load(logits_ptr + start + lanes, mask=inside, other=0.0)
+        decay = tl.exp(-2.0 * tl.abs(z) / limit)  # This cannot overflow.
+        size = limit * (1.0 - decay) / (1.0 + decay)
+        tl.store(logits_ptr + start + lanes, tl.where(z < 0, -size, size), mask=inside)
+        if WITH_SLOPES:
+            slopes = 4.0 * decay / ((1.0 + decay) * (1.0 + decay))
+            tl.store(slopes_ptr + start + lanes, slopes, mask=inside)
+
+
+@triton.jit
 def statistics_kernel(
     logits_ptr,
     logits_stride,

@@ -40,6 +40,27 @@ def make_tile(logits_CV: Tensor, dtype: torch.dtype) -> Tensor:
     return logits_CV.view(dtype)[:, : logits_CV.shape[1]]
 
 
+def cap(logits_CV: Tensor, limit: float, slopes_CV: Tensor | None) -> None:
+    """Apply the soft cap in place and write its derivative, in one pass."""
+    num_rows, num_columns = logits_CV.shape
+    out_CV = logits_CV if slopes_CV is None else slopes_CV
+    kernels.cap_kernel[(num_rows,)](
+        logits_CV,
+        logits_CV.stride(0),
+        out_CV,
+        out_CV.stride(0),
+        num_columns,
+        logits_CV.new_full((1,), limit),  # A Python float would be rounded to fp32.
+        WITH_SLOPES=slopes_CV is not None,
+        **_launch_options(num_columns),
+    )
+
+
+def scale_tile(tile_CV: Tensor, slopes_CV: Tensor) -> None:
+    """Multiply the tile by the slopes. torch does this in one kernel."""
+    tile_CV.mul_(slopes_CV)
+
+
 def statistics(logits_CV: Tensor, *, with_entropy: bool) -> RowStatistics:
     """Compute this shard's statistics in one read."""
     num_rows, num_columns = logits_CV.shape

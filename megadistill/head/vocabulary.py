@@ -41,6 +41,8 @@ class VocabularyHead:
     losses do so during forward, so their upstream gradient in backward must be 1."""
     reduce_hidden_gradient: bool = False
     """All-reduce the hidden gradient over `group` instead of returning this rank's partial sum."""
+    soft_cap: float | None = None
+    """If set, the logits are `soft_cap * tanh(logits / soft_cap)`, before any temperature."""
 
     def __post_init__(self) -> None:
         if self.weight_VD.dim() != 2:
@@ -55,6 +57,8 @@ class VocabularyHead:
                 f"vocab_size must be in 1..{num_rows} (the rows of all ranks), "
                 f"found {self.vocab_size}"
             )
+        if self.soft_cap is not None and not 0 < self.soft_cap < math.inf:
+            raise ValueError(f"soft_cap must be positive and finite, found {self.soft_cap}")
         if self.chunk_tokens is not None and self.chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be at least 1, found {self.chunk_tokens}")
 
@@ -89,6 +93,7 @@ class VocabularyHead:
         size = self.chunk_tokens
         if size is None:
             elements = CHUNK_ELEMENTS_GPU if self.weight_VD.is_cuda else CHUNK_ELEMENTS_CPU
+            num_heads += self.soft_cap is not None  # The cap's slopes take a buffer too.
             # Use the padded size, which is equal on all ranks, so that their collectives match.
             max_rows = max(elements // num_heads // self.weight_VD.shape[0], CHUNK_ROW_MULTIPLE)
             # Make the chunks about equal, because a short last chunk would be inefficient.

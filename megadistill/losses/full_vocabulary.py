@@ -45,7 +45,12 @@ def full_vocabulary(
     values = []
     for teacher in batch.teachers.values():
         assert teacher.weight_VD is not None
-        teacher_head = replace(head, weight_VD=teacher.weight_VD, accumulate_into_main_grad=False)
+        teacher_head = replace(
+            head,
+            weight_VD=teacher.weight_VD,
+            soft_cap=teacher.soft_cap,
+            accumulate_into_main_grad=False,
+        )
         loss, values_S = weighted_divergence(
             head,
             hidden_WD.index_select(0, teacher.rows_S),

@@ -11,10 +11,11 @@ import pytest
 CONSTANTS: dict[str, Any] = {  # numbers of several types
     "LOWEST": -1e37,
     "WITH_ENTROPY": True,
+    "WITH_SLOPES": True,
     "KIND": 2,
     "BETA": 0.5,
 }
-KERNELS = ("statistics", "softmax", "divergence_values", "divergence_tile")
+KERNELS = ("cap", "statistics", "softmax", "divergence_values", "divergence_tile")
 
 
 def print_assembly(name: str) -> None:
@@ -65,7 +66,7 @@ def test_a_kernel_compiles_to_wide_reads_and_a_barrier(name: str) -> None:
     assert result.returncode == 0, result.stderr
     assert "ld.global.v4" in result.stdout
     # A tile lies in the memory of its logits: a barrier keeps a block's reads before its writes.
-    assert "bar.sync" in result.stdout
+    assert "bar.sync" in result.stdout or name == "cap"
 
 
 if __name__ == "__main__":
