@@ -14,8 +14,9 @@ from megadistill.config.data import FileSource
 from megadistill.config.distillation import CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig
-from megadistill.convert.families import ModelSpec, parallel_problems, read_spec
-from megadistill.convert.shapes import check_lora
+from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
 from megadistill.data.files import files_of
 from megadistill.data.tokenizer_files import (
@@ -34,6 +35,7 @@ from megadistill.rundir import RunDir
 CHECKPOINT_BYTES = 14
 """Checkpoint bytes per parameter: the fp32 master weight, two fp32 moments and the bf16 weight."""
 
+CPU_DELTA_NET_SIZES = {64, 128}
 MAX_UNSHARED_TOKENS = 1024
 """The number of the student's token IDs that a teacher may lack."""
 WEIGHT_COPIES = 4
@@ -115,14 +117,20 @@ def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str
     """Check the run's settings against the models' architectures."""
     problems: list[str] = []
     for key, spec in specs.items():
-        layout_problems = parallel_problems(spec, config.parallel, gpu=config.on_gpu)
-        problems += [f"{problem} ({key})" for problem in layout_problems]
+        model = config.teachers.get(key.removeprefix("teachers.")) if "." in key else config.student
+        precision = (model and model.precision) or config.precision
+        own_problems = [
+            *parallel_problems(spec, config.parallel, gpu=config.on_gpu),
+            *precision_problems(spec, precision, config.parallel.tp),
+        ]
+        problems += [f"{problem} ({key})" for problem in own_problems]
     if config.parallel.ep > 1 and specs and not any(spec.mixture for spec in specs.values()):
         problems.append(
             f"parallel.ep: found {config.parallel.ep}, expected 1, because no model is an MoE"
         )
     if config.rollout is not None and "student" in specs:
         problems += engine_problems(specs["student"], config.rollout.tp)
+        problems += _cpu_engine_problems(specs["student"], config)
         problems += _unshared_problems(specs)
     return [
         *problems,
@@ -152,12 +160,27 @@ def setting_problems(config: RunConfig) -> list[str]:
 
 def engine_problems(spec: ModelSpec, tp: int) -> list[str]:
     """Check that vLLM can split the attention heads over `tp` GPUs. It can replicate KV heads."""
-    smaller, larger = sorted((tp, spec.num_kv_heads))
-    if not (spec.num_heads % tp or larger % smaller):
-        return []
+    if spec.delta_net and spec.delta_net.num_key_heads % tp:
+        return [
+            f"rollout.tp: found {tp}, expected a divisor of the {spec.delta_net.num_key_heads} "
+            "Gated DeltaNet key heads (student)"
+        ]
     return [
         f"rollout.tp: found {tp}, expected a divisor of the {spec.num_heads} attention heads, and "
-        f"a divisor or a multiple of the {spec.num_kv_heads} key/value heads (student)"
+        f"a divisor or a multiple of the {heads} key/value heads (student)"
+        for heads in sorted({layer.num_kv_heads for layer in spec.layers or (spec,)})
+        if spec.num_heads % tp or max(tp, heads) % min(tp, heads)
+    ]
+
+
+def _cpu_engine_problems(spec: ModelSpec, config: RunConfig) -> list[str]:
+    """Check that vLLM's CPU build has kernels for the student."""
+    net = spec.delta_net
+    if config.on_gpu or net is None or {net.key_dim, net.value_dim} <= CPU_DELTA_NET_SIZES:
+        return []
+    return [
+        f"student.path: its Gated DeltaNet heads have {net.key_dim} and {net.value_dim} channels, "
+        f"but vLLM supports only {sorted(CPU_DELTA_NET_SIZES)} on a CPU"
     ]
 
 
@@ -386,9 +409,9 @@ def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list
         actual = asdict(replace(teacher, max_positions=0))
         expected = asdict(replace(student, max_positions=0))
         if differing := [key for key, value in actual.items() if value != expected[key]]:
-            numbers = [key for key in differing if key != "attention"]
+            numbers = [key for key in differing if key not in ("attention", "layers")]
             details = ", ".join(f"{key} {actual[key]} ({expected[key]})" for key in numbers)
-            details = details or "different attention windows or rotary embeddings"
+            details = details or "different attention windows, rotary embeddings or layer shapes"
             problems.append(
                 f"evaluate.heldout.{name}.teacher: teachers.{heldout.teacher} has {details}, "
                 "expected the same architecture as the student (whose values are in parentheses), "
@@ -399,13 +422,7 @@ def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list
 
 def num_trained(spec: ModelSpec, lora: LoraConfig | None) -> int:
     """Return the number of trainable parameters: all of them, or those of the LoRA adapters."""
-    if lora is None:
-        return spec.num_parameters
-    queries = spec.num_heads * spec.head_dim
-    keys = spec.num_kv_heads * spec.head_dim
-    widths = {"q_proj": queries, "o_proj": queries, "k_proj": keys, "v_proj": keys}
-    sides = [spec.hidden_size + widths.get(module, spec.ffn_size) for module in lora.modules]
-    return spec.num_layers * lora.rank * sum(sides)
+    return spec.num_parameters if lora is None else count_lora_parameters(spec, lora)
 
 
 def _export_problems(config: RunConfig) -> list[str]:

@@ -47,7 +47,7 @@ HEADERS = {
 """,
     "dev": """# Tools for tests, checks and documentation, written by tools/lock.py. Install with --no-deps after cpu.txt.
 """,
-    "emulator": """# Transformer Engine's Python package and its imports, for the tests on an emulated GPU, written by tools/lock.py.
+    "emulator": """# The Python packages of Transformer Engine and flash-linear-attention, for the emulated GPUs, written by tools/lock.py.
 # tools/setup_env.sh --dev installs them into .venv/emulator, which is not on the environment's import path.
 """,
     "gpu": """# The packages for GPUs (Python 3.12, x86-64 Linux, CUDA 13), written by tools/lock.py.
@@ -92,7 +92,8 @@ def resolve_all(options: Sequence[str]) -> dict[str, list[str]]:
         words = ["pyproject.toml", "requirements/gpu.in", "--extra=gpu", "--extra=eval", *GPU]
         gpu = resolve(folder, "gpu", [*words, *options])
         engine = next(pin for pin in gpu if pin.startswith("transformer-engine=="))
-        wanted = [engine, *TRANSFORMER_ENGINE_IMPORTS]
+        kernels = next(pin for pin in gpu if pin.startswith("fla-core=="))
+        wanted = [engine, kernels, *TRANSFORMER_ENGINE_IMPORTS]
         emulator = resolve_additions(folder, "emulator", wanted, [*cpu, *dev], options)
     return {"cpu": cpu, "dev": dev, "emulator": emulator, "gpu": gpu}
 

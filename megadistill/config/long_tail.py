@@ -28,7 +28,7 @@ class SpeculativeConfig(Config):
 
     method: Literal["eagle3", "draft_model", "ngram", "mtp"]
     """The source of draft tokens: an EAGLE-3 head, a small model with the student's vocabulary, or
-    earlier n-grams of the same sequence. No supported student has the layers that `mtp` needs.
+    earlier n-grams of the same sequence. `mtp` is rejected, because its layers are not trained.
     """
     path: str | None = None
     """The EAGLE-3 head or the draft model, written like `student.path`. It is not trained."""
@@ -38,8 +38,8 @@ class SpeculativeConfig(Config):
     def contradictions(self) -> Iterator[str]:
         if self.method == "mtp":
             yield (
-                "method: found mtp, but none of the model families that megadistill trains has "
-                "multi-token prediction layers. Use eagle3, draft_model or ngram."
+                "method: found mtp, but megadistill neither trains multi-token prediction layers "
+                "nor sends them to the engines. Use eagle3, draft_model or ngram."
             )
         elif self.method == "ngram" and self.path is not None:
             yield f"path: found {self.path!r}, but method ngram uses no model. Remove it."

@@ -19,9 +19,16 @@ Target = Literal[
     "gate_proj",
     "up_proj",
     "down_proj",
+    "in_proj_qkv",
+    "in_proj_z",
+    "in_proj_b",
+    "in_proj_a",
+    "out_proj",
 ]
 ATTENTION = ("q_proj", "k_proj", "v_proj", "o_proj")
 MLP = ("gate_proj", "up_proj", "down_proj")
+DELTA_NET = ("in_proj_qkv", "in_proj_z", "in_proj_b", "in_proj_a", "out_proj")
+"""The layers that `all` and `attention` also adapt in a model with Gated DeltaNet."""
 GROUPS: Mapping[str, tuple[str, ...]] = {
     "all": (*ATTENTION, *MLP),
     "attention": ATTENTION,
@@ -49,7 +56,7 @@ class LoraConfig(Config):
         tuple[Target, ...], BeforeValidator(_listed, json_schema_input_type=Target | list[Target])
     ] = ("all",)
     """The linear layers to adapt: `all`, `attention`, `mlp`, or a list of these and of Hugging Face
-    module names.
+    module names. `attention` includes the projections of Gated DeltaNet layers.
     """
     experts: bool = False
     """Adapt the experts of an MoE model. This is not implemented and must be false."""

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from megadistill.convert import mapping
-from megadistill.convert.families import ModelSpec
-from megadistill.convert.layouts import Replicated, Sharded
+from megadistill.convert.layouts import DeltaNetRows, Replicated, Sharded
 from megadistill.convert.mapping import Entry
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import check_lora
 
 PART = ".adapters."
@@ -41,13 +41,15 @@ class AdaptedLinear:
 
 
 @functools.cache
-def adapted_linears(spec: ModelSpec) -> tuple[AdaptedLinear, ...]:
-    """Return the adapted linear layers of one transformer layer.
+def adapted_linears(spec: ModelSpec, layer: int = 0) -> tuple[AdaptedLinear, ...]:
+    """Return the adapted linear layers of one transformer layer, with `{i}` in their names.
 
     Raises `ValueError` if a LoRA target does not exist in the model.
     """
-    assert spec.adapters is not None
-    check_lora(spec, spec.adapters.modules)
+    adapters = spec.adapters
+    assert adapters is not None
+    check_lora(spec, adapters.modules)
+    spec = spec.of_layer(layer)
     linears = []
     for weight in mapping.layer_entries(spec):
         if len(weight.dims) != 2 or (spec.mixture and ".mlp." in weight.megatron):
@@ -57,8 +59,8 @@ def adapted_linears(spec: ModelSpec) -> tuple[AdaptedLinear, ...]:
         rows = [
             row
             for module, part in zip(modules, parts, strict=True)
-            if _leaf_name(module) in spec.adapters.modules
-            for row in _lora_entries(weight, module, part.shape, spec.adapters.rank)
+            if _leaf_name(module) in adapters.modules
+            for row in _lora_entries(weight, module, part.shape, adapters.rank)
         ]
         num_outputs = {_leaf_name(m): part.shape[0] for m, part in zip(modules, parts, strict=True)}
         if rows:
@@ -79,6 +81,7 @@ def _lora_entries(weight: Entry, module: str, shape: torch.Size, rank: int) -> t
     prefix = weight.megatron.removesuffix(".weight") + PART
     name = _leaf_name(module)
     num_outputs, num_inputs = shape
+    by_outputs = DeltaNetRows() if name == "in_proj_qkv" else Sharded(0)
     return (
         Entry(
             megatron=f"{prefix}A.{name}",
@@ -89,7 +92,7 @@ def _lora_entries(weight: Entry, module: str, shape: torch.Size, rank: int) -> t
         Entry(
             megatron=f"{prefix}B.{name}",
             hf=(f"{PEFT_PREFIX}{module}.lora_B.weight",),
-            layout=Replicated() if is_row_parallel else Sharded(0),
+            layout=Replicated() if is_row_parallel else by_outputs,
             dims=(num_outputs, rank),
         ),
     )
@@ -100,7 +103,7 @@ def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
     if PART not in megatron_name:
         return mapping.find_entry(spec, megatron_name)
     _, _, layer, rest = megatron_name.split(".", 3)
-    rows = (row for linear in adapted_linears(spec) for row in linear.rows)
+    rows = (row for linear in adapted_linears(spec, int(layer)) for row in linear.rows)
     return next(row.at(int(layer)) for row in rows if row.megatron.endswith(f"}}.{rest}"))
 
 

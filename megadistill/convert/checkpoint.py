@@ -4,7 +4,7 @@ The format is that of `torch.distributed.checkpoint`, with Megatron-Core's keys.
 one global tensor. Layer parameters are stacked to `[num_layers, ...]` under a key without the layer
 number, and expert parameters to `[num_layers, num_experts, ...]`. Megatron-Core can load the result
 at any tensor-, pipeline- and expert-parallel size. The vocabulary is stored unpadded, because its
-loader adds the padding.
+loader adds the padding. Layers that differ in shape are not stacked, and keep their numbers.
 """
 
 import io
@@ -43,10 +43,11 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
 from megadistill.convert.adapters import PART
-from megadistill.convert.families import ModelSpec
 from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import Entry, entries, merged
+from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.safe_metadata import SafeFileSystemReader
+from megadistill.convert.text_model import TextModelReader
 
 _CONFIG = {
     "sharded_backend": "torch_dist",
@@ -55,8 +56,6 @@ _CONFIG = {
     "common_backend_version": 1,
 }
 """Contents of `metadata.json`, by which Megatron-Core recognizes the format."""
-_COMMON = {"content_metadata": {"singleton_local_shards": False, "non_homogeneous_layers": False}}
-"""Contents of `common.pt`, which tells loaders how the keys were built."""
 _LAYERS = "decoder.layers."
 _EXPERTS = "mlp.experts."
 _STATEFUL = (
@@ -64,6 +63,7 @@ _STATEFUL = (
     "self_attention.linear_proj",
     "self_attention.core_attention",
 )
+_STATEFUL_DELTA_NET = ("self_attention.in_proj", "self_attention.out_proj")
 _STATEFUL_MLP = ("mlp.linear_fc1", "mlp.linear_fc2")
 _STATEFUL_QK_NORM = ("self_attention.q_layernorm", "self_attention.k_layernorm")
 _STATEFUL_SHARED = ("mlp.shared_experts.linear_fc1", "mlp.shared_experts.linear_fc2")
@@ -78,7 +78,7 @@ _EMPTY_STATE_BYTES = 2048
 def write_checkpoint(
     directory: Path,
     spec: ModelSpec,
-    reader: SafetensorsReader,
+    reader: SafetensorsReader | TextModelReader,
     *,
     max_file_bytes: float = 5e9,
     advance: Callable[[int], None] = lambda num_bytes: None,
@@ -92,7 +92,9 @@ def write_checkpoint(
     items: list[WriteItem] = []
     dtypes = _stored_dtypes(spec, reader)
     for entry in entries(spec):
-        item = _tensor_item(spec, entry, dtypes[_stacked_key(entry.megatron)[0]])
+        item = _tensor_item(
+            spec, entry, dtypes[_stacked_key(entry.megatron, by_layer=not spec.layers)[0]]
+        )
         sources[item.index] = entry
         items.append(item)
 
@@ -114,15 +116,19 @@ def write_checkpoint(
         writer.write_data(plan, planner).wait() for plan in writer.prepare_global_plan(plans)
     ]
     writer.finish(metadata, results)
-    torch.save(_COMMON, directory / "common.pt")
+    # This tells loaders how the keys were built.
+    content = {"singleton_local_shards": False, "non_homogeneous_layers": bool(spec.layers)}
+    torch.save({"content_metadata": content}, directory / "common.pt")
     (directory / "metadata.json").write_text(json.dumps(_CONFIG), encoding="utf-8")
 
 
-def _stored_dtypes(spec: ModelSpec, reader: SafetensorsReader) -> dict[str, torch.dtype]:
+def _stored_dtypes(
+    spec: ModelSpec, reader: SafetensorsReader | TextModelReader
+) -> dict[str, torch.dtype]:
     """Return a dtype for each checkpoint key that is wide enough for all tensors stacked in it."""
     dtypes: dict[str, torch.dtype] = {}
     for entry in entries(spec):
-        key, _ = _stacked_key(entry.megatron)
+        key, _ = _stacked_key(entry.megatron, by_layer=not spec.layers)
         for dtype in map(reader.dtype, entry.hf):
             current = dtypes.get(key, dtype)
             dtypes[key] = current if current == dtype else torch.promote_types(current, dtype)
@@ -207,7 +213,9 @@ class CheckpointReader:
         """Return a parameter's key, metadata and index in the stack, which is () if unstacked."""
         if name in self._tensors:
             return name, self._tensors[name], ()
-        key, stack_index = _stacked_key(name)
+        key, stack_index = _stacked_key(name, by_layer=False)
+        if key not in self._tensors:
+            key, stack_index = _stacked_key(name, by_layer=True)
         stored = self._tensors.get(key)
         if stored is None or not stack_index or any(map(ge, stack_index, stored.size)):
             if any(PART in name for name in self._tensors):
@@ -256,20 +264,21 @@ class _IntoTensor(DefaultLoadPlanner):
         """Do nothing, because `tensor` is already a view of the target."""
 
 
-def _stacked_key(name: str) -> tuple[str, tuple[int, ...]]:
+def _stacked_key(name: str, *, by_layer: bool) -> tuple[str, tuple[int, ...]]:
     """Return the key of the stacked tensor that holds a parameter, and its layer/expert index."""
     if not name.startswith(_LAYERS):
         return name, ()
     number, rest = name.removeprefix(_LAYERS).split(".", 1)
+    prefix, index = (_LAYERS, (int(number),)) if by_layer else (f"{_LAYERS}{number}.", ())
     if not rest.startswith(_EXPERTS):
-        return _LAYERS + rest, (int(number),)
+        return prefix + rest, index
     linear, expert = rest.removeprefix(_EXPERTS).rsplit("weight", 1)
-    return f"{_LAYERS}{_EXPERTS}experts.{linear}weight", (int(number), int(expert))
+    return f"{prefix}{_EXPERTS}experts.{linear}weight", (*index, int(expert))
 
 
 def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem:
     """Build the write item for one parameter, as a slice of a stack or as its own tensor."""
-    key, stack_index = _stacked_key(entry.megatron)
+    key, stack_index = _stacked_key(entry.megatron, by_layer=not spec.layers)
     shape = entry.shape(spec)
     stack = _stack_shape(spec)[: len(stack_index)]
     sizes = (*[1] * len(stack_index), *shape)
@@ -286,20 +295,24 @@ def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem
 
 def _stack_shape(spec: ModelSpec) -> tuple[int, ...]:
     """Return the leading dimensions of stacked parameters: layers and, for MoE, experts."""
-    return (spec.num_layers, spec.mixture.num_experts) if spec.mixture else (spec.num_layers,)
+    layers = () if spec.layers else (spec.num_layers,)
+    return (*layers, spec.mixture.num_experts) if spec.mixture else layers
 
 
 def _fp8_state_items(spec: ModelSpec) -> Iterator[WriteItem]:
     """Yield empty FP8 states, under the keys that Megatron-Core uses for per-module objects."""
-    modules = [*_STATEFUL, *(_STATEFUL_QK_NORM if spec.qk_norm else ())]
-    modules += ["pre_mlp_layernorm"] if spec.mixture else _STATEFUL_MLP
-    modules += _STATEFUL_SHARED if spec.mixture and spec.ffn_size else ()
-    for layer in range(spec.num_layers):
+    for layer, own in enumerate(spec.layer_specs):
+        prefix = f"{_LAYERS}{layer}." if spec.layers else _LAYERS
+        index, stack = ((), ()) if spec.layers else ((layer,), (spec.num_layers,))
+        modules = [*_STATEFUL, *(_STATEFUL_QK_NORM if spec.qk_norm else ())]
+        modules = [*_STATEFUL_DELTA_NET] if own.mixer == "delta_net" else modules
+        modules += ["pre_mlp_layernorm"] if spec.mixture else _STATEFUL_MLP
+        modules += _STATEFUL_SHARED if spec.mixture and spec.ffn_size else ()
         for module in modules:
-            yield _state_item(f"{_LAYERS}{module}", (layer,), (spec.num_layers,))
-    for stack_index in product(*map(range, _stack_shape(spec))) if spec.mixture else ():
-        for module in _STATEFUL_EXPERT:
-            yield _state_item(f"{_LAYERS}{module}", stack_index, _stack_shape(spec))
+            yield _state_item(prefix + module, index or (0,), stack or (1,))
+        experts = range(spec.mixture.num_experts if spec.mixture else 0)
+        for expert, module in product(experts, _STATEFUL_EXPERT):
+            yield _state_item(prefix + module, (*index, expert), _stack_shape(spec))
     yield _state_item("decoder.final_layernorm", (0,), (1,))
 
 

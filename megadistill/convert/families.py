@@ -1,124 +1,29 @@
 """The supported model families, and the parsing of a `config.json` into a `ModelSpec`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any
 
-from megadistill.config.schema import ParallelConfig, RunConfig
-from megadistill.convert.mixtures import (
-    MixtureSpec,
-    layout_problems,
-    mixture_problems,
-    parse_mixture,
-    shared_ffn_size,
-)
+from megadistill.config.schema import RunConfig
+from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
+from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
+from megadistill.convert.model_spec import Activation as Activation
+from megadistill.convert.model_spec import AdapterSpec as AdapterSpec
+from megadistill.convert.model_spec import ModelSpec as ModelSpec
+from megadistill.convert.model_spec import Norms as Norms
+from megadistill.convert.parallel_checks import parallel_problems as parallel_problems
 from megadistill.convert.positions import (
+    FULL,
+    WINDOWED,
     Json,
-    LayerAttention,
-    LongRopeScaling,
     Positions,
-    Rotary,
     position_problems,
     read_attention,
 )
 from megadistill.convert.quantization import QuantizedModelError, declared_quantization
 from megadistill.resolve import read_settings, resolve
-
-Norms = Literal["before", "after", "both"]
-"""Norm placement: at the inputs of attention and the MLP, at their outputs, or both."""
-Activation = Literal["silu", "gelu_pytorch_tanh"]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AdapterSpec:
-    """LoRA adapters on a model's weights: W + scale * B A."""
-
-    rank: int
-    scale: float
-    modules: tuple[str, ...]
-    """The adapted linear layers, by the last component of their Hugging Face names."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModelSpec:
-    """A model's architecture: everything that determines its parameters and how they are used."""
-
-    family: str
-    """Key in `FAMILIES`."""
-    num_layers: int
-    hidden_size: int
-    num_heads: int
-    num_kv_heads: int
-    head_dim: int
-    ffn_size: int
-    """Intermediate size of the MLP. For MoE, that of the shared expert, or 0 if there is none."""
-    vocab_size: int
-    """Rows of the Hugging Face embedding, before padding for tensor parallelism."""
-    max_positions: int
-    rms_norm_eps: float
-    tied_embeddings: bool
-    qkv_bias: bool
-    qk_norm: bool
-    attention: tuple[LayerAttention, ...]
-    """Attention settings of each layer."""
-    fused_projections: bool = False
-    """Whether the Hugging Face model fuses the QKV projections and the gate and up projections."""
-    adapters: AdapterSpec | None = None
-    mixture: MixtureSpec | None = None
-    norms: Norms = "before"
-    joint_qk_norm: bool = False
-    """Whether queries and keys are each normalized across all heads, instead of per head."""
-    zero_centred_norms: bool = False
-    """Whether norms multiply by `1 + weight`."""
-    activation: Activation = "silu"
-    embedding_scale: float = 1.0
-    """Multiplier for the input embeddings. It does not apply to a tied LM head."""
-    softmax_scale: float | None = None
-    """Multiplier for the attention logits. None means 1 / sqrt(head_dim)."""
-
-    @property
-    def rotaries(self) -> tuple[Rotary, ...]:
-        """The distinct rotary embeddings, in layer order."""
-        return tuple(dict.fromkeys(layer.rotary for layer in self.attention if layer.rotary))
-
-    @property
-    def num_parameters(self) -> int:
-        """The number of parameters, including biases and norm weights."""
-        queries = self.num_heads * self.head_dim
-        keys = self.num_kv_heads * self.head_dim
-        attention = 2 * self.hidden_size * (queries + keys)
-        attention += self.qkv_bias * (queries + 2 * keys) + self.qk_norm * 2 * self.head_dim
-        attention += self.joint_qk_norm * (queries + keys)
-        norms = (4 if self.norms == "both" else 2) * self.hidden_size
-        layer = attention + 3 * self.hidden_size * self.ffn_size + norms
-        if self.mixture:  # Includes one router row per expert, and the shared expert's gate.
-            layer += self.mixture.num_experts * self.hidden_size * (3 * self.mixture.ffn_size + 1)
-            layer += self.hidden_size * bool(self.ffn_size)
-        embeddings = (1 if self.tied_embeddings else 2) * self.vocab_size * self.hidden_size
-        return self.num_layers * layer + embeddings + self.hidden_size
-
-    def for_context(self, num_tokens: int) -> Self:
-        """Return the spec for a run whose rollout engines have a context length of `num_tokens`.
-
-        With LongRoPE, an engine uses the long factors for all sequences if its context exceeds the
-        original context length, and the short factors otherwise. The trainer must do the same. The
-        short factors apply only to sequences within the original context length.
-        """
-        for rotary in self.rotaries:
-            if isinstance(rotary.scaling, LongRopeScaling):
-                original = int(rotary.scaling.original_max_position_embeddings)
-                if num_tokens <= original < self.max_positions:
-                    return replace(self, max_positions=original)
-        return self
-
-    def __post_init__(self) -> None:
-        if self.num_heads % self.num_kv_heads:
-            raise ValueError(
-                f"num_key_value_heads: found {self.num_kv_heads}, "
-                f"expected a divisor of num_attention_heads = {self.num_heads}"
-            )
-
+from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 
 WHOLE = Positions()
 WINDOWS = Positions(windows=True)
@@ -146,10 +51,65 @@ class Family:
     """Whether MoE layers also have a gated shared expert that processes every token."""
     defaults: Json = field(default_factory=dict)
     """Family-specific defaults for keys that `config.json` may omit."""
+    multipliers: bool = False
+    """Whether `config.json` has Granite's multipliers for embeddings, residuals and logits."""
+    shared_mlp: bool = False
+    allowed: Mapping[str, tuple[Any, ...] | None] = field(default_factory=dict)
+    """Settings whose supported values differ from those of other families. None allows any."""
+    layers: Callable[[ModelSpec, Json], ModelSpec] | None = None
+    """A function that adds the shape of each layer, if they differ."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wrapper:
+    """A multimodal model. Only the text model inside it is trained."""
+
+    family: str
+    """The text model's family, unless `text_config` names another."""
+    defaults: Json = field(default_factory=dict)
+    """The defaults of `text_config`, where they differ from the family's."""
 
 
 _QWEN = {"use_sliding_window": False, "sliding_window": 4096, "max_window_layers": 28}
-"""Sliding-window defaults of all Qwen families."""
+"""Sliding-window defaults of Qwen2 and Qwen3."""
+_QWEN3_5 = Family(
+    name="qwen3_5_text",
+    qk_norm=True,
+    zero_centred_norms=True,
+    positions=Positions(partial_rotary=True, linear=True),
+    layers=with_delta_net,
+    allowed={"attn_output_gate": (None, True)},
+    defaults={"head_dim": 256, "partial_rotary_factor": 0.25, "full_attention_interval": 4},
+)
+_GEMMA4 = Family(
+    name="gemma4_text",
+    norms="both",
+    qk_norm=True,
+    activation="gelu_pytorch_tanh",
+    scaled_embeddings=True,
+    positions=Positions(windows=True, rotary_by_kind=True),
+    layers=with_gemma4_layers,
+    allowed={
+        "final_logit_softcapping": None,
+        "use_bidirectional_attention": (None, "vision"),  # Text is causal in both cases.
+        "enable_moe_block": (None, False),
+    },
+    defaults={
+        "head_dim": 256,
+        "global_head_dim": 512,
+        "num_key_value_heads": 4,
+        "tie_word_embeddings": True,
+        "sliding_window": 512,
+        "sliding_window_pattern": 6,
+        "hidden_size_per_layer_input": 256,
+        "vocab_size_per_layer_input": 262_144,
+        "rope_parameters": {
+            WINDOWED: {"rope_theta": 10_000.0},
+            FULL: {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
+        },
+    },
+)
+_GRANITE = {"attention_multiplier": 1.0}
 
 FAMILIES: Mapping[str, Family] = {
     family.name: family
@@ -207,14 +167,60 @@ FAMILIES: Mapping[str, Family] = {
                 "sliding_window_pattern": 6,
             },
         ),
+        _GEMMA4,
+        replace(
+            _GEMMA4,
+            name="gemma4_unified_text",
+            defaults={**_GEMMA4.defaults, "sliding_window": 1024, "hidden_size_per_layer_input": 0},
+        ),
+        _QWEN3_5,
+        replace(
+            _QWEN3_5,
+            name="qwen3_5_moe_text",
+            mixture=True,
+            shared_expert=True,
+            allowed={**_QWEN3_5.allowed, "norm_topk_prob": (True,)},
+            defaults={**_QWEN3_5.defaults, "norm_topk_prob": True},
+        ),
+        Family(
+            name="ministral3",
+            positions=Positions(windows=True, query_growth=True),
+            defaults={"head_dim": 128, "num_key_value_heads": 8, "rms_norm_eps": 1e-5},
+        ),
+        Family(name="granite", multipliers=True, defaults=_GRANITE),
+        Family(
+            name="granitemoehybrid",
+            multipliers=True,
+            shared_mlp=True,
+            allowed={"num_local_experts": (0,), "position_embedding_type": ("rope",)},
+            defaults={**_GRANITE, "shared_intermediate_size": 1024},
+        ),
     )
 }
+WRAPPERS: Mapping[str, Wrapper] = {
+    "gemma3": Wrapper(
+        family="gemma3_text",
+        defaults={
+            "vocab_size": 262_208,
+            "num_attention_heads": 8,
+            "num_key_value_heads": 4,
+            "max_position_embeddings": 131_072,
+        },
+    ),
+    "gemma4": Wrapper(family="gemma4_text"),
+    "gemma4_unified": Wrapper(family="gemma4_unified_text"),
+    "mistral3": Wrapper(family="mistral"),
+    "qwen3_5": Wrapper(family="qwen3_5_text"),
+    "qwen3_5_moe": Wrapper(family="qwen3_5_moe_text"),
+    # For text, the three axes of its rotary embedding are equal, which leaves plain Qwen3.
+    "qwen3_vl": Wrapper(family="qwen3", defaults={"rope_theta": 500_000.0}),
+}
+"""The multimodal models, by `model_type`."""
 
 _REQUIRED = (
     "num_hidden_layers",
     "hidden_size",
     "num_attention_heads",
-    "intermediate_size",
     "vocab_size",
     "max_position_embeddings",
 )
@@ -260,24 +266,21 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
 
 def parse_spec(config: Json) -> ModelSpec:
     """Parse a decoded `config.json`. Raises `ValueError` like `read_spec`."""
-    if config.get("model_type") not in FAMILIES:
-        model_type = config.get("model_type")
-        raise ValueError(f"model_type: found {model_type!r}, expected one of {sorted(FAMILIES)}")
-    family = FAMILIES[config["model_type"]]
-    config = {**family.defaults, **config}
+    family, config = _text_model(config)
     if problems := [*_problems(config, family)]:
         raise ValueError("; ".join(problems))
     heads = config["num_attention_heads"]
     hidden = config["hidden_size"]
     head_dim = config.get("head_dim") or hidden // heads
-    return ModelSpec(
+    scalar = config.get("query_pre_attn_scalar")
+    spec = ModelSpec(
         family=family.name,
         num_layers=config["num_hidden_layers"],
         hidden_size=hidden,
         num_heads=heads,
         num_kv_heads=config.get("num_key_value_heads") or heads,
         head_dim=head_dim,
-        ffn_size=shared_ffn_size(config) if family.mixture else config["intermediate_size"],
+        ffn_size=shared_ffn_size(config) if family.mixture else config[_ffn_key(family)],
         vocab_size=config["vocab_size"],
         max_positions=config["max_position_embeddings"],
         rms_norm_eps=float(config.get("rms_norm_eps", 1e-6)),
@@ -290,10 +293,49 @@ def parse_spec(config: Json) -> ModelSpec:
         zero_centred_norms=family.zero_centred_norms,
         activation=family.activation,
         embedding_scale=hidden**0.5 if family.scaled_embeddings else 1.0,
-        softmax_scale=scalar**-0.5 if (scalar := config.get("query_pre_attn_scalar")) else None,
+        softmax_scale=scalar**-0.5 if scalar else None,
         attention=read_attention(config, head_dim, family.positions),
         mixture=parse_mixture(config) if family.mixture else None,
+        shared_mlp=family.shared_mlp,
     )
+    if family.multipliers:
+        spec = replace(
+            spec,
+            embedding_scale=float(config.get("embedding_multiplier", 1)),
+            softmax_scale=float(config["attention_multiplier"]),
+            residual_scale=float(config.get("residual_multiplier", 1)),
+            logit_scale=1 / config.get("logits_scaling", 1),
+        )
+    return family.layers(spec, config) if family.layers else spec
+
+
+def text_family(config: Json) -> str | None:
+    """Return the `model_type` of the text model, which need not be a supported one."""
+    name = config.get("model_type")
+    if (wrapper := WRAPPERS.get(str(name))) is None:
+        return name
+    inner = text_config(config).get("model_type")
+    return wrapper.family if inner in (None, name, f"{name}_text") else inner
+
+
+def _text_model(config: Json) -> tuple[Family, Json]:
+    """Return the text model's family, and its settings with the defaults filled in."""
+    name = text_family(config)
+    if wrapper := WRAPPERS.get(str(config.get("model_type"))):
+        if not is_wrapper(config):
+            raise ValueError(
+                f"{TEXT_CONFIG}: found none in a {config['model_type']} model. If these are the "
+                f"settings of its text model, set model_type to {wrapper.family!r}."
+            )
+        config = {**wrapper.defaults, **text_config(config)}
+    if not isinstance(name, str) or name not in FAMILIES:
+        names = ", ".join(sorted({one.removesuffix("_text") for one in (*FAMILIES, *WRAPPERS)}))
+        raise ValueError(f"model_type: found {name!r}, expected one of {names}")
+    return FAMILIES[name], {**FAMILIES[name].defaults, **config, "model_type": name}
+
+
+def _ffn_key(family: Family) -> str:
+    return "shared_intermediate_size" if family.shared_mlp else "intermediate_size"
 
 
 def padded_vocab(spec: ModelSpec, tp: int) -> int:
@@ -301,36 +343,23 @@ def padded_vocab(spec: ModelSpec, tp: int) -> int:
     return -(-spec.vocab_size // tp) * tp
 
 
-def parallel_problems(spec: ModelSpec, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:
-    """Yield an error message for each parallel size that the model does not support."""
-    for key, size, count, unit in (
-        ("tp", parallel.tp, spec.num_heads, "attention heads"),
-        ("tp", parallel.tp, spec.num_kv_heads, "key/value heads"),
-        ("tp", parallel.tp, spec.ffn_size, "feed-forward units"),
-        ("pp", parallel.pp, spec.num_layers, "layers"),
-    ):
-        if count % size:
-            yield f"parallel.{key}: found {size}, expected a divisor of the {count} {unit}"
-    if spec.mixture:
-        yield from layout_problems(spec.mixture, parallel)
-    if gpu and parallel.cp > 1 and any(layer.window for layer in spec.attention):
-        yield (
-            f"parallel.cp: found {parallel.cp}, expected 1 on GPUs, because Transformer Engine "
-            f"does not support context parallelism for the sliding-window attention of "
-            f"{spec.family} models"
-        )
-
-
 def _problems(config: Json, family: Family) -> Iterator[str]:
     """Yield an error message for each unsupported setting."""
-    missing = [k for k in _REQUIRED if not isinstance(n := config.get(k), int) or n < 1]
+    required = _REQUIRED if family.mixture else (*_REQUIRED, _ffn_key(family))
+    missing = [k for k in required if not isinstance(n := config.get(k), int) or n < 1]
     for key in missing:
         yield f"{key}: found {config.get(key)!r}, expected a positive integer"
     fixed = {"hidden_act": family.activation, "hidden_activation": family.activation, **_FIXED}
     fixed["qkv_bias"] = family.qkv_bias
     for key, expected in fixed.items():
-        if (value := config.get(key)) is not None and value != expected:
+        if key not in family.allowed and (value := config.get(key)) not in (None, expected):
             yield f"{key}: found {value!r}, expected {expected!r}"
+    for key, values in family.allowed.items():
+        if values is not None and config.get(key) not in values:
+            yield (
+                f"{key}: found {config.get(key)!r}, but {family.name} models are supported only "
+                f"with {values[-1]!r}"
+            )
     if missing:
         return
     yield from position_problems(config, family.positions)

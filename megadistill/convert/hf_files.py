@@ -22,8 +22,12 @@ from megadistill.convert.weight_files import (
 )
 from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.text_config import TEXT_CONFIG, is_wrapper
 
-_COPIED = ("generation_config.json", "LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*")
+_COPIED = (
+    *("generation_config.json", "*processor_config.json"),
+    *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),
+)
 """Files copied with a model besides its config and tokenizer, including its license terms."""
 _TOKENIZER = (
     "tokenizer.json",
@@ -53,14 +57,14 @@ class SafetensorsReader:
         directory holds anything else is up to the caller to check, with `weight_checks`.
         """
         self.directory = resolve("model", str(model))
-        self._tensors = {name: copies[0] for name, copies in stored_tensors(self.directory).items()}
-        check_unquantized(self.directory, {name: t.dtype for name, t in self._tensors.items()})
+        self.tensors = {name: copies[0] for name, copies in stored_tensors(self.directory).items()}
+        check_unquantized(self.directory, {name: t.dtype for name, t in self.tensors.items()})
         self._open_name: str | None = None
         self._open: Any = None  # A `safe_open` handle, which is untyped.
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(self._tensors)
+        return tuple(self.tensors)
 
     def read(self, name: str) -> torch.Tensor:
         """Read a tensor. Raises `ValueError` if the model has none of that name."""
@@ -80,11 +84,11 @@ class SafetensorsReader:
         return sample.dtype
 
     def _stored(self, name: str) -> StoredTensor:
-        if name not in self._tensors:
+        if name not in self.tensors:
             raise ValueError(
-                f"{self.directory}: no tensor {name!r} among the model's {len(self._tensors)}"
+                f"{self.directory}: no tensor {name!r} among the model's {len(self.tensors)}"
             )
-        return self._tensors[name]
+        return self.tensors[name]
 
     def _file_of(self, name: str) -> Any:
         file = self._stored(name).file.name
@@ -122,11 +126,11 @@ class SafetensorsWriter:
         self._shards: list[_Shard] = []
         self._dtypes: Counter[torch.dtype] = Counter()
 
-    def write(self, name: str, tensor: torch.Tensor) -> None:
+    def write(self, name: str, tensor: torch.Tensor, *, sets_dtype: bool = True) -> None:
         """Append a tensor, which may be a view and on any device.
 
-        A tensor larger than the shard limit gets a shard of its own. Raises `ValueError` for an
-        unsupported dtype.
+        A tensor larger than the shard limit gets a shard of its own. `sets_dtype` says whether it
+        counts toward the config's dtype. Raises `ValueError` for an unsupported dtype.
         """
         if tensor.dtype not in _DTYPE_NAMES:
             raise ValueError(
@@ -137,7 +141,7 @@ class SafetensorsWriter:
             self.close()
             self._shards.append(_Shard(self._directory / f"shard-{len(self._shards)}"))
         self._shards[-1].write(name, tensor)
-        self._dtypes[tensor.dtype] += tensor.numel()
+        self._dtypes[tensor.dtype] += tensor.numel() * sets_dtype
 
     def copy_metadata(
         self,
@@ -155,6 +159,9 @@ class SafetensorsWriter:
         config.pop("auto_map", None)  # It refers to Python files, which are not copied.
         for dtype, _ in self._dtypes.most_common(1):
             set_dtype(config, dtype)
+            if is_wrapper(config):
+                config[TEXT_CONFIG] |= changed
+                set_dtype(config[TEXT_CONFIG], dtype)
         text = json.dumps(config, indent=2, ensure_ascii=False) + "\n"
         (self._directory / "config.json").write_text(text, encoding="utf-8")
         copy_auxiliary_files(source, self._directory, tokenizer)
@@ -241,6 +248,7 @@ _DTYPE_NAMES = {
     torch.int64: "I64",
     torch.int32: "I32",
     torch.uint8: "U8",
+    torch.bool: "BOOL",
 }
 
 
@@ -251,7 +259,7 @@ def set_dtype(config: dict[str, object], dtype: torch.dtype) -> None:
 
 
 def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = None) -> None:
-    """Copy the generation config, license files, tokenizer and chat template, where present.
+    """Copy the generation config, license files, processor, tokenizer and chat template.
 
     The tokenizer and chat template come from the directory `tokenizer` if it has a tokenizer.
     """

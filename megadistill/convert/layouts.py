@@ -11,7 +11,8 @@ from dataclasses import dataclass
 
 import torch
 
-from megadistill.convert.families import ModelSpec
+from megadistill.convert.model_spec import ModelSpec
+from megadistill.convert.shapes import projections
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +66,10 @@ class Vocabulary(Sharded):
 
 @dataclass(frozen=True, slots=True)
 class QueryKeyValue(Sharded):
-    """Query [Q, ...], key [K, ...] and value [K, ...], interleaved by KV head in that order."""
+    """Query [Q, ...], key [K, ...] and value [K, ...], interleaved by KV head in that order.
+
+    A layer may lack the value, or both the key and the value.
+    """
 
     def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
         groups = [part.reshape(spec.num_kv_heads, -1, *part.shape[1:]) for part in parts]
@@ -74,8 +78,62 @@ class QueryKeyValue(Sharded):
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
         queries = spec.num_heads // spec.num_kv_heads * spec.head_dim
         groups = full.reshape(spec.num_kv_heads, -1, *full.shape[1:])
-        boundaries = (queries, queries + spec.head_dim)
+        queries *= 2 if spec.output_gate else 1
+        boundaries = (queries, queries + spec.head_dim)[: len(projections(spec)) - 1]
         return tuple(piece.flatten(0, 1) for piece in groups.tensor_split(boundaries, 1))
+
+
+@dataclass(frozen=True, slots=True)
+class GatedQueryKeyValue(QueryKeyValue):
+    """Like `QueryKeyValue`, for a query tensor [2 Q, ...] in which each head has a gate after it.
+
+    Megatron puts all the queries of a KV head before their gates.
+    """
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        by_head = torch.unflatten(parts[0], 0, (spec.num_kv_heads, -1, 2, spec.head_dim))
+        return QueryKeyValue.merge(self, spec, [by_head.transpose(1, 2).flatten(0, 3), *parts[1:]])
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        queries, *others = QueryKeyValue.split(self, spec, full)
+        by_kind = torch.unflatten(queries, 0, (spec.num_kv_heads, 2, -1, spec.head_dim))
+        return by_kind.transpose(1, 2).flatten(0, 3), *others
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaNetRows(Sharded):
+    """Gated DeltaNet's fused query, key and value, interleaved by key head.
+
+    Any further tensors (the output gate, the update rate and the decay) follow in the same way.
+    """
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        assert spec.delta_net is not None
+        sections = [*torch.split(parts[0], list(spec.delta_net.qkv_sizes)), *parts[1:]]
+        groups = [torch.unflatten(part, 0, (spec.delta_net.num_key_heads, -1)) for part in sections]
+        return torch.cat(groups, 1).flatten(0, 1)
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        assert spec.delta_net is not None
+        heads = spec.delta_net.num_key_heads
+        sizes = spec.delta_net.input_sizes
+        sizes = sizes if len(full) == sum(sizes) else spec.delta_net.qkv_sizes
+        groups = torch.split(
+            torch.unflatten(full, 0, (heads, -1)), [size // heads for size in sizes], 1
+        )
+        sections = [group.flatten(0, 1) for group in groups]
+        return torch.cat(sections[:3]), *sections[3:]
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaNetConvolution(DeltaNetRows):
+    """Like `DeltaNetRows`, without the middle dimension of a depthwise convolution's weight."""
+
+    def merge(self, spec: ModelSpec, parts: Sequence[torch.Tensor]) -> torch.Tensor:
+        return DeltaNetRows.merge(self, spec, [parts[0].flatten(1)])
+
+    def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        return (DeltaNetRows.split(self, spec, full)[0][:, None],)
 
 
 @dataclass(frozen=True, slots=True)

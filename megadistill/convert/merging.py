@@ -4,7 +4,9 @@
 model's delta from a base model to the entries of largest magnitude, elects the sign with the larger
 total magnitude at each entry, and adds the scaled mean of the agreeing deltas to the base.
 
-Tensors are read, merged and written one at a time, so only a few are in memory.
+Tensors are read, merged and written one at a time, so only a few are in memory. Only the text
+models must match. The result has the first model's wrapper, and its encoders are merged with those
+of the others if all of them have encoders.
 
 Shape legend: M models, P tensor entries.
 """
@@ -17,12 +19,15 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from megadistill.convert.hf_files import SafetensorsReader, writing_model
+from megadistill.convert.families import text_family
+from megadistill.convert.hf_files import writing_model
 from megadistill.convert.model_card import Origin
 from megadistill.convert.positions import FULL, WINDOWED
+from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
 from megadistill.data.tokenizer_files import TOKENIZER, read_vocabulary
 from megadistill.resolve import read_settings
+from megadistill.support.text_config import text_config
 
 COMPUTATION = (
     "model_type",
@@ -119,11 +124,11 @@ def elected_mean(changes_MP: Tensor) -> Tensor:
     return (total_P / agreeing_MP.sum(0).clamp(min=1)).float()
 
 
-def _open_compatible(models: Sequence[str | Path]) -> list[SafetensorsReader]:
+def _open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
     """Open the models, checking that their tensor names, shapes, settings and token IDs agree."""
     if len(models) < 2:
         raise ValueError(f"merge: found {len(models)} model, expected at least two")
-    first, *others = readers = [SafetensorsReader(model) for model in models]
+    first, *others = readers = [TextModelReader(model) for model in models]
     for reader in readers:
         check_weights(reader.directory)
     settings = [_computation_settings(reader.directory) for reader in readers]
@@ -138,9 +143,7 @@ def _open_compatible(models: Sequence[str | Path]) -> list[SafetensorsReader]:
                 )
         _check_tokens(other.directory, first.directory)
         for name in dict.fromkeys((*first.names, *other.names)):
-            shapes = [
-                reader.shape(name) if name in reader.names else None for reader in (first, other)
-            ]
+            shapes = [reader.shape(name) if name in reader else None for reader in (first, other)]
             if shapes[0] != shapes[1]:
                 in_first, in_other = ("absent" if shape is None else shape for shape in shapes)
                 raise ValueError(
@@ -180,6 +183,7 @@ def _computation_settings(directory: Path) -> dict[str, object]:
     config = read_settings(directory / "config.json")
     if not config:
         raise ValueError(f"{directory}/config.json: no such file. Pass a model directory.")
+    config = text_config(config) | {"model_type": text_family(config)}
     rope = {**(config.get("rope_scaling") or {}), **(config.get("rope_parameters") or {})}
     # transformers 5 nests these settings by layer type. Earlier versions use separate keys.
     windowed = rope.pop(WINDOWED, {})
@@ -193,32 +197,46 @@ def _computation_settings(directory: Path) -> dict[str, object]:
 
 
 def _write_merged(
-    readers: Sequence[SafetensorsReader],
+    readers: Sequence[TextModelReader],
     target: str | Path,
     origin: Origin,
     merged: Callable[[Tensor], Tensor],
 ) -> Path:
     """Write a model like the first, applying `merged` to `[M, P]` blocks of all models' tensors."""
+    first = readers[0]
+
+    def merge(name: str, parts: Sequence[Tensor]) -> Tensor:
+        result = parts[0].clone()
+        blocks = torch.split(result.view(-1), BLOCK)
+        for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts), strict=True):
+            block_P.copy_(merged(parts_MP))
+            if not block_P.float().isfinite().all():
+                raise ValueError(
+                    f"{name}: found NaN or infinity in the merged values, which do not fit "
+                    f"in {result.dtype}"
+                )
+        return result
+
+    def untrained() -> Iterator[tuple[str, Tensor]]:
+        for name, own in first.untrained():
+            others = (reader.counterpart(name) for reader in readers)
+            parts = [part for part in others if part is not None and part.shape == own.shape]
+            is_copied = len(parts) < len(readers) or all(torch.equal(own, part) for part in parts)
+            yield name, own if is_copied else merge(name, parts)
+
+    text = ((name, merge(name, [reader.read(name) for reader in readers])) for name in first.names)
     with writing_model(target) as writer:
-        for name in readers[0].names:
-            result = readers[0].read(name).clone()
-            blocks = torch.split(result.view(-1), BLOCK)
-            for block_P, parts_MP in zip(blocks, _blocks(readers, name), strict=True):
-                block_P.copy_(merged(parts_MP))
-                if not block_P.float().isfinite().all():
-                    raise ValueError(
-                        f"{name}: found NaN or infinity in the merged values, which do not fit "
-                        f"in {result.dtype}"
-                    )
-            writer.write(name, result)
-        writer.copy_metadata(readers[0].directory)
+        write_text_model(writer, text, first.naming, untrained())
+        writer.copy_metadata(first.directory)
         writer.write_card(origin)
     return Path(target).absolute()
 
 
-def _blocks(readers: Sequence[SafetensorsReader], name: str) -> Iterator[Tensor]:
+def _blocks(
+    readers: Sequence[TextModelReader], name: str, tensors: Sequence[Tensor]
+) -> Iterator[Tensor]:
     """Yield one tensor of all models as stacked fp32 `[M, P]` blocks."""
-    parts = [torch.split(reader.read(name).flatten(), BLOCK) for reader in readers]
+    parts = [torch.split(tensor.flatten(), BLOCK) for tensor in tensors]
     for block in zip(*parts, strict=True):
         parts_MP = torch.stack([part_P.float() for part_P in block])
         for reader, finite in zip(readers, parts_MP.isfinite().all(dim=1), strict=True):
@@ -227,7 +245,7 @@ def _blocks(readers: Sequence[SafetensorsReader], name: str) -> Iterator[Tensor]
         yield parts_MP
 
 
-def _threshold(reader: SafetensorsReader, base: SafetensorsReader, keep: float) -> float:
+def _threshold(reader: TextModelReader, base: TextModelReader, keep: float) -> float:
     """Find the exact smallest magnitude among the largest fraction `keep` of a model's deltas.
 
     Sorting all deltas would not fit in memory, so this is a two-pass radix selection. The first
@@ -256,7 +274,7 @@ def _select_bin(counts: Tensor, rank: int) -> tuple[int, int]:
     return rank - int(cumulative[from_top] - counts[bin_index]), bin_index
 
 
-def _magnitude_bits(reader: SafetensorsReader, base: SafetensorsReader) -> Iterator[Tensor]:
+def _magnitude_bits(reader: TextModelReader, base: TextModelReader) -> Iterator[Tensor]:
     for name in reader.names:
-        for tuned_P, base_P in _blocks([reader, base], name):
+        for tuned_P, base_P in _blocks([reader, base], name, [reader(name), base(name)]):
             yield (tuned_P - base_P).abs_().view(torch.int32).long()

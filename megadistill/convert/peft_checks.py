@@ -13,6 +13,7 @@ from typing import Any
 from megadistill.convert.adapters import PEFT_PREFIX
 from megadistill.convert.quantization import FLOATS
 from megadistill.convert.shapes import EMBEDDING, HEAD, Shape
+from megadistill.convert.tensor_names import plain_name
 from megadistill.convert.weight_checks import check_other_files
 from megadistill.convert.weight_files import StoredTensor, read_header
 from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
@@ -120,23 +121,26 @@ def replacing_keys(name: str) -> tuple[str, str]:
     return PEFT_PREFIX + name, f"{PEFT_PREFIX}{module}.base_layer.{kind}"
 
 
-def check_adapter(directory: Path, settings: Settings, base: Mapping[str, Shape]) -> None:
-    """Raise `ValueError` unless the adapter has exactly the tensors that its settings call for.
-
-    `base` holds the shapes of the base model's tensors.
-    """
-    file = directory / ADAPTER_WEIGHTS
-    if not file.is_file():
+def adapter_header(directory: Path) -> dict[str, StoredTensor]:
+    """List an adapter's tensors. Raises `ValueError` if it has no safetensors file."""
+    if not (directory / ADAPTER_WEIGHTS).is_file():
         raise ValueError(
             f"{directory}: found no {ADAPTER_WEIGHTS}; only safetensors weights are read"
         )
-    tensors = read_header(file)
+    return read_header(directory / ADAPTER_WEIGHTS)
+
+
+def check_adapter(directory: Path, settings: Settings, base: Mapping[str, Shape]) -> None:
+    """Raise `ValueError` unless the adapter has exactly the tensors that its settings call for.
+
+    `base` holds the shapes of the base model's tensors, under the names that the adapter uses.
+    """
+    file = directory / ADAPTER_WEIGHTS
+    tensors = adapter_header(directory)
     if not tensors:
         raise ValueError(f"{file}: found no tensors. {_SAVE_AGAIN}")
     if empty := [key for key, tensor in tensors.items() if tensor.is_empty]:
         raise ValueError(f"{file}: found {len(empty)} empty tensors {empty[:3]}. {_SAVE_AGAIN}")
-    if EMBEDDING in base:
-        base = {HEAD: base[EMBEDDING], **base}
     required = _lora_shapes(settings, base)
     required |= {PEFT_PREFIX + name: base[name] for name in base if _is_saved(settings, name)}
     allowed = {key: shape for name, shape in base.items() for key in replacing_keys(name)}
@@ -202,7 +206,7 @@ def _is_targeted(settings: Settings, module: str) -> bool:
     if _matches(settings.get("exclude_modules") or (), module):
         return False
     if targets == "all-linear":
-        return f"{module}.weight" not in (EMBEDDING, HEAD)
+        return plain_name(f"{module}.weight") not in (EMBEDDING, HEAD)
     layers = settings.get("layers_to_transform")
     if isinstance(targets, str) or module in targets or layers in (None, []):
         return _matches(targets, module)

@@ -7,7 +7,8 @@
 import json
 import logging
 import math
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from safetensors.torch import save_file
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, merged
+from megadistill.convert.families import read_spec
 from megadistill.convert.hf_files import SafetensorsReader, writing_model
 from megadistill.convert.model_card import Origin
 from megadistill.convert.peft_checks import (
@@ -22,13 +24,24 @@ from megadistill.convert.peft_checks import (
     MAGNITUDE,
     UP,
     Settings,
+    adapter_header,
     check_adapter,
     checked_settings,
     module_setting,
     replacing_keys,
 )
 from megadistill.convert.quantization import QuantizedModelError
-from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.shapes import EMBEDDING, HEAD, lora_modules
+from megadistill.convert.tensor_names import (
+    PLAIN,
+    WRAPPED,
+    Naming,
+    encoder_key,
+    is_encoder,
+    plain_name,
+    read_naming,
+    text_prefix,
+)
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
 from megadistill.resolve import (
@@ -38,10 +51,12 @@ from megadistill.resolve import (
     base_of_adapter,
     local,
     locate,
+    read_settings,
     resolve,
     split_adapter_name,
     split_hub_name,
 )
+from megadistill.support.text_config import is_wrapper
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +76,12 @@ def write_adapter(
     base_directory = resolve("model", base)
     is_on_hub = local("model", base) is None and locate("model", base) == base_directory
     name, revision = split_hub_name(base) if is_on_hub else (str(base_directory.absolute()), None)
+    modules = sorted(lora_modules(read_spec(base_directory), lora))
+    targets: str | list[str] = modules
+    if is_wrapper(read_settings(base_directory / "config.json")):
+        # The encoders have layers with the same names.
+        targets = rf"{re.escape(WRAPPED)}.*\.({'|'.join(modules)})"
+        tensors = ((n.replace(PEFT_PREFIX + PLAIN, PEFT_PREFIX + WRAPPED), t) for n, t in tensors)
     settings = {
         "peft_type": "LORA",
         "task_type": "CAUSAL_LM",
@@ -69,7 +90,7 @@ def write_adapter(
         "r": lora.rank,
         "lora_alpha": lora.alpha,
         "lora_dropout": lora.dropout,
-        "target_modules": sorted(lora.modules),
+        "target_modules": targets,
         "bias": "none",
         "inference_mode": True,
     }
@@ -96,16 +117,24 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
         )
     settings = checked_settings(directory / ADAPTER_CONFIG)
     reader = _open_base(directory, base)
-    check_adapter(directory, settings, {name: reader.shape(name) for name in reader.names})
-    adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
-    keys = set(adapter.keys())
+    keys = set(adapter_header(directory))
+    naming = read_naming(reader.directory, reader.names)
+    names = _names_in_adapter(reader.names, naming, keys)
     origins = {name: name for name in reader.names}
+    embedding, head = naming.stored(EMBEDDING), naming.stored(HEAD)
+    if embedding in origins:
+        names.setdefault(head, Naming(prefix=text_prefix([names[embedding]])).stored(HEAD))
+    shapes = {new: reader.shape(old if old in origins else embedding) for old, new in names.items()}
+    check_adapter(directory, settings, shapes)
+    adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
     # peft changes only the named half of a tied embedding and LM head, so they must be untied.
-    if unties := bool(keys & {*_adapter_keys(EMBEDDING), *_adapter_keys(HEAD)}):
-        origins.setdefault(HEAD, EMBEDDING)
+    halves = (names.get(name, name) for name in (embedding, head))
+    if unties := any(keys & _adapter_keys(name).keys() for name in halves):
+        origins.setdefault(head, embedding)
     has_effect = False
     with writing_model(target) as writer:
-        for name, origin in origins.items():
+        for stored, origin in origins.items():
+            name = names.get(stored, stored)
             parts = {key: part for key, part in _adapter_keys(name).items() if key in keys}
             tensors = {part: adapter.get_tensor(key) for key, part in parts.items()}
             if not all(tensor.isfinite().all() for tensor in tensors.values()):
@@ -114,7 +143,7 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
                     "checkpoint of the adapter."
                 )
             has_effect |= any(tensors[part].any() for part in tensors.keys() - {DOWN})
-            writer.write(name, _apply_adapter(reader.read(origin), tensors, settings, name))
+            writer.write(stored, _apply_adapter(reader.read(origin), tensors, settings, name))
         # Use the adapter's tokenizer if it has one. It often adds a chat template to the base.
         changed = {"tie_word_embeddings": False} if unties else {}
         writer.copy_metadata(reader.directory, tokenizer=directory, changed=changed)
@@ -124,6 +153,36 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
     if not has_effect:
         log.warning("%s: every lora_B is zero, so the result equals the base model", directory)
     return Path(target).absolute()
+
+
+def _names_in_adapter(
+    stored: Iterable[str], naming: Naming, keys: Collection[str]
+) -> dict[str, str]:
+    """Map the base model's tensor names to those of the class on which the adapter was trained.
+
+    That class may or may not have had the wrapper. Untrained tensors that the adapter does not
+    change are left out.
+    """
+    suffix = rf"\.({DOWN}|{UP}|{MAGNITUDE}|(base_layer\.)?(weight|bias))$"
+    modules = {re.sub(suffix, "", key.removeprefix(PEFT_PREFIX)) for key in keys}
+    encoders = {encoder_key(module): module for module in modules if is_encoder(module)}
+    own = Naming(prefix=text_prefix(modules - {*encoders.values()}))
+    untrained = set(naming.untrained)
+    names = {}
+    for name in stored:
+        module, _, kind = name.rpartition(".")
+        if name not in untrained:
+            # An unsupported base model counts as plain, and keeps its names.
+            names[name] = (
+                name
+                if plain_name(name) != name and naming == Naming()
+                else own.stored(plain_name(name))
+            )
+        elif found := encoders.get(encoder_key(module)):
+            names[name] = f"{found}.{kind}"
+        elif own.stored(plain_name(module)) in modules:
+            names[name] = own.stored(plain_name(name))
+    return names
 
 
 def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:

@@ -13,6 +13,8 @@ Json = Mapping[str, Any]
 # The names that transformers gives the layer types.
 FULL = "full_attention"
 WINDOWED = "sliding_attention"
+LINEAR = "linear_attention"
+_GROWTH = "llama_4_scaling_beta"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +58,15 @@ class LongRopeScaling:
     attention_factor: float | None = None
 
 
-Scaling = LinearScaling | Llama3Scaling | YarnScaling | LongRopeScaling
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProportionalScaling:
+    """Gemma 4's RoPE: only the highest frequencies are kept, and the others are zero."""
+
+    partial_rotary_factor: float
+    factor: float = 1.0
+
+
+Scaling = LinearScaling | Llama3Scaling | YarnScaling | LongRopeScaling | ProportionalScaling
 
 SCALINGS: Mapping[str, type[Scaling] | None] = {
     "default": None,
@@ -66,6 +76,7 @@ SCALINGS: Mapping[str, type[Scaling] | None] = {
     "llama3": Llama3Scaling,
     "yarn": YarnScaling,
     "longrope": LongRopeScaling,
+    "proportional": ProportionalScaling,
 }
 """The parameter class of each `rope_type`. Field names match those in `config.json`."""
 LISTS = ("short_factor", "long_factor")
@@ -82,6 +93,14 @@ class Rotary:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class QueryGrowth:
+    """Llama 4's attention temperature: queries grow by `1 + beta ln(1 + position // period)`."""
+
+    beta: float
+    period: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LayerAttention:
     """The positional settings of one attention layer."""
 
@@ -89,6 +108,7 @@ class LayerAttention:
     """None if the layer has no positional embedding (NoPE)."""
     window: int | None = None
     """Sliding-window size, including the current token. None means full causal attention."""
+    query_growth: QueryGrowth | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -101,11 +121,15 @@ class Positions:
     """Whether `partial_rotary_factor` may leave channels of a head unrotated."""
     rotary_by_kind: bool = False
     """Whether sliding-window layers have their own rotary embedding."""
+    linear: bool = False
+    """Whether layers may use linear attention, which has no rotary embedding."""
+    query_growth: bool = False
+    """Whether queries grow with their position."""
 
 
 def read_attention(config: Json, head_dim: int, positions: Positions) -> tuple[LayerAttention, ...]:
     """Parse the rotary embedding and window of every layer from a validated config."""
-    kinds = _layer_types(config)
+    kinds = layer_types(config)
     window = _window(config)
     uses_rope = config.get("no_rope_layers")
     if uses_rope is None:
@@ -117,8 +141,9 @@ def read_attention(config: Json, head_dim: int, positions: Positions) -> tuple[L
     }
     return tuple(
         LayerAttention(
-            rotary=rotaries[kind] if uses_rope[layer] else None,
+            rotary=rotaries[kind] if uses_rope[layer] and kind != LINEAR else None,
             window=window if kind == WINDOWED else None,
+            query_growth=_query_growth(config) if positions.query_growth else None,
         )
         for layer, kind in enumerate(kinds)
     )
@@ -130,10 +155,15 @@ def position_problems(config: Json, positions: Positions) -> Iterator[str]:
         if (values := config.get(key)) and len(values) < config["num_hidden_layers"]:
             yield f"{key}: found {len(values)} entries, expected one for each layer"
             return
-    kinds = _layer_types(config)
-    if other := sorted(set(kinds) - {FULL, WINDOWED}):
-        yield f"layer_types: found {other}, expected {FULL!r} or {WINDOWED!r}"
+    kinds = layer_types(config)
+    second = LINEAR if positions.linear else WINDOWED
+    if other := sorted(set(kinds) - {FULL, second}):
+        yield f"layer_types: found {other}, expected {FULL!r} or {second!r}"
         return
+    if set(kinds) == {LINEAR}:
+        yield f"layer_types: found only {LINEAR!r}, expected at least one {FULL!r}"
+    if positions.query_growth and _GROWTH not in _rope_settings(config, None)[1]:
+        yield f"rope_parameters.{_GROWTH}: found None, expected a number"
     if WINDOWED in kinds and not positions.windows and (window := _window(config)):
         yield (
             f"sliding_window: found {window} for layers from {kinds.index(WINDOWED)} on, expected "
@@ -143,11 +173,13 @@ def position_problems(config: Json, positions: Positions) -> Iterator[str]:
         yield from _rotary_problems(config, kind, partial=positions.partial_rotary)
 
 
-def _layer_types(config: Json) -> list[str]:
+def layer_types(config: Json) -> list[str]:
     """Return the attention type of each layer."""
     count = config["num_hidden_layers"]
     if kinds := config.get("layer_types"):
-        return list(kinds[:count])
+        return [FULL if kind == "attention" else kind for kind in kinds[:count]]  # Granite's name
+    if period := config.get("full_attention_interval"):
+        return [LINEAR if (layer + 1) % period else FULL for layer in range(count)]
     if config.get("sliding_window") is None or not config.get("use_sliding_window", True):
         return [FULL] * count
     first = config.get("max_window_layers", 0)
@@ -176,9 +208,15 @@ def _rotary(config: Json, head_dim: int, layer_type: str | None) -> Rotary:
     }
     return Rotary(
         theta=float(rope["rope_theta"]),
-        dim=int(head_dim * rope["partial_rotary_factor"]),
+        dim=int(head_dim * (1 if kind is ProportionalScaling else rope["partial_rotary_factor"])),
         scaling=kind(**kwargs) if kind else None,
     )
+
+
+def _query_growth(config: Json) -> QueryGrowth | None:
+    _, rope = _rope_settings(config, None)
+    growth = QueryGrowth(beta=float(rope[_GROWTH]), period=rope["original_max_position_embeddings"])
+    return growth if growth.beta else None
 
 
 def _rotary_problems(config: Json, layer_type: str | None, *, partial: bool) -> Iterator[str]:
@@ -190,6 +228,7 @@ def _rotary_problems(config: Json, layer_type: str | None, *, partial: bool) -> 
     if rope["rope_type"] not in SCALINGS:
         yield f"{key}.rope_type: found {rope['rope_type']!r}, expected one of {sorted(SCALINGS)}"
         return
+    partial |= rope["rope_type"] == "proportional"
     fixed = {"truncate": True} | ({} if partial else {"partial_rotary_factor": 1.0})
     for name, expected in fixed.items():
         if rope.get(name, expected) != expected:

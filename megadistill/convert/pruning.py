@@ -9,13 +9,15 @@ kept and the others are reverted. The formula and the usual fraction to keep, 10
 summaries of the paper, not from its text or code.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from megadistill.convert.hf_files import SafetensorsReader, writing_model
+from megadistill.convert.hf_files import writing_model
 from megadistill.convert.model_card import Origin
+from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
 
 TINY = 1e-12
@@ -25,13 +27,13 @@ TINY = 1e-12
 def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: float) -> Path:
     """Write `tuned` to the new directory `target`, keeping the fraction `keep` of its updates.
 
-    Vectors (norms and biases) keep their tuned values. Raises `ValueError` if the models' tensors
-    do not match or `keep` is not in (0, 1].
+    Vectors (norms and biases) and a multimodal model's encoders keep their tuned values. Raises
+    `ValueError` if the models' tensors do not match or `keep` is not in (0, 1].
     """
     if not 0 < keep <= 1:
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
-    tuned_reader = SafetensorsReader(tuned)
-    base_reader = SafetensorsReader(base)
+    tuned_reader = TextModelReader(tuned)
+    base_reader = TextModelReader(base)
     for reader in (tuned_reader, base_reader):
         check_weights(reader.directory)
     if differing := sorted(set(tuned_reader.names) ^ set(base_reader.names)):
@@ -39,7 +41,8 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
             f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "
             f"such as {differing[0]}"
         )
-    with writing_model(target) as writer:
+
+    def tensors() -> Iterator[tuple[str, Tensor]]:
         for name in tuned_reader.names:
             weight = tuned_reader.read(name)
             original = base_reader.read(name)
@@ -51,7 +54,10 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
             for tensor, model in ((weight, tuned), (original, base)):
                 if not tensor.float().isfinite().all():
                     raise ValueError(f"{name}: found NaN or infinity in {model}")
-            writer.write(name, pruned(weight, original, keep) if weight.dim() > 1 else weight)
+            yield name, pruned(weight, original, keep) if weight.dim() > 1 else weight
+
+    with writing_model(target) as writer:
+        write_text_model(writer, tensors(), tuned_reader.naming, tuned_reader.untrained())
         writer.copy_metadata(tuned_reader.directory)
         method = (
             f"Pruned with FAPM (arXiv:2509.08255), keeping a fraction {keep:g} of the fine-tuned "

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from megadistill.resolve import read_settings
+from megadistill.support.text_config import text_config
 
 FLOATS = ("BF16", "F16", "F32", "F64")
 """The safetensors dtypes of unquantized weights."""
@@ -51,7 +52,7 @@ def declared_quantization(directory: Path) -> str | None:
     file = directory / "config.json"
     config = read_settings(file)
     for key in _CONFIG_KEYS:
-        if settings := config.get(key):
+        if settings := config.get(key) or text_config(config).get(key):
             method = settings.get("quant_method") if isinstance(settings, dict) else None
             return f"{file}: {key}: found {method or settings!r}"
     for name in _CONFIG_FILES:

@@ -25,8 +25,10 @@ from megadistill.convert.shapes import (
     is_buffer,
     tensor_shapes,
 )
+from megadistill.convert.tensor_names import read_naming, text_tensors
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, StoredTensor, stored_tensors
 from megadistill.resolve import ADAPTER_WEIGHTS, read_settings
+from megadistill.support.text_config import text_config
 
 log = logging.getLogger(__name__)
 
@@ -52,7 +54,7 @@ def check_weights(directory: Path) -> None:
     This applies to a model of any architecture, quantized or not.
     """
     tensors = stored_tensors(directory)
-    _check_head(directory, tensors)
+    _check_head(directory, _text_model(directory, tensors))
     _check_leftovers(directory, tensors)
 
 
@@ -65,9 +67,10 @@ def check_model_weights(directory: Path, *, resuming: bool = False) -> None:
     spec = read_spec(directory)
     tensors = stored_tensors(directory)
     check_unquantized(directory, _dtypes(tensors))
-    _check_head(directory, tensors, spec)
+    text = _text_model(directory, tensors)
+    _check_head(directory, text, spec)
     try:
-        _check_tensors(directory, tensors, spec)
+        _check_tensors(directory, text, spec)
         _check_leftovers(directory, tensors)
     except UnreadWeightsError as error:
         if not resuming:
@@ -87,9 +90,7 @@ def check_served_weights(directory: Path) -> None:
             raise ValueError(
                 f"{directory}: {evidence}, but config.json has no quantization_config. {ADVICE}"
             )
-        # transformers 5 can save experts as one stacked tensor, a layout that is left to vLLM.
-        is_stacked = any(name.endswith(".experts.gate_up_proj") for name in tensors)
-        if _is_trainable(directory) and not is_stacked:
+        if _is_trainable(directory):
             check_model_weights(directory)
             return
     check_weights(directory)
@@ -144,14 +145,23 @@ def _dtypes(tensors: Tensors) -> dict[str, str]:
     return {name: copies[0].dtype for name, copies in tensors.items()}
 
 
-def _check_head(directory: Path, tensors: Tensors, spec: ModelSpec | None = None) -> None:
+def _text_model(directory: Path, tensors: Tensors) -> dict[str, StoredTensor]:
+    """Return the first copy of each tensor of the text model, by plain name."""
+    first = {name: copies[0] for name, copies in tensors.items()}
+    return text_tensors(first, read_naming(directory, first))
+
+
+def _check_head(
+    directory: Path, tensors: Mapping[str, StoredTensor], spec: ModelSpec | None = None
+) -> None:
     """Check that the LM head agrees with `tie_word_embeddings`.
 
     If a tied model stores an LM head that differs from its embedding, transformers would use the
     head but vLLM the embedding.
     """
     config = directory / "config.json"
-    is_tied = spec.tied_embeddings if spec else read_settings(config).get("tie_word_embeddings")
+    declared = text_config(read_settings(config)).get("tie_word_embeddings")
+    is_tied = spec.tied_embeddings if spec else declared
     if EMBEDDING not in tensors or is_tied is None:
         return
     if not is_tied and not any(name.startswith("lm_head.") for name in tensors):
@@ -159,15 +169,15 @@ def _check_head(directory: Path, tensors: Tensors, spec: ModelSpec | None = None
             f"{config}: tie_word_embeddings: found false, but the weights have no {HEAD}. Download "
             "them again, or set it to true if the LM head is tied to the embedding."
         )
-    if is_tied and HEAD in tensors and not tensors[HEAD][0].equals(tensors[EMBEDDING][0]):
+    if is_tied and HEAD in tensors and not tensors[HEAD].equals(tensors[EMBEDDING]):
         raise ValueError(
             f"{config}: tie_word_embeddings: found true, but {HEAD} in "
-            f"{tensors[HEAD][0].file.name} differs from {EMBEDDING}. Set it to false to keep this "
+            f"{tensors[HEAD].file.name} differs from {EMBEDDING}. Set it to false to keep this "
             "LM head, or delete the tensor."
         )
 
 
-def _check_tensors(directory: Path, tensors: Tensors, spec: ModelSpec) -> None:
+def _check_tensors(directory: Path, tensors: Mapping[str, StoredTensor], spec: ModelSpec) -> None:
     """Compare the tensors' names and shapes with the architecture."""
     missing, unexpected = compare_names(spec, tensors)
     mismatch = f"{directory}: {describe_mismatch(spec, missing, unexpected)}"
@@ -177,10 +187,10 @@ def _check_tensors(directory: Path, tensors: Tensors, spec: ModelSpec) -> None:
             "every shard, or save the model again with `save_pretrained`."
         )
     shapes = tensor_shapes(spec)
-    if wrong := [name for name, shape in shapes.items() if tensors[name][0].shape != shape]:
-        first = tensors[wrong[0]][0]
+    if wrong := [name for name, shape in shapes.items() if tensors[name].shape != shape]:
+        first = tensors[wrong[0]]
         advice = "Use the config.json that belongs to these weights."
-        if any(tensors[name][0].is_empty for name in wrong):
+        if any(tensors[name].is_empty for name in wrong):
             advice = "DeepSpeed ZeRO-3 saves empty tensors unless the weights are gathered first."
         raise ValueError(
             f"{first.file}: {wrong[0]}: found the shape {first.shape}, expected {shapes[wrong[0]]} "

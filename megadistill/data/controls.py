@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from megadistill.resolve import read_settings
+from megadistill.support.text_config import text_config
 
 if TYPE_CHECKING:
     from tokenizers import AddedToken, Tokenizer
@@ -146,7 +147,7 @@ def _reserved_tokens(tokenizer: PreTrainedTokenizerBase) -> set[str]:
     """Return the special tokens that start, end or pad a sequence, or that have no embedding."""
     directory = Path(tokenizer.name_or_path)
     settings = [
-        read_settings(directory / name) if tokenizer.name_or_path else {}
+        text_config(read_settings(directory / name)) if tokenizer.name_or_path else {}
         for name in ("config.json", "generation_config.json")
     ]
     stops = [i for values in settings for i in _as_list(values.get("eos_token_id"))]

@@ -8,6 +8,7 @@ from typing import Any
 import jinja2
 
 from megadistill.resolve import check_content, read_settings, read_text
+from megadistill.support.text_config import text_config
 
 TOKENIZER = "tokenizer.json"
 OLDER = ("tokenizer.model", "vocab.json", "vocab.txt")
@@ -23,7 +24,7 @@ def check_ids(directory: Path, vocabulary: Mapping[str, int]) -> None:
 
     Control tokens that chats never use are allowed. Gemma 3's text models have one for images.
     """
-    size = read_settings(directory / "config.json").get("vocab_size") or math.inf
+    size = text_config(read_settings(directory / "config.json")).get("vocab_size") or math.inf
     out_of_range = {token for token, token_id in vocabulary.items() if token_id >= size}
     if out_of_range and (out_of_range := out_of_range - unused_tokens(directory, controls=True)):
         raise ValueError(

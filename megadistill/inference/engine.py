@@ -36,7 +36,7 @@ def start_batch_engine(settings: EngineSettings) -> BatchEngine:
     os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
     os.environ["HF_HUB_OFFLINE"] = "1"  # The model has already been resolved to a directory.
     warnings.simplefilter("ignore", FutureWarning)
-    with quick_imports(*unused_by_vllm(gpu=settings.gpu)):
+    with quick_imports(*unused_by_vllm(gpu=settings.gpu, model=settings.model)):
         # Imported here because vLLM reads the environment on import.
         from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
         from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415

@@ -13,6 +13,7 @@ from vllm.v1.engine.llm_engine import LLMEngine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.rollout.model_files import eos_token_ids, read_model_config
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.vllm_wrappers import register_text_model
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.
@@ -35,6 +36,7 @@ class VllmBatch:
         if not settings.gpu:
             # OMP_NUM_THREADS has no effect if torch was imported before it was set.
             torch.set_num_threads(settings.limits.threads)
+        register_text_model(settings.model)
         self._engine = LLMEngine.from_engine_args(EngineArgs(str(settings.model), **arguments))
 
     def generate(

@@ -3,8 +3,10 @@
 import importlib.metadata
 import os
 import sys
+from pathlib import Path
 
 from megadistill.rollout.vllm_server import follow_parent
+from megadistill.rollout.vllm_wrappers import register_text_model
 
 
 def main() -> None:
@@ -15,6 +17,7 @@ def main() -> None:
     from vllm.entrypoints.cli.main import main as vllm  # noqa: PLC0415
 
     name_vllm()
+    register_text_model(Path(sys.argv[2]))
     vllm()
 
 
@@ -44,3 +47,5 @@ def name_vllm() -> None:
 
 if __name__ == "__main__":
     main()
+elif __name__ == "__mp_main__":  # vLLM spawns its engine, which imports this module again.
+    register_text_model(Path(sys.argv[2]))

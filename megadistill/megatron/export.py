@@ -100,7 +100,7 @@ def _hf_parts(name: str, shards: list[Tensor], spec: ModelSpec) -> Iterator[tupl
     for full_name, parts in shards_by_name.items():
         entry = find_entry(spec, full_name)
         full = parts[0] if len(parts) == 1 else entry.layout.unshard(parts)  # Unsharding copies.
-        yield from zip(entry.hf, entry.layout.split(spec, full), strict=True)
+        yield from entry.split(spec, full).items()
 
 
 def _names_by_stage(local: dict[str, Tensor], spec: ModelSpec, world: World) -> list[list[str]]:

@@ -73,7 +73,9 @@ class FrozenModels:
         load_hf(model, spec, directory, self._parallel, self._world)
         model.requires_grad_(False)
         self._offloader.park(directory.name, model)
-        return Scorable(model=model, vocab_size=self._vocab_size, world=self._world)
+        return Scorable(
+            model=model, vocab_size=self._vocab_size, world=self._world, soft_cap=spec.soft_cap
+        )
 
     def _rules(self, spans: Sequence[TokenSpan]) -> PackingRules:
         longest = max(num_inputs(span) for span in spans)

@@ -9,6 +9,7 @@ import torch
 
 from megadistill.config.schema import ModelConfig, Precision, RunConfig
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.parallel_checks import FP8_MULTIPLE
 from megadistill.convert.shapes import check_lora
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.packing import PackingRules
@@ -21,8 +22,6 @@ from megadistill.megatron.world import World
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
 
-FP8_MULTIPLE = 16
-"""Transformer Engine's FP8 matmuls need sequence lengths that are a multiple of this."""
 CP_MULTIPLE = 1024
 """With context parallelism on GPUs, sequences are padded to a multiple of this."""
 
@@ -103,7 +102,9 @@ def _load(
     spec = spec_of(config, model)
     built = build_model(spec, config.parallel, precision_of(config, model), world)
     load_hf(built, spec, directory, config.parallel, world)
-    scorable = Scorable(model=built, vocab_size=vocab_size, world=world, backend=config.head)
+    scorable = Scorable(
+        model=built, vocab_size=vocab_size, world=world, backend=config.head, soft_cap=spec.soft_cap
+    )
     return scorable, spec
 
 

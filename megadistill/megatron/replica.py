@@ -307,7 +307,10 @@ class EngineReplica:
         def with_heads(hidden_WD: Tensor, batch: MicroBatch) -> tuple[Tensor, Mapping[str, Tensor]]:
             teachers = {
                 name: replace(
-                    rows, rows_S=rows.rows_S.to(self._world.device), weight_VD=weights[name]
+                    rows,
+                    rows_S=rows.rows_S.to(self._world.device),
+                    weight_VD=weights[name],
+                    soft_cap=models.scorable(name).soft_cap,
                 )
                 for name, rows in batch.teachers.items()
             }

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.layers.routing import replay_routing
-from megadistill.megatron.layers.self_attention import Sequences
+from megadistill.megatron.layers.sequences import Sequences
 from megadistill.megatron.world import World
 from megadistill.types import MicroBatch
 
@@ -156,9 +156,9 @@ def _forward_stage(
     module: torch.nn.Module, batch: MicroBatch, world: World
 ) -> tuple[Tensor, MicroBatch]:
     """Run this stage's forward pass; return its output and the micro-batch on the device."""
-    longest = int(batch.cu_seqlens.diff().max())  # Read on the host to avoid a GPU sync.
+    lengths = batch.cu_seqlens.diff().tolist()  # Read on the host to avoid a GPU sync.
     batch = _on(world.device, batch)
-    packed = _packed_params(batch, longest) if world.groups.cp.size() == 1 else None
+    packed = _packed_params(batch, lengths) if world.groups.cp.size() == 1 else None
     replay_routing(module, batch.routing_TLE, world.groups.tp)
     output = module(
         batch.token_ids_T[None], batch.position_ids_T[None], None, packed_seq_params=packed
@@ -166,15 +166,18 @@ def _forward_stage(
     return output, batch
 
 
-def _packed_params(batch: MicroBatch, longest: int) -> Sequences:
+def _packed_params(batch: MicroBatch, lengths: Sequence[int]) -> Sequences:
     return Sequences(
         qkv_format="thd",
         cu_seqlens_q=batch.cu_seqlens,
         cu_seqlens_kv=batch.cu_seqlens,
-        max_seqlen_q=longest,
-        max_seqlen_kv=longest,
+        max_seqlen_q=max(lengths),
+        max_seqlen_kv=max(lengths),
         computed_T=batch.computed_T,
         copies_A=batch.copies_A,
+        token_ids_T=batch.token_ids_T,
+        position_ids_T=batch.position_ids_T,
+        lengths=tuple(lengths),
     )
 
 

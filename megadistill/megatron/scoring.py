@@ -59,6 +59,7 @@ class Scorable:
     """Whether the model's adapters, if it has any, are enabled."""
     fp8: bool = True
     """Whether an FP8 model scores in FP8 rather than in the dtype of its weights."""
+    soft_cap: float | None = None
 
     def parameters(self) -> Iterator[torch.nn.Parameter]:
         """Yield the parameters in use, which excludes disabled adapters."""
@@ -88,6 +89,7 @@ class Scorable:
             group=tp if tp.size() > 1 else None,
             backend=self.backend,
             accumulate_into_main_grad=training,
+            soft_cap=self.soft_cap,
         )
 
 

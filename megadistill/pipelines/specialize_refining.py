@@ -167,7 +167,7 @@ def _tree(
     engine = machine.engine.model_dump(exclude_defaults=True)
     if not machine.on_gpu:
         tokens = max(prompt_tokens + max_tokens, CACHED_SEQUENCES * (lengths.prompt + max_tokens))
-        values = 2 * spec.num_layers * spec.num_kv_heads * spec.head_dim
+        values = spec.cached_values()
         engine["kv_cache_gib"] = math.ceil(tokens * values * (2 if machine.bf16 else 4) / GIB)
     shards = _num_shards(machine, count)
     tree: dict[str, Any] = {
@@ -218,4 +218,5 @@ def _machine_for(machine: Machine, rewriter: str) -> Machine:
 def _of_same_size(spec: ModelSpec, model: Path) -> ModelSpec:
     """Scale an architecture's depth to the size of a model's 16-bit weights."""
     parameters = sum(file.stat().st_size for file in model.glob("*.safetensors")) / 2
-    return replace(spec, num_layers=math.ceil(spec.num_layers * parameters / spec.num_parameters))
+    depth = math.ceil(spec.num_layers * parameters / spec.num_parameters)
+    return replace(spec, num_layers=depth, layers=(spec.layers * depth)[:depth])

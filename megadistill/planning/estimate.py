@@ -188,6 +188,9 @@ def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
     """
     head = spec.vocab_size * spec.hidden_size
     body: float = spec.num_parameters - (1 if spec.tied_embeddings else 2) * head
+    body -= spec.vocab_size * spec.num_layers * spec.layer_input_size  # This is only looked up.
+    if spec.delta_net:  # Each token reads the state twice and updates it once.
+        body += 3 * spec.delta_net.state_size * _num_delta_net_layers(spec)
     if spec.mixture:
         body -= expert_parameters(spec) * (1 - spec.mixture.top_k / spec.mixture.num_experts)
     return 2 * (body * tokens + head * rows) + _attention_flops(spec) * tokens**2
@@ -195,7 +198,12 @@ def forward_flops(spec: ModelSpec, tokens: float, rows: float) -> float:
 
 def _attention_flops(spec: ModelSpec) -> int:
     """Count the FLOPs of causal attention, per square of the sequence length."""
-    return 2 * spec.num_layers * spec.num_heads * spec.head_dim
+    sizes = [own.head_dim for own in spec.layers if own.mixer != "delta_net"]
+    return 2 * spec.num_heads * (sum(sizes) if spec.layers else spec.num_layers * spec.head_dim)
+
+
+def _num_delta_net_layers(spec: ModelSpec) -> int:
+    return sum(own.mixer == "delta_net" for own in spec.layers)
 
 
 def expert_parameters(spec: ModelSpec) -> int:
@@ -313,9 +321,13 @@ def cache_bytes(job: Job) -> int:
     spec = job.student
     rollout = job.config.rollout
     assert rollout is not None
-    heads = max(spec.num_kv_heads, rollout.tp)
     value_bytes = 1 if rollout.kv_cache_dtype == "fp8" else job.weight_bytes
-    return 2 * spec.num_layers * heads * spec.head_dim * value_bytes
+    # Gated DeltaNet keeps an fp32 state per sequence, which is spread over its tokens here.
+    state_bytes = (
+        4 * spec.delta_net.state_size * _num_delta_net_layers(spec) if spec.delta_net else 0
+    )
+    length = job.lengths.prompt + job.lengths.response
+    return spec.cached_values(rollout.tp) * value_bytes + round(state_bytes / length)
 
 
 def cache_tokens(job: Job) -> float:
@@ -373,7 +385,9 @@ def _activation_bytes(job: Job) -> float:
     parallel = job.config.parallel
     sequence_shards = 1 if not parallel.sequence_parallel else parallel.tp
     heads = spec.head_dim * (2 * spec.num_heads + 2 * spec.num_kv_heads)
-    width = spec.ffn_size
+    if spec.delta_net:  # The inputs before and after the convolution, and the output.
+        heads = max(heads, 2 * sum(spec.delta_net.input_sizes))
+    width = max((own.ffn_size for own in spec.layers), default=spec.ffn_size)
     if spec.mixture is not None:  # each token passes through several experts
         width += spec.mixture.top_k * spec.mixture.ffn_size
     layer = 4 * spec.hidden_size / sequence_shards + (heads + 3 * width) / parallel.tp

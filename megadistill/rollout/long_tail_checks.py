@@ -9,6 +9,7 @@ from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.convert.families import ModelSpec
 from megadistill.resolve import read_settings, resolve
 from megadistill.rollout.vllm_source import argument_problems
+from megadistill.support.text_config import text_config
 
 SET_ON_CPU = (
     "enable_chunked_prefill",
@@ -93,7 +94,7 @@ def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
         return
     key = "rollout.speculative.path"
     directory = resolve("model", draft.path, key=key, download=False)
-    settings = read_settings(directory / "config.json")
+    settings = text_config(read_settings(directory / "config.json"))
     if not settings:
         raise ValueError(f"{key}: {directory} has no config.json; expected a model directory")
     is_head = "draft_vocab_size" in settings or "eagle3" in str(settings).lower()

@@ -3,15 +3,17 @@
 from pathlib import Path
 from typing import Any
 
+from megadistill.convert.families import parse_spec
 from megadistill.resolve import read_settings
+from megadistill.support.text_config import is_wrapper, text_config
 
 
 def read_model_config(path: Path) -> dict[str, Any]:
-    """Read the model's `config.json`. Raises `ValueError` if `path` has none."""
+    """Read the text model's part of `config.json`. Raises `ValueError` if `path` has none."""
     file = path / "config.json"
     if not file.is_file():
         raise ValueError(f"student.path: {file} does not exist; expected a Hugging Face directory")
-    return read_settings(file)
+    return text_config(read_settings(file))
 
 
 def eos_token_ids(path: Path) -> list[int]:
@@ -40,6 +42,31 @@ def kv_bytes_per_token(model_config: dict[str, Any], bytes_per_value: int) -> in
     head_dim = model_config.get("head_dim") or model_config["hidden_size"] // heads
     layers: int = model_config["num_hidden_layers"]
     return 2 * layers * int(kv_heads) * int(head_dim) * bytes_per_value
+
+
+def kv_cache_bytes(path: Path, num_tokens: int, bytes_per_value: int) -> int:
+    """Compute an upper bound on the cache of a sequence that fills a whole number of blocks."""
+    try:
+        spec = parse_spec(read_settings(path / "config.json"))
+    except ValueError:  # vLLM also runs families that cannot be trained.
+        return num_tokens * kv_bytes_per_token(read_model_config(path), bytes_per_value)
+    # vLLM gives all layers pages of the same size.
+    per_layer = max(2 * own.num_kv_heads * own.head_dim for own in spec.layer_specs)
+    per_layer *= num_tokens * bytes_per_value
+    if spec.delta_net:  # A page holds at least a whole fp32 state, and the last is partly empty.
+        per_layer += 2 * 4 * spec.delta_net.state_size
+    return spec.num_layers * per_layer
+
+
+def has_delta_net(path: Path) -> bool:
+    """Return whether the model has Gated DeltaNet layers."""
+    return "linear_num_key_heads" in read_model_config(path)
+
+
+def has_multimodal_class(path: Path) -> bool:
+    """Return whether vLLM imports multimodal code for a model, as it does for any Qwen3.5."""
+    config = read_settings(path / "config.json")
+    return is_wrapper(config) or (bool(config) and has_delta_net(path))
 
 
 def _eos_ids(settings: dict[str, Any]) -> set[int]:

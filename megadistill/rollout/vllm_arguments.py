@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from megadistill.config.inference import EngineConfig, ServedConfig
+from megadistill.convert.families import text_family
 from megadistill.convert.weight_files import INDEX_FILE
-from megadistill.resolve import resolve
-from megadistill.rollout.model_files import kv_bytes_per_token, read_model_config
+from megadistill.resolve import read_settings, resolve
+from megadistill.rollout.model_files import has_delta_net, has_multimodal_class, kv_cache_bytes
 from megadistill.support.processor import multiplies_bf16
+from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 
 CPU_BLOCK = 128
 """Tokens per block of vLLM's KV cache on a CPU."""
@@ -60,6 +62,8 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
     # On a CPU without bf16 instructions, fp32 matmuls on the same weights are six times faster.
     needs_fp32 = not settings.gpu and not multiplies_bf16()
     dtype = "float32" if needs_fp32 else DTYPES[settings.precision]
+    if not settings.gpu and has_delta_net(settings.model):
+        dtype = "bfloat16"  # vLLM's CPU kernels for these layers support nothing else.
     arguments: dict[str, Any] = {
         "dtype": dtype,
         "max_model_len": settings.max_model_len,
@@ -73,6 +77,7 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
     ):
         # vLLM would prefer Mistral's copy of the model to the files that everything else reads.
         arguments |= {"load_format": "hf", "config_format": "hf"}
+    arguments |= _text_model_arguments(settings.model)
     if settings.gpu:
         arguments["gpu_memory_utilization"] = limits.memory_fraction
         if limits.tp > 1 and flashinfer_switches().get(FLASHINFER_ALL_REDUCE) == "0":
@@ -80,16 +85,32 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
             arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
         return arguments
     # Reserve no more KV cache than the running sequences can fill.
-    blocks = -(-settings.max_model_len // CPU_BLOCK) * limits.max_num_seqs + 1
-    per_token = kv_bytes_per_token(read_model_config(settings.model), BYTES[dtype])
+    tokens = CPU_BLOCK * -(-settings.max_model_len // CPU_BLOCK)
+    needed = limits.max_num_seqs * kv_cache_bytes(settings.model, tokens, BYTES[dtype])
+    needed += kv_cache_bytes(
+        settings.model, CPU_BLOCK, BYTES[dtype]
+    )  # vLLM leaves one block empty.
     return arguments | {
-        "kv_cache_memory_bytes": min(limits.kv_cache_gib << 30, CPU_BLOCK * blocks * per_token),
+        "kv_cache_memory_bytes": min(limits.kv_cache_gib << 30, needed),
         "enforce_eager": True,
         # Chunked prefill makes vLLM rewind its sampling generator, which a CPU generator cannot do.
         "enable_chunked_prefill": False,
         "enable_prefix_caching": False,
         "max_num_batched_tokens": max(settings.max_model_len, PREFILL_TOKENS),
     }
+
+
+def _text_model_arguments(model: Path) -> dict[str, Any]:
+    """Leave out a multimodal model's encoders, and add settings that vLLM reads elsewhere."""
+    config = read_settings(model / "config.json")
+    arguments: dict[str, Any] = {"language_model_only": True} if is_wrapper(config) else {}
+    rope = text_config(config).get("rope_parameters") or {}
+    if text_family(config) == "ministral3" and (beta := rope.get("llama_4_scaling_beta")):
+        # vLLM scales the queries only if it finds this setting of Mistral's own format.
+        key = "original_max_position_embeddings"
+        override = {"llama_4_scaling": {"beta": beta, key: rope[key]}}
+        arguments["hf_overrides"] = {TEXT_CONFIG: override} if is_wrapper(config) else override
+    return arguments
 
 
 def vllm_environment(threads: int, *, gpu: bool) -> dict[str, str]:
@@ -135,7 +156,9 @@ def flashinfer_switches() -> dict[str, str]:
     return defaults | {name: os.environ[name] for name in names if name in os.environ}
 
 
-def unused_by_vllm(*, gpu: bool) -> list[str]:
+def unused_by_vllm(*, gpu: bool, model: Path | None = None) -> list[str]:
     """List the modules that importing vLLM loads but that our engines do not need."""
-    # These serve decoding strategies, object detection and audio. CPU runs also compile nothing.
-    return ["sklearn", "scipy", *([] if gpu else ["torch._inductor.lowering"])]
+    # These serve decoding strategies, object detection and audio. CPU runs also compile nothing,
+    # but the multimodal classes import the compiler anyway.
+    needs_compiler = gpu or (model is not None and has_multimodal_class(model))
+    return ["sklearn", "scipy", *([] if needs_compiler else ["torch._inductor.lowering"])]

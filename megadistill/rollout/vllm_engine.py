@@ -28,6 +28,7 @@ from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.serve import More
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rollout.vllm_worker import BACKEND, WorkerExtension
+from megadistill.rollout.vllm_wrappers import register_text_model
 from megadistill.rollout.wire import RequestError
 from megadistill.support.gloo import GlooOfOneDevice
 from megadistill.types import Int32Array
@@ -67,6 +68,7 @@ class VllmEngine:
         arguments = engine_arguments(config, settings)
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
+        register_text_model(settings.model)
         self._engine = LLMEngine.from_engine_args(EngineArgs(**arguments))
         # Otherwise the death of a worker would go unnoticed until the next request.
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))

@@ -20,6 +20,7 @@ from pathlib import Path
 import psutil
 
 from megadistill.config import RunConfig
+from megadistill.resolve import resolve
 from megadistill.rollout import wire
 from megadistill.rollout.serve import EngineServer, HostedEngine
 from megadistill.rollout.vllm_arguments import unused_by_vllm, vllm_environment
@@ -83,7 +84,8 @@ def start_engine(config: RunConfig) -> HostedEngine:
     threads = rollout.threads or int(os.environ.get("OMP_NUM_THREADS", "1"))
     os.environ.update(vllm_environment(threads, gpu=config.on_gpu))
     warnings.simplefilter("ignore", FutureWarning)
-    with quick_imports(*unused_by_vllm(gpu=config.on_gpu)):
+    model = resolve("model", config.student.path)
+    with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=model)):
         # vLLM reads the environment on import.
         from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
         from megadistill.rollout.vllm_engine import VllmEngine  # noqa: PLC0415

@@ -20,6 +20,8 @@ from vllm.model_executor.model_loader.reload.layerwise import (
     initialize_layerwise_reload,
 )
 
+from megadistill.convert.tensor_names import is_encoder, plain_name
+from megadistill.rollout.vllm_experts import repack_experts_on_reload
 from megadistill.rollout.wire import Meeting
 from megadistill.weight_sync.broadcast import Link, receive
 from megadistill.weight_sync.checksum import Checksum, read_tensors
@@ -64,6 +66,11 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
     def checksum(self) -> str:
         return self._checksum.hexdigest()
 
+    @property
+    def _text_model(self) -> Any:  # vLLM's models are not typed.
+        """The model that receives the weights. Those of a wrapper's encoders are never loaded."""
+        return getattr(self.model, "language_model", self.model)
+
     def init_transfer_engine(self, init_info: PublishedInit) -> None:
         """Join the weight sync group, blocking until the trainer and all workers have joined."""
         meeting = Meeting(**init_info.meeting)
@@ -75,23 +82,25 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
         self._loaded = set()
         # List the parameters now, because a tied LM head is deduplicated only while it shares the
         # embedding's tensor. Layers that support LoRA keep their weights in `base_layer`.
-        names = (name for name, _ in self.model.named_parameters())
+        names = (name for name, _ in self._text_model.named_parameters())
         self._expected = {name.replace(".base_layer.", ".") for name in names}
-        initialize_layerwise_reload(self.model)
+        if torch.device(self.device).type == "cpu":
+            repack_experts_on_reload(self._text_model)
+        initialize_layerwise_reload(self._text_model)
 
     def receive_weights(self, update_info: PublishedUpdate) -> None:
-        self._loaded |= self.model.load_weights(self._tensors(update_info))
+        self._loaded |= self._text_model.load_weights(self._tensors(update_info))
 
     def finish_weight_update(self) -> None:
         if missing := self._expected - self._loaded:
             raise ValueError(
                 f"the synced weights lack {len(missing)} parameters, e.g. {sorted(missing)[:3]}"
             )
-        finalize_layerwise_reload(self.model, self.model_config)
+        finalize_layerwise_reload(self._text_model, self.model_config)
         if self.model_config.hf_text_config.tie_word_embeddings:
             # vLLM reprocesses only layers that received tensors. A tied LM head receives none, so
             # on a CPU it would keep using a packed copy of the old embedding.
-            head = self.model.get_submodule("lm_head")
+            head = self._text_model.get_submodule("lm_head")
             head.quant_method.process_weights_after_loading(head)
 
     def shutdown(self) -> None:
@@ -105,7 +114,8 @@ class PublishedTransfer(WeightTransferEngine[PublishedInit, PublishedUpdate]):  
             tensors = receive(self._link)
         for name, tensor in tensors:
             self._checksum.add(name, tensor)
-            yield name, tensor
+            if not is_encoder(name):  # A teacher's own files have them.
+                yield plain_name(name), tensor
 
 
 WeightTransferEngineFactory.register_engine(BACKEND, PublishedTransfer)

@@ -6,6 +6,7 @@ from megadistill.config import resolve_path
 from megadistill.convert.hf_files import copy_auxiliary_files, writing_model
 from megadistill.convert.model_card import CARD_FILE, model_card
 from megadistill.convert.peft_files import write_adapter
+from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
@@ -72,8 +73,8 @@ def export(parts: Parts, target: Path) -> None:
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")
         return
+    source = TextModelReader(student.path)
     with writing_model(target) as writer:
-        for name, tensor in tensors:
-            writer.write(name, tensor)
-        writer.copy_metadata(resolve("model", student.path))
+        write_text_model(writer, tensors, source.naming, source.untrained())
+        writer.copy_metadata(source.directory)
         writer.write_card(origin_of(parts.run, parts.config))

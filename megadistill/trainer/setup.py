@@ -56,7 +56,10 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     views = TeacherViews.of(config)
     pools, sampler, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
-    engine.scores_fp8 &= state.scores_fp8
+    scores_fp8 = engine.scores_fp8 and state.scores_fp8
+    engine.scores_fp8 = False  # FP8 scales depend on all the sequences of a micro-batch.
+    startup.check_packing(config, engine.replica.score)
+    engine.scores_fp8 = scores_fp8
     parts = Parts(run=run, config=config, engine=engine)
     startup.check_vocabularies(config, pools, engine.read)
     if engine.is_writer:

@@ -33,6 +33,11 @@ MAX_PROBE_TOKENS = 32
 MASS_TOLERANCE = 1e-3
 """How far the fp32 sum of all token probabilities may be from 1."""
 
+PACKING_LIMITS = {True: (1e-3, 1e-3), False: (0.05, 0.5)}
+"""The mean change of a log-prob, in nats, that `check_packing` allows in fp32 and otherwise. The
+first limit is for another neighbor, and the second for having none, which changes the rounding.
+"""
+
 
 def check_models(config: RunConfig) -> None:
     """Repeat the preflight checks of the models, which may have been skipped or be out of date.
@@ -125,6 +130,37 @@ def check_vocabularies(
                 f"token ids have a total probability of {mass:.6f}; expected all of them to sum "
                 f"to 1 (within {MASS_TOLERANCE})."
             )
+
+
+def check_packing(
+    config: RunConfig, score: Callable[[str, Sequence[TokenSpan]], list[FloatArray]]
+) -> None:
+    """Require that a packed sequence gets the same scores as the sequence alone.
+
+    A kernel that ignores the boundaries would make student and teachers err alike, which no other
+    check notices. `score` must pack its spans on one replica, and must not use FP8.
+
+    Must be called on all ranks.
+    """
+    rng = np.random.default_rng(0)
+    size = num_shared_ids(config)
+    # The longer sequence is packed first.
+    probe, first, second = (
+        TokenSpan(token_ids_N=rng.integers(0, size, length, dtype=np.int32), num_scored=length - 1)
+        for length in (7, 9, 9)
+    )
+    for name, model in {"student": config.student, **config.teachers}.items():
+        packed_R, *others = (
+            score(name, spans)[-1] for spans in ([first, probe], [second, probe], [probe])
+        )
+        limits = PACKING_LIMITS[(model.precision or config.precision) == "fp32"]
+        for other_R, limit in zip(others, limits, strict=True):
+            if not (change := float(np.abs(packed_R - other_R).mean())) <= limit:  # NaN also fails.
+                raise RuntimeError(
+                    f"{name}: a sequence's log-probs change by {change:.3g} on average ({limit} "
+                    "allowed) with the sequences that are packed beside it, so a kernel ignores "
+                    "their boundaries. Run `megadistill verify` on this machine."
+                )
 
 
 def check_equal_start(

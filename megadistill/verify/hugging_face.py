@@ -2,12 +2,16 @@
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 import transformers
 from torch import Tensor
 
+from megadistill.convert.tensor_names import is_encoder, plain_name
+from megadistill.resolve import read_settings
+from megadistill.support.text_config import is_wrapper
 from megadistill.types import Sample, TokenSpan
 from megadistill.verify.parity import Measured
 
@@ -16,7 +20,10 @@ def read_model(
     model_dir: Path, dtype: torch.dtype = torch.float32, device: str = "cpu"
 ) -> torch.nn.Module:
     """Load a saved model with transformers."""
-    model = transformers.AutoModelForCausalLM.from_pretrained(model_dir, dtype=dtype)
+    loader: Any = transformers.AutoModelForCausalLM
+    if is_wrapper(read_settings(model_dir / "config.json")):
+        loader = transformers.AutoModelForImageTextToText
+    model = loader.from_pretrained(model_dir, dtype=dtype)
     assert isinstance(model, torch.nn.Module)
     return torch.nn.Module.to(model, device)  # The override in transformers is untyped.
 
@@ -35,9 +42,12 @@ def scored(rows: Tensor, span: TokenSpan) -> Tensor:
 
 
 def by_expert(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Split stacked MoE weights, as transformers loads them, into per-expert checkpoint names."""
+    """Split stacked MoE weights, as transformers loads them, and give all tensors plain names.
+
+    The tensors of a multimodal model's encoders are left out.
+    """
     unstacked = {}
-    for name, tensor in tensors.items():
+    for name, tensor in ((plain_name(n), t) for n, t in tensors.items() if not is_encoder(n)):
         stem, _, kind = name.rpartition(".")
         if not stem.endswith(".experts"):
             unstacked[name] = tensor

@@ -14,6 +14,7 @@ import torch
 
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.types import Sample
+from megadistill.verify.delta_rule import delta_rule_findings
 from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_most, needs_gpu
 from megadistill.verify.hugging_face import measure_oracle
@@ -76,6 +77,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
     cases = {family: make_case(context, family, precision) for family in get_args(Family)}
     for case in cases.values():
         yield from case.judged(measure_engine(case.config({}), case.samples))
+    yield from delta_rule_findings(context)
     main_case = cases["qwen3"]
     if not context.gpu:
         main_case = make_case(context, "qwen3", "bf16")

@@ -11,8 +11,8 @@ from megatron.core import dist_checkpointing
 
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.families import read_spec
-from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import load_shard
+from megadistill.convert.text_model import TextModelReader
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.model import build_model, own_experts, stage_layers
 from megadistill.megatron.world import World, connect, disconnect
@@ -56,7 +56,7 @@ def _load(
     expected = dict(
         load_shard(
             spec,
-            SafetensorsReader(model_dir),
+            TextModelReader(model_dir),
             tp=parallel.tp,
             tp_rank=world.groups.tp.rank(),
             layers=stage_layers(spec, world),

@@ -5,6 +5,7 @@ import pytest
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
 from tests.convert.conftest import assert_same, read_all
+from tests.megatron import oracle
 
 LAYOUTS = {
     "tp2 ep2": ParallelConfig(tp=2, ep=2, sequence_parallel=True),
@@ -32,11 +33,15 @@ def test_megatron_loads_and_saves_what_we_convert(
     from tests.convert.megatron_world import load_everywhere
     from tests.megatron.worlds import run_world
 
+    # The layers of these differ, so their checkpoints have a key for each layer.
+    uneven = [case for case in oracle.CASES if case.name in ("qwen3_5_moe", "gemma4")]
+    models = {name: models[name] for name in MODELS}
+    models |= {case.name: oracle.write_model(case, tmp_path) for case in uneven}
     pairs = [
-        (models[name], hf_to_megatron(models[name], tmp_path / "ours" / name)) for name in MODELS
+        (models[name], hf_to_megatron(models[name], tmp_path / "ours" / name)) for name in models
     ]
     assert run_world(load_everywhere, 2, LAYOUTS, pairs, tmp_path / "theirs") == []
-    for name in MODELS:
+    for name in models:
         back = tmp_path / "back" / name
         megatron_to_hf(tmp_path / "theirs" / name, back, model=models[name])
         assert_same(read_all(back), read_all(models[name]))

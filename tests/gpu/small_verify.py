@@ -35,8 +35,14 @@ def _shrink_head(head):
     head.LENGTHS = (16,)
 
 
+def _shrink_delta_rule(delta_rule):
+    delta_rule.LENGTHS = (70, 3)
+    delta_rule.HEAD_SIZE = 16
+
+
 after_import("megadistill.megatron.layers.model", _unfuse_permutation)
 after_import("megadistill.head.backend", _prefer_torch_head)
 after_import("megadistill.verify.environment", _shrink_matmuls)
 after_import("megadistill.verify.fp8", _pack_fp8_samples)
 after_import("megadistill.verify.head", _shrink_head)
+after_import("megadistill.verify.delta_rule", _shrink_delta_rule)

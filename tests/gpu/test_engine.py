@@ -18,6 +18,7 @@ from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
 from tests.megatron import peft_oracle, resuming
 from tests.megatron.conftest import LENGTHS
+from tests.megatron.jobs import ALL_FAMILIES, MATRIX
 from tests.megatron.oracle import CASES
 from tests.megatron.ranks import read_reference, run_config
 from tests.megatron.reference import VOCAB_SIZE, random_samples
@@ -43,11 +44,14 @@ SAMPLES = random_samples((7, 30, 12, 33))
 BF16 = {
     "tp2 sp, Triton head": ("qwen3_untied", SP, {"head": "auto"}, SAMPLES),
     "pp2, sliding windows": ("gemma3_tied", {"pp": 2}, {}, SAMPLES),
+    "tp2 sp, shared keys, Triton soft cap": ("gemma4_shared", SP, {"head": "auto"}, SAMPLES[:1]),
+    "tp2 sp, Gated DeltaNet": ("qwen3_5", SP, {}, SAMPLES[:2]),
     "cp2": ("shallow", {"cp": 2}, {}, random_samples((900, 30))),
     "ep2, fused permutation": ("one_moe_layer", {"ep": 2}, {}, random_samples((4, 3))),
 }
 """Model, layout, settings and samples. The long sample reaches all four context-parallel chunks."""
-FAMILIES = [case.name for case in CASES if case.name not in ("llama_tied", "qwen3_untied")]
+OTHERS = ("llama_tied", "qwen3_untied", *(() if ALL_FAMILIES else MATRIX))
+FAMILIES = [case.name for case in CASES if case.name not in OTHERS]
 FP8 = {
     name: (name, SP, {"precision": "fp8_current"}, random_samples((30, 19))) for name in FAMILIES
 }

@@ -31,7 +31,8 @@ from tests.megatron.resuming import weights_of
 from tests.megatron.worlds import renew_world
 
 LORA = LoraConfig(rank=4, alpha=6)
-FILE = "adapted.reference"
+FILE = "{model}.adapted"
+MODEL = "qwen2_tied"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,9 +55,11 @@ class Adapted:
     """The whole model then, as peft merges it."""
 
 
-def compare_adapted(directory: Path, layouts: Mapping[str, Layout]) -> dict[str, dict[str, float]]:
+def compare_adapted(
+    directory: Path, layouts: Mapping[str, Layout], model: str = MODEL
+) -> dict[str, dict[str, float]]:
     """Largest gaps from the reference over all ranks, by the layout's name."""
-    reference: Adapted = torch.load(directory / FILE, weights_only=False)
+    reference: Adapted = torch.load(directory / FILE.format(model=model), weights_only=False)
     found = {}
     for name, layout in layouts.items():
         found[name] = worst(_gaps(directory, reference, layout))
@@ -66,7 +69,7 @@ def compare_adapted(directory: Path, layouts: Mapping[str, Layout]) -> dict[str,
 
 def resume_adapted(directory: Path, layouts: Sequence[Layout]) -> list[dict[str, float]]:
     """Gaps of every layout from the first, which saved after two steps, then and two steps later."""
-    reference: Adapted = torch.load(directory / FILE, weights_only=False)
+    reference: Adapted = torch.load(directory / FILE.format(model=MODEL), weights_only=False)
     place = directory / "adapted.checkpoint"
     kept: dict[str, Any] = {}
     gaps = []
@@ -110,7 +113,8 @@ def put(engine: Engine, adapters: Mapping[str, Tensor]) -> None:
     for module in engine._student.model.modules():
         if isinstance(module, Adapters):
             for name, row in module.rows.items():
-                value = row.layout.shard(adapters[row.hf[0]], group.size(), group.rank())
+                full = row.merge(engine._spec, [adapters[row.hf[0]]])
+                value = row.layout.shard(full, group.size(), group.rank())
                 module.get_parameter(name).copy_(value)
     assert engine._student.optimizer is not None
     calls_megatron(engine._student.optimizer.reload_model_params)()

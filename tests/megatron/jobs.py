@@ -4,6 +4,7 @@ One world of each size does all its jobs, because starting a world costs more th
 """
 
 import math
+import os
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +46,26 @@ LAYOUTS: dict[str, tuple[Layout, tuple[str, ...]]] = {
     ),
     "pp2 cp2": ({"pp": 2, "cp": 2}, ("llama_tied",)),
 }
-PARITY = [(name, model) for name, (_, models) in LAYOUTS.items() for model in models]
+ALL_FAMILIES = os.environ.get("MEGADISTILL_FAMILIES") == "all"
+_SPLIT = ("one", "tp2", "tp2 sp", "dp2", "one selective")
+_DENSE = (*_SPLIT, "pp2", "cp2", "one recomputed")
+MATRIX: dict[str, tuple[str, ...]] = {
+    "gemma3_wrapped": ("one", *_DENSE),
+    "qwen3_vl": ("one", *_DENSE),
+    "ministral3": ("cp2", *_DENSE),
+    "granite": ("one", *_DENSE),
+    "granite4": ("tp2 sp", *_DENSE),
+    "gemma4": ("tp2 pp2 sp recomputed", *_DENSE),
+    "gemma4_shared": ("tp2 sp", *_SPLIT),
+    "qwen3_5": ("tp2 pp2 sp recomputed", *_SPLIT, "pp2"),
+    "qwen3_5_moe": ("tp2 sp ep2", "one", "tp2 sp", "pp2", "dp2", "dp2 ep2", "one recomputed"),
+}
+"""The layouts of further models. Only the first runs, unless MEGADISTILL_FAMILIES is `all`."""
+PARITY = [(name, model) for name, (_, models) in LAYOUTS.items() for model in models] + [
+    (name, model)
+    for model, names in MATRIX.items()
+    for name in dict.fromkeys(names if ALL_FAMILIES else names[:1])
+]
 
 RESUMING: tuple[Job, ...] = (
     # Tied embeddings over two stages: the optimizer's buffers have padding in their middle.
@@ -53,6 +73,8 @@ RESUMING: tuple[Job, ...] = (
     ("qwen3_untied", "fp32", ({"tp": 2, "pp": 2}, {"dp": 4})),
     ("qwen2_tied", "bf16", ({"pp": 2, "dp": 2},)),
     (HANDED_OVER, "fp32", ({"dp": 2}, {"tp": 2})),
+    ("qwen3_5_moe", "fp32", ({"tp": 2, "ep": 2, "sequence_parallel": True}, {"pp": 2})),
+    ("gemma4_shared", "fp32", ({"tp": 2}, {"dp": 2})),
     (
         "qwen3_moe",
         "fp32",
@@ -64,12 +86,16 @@ NEWEST = (
     ("pp2", "llama_tied"),
     ("dp2 ep2", "qwen3_moe"),
     ("tp2 sp ep2", "qwen2_moe"),
+    ("tp2 sp", "gemma4_shared"),
+    ("pp2", "qwen3_5"),
 )
 NEWEST_RESUMING: tuple[Job, ...] = (
     ("qwen3_moe", "fp32", ({"dp": 2, "ep": 2}, {"tp": 2, "sequence_parallel": True})),
 )
 ADAPTED = ("one", "one recomputed", "tp2", "tp2 sp", "pp2", "dp2")
 """Layouts in which adapters are compared with those of the peft library."""
+ADAPTED_FAMILIES = ("qwen3_5", "gemma4")
+"""Models with other kinds of projections, whose adapters are compared at TP 2."""
 IN_ONE_PASS = ("one", "tp2", "dp2")
 """Layouts in which gap and loss come from one forward."""
 ADAPTED_RESUMING: tuple[Layout, ...] = ({"tp": 2, "sequence_parallel": True}, {"pp": 2}, {"dp": 2})
@@ -100,6 +126,11 @@ def run_jobs(size: int, directory: Path) -> dict[str, Any]:
         ],
         "overlapped": overlapped(directory, "qwen3_untied") if size == 2 else None,
         "adapted": compare_adapted(directory, adapted),
+        "adapted families": {
+            model: compare_adapted(directory, {"tp2 sp": LAYOUTS["tp2 sp"][0]}, model)["tp2 sp"]
+            for model in ADAPTED_FAMILIES
+            if size == 2
+        },
         "adapted resuming": resume_adapted(directory, ADAPTED_RESUMING) if size == 2 else None,
         "selection": select(directory, "qwen3_untied", "llama3_untied") if size <= 2 else None,
     }

@@ -1,6 +1,7 @@
 """Small random Hugging Face models, and the numbers that they give for our engine to match."""
 
 import contextlib
+import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,8 +32,11 @@ from tests.megatron.reference import (
     teacher_of,
     with_other_prompts,
 )
+from tests.wrappers import wrapped
 
 NUM_STEPS = 2
+PAD = 3
+"""An ID that no sample has. transformers gives the padding token's embedding no gradient."""
 LEARNING_RATE = 1e-3
 
 _SHAPE: dict[str, Any] = {
@@ -81,6 +85,26 @@ _MIXTURE = {
     "num_experts_per_tok": 2,
     "moe_intermediate_size": 48,
 }
+_DELTA_NET = {
+    "layer_types": ["linear_attention", "full_attention"] * 2,
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 8,
+    "linear_key_head_dim": 20,
+    "linear_value_head_dim": 8,
+}
+_GEMMA4 = {
+    "layer_types": ["sliding_attention", "full_attention"] * 2,
+    "sliding_window": 20,
+    "global_head_dim": 32,
+    "final_logit_softcapping": 2.0,
+}
+_GRANITE = {
+    "head_dim": 8,
+    "embedding_multiplier": 6.0,
+    "attention_multiplier": 0.2,
+    "residual_multiplier": 0.6,
+    "logits_scaling": 1.5,
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +113,8 @@ class Case:
 
     name: str
     config: type[transformers.PretrainedConfig]
-    model: type[transformers.PreTrainedModel]
+    model: type[transformers.PreTrainedModel] | str
+    """The model's class, or the `model_type` of its multimodal wrapper."""
     settings: dict[str, Any] = field(default_factory=dict)
 
 
@@ -175,6 +200,80 @@ CASES = (
         model=transformers.Qwen2MoeForCausalLM,
         settings={**_MIXTURE, "norm_topk_prob": False, "shared_expert_intermediate_size": 96},
     ),
+    Case(
+        name="gemma3_wrapped",
+        config=transformers.Gemma3TextConfig,
+        model="gemma3",
+        settings={
+            "sliding_window": 20,
+            "sliding_window_pattern": 2,
+            "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+        },
+    ),
+    Case(
+        name="qwen3_vl",
+        config=transformers.Qwen3VLTextConfig,
+        model="qwen3_vl",
+        settings={
+            "tie_word_embeddings": False,
+            "rope_scaling": {"rope_type": "default", "mrope_section": [4, 2, 2]},
+        },
+    ),
+    Case(
+        name="ministral3",
+        config=transformers.Ministral3Config,
+        model="mistral3",
+        settings={"rope_parameters": {**_YARN, "llama_4_scaling_beta": 0.3}},
+    ),
+    Case(
+        name="granite",
+        config=transformers.GraniteConfig,
+        model=transformers.GraniteForCausalLM,
+        settings={**_GRANITE, "tie_word_embeddings": True},
+    ),
+    Case(
+        name="granite4",
+        config=transformers.GraniteMoeHybridConfig,
+        model=transformers.GraniteMoeHybridForCausalLM,
+        settings={
+            **_GRANITE,
+            "layer_types": ["attention"] * 4,
+            "position_embedding_type": "rope",
+            "num_local_experts": 0,
+            "shared_intermediate_size": 96,
+        },
+    ),
+    Case(
+        name="qwen3_5",
+        config=transformers.Qwen3_5TextConfig,
+        model="qwen3_5",
+        settings={**_DELTA_NET, "tie_word_embeddings": True},
+    ),
+    Case(
+        name="qwen3_5_moe",
+        config=transformers.Qwen3_5MoeTextConfig,
+        model=transformers.Qwen3_5MoeForCausalLM,
+        settings={**_DELTA_NET, **_MIXTURE, "shared_expert_intermediate_size": 96},
+    ),
+    Case(  # like the 12B and 31B models
+        name="gemma4",
+        config=transformers.Gemma4UnifiedTextConfig,
+        model=transformers.Gemma4UnifiedForCausalLM,
+        settings={**_GEMMA4, "attention_k_eq_v": True, "num_global_key_value_heads": 2},
+    ),
+    Case(  # like E2B and E4B
+        name="gemma4_shared",
+        config=transformers.Gemma4TextConfig,
+        model="gemma4",
+        settings={
+            **_GEMMA4,
+            "num_kv_shared_layers": 2,
+            "use_double_wide_mlp": True,
+            "hidden_size_per_layer_input": 6,
+            "vocab_size_per_layer_input": VOCAB_SIZE,
+            "pad_token_id": PAD,
+        },
+    ),
 )
 
 TEACHERS = {
@@ -206,13 +305,18 @@ def write_model(
 ) -> Path:
     """Save the case's random model and return its directory."""
     torch.manual_seed(seed)
-    model = case.model(case.config(**{**_SHAPE, **case.settings}))
+    config = case.config(**copy.deepcopy({**_SHAPE, **case.settings}))
+    model = wrapped(case.model, config) if isinstance(case.model, str) else case.model(config)
     generator = torch.Generator().manual_seed(1)
     with torch.no_grad():
         # Norm weights start at one and biases at zero: a wrong mapping would not show.
-        for name, parameter in model.named_parameters():
-            if "norm" in name or name.endswith("bias"):
-                parameter.add_(0.1 * torch.randn(parameter.shape, generator=generator))
+        for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+            if "norm" in name or name.endswith(("bias", "layer_scalar")):
+                tensor.add_(0.1 * torch.randn(tensor.shape, generator=generator))
+            if "gemma4" in case.name and "q_norm" in name:  # Its attention has no other scale.
+                tensor.mul_(0.25)
+            if name.endswith("A_log"):  # A slow decay lets the state reach the next chunk.
+                tensor.sub_(4.0)
     torch.nn.Module.to(model, dtype=dtype)  # in place; transformers' own method is not typed
     model.save_pretrained(directory / case.name)
     return directory / case.name
@@ -281,11 +385,17 @@ def reference(model_dir: Path, lengths: Sequence[int], teachers: Mapping[str, Pa
         losses=losses,
         grad_norms=grad_norms,
         gradients=first,
-        weights=by_expert({name: p.detach().clone() for name, p in model.named_parameters()}),
+        weights=weights_of(model),
         last_loss=loss(model, samples[:1]).item(),
         busiest_expert=busiest_expert,
         replayed=replayed,
     )
+
+
+def weights_of(model):
+    """The text model's parameters and stored constants, by plain name."""
+    constants = [(name, one) for name, one in model.named_buffers() if "layer_scalar" in name]
+    return by_expert({n: p.detach().clone() for n, p in (*model.named_parameters(), *constants)})
 
 
 @torch.no_grad()
@@ -293,7 +403,7 @@ def busiest(model: torch.nn.Module, samples: Sequence[Sample]) -> float:
     """Most tokens of an expert over the mean, in any layer; 0 without experts."""
     assert isinstance(model, transformers.PreTrainedModel)
     top_k = model.config.to_dict().get("num_experts_per_tok")
-    if top_k is None:
+    if top_k is None or not hasattr(model.config, "moe_intermediate_size"):
         return 0.0
     counts = []
     for sample in samples:
@@ -334,7 +444,7 @@ def _routed(router: Any, experts_TK: Tensor, hidden: Tensor) -> tuple[Tensor, Te
     """transformers' router with its choice made already."""
     logits = torch.nn.functional.linear(hidden.flatten(0, -2), router.weight)
     scores_TK = logits.softmax(-1).gather(1, experts_TK)
-    if router.norm_topk_prob:
+    if getattr(router, "norm_topk_prob", True):
         scores_TK = scores_TK / scores_TK.sum(-1, keepdim=True)
     return logits, scores_TK, experts_TK
 

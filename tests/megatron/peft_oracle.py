@@ -41,16 +41,15 @@ def write_reference(directory: Path, model: str, lengths: Sequence[int]) -> None
         grad_norms=grad_norms,
         gradients=gradients,
         adapters=tensors_of(adapted),
-        merged={n: p.detach() for n, p in adapted.merge_and_unload().named_parameters()},
+        merged=oracle.weights_of(adapted.merge_and_unload()),
     )
-    torch.save(reference, directory / FILE)
+    torch.save(reference, directory / FILE.format(model=model))
 
 
 def adapted_model(model_dir: Path) -> peft.PeftModel:
     """The model with random adapters: as they begin, B is zero, which hides mistakes."""
-    settings = peft.LoraConfig(
-        r=LORA.rank, lora_alpha=int(LORA.alpha), target_modules=[*LORA.modules]
-    )
+    text_layers = r".*model\.layers\.\d+\.\w+\.\w*proj\w*"
+    settings = peft.LoraConfig(r=LORA.rank, lora_alpha=int(LORA.alpha), target_modules=text_layers)
     torch.manual_seed(2)
     adapted = peft.get_peft_model(oracle.read_model(model_dir), settings)
     with torch.no_grad():
@@ -64,4 +63,5 @@ def tensors_of(adapted: torch.nn.Module, *, gradients: bool = False) -> dict[str
     """Copies of the adapters, or of their gradients, by the names that they are saved under."""
     own = {name: p for name, p in adapted.named_parameters() if p.requires_grad}
     values = {name: p.grad if gradients else p.detach() for name, p in own.items()}
+    values = {name.replace(".language_model", ""): one for name, one in values.items()}
     return {n.replace(".default", ""): t.clone() for n, t in values.items() if t is not None}

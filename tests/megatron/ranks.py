@@ -24,6 +24,7 @@ from megadistill.config.schema import (
 )
 from megadistill.convert import mapping
 from megadistill.convert.families import ModelSpec
+from megadistill.convert.text_model import TextModelReader
 from megadistill.evaluate.heldout import measure_texts
 from megadistill.head import logprobs
 from megadistill.losses import (
@@ -213,6 +214,7 @@ def scored_by(
 
 def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
     scores = engine.score(STUDENT, reference.spans)
+    alone = [engine.score(STUDENT, [span])[0] for span in reference.spans[:3]]
     held_out = measure_texts(engine, STUDENT, None, reference.spans)["nll"]
     same = engine.score("same", reference.spans)
     entropy = engine.measure(reference.samples, policy_gradient)["train/entropy_sum"]
@@ -230,6 +232,7 @@ def _scoring(engine: Engine, reference: Reference) -> dict[str, float]:
         ),
         "top-k kl": abs(engine.measure(taught, loss)["divergence/loss"] - reference.kl),
         "logprob": _largest_of(zip(scores, reference.logprobs, strict=True)),
+        "packed": _largest_of(zip(scores[:3], alone, strict=True)),
         "held-out nll": float(np.abs(held_out + [x.mean() for x in reference.logprobs]).max()),
         "entropy": abs(entropy - reference.entropy) / reference.entropy,
         "gap to itself": _largest_of(zip(scores, same, strict=True)),
@@ -367,7 +370,7 @@ def _training(engine: Engine, reference: Reference, model_dir: Path) -> dict[str
 def dense_sketch(gradients: Mapping[str, Tensor], spec: ModelSpec) -> FloatArray:
     """A CountSketch of Hugging Face gradients, straight from its definition in unsigned numbers."""
     total_M = np.zeros(2**16)
-    for entry in mapping.entries(spec):
+    for entry in (entry for entry in mapping.entries(spec) if entry.is_trained):
         flat = mapping.merged(spec, entry, gradients.__getitem__).flatten().double().numpy()
         digest = hashlib.sha256(entry.megatron.encode()).digest()
         state = np.arange(1, len(flat) + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
@@ -382,9 +385,7 @@ def dense_sketch(gradients: Mapping[str, Tensor], spec: ModelSpec) -> FloatArray
 
 def _differences(engine: Engine, model_dir: Path) -> float:
     """How many exported tensors are not bit for bit those that were loaded, or are missing."""
-    from megadistill.convert.hf_files import SafetensorsReader
-
-    reader = SafetensorsReader(model_dir)
+    reader = TextModelReader(model_dir)
     exported = dict(engine.hf_tensors())
     if not engine.is_writer:
         assert not exported

@@ -15,6 +15,7 @@ from tests.megatron import peft_oracle, resuming, sharded
 from tests.megatron.conftest import LENGTHS
 from tests.megatron.jobs import (
     ADAPTED,
+    ADAPTED_FAMILIES,
     IN_ONE_PASS,
     LAYOUTS,
     NEWEST,
@@ -37,6 +38,7 @@ pytestmark = [
 
 LIMITS = {
     "logprob": 1e-5,
+    "packed": 1e-5,
     "held-out nll": 1e-5,
     "entropy": 1e-5,
     "top k": 1e-5,
@@ -66,6 +68,12 @@ LIMITS = {
     "weights": 4e-4,
     "last loss": 1e-5,
 }
+LOOSER = {
+    # These two include the second step, after Adam has amplified the rounding of tiny gradients.
+    "qwen3_5": {"loss": 1e-4, "grad norm": 1e-3},
+    "gemma4_shared": dict.fromkeys(("gradient", "jsd gradient", "sketch"), 1e-4),
+}
+"""Limits for the models whose rounding errors, which vary with the layout, exceed the usual ones."""
 ADAPTED_LIMITS = {
     **dict.fromkeys(("start", "teacher"), 0.0),
     **dict.fromkeys(("logprob", "loss", "gradient", "grad norm"), 1e-5),
@@ -77,7 +85,8 @@ ADAPTED_LIMITS = {
 def measured(models: Path) -> Measured:
     """What the world of a size measured in all its jobs; it is started when first asked for."""
     found: dict[int, dict[str, Any]] = {}
-    peft_oracle.write_reference(models, "qwen2_tied", LENGTHS)
+    for model in ("qwen2_tied", *ADAPTED_FAMILIES):
+        peft_oracle.write_reference(models, model, LENGTHS)
 
     def of_size(size: int) -> dict[str, Any]:
         if size not in found:
@@ -93,7 +102,8 @@ def measured(models: Path) -> Measured:
 @pytest.mark.parametrize(("name", "model"), PARITY)
 def test_engine_agrees_with_hugging_face(name: str, model: str, measured: Measured) -> None:
     found = measured(world_size(LAYOUTS[name][0]))["parity"][name, model]
-    too_large = {what: gap for what, gap in found.items() if not gap <= LIMITS[what]}
+    limits = LIMITS | LOOSER.get(model, {})
+    too_large = {what: gap for what, gap in found.items() if not gap <= limits[what]}
     assert not too_large
     assert found.keys() == LIMITS.keys()
 
@@ -105,6 +115,13 @@ def test_adapters_are_those_of_the_peft_library(name: str, measured: Measured) -
     too_large = {what: gap for what, gap in found.items() if not gap <= ADAPTED_LIMITS[what]}
     assert not too_large
     assert found.keys() == ADAPTED_LIMITS.keys()
+
+
+@pytest.mark.parametrize("model", ADAPTED_FAMILIES)
+def test_adapters_on_other_kinds_of_layers_match_peft(model, measured):
+    found = measured(2)["adapted families"][model]
+    assert found.keys() == ADAPTED_LIMITS.keys()
+    assert not {what: gap for what, gap in found.items() if not gap <= ADAPTED_LIMITS[what]}
 
 
 def test_adapters_go_on_from_a_checkpoint_in_any_layout(measured: Measured) -> None:
@@ -177,7 +194,7 @@ def test_a_run_goes_on_in_worlds_of_other_sizes(measured: Measured) -> None:
 
 def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[str, float]]:
     """Gaps of each layout of the job; the first is the layout that saved."""
-    size = 2 if model == resuming.HANDED_OVER else 4
+    size = next(world_size(job[2][0]) for job in RESUMING if job[:2] == (model, precision))
     found: dict[tuple[str, Precision], list[dict[str, float]]] = measured(size)["resuming"]
     return found[model, precision]
 
@@ -189,7 +206,7 @@ def test_same_layout_goes_on_bit_for_bit(
     assert gaps_of(measured, model, precision)[0] == {"weights": 0.0, "losses": 0.0, "final": 0.0}
 
 
-@pytest.mark.parametrize("model", ["qwen2_tied", "qwen3_untied", "qwen3_moe", "llama3_untied"])
+@pytest.mark.parametrize("model", [job[0] for job in RESUMING if job[1] == "fp32"])
 def test_other_layouts_go_on_to_rounding(model: str, measured: Measured, models: Path) -> None:
     others = gaps_of(measured, model, "fp32")[1:]
     others.append(resuming.load_and_go_on(models, model, "fp32", {}))
@@ -202,8 +219,9 @@ def test_the_newest_megatron_agrees_and_resumes_too(models: Path, newest_megatro
     found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
     assert found["parity"].keys() == set(NEWEST)
-    for gaps in found["parity"].values():
-        assert {what for what, gap in gaps.items() if not gap <= LIMITS[what]} == set()
+    for (_, model), gaps in found["parity"].items():
+        limits = LIMITS | LOOSER.get(model, {})
+        assert not {what: gap for what, gap in gaps.items() if not gap <= limits[what]}
     ((same, other),) = found["resuming"].values()
     assert set(same.values()) == {0.0}
     assert max(other.values()) <= 2e-6

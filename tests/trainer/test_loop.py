@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow.parquet as pq
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config.schema import OptimizerConfig
@@ -162,7 +162,7 @@ def attempt(folder: Path, **changes: Any) -> Stage:
 def begin_attempt(folder: Path, **changes: Any) -> RunDir:
     teachers: Tree = {name: {"path": str(folder / name)} for name in ("general", "domain")}
     for name in teachers:
-        (write_model_config(folder / name) / "model.safetensors").touch()
+        save_file({}, write_model_config(folder / name) / "model.safetensors")
     heldout = {"all": {"pool": "medical", "teacher": "domain", "prompts": 2}}
     settings: Tree = {
         "runs_dir": str(folder / "runs"),

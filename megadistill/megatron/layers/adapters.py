@@ -42,6 +42,7 @@ from megadistill.convert.adapters import PART, AdaptedLinear, adapted_linears
 from megadistill.convert.families import AdapterSpec, ModelSpec
 from megadistill.convert.layouts import Sharded
 from megadistill.convert.mapping import Entry
+from megadistill.convert.shapes import lora_modules
 from megadistill.megatron.layers.model import stage_layers
 from megadistill.megatron.layers.norms import normalised
 from megadistill.megatron.world import World
@@ -63,14 +64,15 @@ def add_adapters(
     The initial values are the same in every layout. Raises `ValueError` if a target layer does not
     exist.
     """
-    adapters = AdapterSpec(rank=lora.rank, scale=lora.alpha / lora.rank, modules=lora.modules)
+    modules = lora_modules(spec, lora)
+    adapters = AdapterSpec(rank=lora.rank, scale=lora.alpha / lora.rank, modules=modules)
     spec = replace(spec, adapters=adapters)
     model.requires_grad_(False)
     for module in model.modules():
         if isinstance(module, ColumnParallelLinear | RowParallelLinear):
             module.register_forward_hook(_pass_through_rows)
     for local, layer in enumerate(stage_layers(spec, world)):
-        for linear in adapted_linears(spec):
+        for linear in adapted_linears(spec, layer):
             adapter = Adapters(linear.at(layer), spec, model.config, world)
             adapter.dropout = lora.dropout
             adapter.draw(seed)
@@ -119,6 +121,18 @@ def sharded_adapters(model: GPTModel, groups: ProcessGroupCollection) -> dict[st
     }
 
 
+def _own_heads(spec: ModelSpec, tp: int) -> ModelSpec:
+    """Return the spec of a layer that has only the heads of one tensor-parallel rank."""
+    net = spec.delta_net and replace(
+        spec.delta_net,
+        num_key_heads=spec.delta_net.num_key_heads // tp,
+        num_value_heads=spec.delta_net.num_value_heads // tp,
+    )
+    return replace(
+        spec, num_heads=spec.num_heads // tp, num_kv_heads=spec.num_kv_heads // tp, delta_net=net
+    )
+
+
 class Adapters(torch.nn.Module):
     """The adapters of one linear layer, which add `scale * B A x` to its output.
 
@@ -142,10 +156,8 @@ class Adapters(torch.nn.Module):
         self._scale = spec.adapters.scale
         self._group = world.groups.tp
         self._by_inputs = linear.weight.layout == Sharded(1)
-        tp = self._group.size()
-        self._own_heads = replace(
-            spec, num_heads=spec.num_heads // tp, num_kv_heads=spec.num_kv_heads // tp
-        )
+        assert linear.weight.layer is not None
+        self._own_heads = _own_heads(spec.of_layer(linear.weight.layer), self._group.size())
         self.A, self.B = ParameterDict(), ParameterDict()
         for name, row in self.rows.items():
             matrices = self.A if name[0] == "A" else self.B
@@ -208,7 +220,8 @@ class Adapters(torch.nn.Module):
             if module in modules:
                 before = modules.index(module) * rank
                 after = (len(modules) - 1) * rank - before
-                parts.append(functional.pad(self.B[module], (before, after)))
+                (up,) = self.rows[f"B.{module}"].layout.split(self._own_heads, self.B[module])
+                parts.append(functional.pad(up, (before, after)))
             else:
                 template = self.B[modules[0]]
                 parts.append(template.new_zeros(num_outputs // tp, len(modules) * rank))

@@ -31,6 +31,14 @@ def gather_zigzag(local_SBGD: Tensor, group: torch.distributed.ProcessGroup) -> 
     return torch.cat([early for early, _ in pieces] + [late for _, late in reversed(pieces)])
 
 
+def zigzag_positions(
+    num_tokens: int, group: torch.distributed.ProcessGroup, device: torch.device
+) -> Tensor:
+    """Return the positions in the full sequence of this context-parallel rank's `num_tokens`."""
+    chunks = torch.arange(num_tokens * group.size(), device=device).view(2 * group.size(), -1)
+    return torch.cat([chunks[group.rank()], chunks[-1 - group.rank()]])
+
+
 class CoreAttention(torch.nn.Module):
     """Scaled dot-product attention with the interface of Megatron's core attention."""
 
@@ -88,14 +96,9 @@ class CoreAttention(torch.nn.Module):
         return torch.cat([self._attend(q, k, v, self._mask(q)) for q, k, v in sequences]).squeeze(1)
 
     def _context_parallel(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        num_ranks, rank = self.cp_group.size(), self.cp_group.rank()
-        chunk = query.size(0) // 2
         key, value = gather_zigzag(key, self.cp_group), gather_zigzag(value, self.cp_group)
         positions = torch.arange(key.size(0), device=key.device)
-        late = 2 * num_ranks - 1 - rank
-        local_positions = torch.cat(
-            [positions[rank * chunk : (rank + 1) * chunk], positions[late * chunk :][:chunk]]
-        )
+        local_positions = zigzag_positions(query.size(0), self.cp_group, key.device)
         return self._attend(query, key, value, self._visible(local_positions, positions))
 
     def _mask(self, query: Tensor) -> Tensor | None:

@@ -18,12 +18,14 @@ from torch import Tensor
 from torch.nn import functional
 
 from megadistill.config.schema import ParallelConfig, Precision
-from megadistill.convert.families import Activation, ModelSpec, padded_vocab, parallel_problems
-from megadistill.convert.hf_files import SafetensorsReader
+from megadistill.convert.families import Activation, ModelSpec, padded_vocab
 from megadistill.convert.mapping import load_shard
+from megadistill.convert.parallel_checks import parallel_problems, precision_problems
+from megadistill.convert.text_model import TextModelReader
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.experts import mark_experts, mixture_settings
 from megadistill.megatron.layers.fp8 import EMULATED, FORMATS, RECIPES, emulate
+from megadistill.megatron.layers.layer_inputs import LayerInputs
 from megadistill.megatron.layers.norms import add_output_norms
 from megadistill.megatron.layers.rotary import frequencies
 from megadistill.megatron.layers.spec import block_spec
@@ -38,14 +40,17 @@ ACTIVATIONS: Mapping[Activation, Callable[[Tensor], Tensor]] = {
 class OutputWeight(ColumnParallelLinear):  # type: ignore[misc]
     """An output layer that holds the LM head's weight but passes hidden states through."""
 
+    scale = 1.0
+    """The model's multiplier for the logits, which is cheaper to apply to the hidden states."""
+
     def forward(
         self,
         hidden: Tensor,
         weight: Tensor | None = None,
         runtime_gather_output: bool | None = None,
     ) -> tuple[Tensor, None]:
-        """Return the hidden states unchanged, and no bias."""
-        return hidden, None
+        """Return the hidden states, and no bias."""
+        return hidden if self.scale == 1 else hidden * self.scale, None
 
 
 def uses_transformer_engine(precision: Precision, device: torch.device) -> bool:
@@ -76,6 +81,13 @@ def check_model(
     check_precision(precision, device)
     for problem in parallel_problems(spec, parallel, gpu=device.type == "cuda"):
         raise ValueError(problem)
+    for problem in precision_problems(spec, precision, parallel.tp):
+        raise ValueError(problem)
+    if spec.delta_net and device.type == "cuda" and not importlib.util.find_spec("fla"):
+        raise ValueError(
+            f"device: on GPUs, {spec.family} models need flash-linear-attention (fla-core), which "
+            "is not installed. Install megadistill's 'gpu' extra."
+        )
 
 
 @calls_megatron
@@ -106,11 +118,19 @@ def build_model(
         mark_experts(model)
     if world.is_last_stage:
         _return_hidden_states(model)
+        model.output_layer.scale = spec.logit_scale
     # Concatenate the frequencies of all rotary embeddings. Each layer selects its own.
     inv_freqs = [frequencies(rotary, spec.max_positions) for rotary in spec.rotaries]
     model.rotary_pos_emb.inv_freq = torch.cat(inv_freqs)
     if spec.norms != "before":
         add_output_norms(model, world.device)
+    if spec.residual_scale != 1:
+        for layer in model.decoder.layers:
+            for block in (layer.self_attention, layer.mlp):
+                block.register_forward_hook(partial(_scale_output, spec.residual_scale))
+    if spec.layer_input_size:
+        model.layer_inputs = LayerInputs(config, spec, world.groups.tp)
+        model.decoder.register_forward_pre_hook(model.layer_inputs, with_kwargs=True)
     if spec.embedding_scale != 1 and world.is_first_stage:
         model.embedding.register_forward_hook(partial(_scale_embeddings, spec.embedding_scale))
     if precision in EMULATED:
@@ -163,7 +183,7 @@ def load_hf(
     missing = dict(model.named_parameters())
     shards = load_shard(
         spec,
-        SafetensorsReader(model_dir),
+        TextModelReader(model_dir),
         tp=parallel.tp,
         tp_rank=world.groups.tp.rank(),
         layers=stage_layers(spec, world),
@@ -208,6 +228,13 @@ def _scale_embeddings(
     return embedded * torch.tensor(scale, dtype=embedded.dtype, device=embedded.device)
 
 
+def _scale_output(
+    scale: float, _module: torch.nn.Module, _inputs: Any, outputs: tuple[Tensor, None]
+) -> tuple[Tensor, None]:
+    """Multiply the output of attention or the MLP, neither of which has a bias, by `scale`."""
+    return outputs[0] * scale, None
+
+
 def _skip_init(weight: Tensor) -> Tensor:
     """Leave the weight uninitialized."""
     return weight
@@ -226,6 +253,8 @@ def _shape(spec: ModelSpec) -> dict[str, Any]:
         "qk_layernorm": spec.qk_norm,
         "add_qkv_bias": spec.qkv_bias,
         "add_bias_linear": False,
+        "attention_output_gate": spec.output_gate,
+        "hetereogenous_dist_checkpoint": bool(spec.layers),  # Megatron's spelling.
         **_positions(spec),
         "gated_linear_unit": True,
         "activation_func": ACTIVATIONS[spec.activation],

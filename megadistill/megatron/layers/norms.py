@@ -27,6 +27,20 @@ def normalised(x: Tensor, weight: Tensor, config: TransformerConfig) -> Tensor:
     return functional.rms_norm(x, weight.shape, weight, config.layernorm_epsilon)
 
 
+def new_parameter(
+    config: TransformerConfig, *shape: int, by_token: bool = False
+) -> torch.nn.Parameter:
+    """Create an uninitialized parameter on this rank's device.
+
+    Pass `by_token` for a replicated one that sees only this rank's tokens under sequence
+    parallelism, so that Megatron sums its gradient.
+    """
+    values = torch.empty(shape, dtype=config.params_dtype, device=torch.cuda.current_device())
+    parameter = torch.nn.Parameter(values)
+    parameter.sequence_parallel = by_token and config.sequence_parallel  # type: ignore[attr-defined]
+    return parameter
+
+
 class ShardedParameters:
     """A mixin that describes a module's parameters to Megatron's distributed checkpoints."""
 

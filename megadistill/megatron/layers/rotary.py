@@ -9,6 +9,7 @@ from megadistill.convert.positions import (
     LinearScaling,
     Llama3Scaling,
     LongRopeScaling,
+    ProportionalScaling,
     Rotary,
     YarnScaling,
 )
@@ -22,6 +23,10 @@ def frequencies(rotary: Rotary, longest: int) -> Tensor:
             return 1.0 / wavelengths
         case LinearScaling(factor=factor):
             return 1.0 / wavelengths / factor
+        case ProportionalScaling(partial_rotary_factor=share, factor=factor):
+            inv_freq = 1.0 / wavelengths / factor
+            inv_freq[int(share * rotary.dim // 2) :] = 0.0
+            return inv_freq
         case Llama3Scaling():
             return _llama3(1.0 / wavelengths, rotary.scaling)
         case YarnScaling():

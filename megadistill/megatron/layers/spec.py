@@ -9,7 +9,11 @@ from importlib.util import find_spec
 from typing import Any
 
 import torch
-from megatron.core.extensions.transformer_engine import TEColumnParallelLinear, TERowParallelLinear
+from megatron.core.extensions.transformer_engine import (
+    TEColumnParallelLinear,
+    TENorm,
+    TERowParallelLinear,
+)
 from megatron.core.fusions.fused_bias_dropout import get_bias_dropout_add
 from megatron.core.models.gpt.gpt_layer_specs import get_gpt_layer_with_transformer_engine_spec
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear, RowParallelLinear
@@ -18,17 +22,20 @@ from megatron.core.transformer.enums import AttnMaskType
 from megatron.core.transformer.identity_op import IdentityOp
 from megatron.core.transformer.mlp import MLP, MLPSubmodules
 from megatron.core.transformer.spec_utils import ModuleSpec
-from megatron.core.transformer.transformer_block import (
-    TransformerBlockSubmodules,
-    get_num_layers_to_build,
-)
+from megatron.core.transformer.transformer_block import TransformerBlockSubmodules
 from megatron.core.transformer.transformer_config import TransformerConfig
-from megatron.core.transformer.transformer_layer import TransformerLayer, TransformerLayerSubmodules
+from megatron.core.transformer.transformer_layer import (
+    TransformerLayer,
+    TransformerLayerSubmodules,
+    get_transformer_layer_offset,
+)
 from torch import Tensor
 
 from megadistill.convert.families import ModelSpec
 from megadistill.megatron.layers.attention import CoreAttention
+from megadistill.megatron.layers.delta_net import DeltaNetLinears, GatedDeltaNet
 from megadistill.megatron.layers.experts import torch_moe_spec
+from megadistill.megatron.layers.layer import Layer, layer_config
 from megadistill.megatron.layers.norms import ShardedParameters, normalised
 from megadistill.megatron.layers.self_attention import SelfAttention
 
@@ -88,9 +95,24 @@ class RMSNormColumnParallelLinear(ShardedParameters, ColumnParallelLinear):  # t
 
 
 def block_spec(
-    spec: ModelSpec, config: TransformerConfig, *, transformer_engine: bool
-) -> TransformerBlockSubmodules | ModuleSpec:
-    """Return the spec of this stage's decoder: its layers and the final norm."""
+    spec: ModelSpec,
+    config: TransformerConfig,
+    *,
+    transformer_engine: bool,
+) -> TransformerBlockSubmodules:
+    """Return the spec of a stage's decoder: its layers and the final norm."""
+    first = get_transformer_layer_offset(config)
+    layers = range(first, first + spec.num_layers // config.pipeline_model_parallel_size)
+    return TransformerBlockSubmodules(
+        layer_specs=[_layer_spec(spec, layer, config, transformer_engine) for layer in layers],
+        layer_norm=TENorm if transformer_engine else RMSNorm,
+    )
+
+
+def _layer_spec(
+    spec: ModelSpec, number: int, config: TransformerConfig, transformer_engine: bool
+) -> ModuleSpec:
+    own = spec.of_layer(number)
     if transformer_engine:
         layer = get_gpt_layer_with_transformer_engine_spec(
             num_experts=config.num_moe_experts,
@@ -102,7 +124,7 @@ def block_spec(
     attention = layer.submodules.self_attention
     attention.module = SelfAttention
     attention.params = {**attention.params, "model": spec}
-    if transformer_engine and not has_fused_attention(config):
+    if transformer_engine and not has_fused_attention(layer_config(config, own)):
         attention.submodules.core_attention = CoreAttention
     if spec.norms == "after":
         column, row = ColumnParallelLinear, RowParallelLinear
@@ -111,10 +133,15 @@ def block_spec(
         attention.submodules.linear_qkv = column
         mlp = MLPSubmodules(linear_fc1=column, linear_fc2=row)
         layer.submodules.mlp = ModuleSpec(module=MLP, submodules=mlp)
-    if transformer_engine:
-        return layer
-    layers = [layer] * get_num_layers_to_build(config)
-    return TransformerBlockSubmodules(layer_specs=layers, layer_norm=RMSNorm)
+    if spec.layers:
+        layer.module = Layer
+        layer.params = {"own": own}
+    if own.mixer == "delta_net":
+        linears = DeltaNetLinears(attention.submodules.linear_qkv, attention.submodules.linear_proj)
+        layer.submodules.self_attention = ModuleSpec(
+            module=GatedDeltaNet, params={"net": spec.delta_net}, submodules=linears
+        )
+    return layer
 
 
 def has_fused_attention(config: TransformerConfig) -> bool:

@@ -1,0 +1,64 @@
+"""The parallel layouts and precisions that an architecture does not support."""
+
+from collections.abc import Iterator
+
+from megadistill.config.schema import ParallelConfig, Precision
+from megadistill.convert.mixtures import layout_problems
+from megadistill.convert.model_spec import ModelSpec
+
+FP8_MULTIPLE = 16
+"""Transformer Engine's FP8 matmuls need sizes that are a multiple of this."""
+
+
+def parallel_problems(spec: ModelSpec, parallel: ParallelConfig, *, gpu: bool) -> Iterator[str]:
+    """Yield an error message for each parallel size that the model does not support."""
+    shapes = spec.layers or (spec,)
+    counts = [
+        ("tp", spec.num_heads, "attention heads"),
+        *(("tp", shape.num_kv_heads, "key/value heads") for shape in shapes),
+        *(("tp", shape.ffn_size, "feed-forward units") for shape in shapes),
+        ("pp", spec.num_layers, "layers"),
+    ]
+    if spec.delta_net:
+        counts.append(("tp", spec.delta_net.num_key_heads, "Gated DeltaNet key heads"))
+    for key, count, unit in dict.fromkeys(counts):
+        if count % (size := getattr(parallel, key)):
+            yield f"parallel.{key}: found {size}, expected a divisor of the {count} {unit}"
+    if spec.mixture:
+        yield from layout_problems(spec.mixture, parallel)
+    if spec.shares_keys or spec.layer_input_size:
+        yield from _shared_state_problems(spec, parallel)
+    elif parallel.cp > 1 and spec.delta_net:
+        yield (
+            f"parallel.cp: found {parallel.cp}, expected 1, because context parallelism is not "
+            f"implemented for the Gated DeltaNet layers of {spec.family} models"
+        )
+    elif gpu and parallel.cp > 1 and any(layer.window for layer in spec.attention):
+        yield (
+            f"parallel.cp: found {parallel.cp}, expected 1 on GPUs, because Transformer Engine "
+            f"does not support context parallelism for the sliding-window attention of "
+            f"{spec.family} models"
+        )
+
+
+def precision_problems(spec: ModelSpec, precision: Precision, tp: int) -> Iterator[str]:
+    """Yield an error message if Transformer Engine cannot run a layer in this precision."""
+    if spec.delta_net is None or precision not in ("fp8_current", "fp8_blockwise"):
+        return
+    if (rows := sum(spec.delta_net.input_sizes)) % (FP8_MULTIPLE * tp):
+        yield (
+            f"precision: {precision!r} needs a multiple of {FP8_MULTIPLE} outputs per rank, but "
+            f"parallel.tp = {tp} divides the {rows} of the Gated DeltaNet input projection. Use "
+            "'bf16', or a lower parallel.tp."
+        )
+
+
+def _shared_state_problems(spec: ModelSpec, parallel: ParallelConfig) -> Iterator[str]:
+    """Megatron passes only hidden states between stages and into recomputed layers."""
+    feature = "shared keys and values" if spec.shares_keys else "per-layer embeddings"
+    reason = f"for a {spec.family} model with {feature}"
+    for key in ("pp", "cp"):
+        if (size := getattr(parallel, key)) > 1:
+            yield f"parallel.{key}: found {size}, expected 1 {reason}"
+    if parallel.recompute == "full":
+        yield f"parallel.recompute: found full, expected none or selective {reason}"

@@ -1,0 +1,113 @@
+"""Reads a text model's tensors by plain name, and writes them back as the source stored them.
+
+`tensor_names` describes the difference between the two forms.
+"""
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter
+from megadistill.convert.tensor_names import (
+    EXPERT,
+    Naming,
+    encoder_key,
+    plain_name,
+    read_naming,
+    text_tensors,
+)
+
+
+class TextModelReader:
+    """Reads a model's tensors by plain name. A returned tensor is a view of a mapped file."""
+
+    def __init__(self, model: str | Path) -> None:
+        """Open a model, given its path or name as in a config. Raises `ValueError`."""
+        self.files = SafetensorsReader(model)
+        self.directory = self.files.directory
+        self.naming = read_naming(self.directory, self.files.names)
+        self._tensors = text_tensors(self.files.tensors, self.naming)
+        self._untrained = {encoder_key(plain_name(name)): name for name in self.naming.untrained}
+        self._stored = {plain_name(name): name for name in self.files.names}
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(self._tensors)
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._tensors
+
+    def read(self, name: str) -> Tensor:
+        """Read a tensor. Raises `ValueError` if the model has none of that name."""
+        stored, index = self._locate(name)
+        return self.files.read(stored)[index] if index else self.files.read(stored)
+
+    __call__ = read
+
+    def shape(self, name: str) -> tuple[int, ...]:
+        """Return a tensor's shape without reading its data."""
+        return self._tensors[name].shape
+
+    def dtype(self, name: str) -> torch.dtype:
+        """Return a tensor's dtype without reading its data."""
+        return self.files.dtype(self._locate(name)[0])
+
+    def untrained(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield the tensors that the text model does not use, by their stored names."""
+        return ((name, self.files.read(name)) for name in self.naming.untrained)
+
+    def counterpart(self, name: str) -> Tensor | None:
+        """Read this model's version of another model's untrained tensor, if it has one."""
+        stored = self._untrained.get(encoder_key(plain_name(name)))
+        return None if stored is None else self.files.read(stored)
+
+    def _locate(self, name: str) -> tuple[str, tuple[int | slice, ...]]:
+        """Return the stored tensor that holds `name`, and the index of that part."""
+        if name in self.files.tensors:
+            return name, ()
+        match = EXPERT.fullmatch(name)
+        if match is None or name in self._stored or name not in self._tensors:
+            return self._stored.get(name, name), ()
+        stack, index = _place(match[1], int(match[2]), match[3], self.shape(name)[0])
+        return self._stored[stack], index
+
+
+def write_text_model(
+    writer: SafetensorsWriter,
+    tensors: Iterable[tuple[str, Tensor]],
+    naming: Naming,
+    untrained: Iterable[tuple[str, Tensor]] = (),
+) -> None:
+    """Write `tensors`, which have plain names, as `naming` describes, and then the untrained ones.
+
+    Experts may come in any order. A stack is held in host memory until it is complete.
+    """
+    stacks: dict[str, Tensor] = {}
+    missing: dict[str, int] = {}
+    for name, tensor in tensors:
+        match = EXPERT.fullmatch(name) if naming.stacked_experts else None
+        if match is None:
+            writer.write(naming.stored(name), tensor)
+            continue
+        rows, columns = tensor.shape
+        stack, index = _place(match[1], int(match[2]), match[3], rows)
+        if stack not in stacks:
+            shape = naming.stacked_experts, (1 if match[3] == "down" else 2) * rows, columns
+            stacks[stack] = torch.empty(shape, dtype=tensor.dtype)
+            missing[stack] = stacks[stack].numel()
+        stacks[stack][index].copy_(tensor)
+        missing[stack] -= tensor.numel()
+        if not missing[stack]:
+            writer.write(naming.stored(stack), stacks.pop(stack))
+    assert not stacks, f"experts are missing from {sorted(stacks)}"
+    for name, tensor in untrained:
+        writer.write(name, tensor, sets_dtype=False)
+
+
+def _place(stem: str, expert: int, kind: str, rows: int) -> tuple[str, tuple[int, slice]]:
+    """Return the plain name of the stack that holds an expert's weight, and its index there."""
+    first = rows if kind == "up" else 0
+    stack = f"{stem}.down_proj" if kind == "down" else f"{stem}.gate_up_proj"
+    return stack, (expert, slice(first, first + rows))

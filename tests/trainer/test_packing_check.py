@@ -1,0 +1,25 @@
+"""The startup check that a packed sequence gets the same scores as the sequence alone."""
+
+from contextlib import closing
+
+import pytest
+
+from megadistill.megatron.engine import Engine
+from megadistill.megatron.layers import delta_net
+from megadistill.trainer.startup import check_packing
+from megadistill.verify.parity import run_config
+from tests.megatron import oracle
+
+pytestmark = [pytest.mark.megatron, pytest.mark.integration]
+
+
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_a_kernel_that_ignores_boundaries_is_caught(precision, tmp_path, monkeypatch):
+    case = next(case for case in oracle.CASES if case.name == "qwen3_5")
+    config = run_config(oracle.write_model(case, tmp_path), {}, precision=precision)
+    rule = delta_net.delta_rule
+    with closing(Engine(config, trains=False)) as engine:
+        check_packing(config, engine.replica.score)
+        monkeypatch.setattr(delta_net, "delta_rule", lambda x, lengths: rule(x, [sum(lengths)]))
+        with pytest.raises(RuntimeError, match=r"student: .* boundaries"):
+            check_packing(config, engine.replica.score)
