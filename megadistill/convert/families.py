@@ -92,7 +92,6 @@ _GEMMA4 = Family(
     allowed={
         "final_logit_softcapping": None,
         "use_bidirectional_attention": (None, "vision"),  # Text is causal in both cases.
-        "enable_moe_block": (None, False),
     },
     defaults={
         "head_dim": 256,

@@ -92,6 +92,8 @@ def _overrides(config: Json) -> list[Json]:
 
 def _gemma4_problems(config: Json) -> Iterator[str]:
     kinds = layer_types(config)
+    if config.get("enable_moe_block"):
+        yield "enable_moe_block: found true, but Gemma 4 with experts is not supported"
     if kinds[-1] != FULL:  # transformers would change the last layer, but vLLM would not.
         yield f"layer_types: found {kinds[-1]!r} in the last layer, expected {FULL!r}"
     shared = config.get("num_kv_shared_layers") or 0

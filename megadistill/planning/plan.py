@@ -8,6 +8,7 @@ from rich.table import Table
 
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
+from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
@@ -96,12 +97,19 @@ def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -
     memory_problems = problems(job)
     for problem in memory_problems + host_problems(job):
         console.print(f"Does not fit: {problem}", soft_wrap=True)
+    unsupported = dict.fromkeys(
+        problem
+        for spec in job.specs.values()
+        for problem in parallel_problems(spec, job.config.parallel, gpu=not job.hardware.cores)
+    )
+    for problem in unsupported:
+        console.print(f"Not supported: {problem}", soft_wrap=True)
     best = quickest(job)
     if best is None:
         console.print("No layout fits on these nodes. Increase cluster.nodes or shorten responses.")
     elif changes := differences(job, best):
         step_s = sum(step_seconds(best).values())
-        if memory_problems or step_s < 0.95 * sum(seconds.values()):
+        if memory_problems or unsupported or step_s < 0.95 * sum(seconds.values()):
             suggestion = f"Suggested overrides ({step_s:.1f} s per step): {' '.join(changes)}"
             console.print(suggestion, soft_wrap=True)
 

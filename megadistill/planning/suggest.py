@@ -23,7 +23,10 @@ from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
 
 ADVICE = {
-    "activations": "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp.",
+    "activations": (
+        "Set parallel.recompute, lower batch.micro_batch_tokens, or raise parallel.cp if the model "
+        "supports it."
+    ),
     "optimizer": "Add trainer ranks, over which it is sharded.",
     "rollouts": "Lower batch.size or rollout.max_tokens.",
 }

@@ -232,3 +232,10 @@ def test_gemma_3_4b_relies_on_the_defaults_of_transformers():
     text |= {"sliding_window": 1024, "rope_scaling": {"factor": 8.0, "rope_type": "linear"}}
     complete = Gemma3Config(text_config=json.loads(json.dumps(text))).to_dict()
     assert parse_spec({"model_type": "gemma3", "text_config": text}) == parse_spec(complete)
+
+
+def test_a_custom_license_keeps_its_name_and_link(saved, tmp_path):
+    source = rewritten(saved["gemma3_wrapped"], tmp_path / "source")
+    terms = "license_name: health-terms\nlicense_link: https://example.org/terms\n"
+    (source / "README.md").write_text(f"---\nlicense: other\n{terms}---\n")
+    assert terms in (round_trip(source, tmp_path) / "README.md").read_text()

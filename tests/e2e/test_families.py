@@ -1,6 +1,7 @@
 """A CaMOPD run of each newer family with real vLLM, which is killed, resumed and exported.
 
-Only the first runs by default. Set MEGADISTILL_FAMILIES to `all`, or to a comma-separated list.
+Only the two MoE models run by default, of which the fp32 one shows that synced experts are exact.
+Set MEGADISTILL_FAMILIES to `all`, or to a comma-separated list.
 """
 
 import os
@@ -98,7 +99,7 @@ MODELS = {
     "granite4": (None, "granitemoehybrid", GRANITE | GRANITE4),
 }
 """The wrapper, the text model's `model_type` and its settings."""
-CHOSEN = os.environ.get("MEGADISTILL_FAMILIES", next(iter(MODELS)))
+CHOSEN = os.environ.get("MEGADISTILL_FAMILIES", "qwen3_5_moe,qwen3_moe")
 
 
 def make(name):

@@ -63,11 +63,6 @@ def test_a_mixture_is_sampled_trained_killed_resumed_and_exported(tmp_path: Path
     assert losses(run)[:5] == before
     busiest = [row["experts/busiest"] for row in read_metrics(run.metrics_file)[1:]]
     assert all(1 <= tokens <= NUM_EXPERTS for tokens in busiest)
-    # The engine samples from the synced experts.
-    errors = [
-        v for row in read_metrics(run.metrics_file) for k, v in row.items() if "ratio_abs" in k
-    ]
-    assert max(errors) < 0.02
     student, origin = (
         AutoModelForCausalLM.from_pretrained(folder, dtype="auto").state_dict()
         for folder in (run.export, tmp_path / "domain")
