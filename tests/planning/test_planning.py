@@ -29,7 +29,7 @@ from megadistill.planning.estimate import (
     trainer_memory,
 )
 from megadistill.planning.hardware import GPUS, product_rate
-from megadistill.planning.plan import _phases
+from megadistill.planning.plan import _phases, show_plan
 from megadistill.planning.suggest import differences, problems, process_counts, quickest
 from megadistill.planning.utilisation import Utilisation
 from megadistill.types import Sample, TokenSpan
@@ -371,3 +371,11 @@ def test_kept_graphs_hold_the_activations_of_a_whole_step() -> None:
     algorithm = scored.config.algorithm.model_copy(update={"selection": "kept_graph"})
     kept = replace(scored, config=scored.config.model_copy(update={"algorithm": algorithm}))
     assert trainer_memory(kept)["activations"] > 5 * trainer_memory(scored)["activations"]
+
+
+def test_plan_names_a_layout_that_the_model_does_not_support(capsys):
+    show_plan(job(1, 8, parallel={"tp": 2}))
+    assert "Not supported" not in capsys.readouterr().out
+    unsupported = job(1, 8, parallel={"tp": 2})
+    show_plan(replace(unsupported, student=replace(unsupported.student, num_kv_heads=1)))
+    assert "Not supported: parallel.tp: found 2" in capsys.readouterr().out
