@@ -28,7 +28,7 @@ HF_DIR = "hf"
 """Subdirectory of a converted checkpoint with `config.json`, the tokenizer and a model card."""
 NAMING_FILE = "tensor_names.json"
 UNTRAINED_DIR = "untrained"
-"""Where `HF_DIR` records how the source named its tensors, and keeps those that Megatron lacks."""
+"""The entries of `HF_DIR` for the source's `Naming` and for the tensors that Megatron lacks."""
 TO_MEGATRON = "The config and tokenizer of a model that was converted to a Megatron checkpoint."
 TO_HF = "Converted from a Megatron checkpoint. Its training data is not recorded here."
 
