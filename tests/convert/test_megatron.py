@@ -1,6 +1,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 
 from megadistill.config.schema import ParallelConfig
 from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
@@ -36,7 +37,7 @@ def test_megatron_loads_and_saves_what_we_convert(
     # The layers of these differ, so their checkpoints have a key for each layer.
     uneven = [case for case in oracle.CASES if case.name in ("qwen3_5_moe", "gemma4")]
     models = {name: models[name] for name in MODELS}
-    models |= {case.name: oracle.write_model(case, tmp_path) for case in uneven}
+    models |= {case.name: oracle.write_model(case, tmp_path, torch.bfloat16) for case in uneven}
     pairs = [
         (models[name], hf_to_megatron(models[name], tmp_path / "ours" / name)) for name in models
     ]
