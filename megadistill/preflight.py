@@ -5,16 +5,18 @@ Each check returns its problems, so that all of them can be reported together.
 
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
 from megadistill.config import ConfigError, RunConfig, resolve_path
 from megadistill.config.algorithm import SAMPLED, TEACHER_WORDS, DistillationConfig
+from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.config.data import FileSource
 from megadistill.config.distillation import CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
-from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
+from megadistill.convert.families import ModelSpec, read_spec, vocabulary_size
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
@@ -27,9 +29,10 @@ from megadistill.data.tokenizer_files import (
     read_vocabulary,
     unused_tokens,
 )
-from megadistill.resolve import resolve
+from megadistill.resolve import resolve, teacher_directory
 from megadistill.rollout.long_tail_checks import draft_problems, option_problems
 from megadistill.rollout.model_files import eos_token_ids
+from megadistill.rollout.teacher_limits import teacher_context
 from megadistill.rundir import RunDir
 
 CHECKPOINT_BYTES = 14
@@ -72,7 +75,7 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
     student: Path | None = None
     passed: set[Path] = set()
     resuming = bool(RunDir.of(config).whole_checkpoints())
-    for key, path in model_paths(config).items():
+    for key, path in trainer_model_paths(config).items():
         try:
             directory = resolve("model", path, key=f"{key}.path", download=False)
         except ValueError as error:
@@ -80,18 +83,53 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
             continue
         try:
             specs[key] = read_spec(directory)
-            if directory in passed:
-                continue
-            check_model_weights(directory, resuming=resuming)
+            if directory not in passed:
+                check_model_weights(directory, resuming=resuming)
+                passed.add(directory)
             if key == "student":
                 _check_student_tokenizer(directory)
                 student = directory
-            else:
-                _check_teacher_tokenizer(directory, student)
-            passed.add(directory)
+            elif directory != student:
+                teacher = config.teachers[key.removeprefix("teachers.")]
+                _check_teacher_tokenizer(teacher, directory, student)
         except ValueError as error:
             problems.append(f"{key}.path: {error}")
+    for name, teacher in config.teachers.items():
+        if teacher.is_served:
+            problems += _served_problems(config, name, student)
     return specs, problems
+
+
+def _served_problems(config: RunConfig, name: str, student: Path | None) -> list[str]:
+    """Check a served teacher, which may be any model that vLLM supports."""
+    teacher = config.teachers[name]
+    key = f"teachers.{name}"
+    try:
+        directory = teacher_directory(teacher, key=f"{key}.path", download=False)
+    except ValueError as error:
+        return [str(error)]
+    try:
+        if teacher.serve is not None:
+            check_served_weights(directory)
+        _check_teacher_tokenizer(teacher, directory, student)
+        size = vocabulary_size(teacher)
+    except ValueError as error:
+        return [f"{key}.path: {error}"]
+    problems = []
+    if student is not None and teacher.tokenizer != "own":
+        problems += _unshared_problem(key, size, read_spec(student).vocab_size)
+    if student is not None and directory.resolve() == student.resolve():
+        problems += equal_teacher_problems(config, name)
+    if (context := teacher_context(config, name)) < config.context:
+        setting = ".serve.max_model_len" if teacher.serve and teacher.serve.max_model_len else ""
+        problems.append(
+            f"{key}{setting}: its context is {context + 1} tokens, expected at least "
+            f"{config.context + 1} (data.max_prompt_tokens + rollout.max_tokens + 1)"
+        )
+    if teacher.serve is not None:
+        with suppress(ValueError):  # vLLM itself checks the families that are unknown here.
+            problems += engine_problems(read_spec(directory), teacher.serve.tp, f"{key}.serve", key)
+    return problems
 
 
 def _check_student_tokenizer(directory: Path) -> None:
@@ -102,9 +140,12 @@ def _check_student_tokenizer(directory: Path) -> None:
         )
 
 
-def _check_teacher_tokenizer(directory: Path, student: Path | None) -> None:
-    """Check a teacher's tokenizer, and compare it with the student's if both can be read."""
+def _check_teacher_tokenizer(teacher: TeacherConfig, directory: Path, student: Path | None) -> None:
+    """Check a teacher's tokenizer, and compare it with the student's if they must be the same."""
     vocabulary = read_vocabulary(directory)
+    if teacher.tokenizer == "own":
+        check_chat_template(directory)
+        return
     if student is None or not vocabulary or not (expected := read_vocabulary(student)):
         return
     check_same(vocabulary, expected, unused_tokens(student))
@@ -131,7 +172,7 @@ def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str
     if config.rollout is not None and "student" in specs:
         problems += engine_problems(specs["student"], config.rollout.tp)
         problems += _cpu_engine_problems(specs["student"], config)
-        problems += _unshared_problems(specs)
+        problems += _unshared_problems(specs, config)
     return [
         *problems,
         *_length_problems(specs, config),
@@ -158,16 +199,18 @@ def setting_problems(config: RunConfig) -> list[str]:
     return problems
 
 
-def engine_problems(spec: ModelSpec, tp: int) -> list[str]:
+def engine_problems(
+    spec: ModelSpec, tp: int, section: str = "rollout", model: str = "student"
+) -> list[str]:
     """Check that vLLM can split the attention heads over `tp` GPUs. It can replicate KV heads."""
     if spec.delta_net and spec.delta_net.num_key_heads % tp:
         return [
-            f"rollout.tp: found {tp}, expected a divisor of the {spec.delta_net.num_key_heads} "
-            "Gated DeltaNet key heads (student)"
+            f"{section}.tp: found {tp}, expected a divisor of the {spec.delta_net.num_key_heads} "
+            f"Gated DeltaNet key heads ({model})"
         ]
     return [
-        f"rollout.tp: found {tp}, expected a divisor of the {spec.num_heads} attention heads, and "
-        f"a divisor or a multiple of the {heads} key/value heads (student)"
+        f"{section}.tp: found {tp}, expected a divisor of the {spec.num_heads} attention heads, "
+        f"and a divisor or a multiple of the {heads} key/value heads ({model})"
         for heads in sorted({layer.num_kv_heads for layer in spec.layers or (spec,)})
         if spec.num_heads % tp or max(tp, heads) % min(tp, heads)
     ]
@@ -203,8 +246,14 @@ def _check_tokenizer(directory: Path, *, is_asked: bool) -> dict[str, int]:
 
 
 def model_paths(config: RunConfig) -> dict[str, str]:
-    """Return the path of every model that the run loads, by config key."""
+    """Return the path of every model of the run, by config key."""
     teachers = {f"teachers.{name}": model.path for name, model in config.teachers.items()}
+    return {"student": config.student.path, **teachers}
+
+
+def trainer_model_paths(config: RunConfig) -> dict[str, str]:
+    """Return the path of every model that the trainer loads, by config key."""
+    teachers = {f"teachers.{name}": model.path for name, model in config.trainer_teachers.items()}
     return {"student": config.student.path, **teachers}
 
 
@@ -248,7 +297,7 @@ def longest_answered(config: RunConfig) -> int | None:
         return longest
     assert config.rollout is not None
     (teacher,) = algorithm.teachers.values()
-    context = _context(config, config.teachers[teacher])
+    context = teacher_context(config, teacher)
     room = context - config.rollout.max_tokens - TEACHER_WORDS
     if room <= 0:
         raise ConfigError(
@@ -288,7 +337,7 @@ def _device_problems(config: RunConfig) -> list[str]:
     """Report the settings that need a GPU, in a run without one."""
     if config.device == "cuda" or config.on_gpu:
         return []
-    models = (config.student, *config.teachers.values())
+    models = (config.student, *config.trainer_teachers.values())
     precisions = {model.precision or config.precision for model in models}
     problems = [
         f"precision: {precision!r} needs a GPU. Use 'bf16', 'fp32' or 'fp8_emulated' on a CPU."
@@ -318,26 +367,34 @@ def _length_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[
         for key, spec in specs.items()
         if spec.max_positions < config.context
     ]
-    if not problems and specs.keys() == model_paths(config).keys():
+    if not problems and specs.keys() == trainer_model_paths(config).keys():
         try:
             longest_answered(config)
-        except ConfigError as error:
+        except ValueError as error:
             problems.append(str(error))
     return problems
 
 
-def _unshared_problems(specs: Mapping[str, ModelSpec]) -> list[str]:
+def _unshared_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
     """Check that the teachers lack few of the student's token IDs.
 
     Engines must not sample those IDs, and on a GPU vLLM can mask only a limited number of them.
     """
-    size = specs["student"].vocab_size
-    minimum = size - MAX_UNSHARED_TOKENS
     return [
-        f"{key}.path: found {spec.vocab_size} token ids, expected at least {minimum}. A teacher "
-        f"may lack at most {MAX_UNSHARED_TOKENS} of the student's {size}."
-        for key, spec in specs.items()
-        if spec.vocab_size < minimum
+        problem
+        for name, teacher in config.teachers.items()
+        if (key := f"teachers.{name}") in specs and teacher.tokenizer != "own"
+        for problem in _unshared_problem(key, specs[key].vocab_size, specs["student"].vocab_size)
+    ]
+
+
+def _unshared_problem(key: str, size: int, student_size: int) -> list[str]:
+    minimum = student_size - MAX_UNSHARED_TOKENS
+    if size >= minimum:
+        return []
+    return [
+        f"{key}.path: found {size} token ids, expected at least {minimum}. A teacher may lack at "
+        f"most {MAX_UNSHARED_TOKENS} of the student's {student_size}."
     ]
 
 
@@ -371,7 +428,8 @@ def _overlap_problems(config: RunConfig) -> list[str]:
     if config.evaluate.probe.every and not rollout.is_continuous:
         limits["evaluate.probe"] = 1
     if isinstance(algorithm, DistillationConfig):
-        if algorithm.loss.kind in SAMPLED and algorithm.importance.kind == "none":
+        is_sampled = algorithm.loss.kind in SAMPLED or algorithm.rewarded_pools
+        if is_sampled and algorithm.importance.kind == "none":
             # A carried token can be several steps older than `max_staleness`.
             carry = " and rollout.tail carry" if rollout.is_continuous else ""
             limits[f"algorithm.importance none{carry}"] = 0 if carry else 1

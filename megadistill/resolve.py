@@ -18,6 +18,7 @@ from typing import Any, Literal
 
 from megadistill import __version__
 from megadistill.config import cache_dir, resolve_path
+from megadistill.config.schema import TeacherConfig
 from megadistill.support.json_files import parse_shallow
 from megadistill.support.locks import held_lock
 
@@ -36,6 +37,8 @@ BASE_ADVICE = (
 )
 MERGE_VERSION = 2
 """Part of a merged adapter's cache key. Raise it when the merge or its checks change."""
+TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
+"""The patterns of a model's config and tokenizer files."""
 LFS_POINTER = b"version https://git-lfs"
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")
 _HUB_PATTERNS: Mapping[Kind, list[str] | None] = {
@@ -166,6 +169,15 @@ def resolve(
             "takes a base model."
         )
     return path
+
+
+def teacher_directory(
+    teacher: TeacherConfig, *, key: str | None = None, download: bool = True
+) -> Path:
+    """Resolve a teacher's path. An endpoint needs no weights, so its few files are downloaded."""
+    if teacher.endpoint is not None:
+        return locate("model", teacher.path, key=key, files=TOKENIZER_FILES)
+    return resolve("model", teacher.path, key=key, download=download)
 
 
 def split_adapter_name(name: str) -> tuple[str, str | None]:

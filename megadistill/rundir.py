@@ -16,6 +16,7 @@ evaluations/       step-000010/ ..., the work that each export started
 
 import json
 import os
+import re
 import secrets
 import shutil
 import time
@@ -65,6 +66,11 @@ MAY_CHANGE = (
     "student.lora.publish",
 )
 """Prefixes of the keys that may change on resume. They affect how a run computes, not what."""
+SCORING_RESOURCES = re.compile(
+    r"teachers\..+\.(serve\.(?!vllm_options|max_model_len)|endpoint\.(?!model$))"
+    r"|algorithm\.branches\..+\.rewards\.[^.]+\.(workers|timeout_s)$"
+)
+"""Matches the keys of served teachers and of rewards that may change too."""
 
 READ_BYTES = 16 << 20
 
@@ -169,7 +175,9 @@ class RunDir:
     def _forbidden_changes(self, changed: Mapping[str, str], config: RunConfig) -> list[str]:
         """Return the changes that a started run cannot accept, as `key: old -> new`."""
         forbidden = [
-            f"{key}: {change}" for key, change in changed.items() if not key.startswith(MAY_CHANGE)
+            f"{key}: {change}"
+            for key, change in changed.items()
+            if not (key.startswith(MAY_CHANGE) or SCORING_RESOURCES.match(key))
         ]
         if "steps" not in changed:
             return forbidden
@@ -261,6 +269,10 @@ class RunDir:
         """Return the JSON file to which engine `index` writes its address once it is listening."""
         return self.path / "control" / f"engine-{index}.json"
 
+    def teacher_file(self, index: int) -> Path:
+        """Return the JSON file to which a teacher's server writes its address."""
+        return self.path / "control" / f"teacher-{index}.json"
+
     def rollout_file(self, step: int) -> Path:
         """Return the file with the rollouts of optimizer step `step`, counted from 1."""
         return self.path / "rollouts" / f"step-{step:06d}.parquet"
@@ -291,7 +303,8 @@ class RunDir:
 
     def begin_attempt(self) -> int:
         """Clear the last attempt's files from `control/` and return the new attempt's index."""
-        for file in (self.path / "control").glob("engine-*.json"):
+        control = self.path / "control"
+        for file in (*control.glob("engine-*.json"), *control.glob("teacher-*.json")):
             file.unlink()
         self.stop_file.unlink(missing_ok=True)
         (self.path / "control" / "token").unlink(missing_ok=True)
@@ -430,7 +443,9 @@ def changed_settings(old: RunConfig, new: RunConfig) -> dict[str, str]:
 def _effective_settings(config: RunConfig) -> dict[str, Any]:
     settings = leaves(config.model_dump(mode="json"))
     for name, teacher in config.teachers.items():  # Setting `student` only silences a warning.
-        settings[f"teachers.{name}.chat_template"] = teacher.chat_template or "student"
+        settings[f"teachers.{name}.chat_template"] = (
+            "own" if teacher.has_own_template else "student"
+        )
     # Version 0.1 stored the default bounds as numbers, whereas later versions store None.
     if isinstance(config.algorithm, DistillationConfig):
         low, high = config.algorithm.importance.bounds

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Int32Array = npt.NDArray[np.int32]
 Int64Array = npt.NDArray[np.int64]
+BoolArray = npt.NDArray[np.bool_]
 FloatArray = npt.NDArray[np.float32]
 Routing = npt.NDArray[np.uint16]
 """`[N, L, E]`: the experts to which each MoE layer routes each token."""
@@ -66,6 +67,8 @@ class Prompt:
     """The chat template's inputs besides the messages."""
     target: Target | None = None
     """The tokens to train on, which follow `token_ids`. It is set by `data.targets.with_target`."""
+    columns: Mapping[str, Any] = field(default_factory=dict)
+    """The row's other fields as JSON values, if a reward function may need them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +114,13 @@ class TokenSpan:
     """The same scored tokens after another prompt, which the teacher of a divergence reads."""
 
 
+ABSENT_ID = -1
+ABSENT_LOGPROB = -1e4
+"""The ID and log-prob of an entry of `TopK` for a token that only one of the models has. The
+probability is exactly 0 in floating point, while the log-prob stays finite.
+"""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TopK:
     """K token IDs at each of R scored positions, with their log-probs.
@@ -122,6 +132,12 @@ class TopK:
     ids_RK: Int32Array
     logprobs_RK: FloatArray
     """Normalized over the full vocabulary, at the requested temperature."""
+
+    @classmethod
+    def present(cls, ids_RK: Int32Array, logprobs_RK: FloatArray) -> TopK:
+        """Build a table whose entries with `ABSENT_ID` have no probability."""
+        logprobs_RK = np.where(ids_RK == ABSENT_ID, ABSENT_LOGPROB, logprobs_RK)
+        return cls(ids_RK=ids_RK, logprobs_RK=logprobs_RK.clip(min=ABSENT_LOGPROB))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -176,11 +192,24 @@ class Scored:
     """sum_v min(student, teacher) at each token: the probability that the teacher accepts a token
     sampled from the student.
     """
+    aligned_R: BoolArray | None = None
+    """The tokens that the teacher scored, or None for all. A teacher with its own tokenizer skips
+    some, and in a branch without a teacher all are false. `teacher` holds the rollout engine's
+    log-probs for skipped tokens.
+    """
+    rewards: Mapping[str, float | None] = field(default_factory=dict)
+    """The value of each of the branch's reward functions, or None where one could not score."""
+    reward_advantage: float = 0.0
+    """The weighted rewards relative to the prompt's other responses. It is set during selection."""
 
     @property
     def gap_R(self) -> FloatArray:  # noqa: N802 - R is a shape
-        """The gap Delta = log pi_T - log pi_theta of CaMOPD section 3, in fp32."""
-        return self.teacher.logprobs_R - self.student.logprobs_R
+        """The gap Delta = log pi_T - log pi_theta of CaMOPD section 3, or 0 if unscored."""
+        return self.masked(self.teacher.logprobs_R - self.student.logprobs_R)
+
+    def masked(self, values_R: FloatArray) -> FloatArray:
+        """Return `values_R` with zeros for the tokens that the teacher did not score."""
+        return values_R if self.aligned_R is None else np.where(self.aligned_R, values_R, 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from megadistill.verify.small_run import losses, make_models
 from tests.e2e.faults import (
     FAULTS,
+    OF_TEACHERS,
     Disturbed,
     Outcome,
     let_finish,
@@ -69,7 +70,8 @@ def soak(
     dice = random.Random(seed)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
         run = Disturbed(cluster=c, folder=folder, dice=dice, continuous=continuous)
-        faults = [fault for fault in FAULTS if disk or fault != "disk full"]
+        unavailable = OF_TEACHERS if disk else OF_TEACHERS | {"disk full"}
+        faults = [fault for fault in FAULTS if fault not in unavailable]
         try:
             run.submit()
             run.reach(2)

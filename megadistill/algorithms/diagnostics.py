@@ -9,7 +9,7 @@ from megadistill.algorithms.peers import ALONE, Replicas, Total, means
 from megadistill.algorithms.weights import ResponseWeights
 from megadistill.config.algorithm import DistillationConfig
 from megadistill.losses.custom import METRIC_PREFIX
-from megadistill.types import Scored
+from megadistill.types import ABSENT_ID, BoolArray, Scored
 
 MEANS = {
     "entropy": ("train/entropy_sum", "train/rows"),
@@ -88,12 +88,14 @@ def _support_totals(group: Sequence[Scored]) -> dict[str, Total]:
     for item in group:
         student = item.student.top_k
         teacher = item.teacher.top_k
+        rows = _aligned(item)
         if teacher is not None:
-            masses.append(np.exp(teacher.logprobs_RK.astype(np.float64)).sum(axis=1))
+            masses.append(np.exp(teacher.logprobs_RK[rows].astype(np.float64)).sum(axis=1))
         if student is not None and teacher is not None:
             size = min(student.ids_RK.shape[1], teacher.ids_RK.shape[1])
             ids = np.sort(np.hstack([student.ids_RK[:, :size], teacher.ids_RK[:, :size]]))
-            overlaps.append((ids[:, 1:] == ids[:, :-1]).sum(axis=1) / size)
+            is_shared = (ids[:, 1:] == ids[:, :-1]) & (ids[:, 1:] != ABSENT_ID)
+            overlaps.append(is_shared[rows].sum(axis=1) / size)
     named = {"top_k_overlap": overlaps, "teacher_top_k_mass": masses}
     return {name: Total.of(np.concatenate(v)) for name, v in named.items() if v}
 
@@ -119,12 +121,12 @@ def rollout_metrics(group: Sequence[Scored], peers: Replicas = ALONE) -> dict[st
 
 
 def _rollout_totals(group: Sequence[Scored]) -> dict[str, Total]:
-    gap = np.concatenate([item.gap_R for item in group]).astype(np.float64)
+    gap = np.concatenate([item.gap_R[_aligned(item)] for item in group]).astype(np.float64)
     student = np.concatenate([item.student.logprobs_R for item in group])
     rollout = np.concatenate([item.rollout.logprobs_R for item in group])
     lengths = [len(item.gap_R) for item in group]
     capped = [item.rollout.finish_reason == "length" for item in group]
-    return {
+    totals = {
         "gap": Total.of(gap),
         "gap_absolute": Total.of(np.abs(gap)),
         "gap_positive": Total.of(np.maximum(gap, 0)),
@@ -134,3 +136,11 @@ def _rollout_totals(group: Sequence[Scored]) -> dict[str, Total]:
         "capped_fraction": Total.of(capped),
         "loop_fraction": Total.of([item.rollout.finish_reason == "loop" for item in group]),
     }
+    if masks := [item.aligned_R for item in group if item.aligned_R is not None]:
+        totals["aligned_fraction"] = Total.of(np.concatenate(masks))
+    return totals
+
+
+def _aligned(item: Scored) -> BoolArray | slice:
+    """Return the index of the tokens that the teacher scored."""
+    return slice(None) if item.aligned_R is None else item.aligned_R

@@ -86,14 +86,19 @@ def advantage(
 
     The options apply in this order:
 
+    - A proximal teacher replaces Delta with log(alpha e^Delta + 1 - alpha) (TROPD,
+      arXiv:2607.04751).
     - Without a reference, A = lambda Delta. With one, A = lambda log(pi_T / pi_ref) -
       log(pi_student / pi_ref), which equals lambda Delta + (1 - lambda) `reference_gap_R`, where
       `reference_gap_R` is log pi_ref - log pi_student (G-OPD, arXiv:2602.12125).
     - `future` adds the mean A of all later tokens (MiniLLM, arXiv:2306.08543, section 2.2).
     - A baseline subtracts the expected gap, -KL(student || teacher) (vOPD, arXiv:2605.07865).
     - A floor f clips A from below at log(f / (1 - f)) (Relaxed OPD, arXiv:2603.11137).
+    - `early` multiplies A by `early_weights` (IW-OPD, arXiv:2606.22600).
     """
     shaped_R = gap_R
+    if (alpha := config.proximal) < 1:
+        shaped_R = np.logaddexp(math.log(alpha) + gap_R.astype(np.float64), math.log1p(-alpha))
     if config.scale != 1:
         shaped_R = config.scale * shaped_R
     if reference_gap_R is not None:
@@ -104,7 +109,17 @@ def advantage(
         shaped_R = shaped_R - expected_gap_R
     if config.floor is not None:
         shaped_R = np.maximum(shaped_R, log_odds(config.floor))
+    if config.early:
+        shaped_R = shaped_R * early_weights(shaped_R, config.early)
     return shaped_R.astype(np.float32)
+
+
+def early_weights(advantage_R: FloatArray, gamma: float) -> FloatArray:
+    """Compute IW-OPD's weights, 1 + gamma (1 - sum_{u<t} |A_u| / sum_u |A_u|), in float64."""
+    size_R = np.abs(advantage_R.astype(np.float64))
+    before_R = size_R.cumsum() - size_R
+    weights_R: FloatArray = 1 + gamma * (1 - before_R / (size_R.sum() or 1.0))
+    return weights_R
 
 
 def future_mean(values_R: FloatArray) -> FloatArray:

@@ -2,7 +2,8 @@
 
 Vanilla MOPD mixes its branches in every step. CaMOPD alternates between them, keeps the samples
 that hold most of the gap mass, and scales the recovery branch. The schedule, token rule, advantage,
-importance weight, loss and normalizer are configured independently.
+importance weight, loss and normalizer are configured independently. A branch may add task rewards
+to its advantages.
 
 Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response tokens.
 """
@@ -23,6 +24,7 @@ from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, t
 from megadistill.algorithms.gaps import mean_absolute_gap, mean_positive_gap, select_by_mass
 from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
 from megadistill.algorithms.protocol import Measure, ScoringPlan, Selection
+from megadistill.algorithms.rewards import Rewarded, with_reward_advantages
 from megadistill.algorithms.schedules import BranchSchedule, Counteraction, Reading, make_schedule
 from megadistill.algorithms.weights import (
     ResponseWeights,
@@ -52,6 +54,8 @@ from megadistill.losses import Loss
 from megadistill.losses.custom import load_loss
 from megadistill.support.extensions import under_key
 from megadistill.types import (
+    ABSENT_ID,
+    ABSENT_LOGPROB,
     FloatArray,
     Rollout,
     Sample,
@@ -208,10 +212,14 @@ class Mopd:
         choices: dict[str, BranchChoice] = {}
         for branch in self.branches:
             if members := [index for index, name in branch_of.items() if name == branch]:
-                choices[branch] = self._choose(branch, members, shard, peers)
+                local = {index: shard[index] for index in members if index in shard}
+                rewarded = with_reward_advantages(self.branches[branch].rewards, local, peers)
+                shard |= rewarded.responses
+                choices[branch] = self._choose(branch, members, shard, peers, rewarded)
         self._readings = {
             branch: Reading(choice.metrics["gap"], choice.metrics["gap_absolute"])
             for branch, choice in choices.items()
+            if "gap" in choice.metrics
         }
         factors = self._factors(choices)
         selected: list[int] = []
@@ -263,14 +271,9 @@ class Mopd:
         if isinstance(loss, EntropyAwareLoss):
             forward_kl = partial(losses.top_k, temperature=loss.temperature)
             return partial(losses.policy_gradient_and, divergence=forward_kl, weigh=weigh)
-        if isinstance(loss, TopKLoss):
-            return partial(
-                losses.top_k, direction=loss.direction, tail=loss.tail, temperature=loss.temperature
-            )
-        beta = loss.beta if isinstance(loss, JsdLoss) else 0.5
-        return partial(
-            losses.full_vocabulary, divergence=loss.kind, beta=beta, temperature=loss.temperature
-        )
+        if self.config.rewarded_pools:
+            return partial(losses.policy_gradient_and, divergence=_divergence(loss))
+        return _divergence(loss)
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Update the schedule from the step, and return the loss's token means.
@@ -322,7 +325,12 @@ class Mopd:
         return score
 
     def _choose(
-        self, branch: str, members: Sequence[int], shard: Mapping[int, Scored], peers: Replicas
+        self,
+        branch: str,
+        members: Sequence[int],
+        shard: Mapping[int, Scored],
+        peers: Replicas,
+        rewarded: Rewarded,
     ) -> BranchChoice:
         """Select and weight one branch's responses, which are at `members` in the batch."""
         positions = [position for position, index in enumerate(members) if index in shard]
@@ -333,11 +341,13 @@ class Mopd:
         if self.config.selection == "rollout":
             sampled = {index: as_sampled(item) for index, item in local.items()}
             scores = self._gather_scores(branch, sampled, peers)
-        if not any(scores):
+        has_teacher = self.branches[branch].teacher is not None
+        if has_teacher and not any(scores):
             log.warning("branch %s: every score is 0, so all samples are kept", branch)
         kept = list(range(len(members)))
         if self.selects:
-            kept = sorted({int(position) for position in self.keep(branch, scores)})
+            # Gaps say nothing about rewards, so selection never drops a rewarded response.
+            kept = sorted({*map(int, self.keep(branch, scores)), *rewarded.nonzero})
         with shared_errors(peers):
             advantages = self.advantages(branch, group) if group else []
         weights = response_weights(
@@ -350,6 +360,7 @@ class Mopd:
             peers=peers,
         )
         metrics = branch_metrics(self.config, group, scores, len(kept), weights, peers)
+        metrics |= rewarded.metrics
         if self._compares_choices:
             metrics |= choice_metrics(scores, exact, kept, self.keep(branch, exact))
         kept_indices = {members[position] for position in kept}
@@ -359,13 +370,20 @@ class Mopd:
             if index in kept_indices
         }
         sizes = merge(peers, {i: (w.length, len(w.rule_R)) for i, w in kept_weights.items()})
+        trained = kept_indices
+        if not has_teacher:
+            del metrics["aligned_fraction"]
+            if type(self).advantages is Mopd.advantages and self.config.loss.kind != "custom":
+                # A response without an advantage counts in the normalizer, but needs no passes.
+                trained = {members[position] for position in rewarded.nonzero or kept[:1]}
+                metrics["selected_fraction"] = len(trained) / len(members)
         return BranchChoice(
             scores=dict(zip(members, scores, strict=True)),
-            kept=sorted(kept_indices),
+            kept=sorted(trained),
             length=sum(length for length, _ in sizes.values()),
-            num_tokens=sum(num_tokens for _, num_tokens in sizes.values()),
+            num_tokens=sum(sizes[index][1] for index in trained),
             metrics=metrics,
-            weights=kept_weights,
+            weights={index: w for index, w in kept_weights.items() if index in trained},
         )
 
     def _gather_scores(
@@ -401,27 +419,31 @@ class Mopd:
         divergence_R = scale * weights.rule_R
         if getattr(loss, "importance", False):
             divergence_R = token_R
-        if isinstance(loss, EntropyAwareLoss):
+        teacher = self.branches[scored.branch].teacher
+        has_divergence = teacher is not None and not isinstance(loss, SampledLoss | CustomLoss)
+        divergence_R = scored.masked(divergence_R)
+        if has_divergence and isinstance(loss, EntropyAwareLoss):
             assert scored.teacher.entropy_R is not None
             divergence_R = divergence_R * (scored.teacher.entropy_R > loss.above)
-        has_policy_gradient = isinstance(loss, SampledLoss | EntropyAwareLoss)
-        has_divergence = not isinstance(loss, SampledLoss | CustomLoss)
-        weights_R = token_R * weights.advantage_R if has_policy_gradient else 0 * token_R
+        if isinstance(loss, SampledLoss | EntropyAwareLoss):
+            weights_R = token_R * weights.advantage_R
+        else:  # The divergence takes the place of the teacher's term of the advantage.
+            weights_R = token_R * scored.reward_advantage
         known_RM = None
-        if not self.scores_student:
-            known_RM = token_constants(scored, scale * weights.rule_R)
-        elif isinstance(loss, CustomLoss):
-            constants_RM = token_constants(scored, scale * weights.rule_R)
-            known_RM = np.column_stack([constants_RM, weights.importance_R, weights.advantage_R])
+        if not self.scores_student or isinstance(loss, CustomLoss):
+            has_rewards = bool(config.rewarded_pools)
+            known_RM = token_constants(scored, scale * weights.rule_R, rewards=has_rewards)
+            if self.scores_student:
+                known_RM = np.column_stack([known_RM, weights.importance_R, weights.advantage_R])
         return Sample(
             span=scored.rollout.span,
             weights_R=weights_R.astype(np.float32),
             divergence_weights_R=divergence_R.astype(np.float32) if has_divergence else None,
             known_RM=known_RM,
             branch=scored.branch,
-            teacher=self.branches[scored.branch].teacher,
+            teacher=teacher,
             hidden_RD=scored.teacher.hidden_RD,
-            top_k=self._support(scored),
+            top_k=self._support(scored) if has_divergence else None,
         )
 
     def _support(self, scored: Scored) -> TopK | None:
@@ -434,8 +456,10 @@ class Mopd:
         if loss.side == "teacher":
             return _first(scored.teacher.top_k, loss.size)
         student = _first(scored.student.top_k, loss.size)
-        assert scored.teacher.at_ids_RK is not None
-        return TopK(ids_RK=student.ids_RK, logprobs_RK=scored.teacher.at_ids_RK)
+        teacher_RK = scored.teacher.at_ids_RK
+        assert teacher_RK is not None
+        ids_RK = np.where(teacher_RK == ABSENT_LOGPROB, ABSENT_ID, student.ids_RK)
+        return TopK(ids_RK=ids_RK, logprobs_RK=teacher_RK)
 
 
 def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, Any]) -> Mopd:
@@ -452,6 +476,18 @@ def share_factors(shares: Mapping[str, float], lengths: Mapping[str, float]) -> 
     return {
         name: shares[name] * total / length if length else 0.0 for name, length in lengths.items()
     }
+
+
+def _divergence(loss: TopKLoss | FullVocabularyLoss | JsdLoss) -> Loss:
+    """Return the function of a loss that compares distributions."""
+    if isinstance(loss, TopKLoss):
+        return partial(
+            losses.top_k, direction=loss.direction, tail=loss.tail, temperature=loss.temperature
+        )
+    beta = loss.beta if isinstance(loss, JsdLoss) else 0.5
+    return partial(
+        losses.full_vocabulary, divergence=loss.kind, beta=beta, temperature=loss.temperature
+    )
 
 
 def _token_shares(choices: Mapping[str, BranchChoice]) -> dict[str, float]:

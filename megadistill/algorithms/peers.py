@@ -59,7 +59,7 @@ def merge(peers: Replicas, by_index: Mapping[int, Value]) -> dict[int, Value]:
 
 
 def means(peers: Replicas, totals: Mapping[str, Total]) -> dict[str, float]:
-    """Return each named mean over all replicas. A replica without values may omit a name."""
+    """Return each named mean over all replicas. A mean of no values is left out."""
     by_name: dict[str, list[Total]] = {}
     for part in peers.gather(totals):
         for name, total in part.items():
@@ -67,6 +67,7 @@ def means(peers: Replicas, totals: Mapping[str, Total]) -> dict[str, float]:
     return {
         name: float(np.sum([part.sum for part in parts]) / sum(part.count for part in parts))
         for name, parts in by_name.items()
+        if any(part.count for part in parts)
     }
 
 

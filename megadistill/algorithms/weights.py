@@ -37,15 +37,21 @@ def as_sampled(scored: Scored) -> Scored:
     return replace(scored, student=TokenScores(logprobs_R=scored.rollout.logprobs_R))
 
 
-def token_constants(scored: Scored, factor_R: FloatArray) -> FloatArray:
-    """Stack the per-token constants that `weights_of` needs: fp32 `[R, 3]`, or `[R, 4]`.
+def token_constants(scored: Scored, factor_R: FloatArray, *, rewards: bool = False) -> FloatArray:
+    """Stack the per-token constants that `weights_of` needs, as fp32 `[R, M]`.
 
     The columns are `factor_R`, which is the token weight without importance weight and advantage,
     and the log-probs of the rollout engine, the teacher and, if there is one, the reference model.
+    If any branch has `rewards`, two more hold the mask of the teacher's tokens and the reward term.
     """
+    if not scored.rewards:
+        factor_R = scored.masked(factor_R)
     columns = [factor_R, scored.rollout.logprobs_R, scored.teacher.logprobs_R]
     if scored.reference_logprobs_R is not None:
         columns.append(scored.reference_logprobs_R)
+    if rewards:
+        ones_R = np.ones_like(factor_R)
+        columns += [scored.masked(ones_R), scored.reward_advantage * ones_R]
     return np.stack(columns, axis=1).astype(np.float32)
 
 
@@ -84,14 +90,17 @@ def loss_inputs(
 
 
 def response_advantage(config: DistillationConfig, item: Scored) -> FloatArray:
-    """Compute the advantages of one response as configured in `algorithm.advantage`."""
-    reference_R = item.reference_logprobs_R
-    return advantage(
+    """Compute one response's advantages: the teacher's term of `advantage`, plus the rewards'."""
+    reference_gap_R = None
+    if item.reference_logprobs_R is not None:
+        reference_gap_R = item.masked(item.reference_logprobs_R - item.student.logprobs_R)
+    advantage_R = advantage(
         item.gap_R,
         config.advantage,
-        reference_gap_R=None if reference_R is None else reference_R - item.student.logprobs_R,
+        reference_gap_R=reference_gap_R,
         expected_gap_R=item.expected_gap_R,
     )
+    return item.masked(advantage_R) + np.float32(item.reward_advantage)
 
 
 def response_weights(  # noqa: PLR0913 - the first five are public API
@@ -141,8 +150,12 @@ def response_weights(  # noqa: PLR0913 - the first five are public API
 def _importance_and_advantage(
     logprobs_R: FloatArray, known_RM: FloatArray, config: DistillationConfig
 ) -> tuple[FloatArray, FloatArray]:
-    _, rollout_R, teacher_R, *reference = known_RM.T
+    _, rollout_R, teacher_R, *others = known_RM.T
     importance_R, _ = importance_weights(logprobs_R, rollout_R, config.importance)
-    reference_gap_R = reference[0] - logprobs_R if reference else None
+    reference_gap_R = None if config.advantage.reference is None else others.pop(0) - logprobs_R
     gap_R = teacher_R - logprobs_R
-    return importance_R, advantage(gap_R, config.advantage, reference_gap_R=reference_gap_R)
+    advantage_R = advantage(gap_R, config.advantage, reference_gap_R=reference_gap_R)
+    if config.rewarded_pools:
+        aligned_R, reward_R = others
+        advantage_R = aligned_R * advantage_R + reward_R
+    return importance_R, advantage_R

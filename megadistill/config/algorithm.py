@@ -75,7 +75,16 @@ class BaseAlgorithmConfig(Config):
     def teachers(self) -> dict[str, str]:
         """The teachers in use, by their config key relative to `algorithm`."""
         branches = self.all_branches().items()
-        return {self.branch_key.format(name) + ".teacher": b.teacher for name, b in branches}
+        return {
+            self.branch_key.format(name) + ".teacher": branch.teacher
+            for name, branch in branches
+            if branch.teacher is not None
+        }
+
+    @property
+    def rewarded_pools(self) -> set[str]:
+        """The pools of the branches that have rewards."""
+        return {branch.pool for branch in self.all_branches().values() if branch.rewards}
 
     def misfits(self, prompts: int, responses: int) -> Iterator[str]:
         """Yield conflicts with the batch size and the number of responses per prompt."""
@@ -191,6 +200,7 @@ class DistillationConfig(BaseAlgorithmConfig):
             or self.importance.kind in ("mis", "sequence")
             or self.advantage.baseline
             or self.advantage.future
+            or self.advantage.early > 0
         )
 
     @property
@@ -227,7 +237,8 @@ class DistillationConfig(BaseAlgorithmConfig):
         changed = self.importance.model_dump(exclude_defaults=True)
         is_enabled = self.importance.kind != "none"
         weighs_divergence = isinstance(self.loss, DivergenceLoss) and self.loss.importance
-        if changed and is_enabled and not weighs_divergence and self.loss.kind not in SAMPLED:
+        is_used = weighs_divergence or self.loss.kind in SAMPLED or self.rewarded_pools
+        if changed and is_enabled and not is_used:
             yield (
                 f"importance: found {', '.join(changed)} with loss.kind {self.loss.kind}, which "
                 "ignores importance weights. Remove these settings, or set loss.importance: true."
@@ -329,6 +340,28 @@ class MopdConfig(DistillationConfig):
                 f"schedule: found counteraction, but every branch has the role {roles.pop()}. It "
                 "needs at least one branch with role recover and one with role preserve."
             )
+        yield from self._reward_conflicts()
+
+    def _reward_conflicts(self) -> Iterator[str]:
+        if self.rewarded_pools and self.schedule.kind == "counteraction":
+            yield (
+                "schedule: found counteraction, which compares gradients on one response per "
+                "prompt and so cannot measure rewards. Use cycle or mixed."
+            )
+        untaught = [name for name, branch in self.branches.items() if branch.teacher is None]
+        if not untaught:
+            return
+        why = f"which needs a teacher, but branch {untaught[0]!r} has none"
+        if self.schedule.kind in ("gap", "velocity"):
+            yield f"schedule: found {self.schedule.kind}, {why}. Use cycle or mixed."
+        if self.tokens.kind in ("accepted", "teacher_entropy"):
+            yield f"tokens.kind: found {self.tokens.kind}, {why}"
+        if len(untaught) < len(self.branches):
+            return
+        if self.loss.kind not in ("sampled", "custom"):
+            yield f"loss.kind: found {self.loss.kind}, but no branch has a teacher. Use sampled."
+        if changed := self.advantage.model_dump(exclude_defaults=True):
+            yield f"advantage: found {', '.join(changed)}, but no branch has a teacher"
 
 
 class CamopdConfig(DistillationConfig):

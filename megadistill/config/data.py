@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from megadistill.config.custom import CustomConfig
+from megadistill.config.custom import CustomConfig, Kwargs
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
 from megadistill.config.rows import Location, RowConfig, SidecarConfig
 
@@ -43,6 +43,8 @@ class ReasoningGymSource(SourceConfig):
     """Number of prompts, divided evenly among the tasks."""
     seed: int = 0
     """Random seed of the task generators."""
+    kwargs: Kwargs = added_setting({})
+    """Settings for every task's generator, such as `{max_digits: 2}` for `chain_sum`."""
 
 
 class RowsSource(SourceConfig, SidecarConfig):

@@ -10,19 +10,29 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from megadistill.config.custom import CustomConfig
-from megadistill.config.fields import Config, Fraction, PositiveFloat, PositiveInt
+from megadistill.config.fields import (
+    Config,
+    Fraction,
+    Name,
+    PositiveFloat,
+    PositiveInt,
+    added_setting,
+)
+from megadistill.config.rewards import RewardConfig
 
 Probability = Annotated[float, Field(gt=0, lt=1)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
 
 
 class BranchConfig(Config):
-    """A prompt pool, paired with the teacher that scores the student's responses to it."""
+    """A prompt pool, with the teacher and the rewards that score the student's responses to it."""
 
     pool: str
     """Name of the prompt pool in `data.pools`."""
-    teacher: str
-    """Name of the teacher in `teachers`. Several branches may share one."""
+    teacher: str | None = None
+    """Name of the teacher in `teachers`. Several branches may share one. A branch with `rewards`
+    needs none, and then does plain reinforcement learning.
+    """
     role: Literal["recover", "preserve"] = "recover"
     """How responses are scored for selection. `recover` uses the mean absolute gap, so any
     disagreement counts (CaMOPD Eq. 6). `preserve` uses the mean positive gap, so only tokens that
@@ -34,6 +44,16 @@ class BranchConfig(Config):
     """
     scale: PositiveFloat = 1.0
     """Factor on the branch's loss; r_b in Eq. (9)."""
+    rewards: dict[Name, RewardConfig] = added_setting({})
+    """Reward functions by name. Each adds weight x (reward - the mean reward of the responses to
+    the same prompt) to the advantage of every token of a response.
+    """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.teacher is None and not self.rewards:
+            yield "teacher: missing. A branch needs a teacher, rewards, or both."
+        elif self.teacher is None and self.mass is not None:
+            yield f"mass: found {self.mass}, but without a teacher there are no gaps to select by"
 
 
 def apportion(total: int, shares: Mapping[str, float]) -> dict[str, int]:
@@ -324,6 +344,22 @@ class AdvantageConfig(Config):
     """Add the mean advantage of all later tokens, to credit a token for what follows it (MiniLLM,
     arXiv:2306.08543).
     """
+    proximal: Fraction = added_setting(1.0)
+    """The teacher's share alpha of the proximal teacher, alpha pi_T + (1 - alpha) pi_student
+    (TROPD, arXiv:2607.04751). The gap becomes log(alpha exp(gap) + 1 - alpha), which is never below
+    log(1 - alpha). 1 is the plain teacher.
+    """
+    early: Annotated[float, Field(ge=0)] = added_setting(0.0)
+    """Extra weight for early tokens; gamma in IW-OPD (arXiv:2606.22600). A token's advantage is
+    multiplied by 1 + gamma x the share of the response's absolute advantage from that token on.
+    """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.baseline and self.proximal < 1:
+            yield (
+                f"proximal: found {self.proximal} with baseline, which is the expected gap of the "
+                "plain teacher. Use only one of them."
+            )
 
 
 BOUNDS: Mapping[str, tuple[float, float]] = {

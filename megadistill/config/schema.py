@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
+from megadistill.config.capabilities import reward_problems, teacher_problems
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import (
@@ -21,6 +22,7 @@ from megadistill.config.fields import (
 )
 from megadistill.config.lora import LoraConfig
 from megadistill.config.rollout import RolloutConfig
+from megadistill.config.teachers import TeacherEndpointConfig, TeacherServerConfig
 from megadistill.config.work import WorkConfig
 
 HeadBackend = Literal["auto", "torch", "triton"]
@@ -60,6 +62,42 @@ class TeacherConfig(ModelConfig):
     """The chat template in which this teacher reads a prompt: the `student`'s, or its `own`. If
     unset, it reads the student's, with a warning if its own renders the prompts differently.
     """
+    tokenizer: Literal["student", "own"] = added_setting("student")
+    """Whether this teacher has the `student`'s token IDs, or its `own`. With `own`, it reads the
+    prompt in its own chat template and the response in its own tokens, and scores the student's
+    tokens that both tokenizers cut at the same bytes.
+    """
+    serve: TeacherServerConfig | None = added_setting(None)
+    """Run this teacher in vLLM servers of the job instead of in the trainer. It can then be any
+    model that vLLM supports. `{}` selects the default settings.
+    """
+    endpoint: TeacherEndpointConfig | None = added_setting(None)
+    """Score with a vLLM server outside the job. `path` must then name the model that it serves, of
+    which only the config and the tokenizer are read.
+    """
+
+    @property
+    def is_served(self) -> bool:
+        """Whether vLLM runs this teacher, inside or outside the job."""
+        return self.serve is not None or self.endpoint is not None
+
+    @property
+    def has_own_template(self) -> bool:
+        """Whether this teacher reads prompts in its own chat template."""
+        return self.chat_template == "own" or self.tokenizer == "own"
+
+    def contradictions(self) -> Iterator[str]:
+        if self.serve is not None and self.endpoint is not None:
+            yield "endpoint: cannot be combined with `serve`. Use one of them."
+        if self.tokenizer == "own" and self.chat_template == "student":
+            yield "chat_template: found student with tokenizer own, expected own"
+        if self.endpoint is not None and self.precision is not None:
+            yield f"precision: found {self.precision}, but the endpoint decides it. Remove it."
+        if self.serve is not None and self.precision not in (None, "fp32", "bf16"):
+            yield (
+                f"precision: found {self.precision}, expected fp32 or bf16 for a served teacher. "
+                "Use a quantized checkpoint, or set serve.vllm_options.quantization."
+            )
 
     @model_validator(mode="before")
     @classmethod
@@ -71,7 +109,7 @@ class TeacherConfig(ModelConfig):
 
 
 class ParallelConfig(Config):
-    """Parallelism settings, which the student and the teachers share."""
+    """Parallelism settings, which the student and the teachers in the trainer share."""
 
     tp: PositiveInt = 1
     """Tensor-parallel size."""
@@ -260,6 +298,10 @@ class ChecksConfig(Config):
     """
     max_masked_fraction: Fraction = 0.005
     """Maximum fraction of the first batch's tokens that the importance ratio bounds may mask."""
+    min_aligned_fraction: Annotated[float, Field(ge=0, le=1)] = added_setting(0.5)
+    """Minimum fraction of a branch's tokens that a teacher with its own tokenizer must score. A
+    batch below it stops the run.
+    """
     fp8_every: NaturalInt = 50
     """Steps between comparisons of FP8 scores with bf16 scores from the same weights. The first
     comparison runs before the first step. 0 disables them.
@@ -345,6 +387,21 @@ class RunConfig(Config):
         return self.rollout.max_model_len or needed
 
     @property
+    def trainer_teachers(self) -> dict[str, TeacherConfig]:
+        """The teachers that the trainer loads, by name. The others are served."""
+        return {name: teacher for name, teacher in self.teachers.items() if not teacher.is_served}
+
+    @property
+    def teacher_servers(self) -> list[tuple[str, TeacherServerConfig]]:
+        """The teacher's name and settings for each server that the job starts, in index order."""
+        return [
+            (name, teacher.serve)
+            for name, teacher in self.teachers.items()
+            if teacher.serve is not None
+            for _ in range(teacher.serve.replicas)
+        ]
+
+    @property
     def on_gpu(self) -> bool:
         """Whether the trainers and engines run on GPUs."""
         return self.device != "cpu" and self.cluster.gpus_per_node > 0
@@ -369,6 +426,8 @@ class RunConfig(Config):
         elif not algorithm.needs_rollouts and self.rollout and not self.evaluate.heldout:
             yield f"rollout: {algorithm.kind} only uses this for evaluate.heldout; remove it"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
+        yield from teacher_problems(self)
+        yield from reward_problems(self)
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
             yield from kept_graph_problems(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
@@ -406,8 +465,8 @@ def scores_student(config: RunConfig) -> bool:
 def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
     """Return how many tokens of finished rollouts to score at once while sampling continues.
 
-    The result is one micro-batch per data-parallel rank and teacher, since each teacher may have to
-    be copied to the GPU. It is infinite if scoring must wait for the whole batch:
+    The result is one micro-batch per data-parallel rank and teacher in the trainer, since each may
+    have to be copied to the GPU. It is infinite if scoring must wait for the whole batch:
 
     - Round-robin dispatch promises bitwise identical results.
     - Colocated engines occupy the GPUs until sampling ends.
@@ -422,8 +481,8 @@ def scoring_chunk_tokens(config: RunConfig, num_trainers: int) -> float:
     if needs_whole_batch or keeps_graphs or algorithm.answers_in_context > 1:
         return math.inf
     dp_size = num_trainers // (parallel.tp * parallel.pp * parallel.cp)
-    num_teachers = len(set(algorithm.teachers.values()))
-    return dp_size * num_teachers * config.batch.micro_batch_tokens
+    num_teachers = len(config.trainer_teachers.keys() & set(algorithm.teachers.values()))
+    return dp_size * max(num_teachers, 1) * config.batch.micro_batch_tokens
 
 
 def kept_graph_problems(config: RunConfig) -> Iterator[str]:

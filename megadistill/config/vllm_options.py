@@ -1,4 +1,4 @@
-"""The vLLM engine arguments that `rollout.vllm_options` must not change, and why."""
+"""The vLLM engine arguments that `vllm_options` must not change, and why."""
 
 from fnmatch import fnmatchcase
 from typing import Annotated
@@ -51,12 +51,46 @@ DEPENDENCIES = {
 """A reason -> patterns of the vLLM arguments that are rejected for it."""
 
 
+TEACHER_SETTINGS = {
+    "path": "model model_weights revision code_revision hf_config_path tokenizer*",
+    "precision": "dtype",
+    "serve.tp": "tensor_parallel_size",
+    "serve.replicas": "data_parallel_*",
+    "serve.max_model_len": "max_model_len",
+    "serve.max_num_seqs": "max_num_seqs",
+    "serve.memory_fraction": "gpu_memory_utilization",
+}
+"""Like `SETTINGS`, for a served teacher."""
+
+TEACHER_DEPENDENCIES = {
+    "the teacher must return the exact log-probs of its prompts": (
+        "logprobs_mode max_logprobs speculative_config spec_* kv_sharing_fast_prefill runner "
+        "convert skip_tokenizer_init"
+    ),
+    "the server's GPUs and processes come from the run's layout": (
+        "pipeline_parallel_size prefill_context_parallel_size nnodes node_rank master_* device_ids "
+        "distributed_executor_backend"
+    ),
+    "the config is stored in the run directory; set $HF_TOKEN instead": "hf_token",
+}
+"""Like `DEPENDENCIES`, for a served teacher."""
+
+
 def why_reserved(name: str) -> str | None:
     """Return why a vLLM argument cannot be passed through, or None if it can."""
-    for setting, patterns in SETTINGS.items():
+    return _why_reserved(name, SETTINGS, DEPENDENCIES)
+
+
+def why_reserved_for_teacher(name: str) -> str | None:
+    """Return why a vLLM argument cannot be passed to a served teacher, or None if it can."""
+    return _why_reserved(name, TEACHER_SETTINGS, TEACHER_DEPENDENCIES)
+
+
+def _why_reserved(name: str, settings: dict[str, str], dependencies: dict[str, str]) -> str | None:
+    for setting, patterns in settings.items():
         if _matches(name, patterns):
             return f"megadistill sets this vLLM option; use {setting} instead"
-    for reason, patterns in DEPENDENCIES.items():
+    for reason, patterns in dependencies.items():
         if _matches(name, patterns):
             return f"this vLLM option cannot be changed, because {reason}"
     return None

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.config.schema import RunConfig
+from megadistill.config.schema import RunConfig, TeacherConfig
 from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
 from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
 from megadistill.convert.model_spec import Activation as Activation
@@ -22,7 +22,7 @@ from megadistill.convert.positions import (
     read_attention,
 )
 from megadistill.convert.quantization import QuantizedModelError, declared_quantization
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 
 WHOLE = Positions()
@@ -236,9 +236,19 @@ _FIXED: Mapping[str, Any] = {
 
 
 def num_shared_ids(config: RunConfig) -> int:
-    """Return the number of token IDs common to the student and all teachers (smallest vocab)."""
-    models = (config.student, *config.teachers.values())
-    return min(read_spec(resolve("model", model.path)).vocab_size for model in models)
+    """Return the smallest vocabulary size of the student and the teachers with its tokenizer."""
+    teachers = [teacher for teacher in config.teachers.values() if teacher.tokenizer != "own"]
+    student = read_spec(resolve("model", config.student.path)).vocab_size
+    return min([student, *map(vocabulary_size, teachers)])
+
+
+def vocabulary_size(teacher: TeacherConfig) -> int:
+    """Return the number of rows of a teacher's embedding. A served one may be of any family."""
+    directory = teacher_directory(teacher)
+    if not teacher.is_served:
+        return read_spec(directory).vocab_size
+    size = text_config(read_settings(directory / "config.json")).get("vocab_size")
+    return int(size or read_spec(directory).vocab_size)
 
 
 def read_spec(model_dir: str | Path) -> ModelSpec:

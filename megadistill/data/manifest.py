@@ -88,6 +88,8 @@ def _prompt_bytes(prompt: Prompt) -> bytes:
     values: list[object] = [prompt.id, prompt.token_ids, prompt.answer]
     if prompt.answer_fields:
         values.append(dict(prompt.answer_fields))
+    if prompt.columns:
+        values.append(dict(prompt.columns))
     if prompt.target is not None and 0 in prompt.target.weights:  # It covers several turns.
         values += [prompt.target.token_ids, prompt.target.weights]
     return json.dumps(values, sort_keys=True).encode()

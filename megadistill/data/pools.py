@@ -77,7 +77,7 @@ class PromptPool:
         return order
 
 
-def make_pools(  # noqa: PLR0913 - the released arguments, and one more
+def make_pools(  # noqa: PLR0913 - the released arguments, and two more
     config: DataConfig,
     tokenizer: PreTrainedTokenizerBase,
     seed: int,
@@ -86,6 +86,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and one more
     max_answered: float | None = None,
     answered: Collection[str] = (),
     supervised: Collection[str] = (),
+    with_columns: Collection[str] = (),
 ) -> dict[str, PromptPool]:
     """Read, tokenize and split the named pools.
 
@@ -102,6 +103,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and one more
         supervised: The pools from which nothing is sampled, if `max_answered` is given. Their
             training prompts come with their targets, and the turns of a conversation share one
             prompt wherever the chat template allows it.
+        with_columns: The pools whose prompts keep the other fields of their rows.
 
     Raises:
         ValueError: A pool is empty, a record is unusable, or an answer is missing.
@@ -117,7 +119,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and one more
         by_id = config.split == "id"
         released = released_pool(name, config, tokenizer, max_answered) if by_id else None
         builder = _PoolBuilder(name, settings, released, is_supervised=name in supervised)
-        records = read_pool(config.pools[name], f"data.pools.{name}")
+        records = read_pool(config.pools[name], f"data.pools.{name}", columns=name in with_columns)
         for outcome in read_examples(records, template_of(tokenizer), settings):
             builder.add(outcome)
         pools[name] = builder.finish(seed)

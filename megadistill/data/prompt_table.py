@@ -56,6 +56,8 @@ class PromptTable(Sequence[Prompt]):
         for record, ids in zip(self._table["record"], self._table["token_ids"], strict=True):
             values = json.loads(record.as_py())
             trained = [values[key] for key in ("id", "answer", "answer_fields", "spans")]
+            if "columns" in values:
+                trained.append(values["columns"])
             yield json.dumps(trained, sort_keys=True).encode()
             yield ids.values.to_numpy().astype("<i4", copy=False).tobytes()
 
@@ -116,6 +118,8 @@ class TableBuilder:
             "date": options.date and options.date.isoformat(),
             "spans": [(span.start, span.end, span.weight) for span in spans],
         }
+        if record.columns:
+            values["columns"] = dict(record.columns)
         ids = example.answered_ids if spans else example.prompt_ids
         assert ids is not None
         num_trained = sum(span.end - span.start for span in example.spans)
@@ -148,4 +152,5 @@ def _prompt(pool: str, values: dict[str, Any], token_ids: Int32Array) -> Prompt:
         answer_fields=values["answer_fields"],
         chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
         target=target_of(token_ids, spans) if spans else None,
+        columns=values.get("columns", {}),
     )

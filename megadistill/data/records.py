@@ -52,6 +52,8 @@ class Record:
     """The text whose hash decides whether the record is held out, if that is not the record's own
     (see `data.split`). Records that are derived from this one inherit it.
     """
+    columns: Mapping[str, Any] = field(default_factory=dict)
+    """The row's fields other than its prompt, as JSON values. Only reward functions need them."""
 
     @property
     def answer_turn(self) -> Message | None:

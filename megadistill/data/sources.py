@@ -18,7 +18,7 @@ from megadistill.config.data import (
     RowsSource,
 )
 from megadistill.config.rows import RowConfig, SidecarConfig
-from megadistill.data.cells import Cells
+from megadistill.data.cells import Cells, json_value
 from megadistill.data.class_labels import class_names, with_class_names
 from megadistill.data.files import Row, files_of, read_all
 from megadistill.data.formats import extra_columns, to_record
@@ -33,15 +33,22 @@ from megadistill.support.imports import explained_imports
 
 COMPOSITE = "composite"
 """The reasoning-gym task that mixes other tasks. It needs a config, so it is not a default."""
+OPTIONS = "answer_options"
+"""The column with a multiple-choice question's options, by letter."""
+TASK = "reasoning_gym"
+"""The column with what it takes to generate a reasoning-gym entry again."""
 NUM_REPEATED = 100
 """Records of a custom source that are read twice, to check that it is deterministic."""
 
 
-def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
+def read_pool(
+    config: PoolConfig, key: str = "data.pools", *, columns: bool = False
+) -> Iterator[Record]:
     """Yield all records of a pool as chats, source by source, in a deterministic order.
 
     A repeated ID gets the suffix `~2`, `~3` and so on. Raises `ValueError` with the file and row of
-    a bad record. Each source warns once, under `key`, of the fields that it does not use.
+    a bad record. Each source warns once, under `key`, of the fields that it does not use. With
+    `columns`, the records keep those fields instead, and their options.
     """
     counts: Counter[str] = Counter()
     is_medical = config.template == "medical"
@@ -49,16 +56,23 @@ def read_pool(config: PoolConfig, key: str = "data.pools") -> Iterator[Record]:
         source_key = f"{key}.sources[{index}]"
         with under_key(source_key):
             if isinstance(source, RowsSource):
-                records = source_records(source, source_key, medical=is_medical)
+                records = source_records(source, source_key, medical=is_medical, columns=columns)
             elif isinstance(source, PackagedSource):
                 records = _read_packaged(source)
             else:
-                records = _read_reasoning_gym(source)
-            for record in records:
+                records = _read_reasoning_gym(source, columns=columns)
+            for record in map(_with_options, records) if columns else records:
                 name = unique_id(record.id, counts)
                 turns = record.medical_messages if is_medical else record.messages
                 is_final = name == record.id and turns is record.prompt
                 yield record if is_final else replace(record, id=name, prompt=turns, options=None)
+
+
+def _with_options(record: Record) -> Record:
+    """Copy a record's options, which `read_pool` merges into the prompt, to its columns."""
+    if not record.options:
+        return record
+    return replace(record, columns={**record.columns, OPTIONS: dict(record.options)})
 
 
 def unique_id(name: str, counts: Counter[str]) -> str:
@@ -125,7 +139,7 @@ def _read_packaged(source: PackagedSource) -> Iterator[Record]:
         )
 
 
-def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
+def _read_reasoning_gym(source: ReasoningGymSource, *, columns: bool) -> Iterator[Record]:
     import reasoning_gym  # noqa: PLC0415 - optional, and slow to import
     from reasoning_gym.factory import DATASETS  # noqa: PLC0415
 
@@ -135,7 +149,11 @@ def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
         raise ValueError(f"tasks: found {unknown}, which reasoning-gym does not provide")
     per_task = -(-source.size // len(tasks))
     for task in tasks:
-        data = reasoning_gym.create_dataset(task, size=per_task, seed=source.seed)
+        settings = {**source.kwargs, "size": per_task, "seed": source.seed}
+        try:
+            data = reasoning_gym.create_dataset(task, **settings)
+        except (TypeError, AssertionError) as error:  # Tasks validate their settings with assert.
+            raise ExtensionError(f"kwargs: task {task} rejects {source.kwargs}: {error}") from None
         for index in range(per_task):
             entry = data[index]
             answer = entry["answer"]
@@ -145,16 +163,24 @@ def _read_reasoning_gym(source: ReasoningGymSource) -> Iterator[Record]:
                 split_key=name,
                 prompt=entry["question"],
                 answer=None if answer is None else str(answer),
+                columns={TASK: [task, settings, index]} if columns else {},
             )
 
 
-def source_records(source: RowsSource, key: str = "", *, medical: bool = False) -> Iterator[Record]:
-    """Yield a source's records. Given its `key`, warn of the fields that they do not use."""
-    unused = UnusedFields(key, known=source.where) if key else None
-    records = _to_records(source, unused, medical=medical)
+def source_records(
+    source: RowsSource, key: str = "", *, medical: bool = False, columns: bool = False
+) -> Iterator[Record]:
+    """Yield a source's records. Given its `key`, warn of the fields that they do not use.
+
+    With `columns`, the records keep all fields but the prompt and those in `ignore`.
+    """
+    unused = UnusedFields(key, known=source.where) if key and not columns else None
+    records = _to_records(source, unused, medical=medical, columns=columns)
     if isinstance(source, CustomSource):
         # The function is called again at every start, and must give the same rows.
-        expected = list(islice(_to_records(source, None, medical=medical), NUM_REPEATED))
+        expected = list(
+            islice(_to_records(source, None, medical=medical, columns=columns), NUM_REPEATED)
+        )
         if list(islice(records, NUM_REPEATED)) != expected:
             raise ExtensionError(
                 f"import_path: {source.import_path} yielded different rows when it was called "
@@ -170,7 +196,7 @@ def source_records(source: RowsSource, key: str = "", *, medical: bool = False) 
 
 
 def _to_records(
-    source: RowsSource, unused: UnusedFields | None, *, medical: bool
+    source: RowsSource, unused: UnusedFields | None, *, medical: bool, columns: bool
 ) -> Iterator[Record]:
     fields: RowConfig | RowsSource = source
     named = [source.answer, source.options]
@@ -185,6 +211,11 @@ def _to_records(
         if unseen:
             cells = Cells(standard_values(row, fields))
             unseen = {name for name in unseen - cells.values.keys() if cells.peek(name) is None}
+        if columns:
+            others = {
+                k: v for k, v in row.values.items() if k not in (source.prompt, *fields.ignore)
+            }
+            record = replace(record, columns=json_value(others, is_padded=False))
         yield record
     if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
         raise ValueError(f"{row.source}: no row has a field {min(unseen)!r}")

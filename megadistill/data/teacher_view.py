@@ -1,7 +1,7 @@
 """The teachers' view of a rollout: the student's response, after the prompt as each one reads it.
 
-A teacher reads the student's tokens unless it has `chat_template: own`. Its prompt is then rendered
-again from the messages. The response's tokens are never changed.
+A teacher reads the student's tokens unless it has `chat_template: own` or `tokenizer: own`. Its
+prompt is then rendered again from the messages. Only `alignment` changes a response's tokens.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 
 from megadistill.config import ConfigError, RunConfig
-from megadistill.data.tokenizer import answer_end, generation_ids, load_tokenizer
+from megadistill.config.schema import TeacherConfig
+from megadistill.data.tokenizer import answer_end, generation_ids, read_tokenizer
+from megadistill.resolve import teacher_directory
 from megadistill.support.hashing import hash_of
 from megadistill.types import Prompt, Rollout, TokenSpan
 
@@ -33,12 +35,14 @@ class TeacherViews:
         """Load the views of a run's teachers. Raises `ConfigError` if a template is missing."""
         tokenizers = {}
         for name, teacher in config.teachers.items():
-            if teacher.chat_template != "own" or teacher.path == config.student.path:
+            key = "tokenizer" if teacher.tokenizer == "own" else "chat_template"
+            is_student = teacher.path == config.student.path and teacher.tokenizer != "own"
+            if not teacher.has_own_template or is_student:
                 continue
-            tokenizers[name] = load_tokenizer(teacher.path)
+            tokenizers[name] = teacher_tokenizer(teacher)
             if not tokenizers[name].chat_template:
                 raise ConfigError(
-                    f"teachers.{name}.chat_template: found own, but {teacher.path} has no chat "
+                    f"teachers.{name}.{key}: found own, but {teacher.path} has no chat "
                     "template. Add one to its tokenizer, or use the value student."
                 )
         return cls(tokenizers)
@@ -79,6 +83,11 @@ class TeacherViews:
             response_R = response_R[: ends[0] + 1]
         text = replace(sampled, response_ids_R=response_R, routing_NLE=None)
         return paired(replace(text, prompt=prompt).span, text.span)
+
+
+def teacher_tokenizer(teacher: TeacherConfig) -> PreTrainedTokenizerBase:
+    """Load a teacher's tokenizer. Raises as `load_tokenizer` does."""
+    return read_tokenizer(teacher_directory(teacher))
 
 
 def paired(student: TokenSpan, teacher: TokenSpan) -> TokenSpan:

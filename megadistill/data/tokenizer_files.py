@@ -54,7 +54,7 @@ def check_same(
         raise ValueError(
             f"{len(differing)} tokens have a different id than in the student's tokenizer, for "
             f"example (student id, teacher id): {examples}. Use a teacher that shares the "
-            "student's tokenizer."
+            "student's tokenizer, or set its `tokenizer: own`."
         )
 
 
@@ -63,7 +63,7 @@ def check_same_end(eos_token_id: object, expected: object) -> None:
     if eos_token_id != expected:
         raise ValueError(
             f"its tokenizer's eos_token_id is {eos_token_id}, but the student's is {expected}. Use "
-            "a teacher with the same end token."
+            "a teacher with the same end token, or set its `tokenizer: own`."
         )
 
 

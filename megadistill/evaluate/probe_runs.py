@@ -23,7 +23,7 @@ from megadistill.launch.runtime.ranks import num_ranks, run_ranks
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.metrics import read_metrics
-from megadistill.preflight import model_paths
+from megadistill.preflight import trainer_model_paths
 from megadistill.report.curves import run_curves
 from megadistill.report.plots import Curves, Series, save_png
 from megadistill.resolve import resolve
@@ -130,7 +130,12 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
             "such as parallel.pp=1, or set evaluate.probe.every to probe on all nodes during "
             "training."
         )
-    for key, path in model_paths(config).items():
+    if config.teacher_servers or config.algorithm.rewarded_pools:
+        raise ValueError(
+            "A checkpoint cannot be probed if its run has rewards, or teachers that the job "
+            "serves. With served teachers, set evaluate.probe.every to probe during training."
+        )
+    for key, path in trainer_model_paths(config).items():
         spec = read_spec(resolve("model", path, key=f"{key}.path"))
         for problem in parallel_problems(spec, config.parallel, gpu=config.on_gpu):
             raise ValueError(f"{problem} ({key})")

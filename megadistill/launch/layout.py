@@ -1,11 +1,12 @@
 """Process placement: a pure function from the config, nodes and GPUs to each node's roles.
 
 A GPU run has one trainer rank per trainer GPU, ordered by node and GPU. A CPU run has tp x pp x cp
-x dp ranks, assigned to the nodes in contiguous blocks. Engines follow `rollout.placement`. Every
-node computes the same layout, so no communication is needed.
+x dp ranks, assigned to the nodes in contiguous blocks. Engines follow `rollout.placement`. Served
+teachers take the last GPUs of the last nodes before anything else is placed. Every node computes
+the same layout, so no communication is needed.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Literal
@@ -18,11 +19,11 @@ from megadistill.convert.mixtures import check_ep
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Role:
-    """One process of a run: a trainer rank or a rollout engine."""
+    """One process of a run: a trainer rank, a rollout engine or a teacher's server."""
 
-    kind: Literal["trainer", "engine"]
+    kind: Literal["trainer", "engine", "teacher"]
     index: int
-    """The global rank of a trainer, or the index of an engine."""
+    """The global rank of a trainer, or the index among the engines or the teachers' servers."""
     gpus: tuple[int, ...] = ()
     """Node-local indices of its GPUs; empty in a CPU run."""
     threads: int = 1
@@ -51,10 +52,15 @@ class NodePlan:
     def engines(self) -> tuple[Role, ...]:
         return tuple(role for role in self.roles if role.kind == "engine")
 
+    @property
+    def teachers(self) -> tuple[Role, ...]:
+        return tuple(role for role in self.roles if role.kind == "teacher")
+
     def describe(self) -> str:
         """Describe the node's roles in one line."""
         parts = [
-            f"engine {role.index} on {_describe_devices(role.gpus, role)}" for role in self.engines
+            f"{role.kind} {role.index} on {_describe_devices(role.gpus, role)}"
+            for role in (*self.engines, *self.teachers)
         ]
         if ranks := [role.index for role in self.trainers]:
             gpus = [gpu for role in self.trainers for gpu in role.gpus]
@@ -102,9 +108,16 @@ def layout(
         )
     if gpus_per_node == 0:
         return _cpu_layout(config, nodes, second_component, cores)
-    trainer_gpus, engines = _gpu_split(config, nodes, gpus_per_node, second_component)
-    world = sum(len(gpus) for gpus in trainer_gpus)
-    _check_world(config.parallel, world, trainer_gpus)
+    try:
+        trainer_gpus, engines = _gpu_split(config, nodes, gpus_per_node, second_component)
+        world = sum(len(gpus) for gpus in trainer_gpus)
+        _check_world(config.parallel, world, trainer_gpus)
+    except ValueError as error:
+        taken = sum(server.tp for _, server in config.teacher_servers)
+        if not taken or str(error).startswith("teachers."):
+            raise
+        message = f"{str(error).rstrip('.')}. Served teachers take {taken} of the job's GPUs."
+        raise ValueError(message) from None
     plans = []
     rank = 0
     for node, gpus in enumerate(trainer_gpus):
@@ -134,14 +147,16 @@ def describe(plan: Layout) -> str:
     """Describe the layout with one line per node, for the job's log and for dry runs."""
     lines = [f"node {node.node}: {node.describe()}" for node in plan.nodes]
     engines = sum(len(node.engines) for node in plan.nodes)
-    total = f"{plan.trainer_world} trainer rank(s), {engines} engine(s), {len(plan.nodes)} node(s)"
-    return "\n".join([*lines, total])
+    total = f"{plan.trainer_world} trainer rank(s), {engines} engine(s)"
+    if teachers := sum(len(node.teachers) for node in plan.nodes):
+        total += f", {teachers} teacher server(s)"
+    return "\n".join([*lines, f"{total}, {len(plan.nodes)} node(s)"])
 
 
 # --- GPU runs ---
 
 Engines = list[tuple[Role, ...]]
-"""The engines of each node."""
+"""The engines of each node, which its teachers' servers may follow."""
 
 
 def _gpu_split(
@@ -160,11 +175,26 @@ def _gpu_split(
             f"rollout.tp: found {rollout.tp}, expected at most {engine_gpus}, "
             "because an engine must fit on one node"
         )
-    if rollout.placement == "colocated":
-        return all_gpus, _assign_engines(rollout, range(nodes), nodes, range(gpus_per_node))
     engine_nodes = second_component or config.cluster.rollout_nodes
-    if rollout.placement == "split" or (nodes == 1 and engine_nodes == 0):
-        return _split_nodes(rollout, nodes, gpus_per_node)
+    is_split = rollout.placement == "split" or (nodes == 1 and engine_nodes == 0)
+    is_dedicated = rollout.placement == "dedicated" and not is_split
+    if is_dedicated:
+        _check_engine_nodes(engine_nodes, nodes)
+    hosts = range(nodes - engine_nodes if is_dedicated else 0, nodes)
+    free = dict.fromkeys(hosts, engine_gpus)
+    teachers = _place_teachers(config, free)
+    if is_dedicated:
+        trainer_gpus = [() if node in hosts else gpus for node, gpus in enumerate(all_gpus)]
+        engines = _assign_engines(rollout, free, nodes)
+    elif rollout.placement == "colocated":
+        trainer_gpus = [range(count) for count in free.values()]
+        engines = _assign_engines(rollout, free, nodes)
+    else:
+        trainer_gpus, engines = _split_nodes(rollout, free)
+    return trainer_gpus, [(*own, *teachers.get(node, ())) for node, own in enumerate(engines)]
+
+
+def _check_engine_nodes(engine_nodes: int, nodes: int) -> None:
     if nodes == 1:
         raise ValueError(
             f"cluster.rollout_nodes: found {engine_nodes}, expected 0 in a single-node job, where "
@@ -175,65 +205,93 @@ def _gpu_split(
             f"cluster.rollout_nodes: found {engine_nodes}, expected 1 to {nodes - 1} of {nodes} "
             "node(s) with rollout.placement=dedicated"
         )
-    engines = _assign_engines(
-        rollout, range(nodes - engine_nodes, nodes), nodes, range(engine_gpus)
-    )
-    return [*all_gpus[:-engine_nodes], *([()] * engine_nodes)], engines
 
 
-def _assign_engines(
-    rollout: RolloutConfig, hosts: Sequence[int], nodes: int, gpus: Sequence[int]
-) -> Engines:
-    """Assign engines to the nodes `hosts` in contiguous blocks, using `gpus` on each."""
-    capacity = len(hosts) * (len(gpus) // rollout.tp)
-    if rollout.engines > capacity:
+def _place_teachers(config: RunConfig, free: dict[int, int]) -> dict[int, list[Role]]:
+    """Give each server the last free GPUs of a node, and take them from that node's count."""
+    room = _describe_gpus(free)
+    placed: dict[int, list[Role]] = {}
+    servers = sorted(enumerate(config.teacher_servers), key=lambda item: -item[1][1].tp)
+    for index, (name, server) in servers:
+        node = max((node for node, count in free.items() if count >= server.tp), default=None)
+        if node is None:
+            raise ValueError(
+                f"teachers.{name}.serve: found {server.replicas} replica(s) with tp {server.tp}, "
+                f"which do not fit on the {room} that can host engines and teachers. A server must "
+                "fit on one node. Add nodes, and raise cluster.rollout_nodes if engines have their "
+                "own."
+            )
+        free[node] -= server.tp
+        gpus = tuple(range(free[node], free[node] + server.tp))
+        placed.setdefault(node, []).insert(0, Role(kind="teacher", index=index, gpus=gpus))
+    return placed
+
+
+def _describe_gpus(free: Mapping[int, int]) -> str:
+    counts = list(free.values())
+    if len(set(counts)) == 1:
+        return f"{len(counts)} node(s) with {counts[0]} GPUs each"
+    return f"{len(counts)} nodes with {', '.join(map(str, counts))} GPUs"
+
+
+def _assign_engines(rollout: RolloutConfig, free: Mapping[int, int], nodes: int) -> Engines:
+    """Assign engines in contiguous blocks to the nodes in `free`, using their first GPUs."""
+    room = {host: count // rollout.tp for host, count in free.items()}
+    if rollout.engines > sum(room.values()):
         raise ValueError(
             f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, expected at "
-            f"most {capacity} on {len(hosts)} node(s) with {len(gpus)} GPUs each"
+            f"most {sum(room.values())} on {_describe_gpus(free)}"
         )
+    blocks = zip(room, _blocks(rollout.engines, len(room)), strict=True)
+    counts = {host: min(len(block), room[host]) for host, block in blocks}
+    while sum(counts.values()) < rollout.engines:  # Teachers have left some nodes less room.
+        counts[min((h for h in room if counts[h] < room[h]), key=counts.__getitem__)] += 1
     engines: Engines = [() for _ in range(nodes)]
-    for host, block in zip(hosts, _blocks(rollout.engines, len(hosts)), strict=True):
-        shares = [tuple(gpus[slot * rollout.tp :][: rollout.tp]) for slot in range(len(block))]
-        engines[host] = tuple(
-            Role(kind="engine", index=index, gpus=share)
-            for index, share in zip(block, shares, strict=True)
-        )
+    first = 0
+    for host, count in counts.items():
+        engines[host] = _engine_roles(range(first, first + count), 0, rollout.tp)
+        first += count
     return engines
 
 
 def _split_nodes(
-    rollout: RolloutConfig, nodes: int, gpus_per_node: int
+    rollout: RolloutConfig, free: Mapping[int, int]
 ) -> tuple[list[Sequence[int]], Engines]:
-    """Give the engines the last GPUs of the last nodes, and the trainers the GPUs before them."""
-    per_node = gpus_per_node // rollout.tp
-    most = min(nodes * per_node, (nodes * gpus_per_node - 1) // rollout.tp)
+    """Give the engines the last free GPUs of the last nodes, and the trainers those before them."""
+    room = sum(count // rollout.tp for count in free.values())
+    most = max(0, min(room, (sum(free.values()) - 1) // rollout.tp))
     if rollout.engines > most:
         raise ValueError(
             f"rollout.engines: found {rollout.engines} with rollout.tp {rollout.tp}, expected at "
-            f"most {most} on {nodes} node(s) with {gpus_per_node} GPUs each, because the trainers "
-            "need a GPU too. Add nodes, or share the GPUs with rollout.placement=colocated."
+            f"most {most} on {_describe_gpus(free)}, because the trainers need a GPU too. Add "
+            "nodes, or share the GPUs with rollout.placement=colocated."
         )
     trainer_gpus: list[Sequence[int]] = []
     engines: Engines = []
-    for node in range(nodes):
-        end = rollout.engines - (nodes - 1 - node) * per_node
-        indices = range(max(0, end - per_node), end)
-        first = gpus_per_node - len(indices) * rollout.tp
-        shares = pairwise(range(first, gpus_per_node + 1, rollout.tp))
-        trainer_gpus.append(range(first))
-        engines.append(
-            tuple(
-                Role(kind="engine", index=index, gpus=tuple(range(*share)))
-                for index, share in zip(indices, shares, strict=True)
-            )
-        )
+    end = rollout.engines
+    for count in reversed(list(free.values())):
+        indices = range(max(0, end - count // rollout.tp), end)
+        first = count - len(indices) * rollout.tp
+        trainer_gpus.insert(0, range(first))
+        engines.insert(0, _engine_roles(indices, first, rollout.tp))
+        end = indices.start
     return trainer_gpus, engines
+
+
+def _engine_roles(indices: range, first_gpu: int, tp: int) -> tuple[Role, ...]:
+    starts = range(first_gpu, first_gpu + len(indices) * tp, tp)
+    return tuple(
+        Role(kind="engine", index=index, gpus=tuple(range(start, start + tp)))
+        for index, start in zip(indices, starts, strict=True)
+    )
 
 
 def _check_world(
     parallel: ParallelConfig, world: int, trainer_gpus: Sequence[Sequence[int]]
 ) -> None:
     model_size = parallel.tp * parallel.pp * parallel.cp
+    if not trainer_gpus[0]:
+        raise ValueError("cluster.nodes: the first node has no GPU left for a trainer. Add a node.")
     if world % model_size:
         raise ValueError(
             f"parallel: found tp {parallel.tp} x pp {parallel.pp} x cp {parallel.cp} = "
@@ -259,7 +317,7 @@ def _check_world(
 def _cpu_layout(
     config: RunConfig, nodes: int, second_component: int, cores: Sequence[int]
 ) -> Layout:
-    """Lay out a CPU run, with engines on the last nodes and apart from trainers if possible."""
+    """Lay out a CPU run, with engines and teachers on the last nodes, apart from the trainers."""
     parallel = config.parallel
     world = parallel.tp * parallel.pp * parallel.cp * (parallel.dp or 1)
     check_ep(parallel, world)
@@ -282,6 +340,9 @@ def _cpu_layout(
         roles[nodes - num_hosts + offset] += [
             Role(kind="engine", index=index, threads=config.rollout.threads) for index in block
         ]
+    for index, (_, server) in enumerate(config.teacher_servers):
+        node = nodes - 1 - index % (nodes - trainer_nodes or nodes)
+        roles[node].append(Role(kind="teacher", index=index, threads=server.threads))
     asynchronous = config.rollout is not None and config.rollout.max_staleness > 0
     plans = tuple(
         NodePlan(node=node, roles=_share_cores(node_roles, cores, together=asynchronous))

@@ -17,7 +17,7 @@ from megadistill.losses.divergence_rows import (
     nothing,
     sums_of,
 )
-from megadistill.types import MicroBatch
+from megadistill.types import ABSENT_ID, ABSENT_LOGPROB, MicroBatch
 
 # Probability mass inside the K tokens. Without a tail bucket, mass outside them is not penalized.
 STUDENT_MASS = "divergence/student_mass_sum"
@@ -41,7 +41,8 @@ def top_k(
     K. With `tail` (SDPO, arXiv:2601.20802), all other tokens form one extra bucket and nothing is
     renormalized.
 
-    The batch supplies the token IDs, the teacher's log-probs and the divergence weights c_t.
+    The batch supplies the token IDs, the teacher's log-probs and the divergence weights c_t. An
+    entry with `ABSENT_ID` is left out of the K tokens.
     """
     counting_W = nonzero_weight_mask(batch)
     if not counting_W.any():
@@ -51,9 +52,9 @@ def top_k(
     assert batch.top_ids_WK is not None
     assert batch.top_logprobs_WK is not None
     teacher_SK = batch.top_logprobs_WK[counting_W]
-    student_SK = logprobs(
-        head, hidden_WD[counting_W], batch.top_ids_WK[counting_W], temperature=temperature
-    )
+    ids_SK = batch.top_ids_WK[counting_W]
+    student_SK = logprobs(head, hidden_WD[counting_W], ids_SK.clamp(min=0), temperature=temperature)
+    student_SK = student_SK.masked_fill(ids_SK == ABSENT_ID, ABSENT_LOGPROB)
     complete = _with_tail if tail else _renormalized
     left, right = complete(teacher_SK), complete(student_SK)
     if direction == "reverse":

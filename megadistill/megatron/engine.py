@@ -16,6 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.config.schema import RunConfig
+from megadistill.convert.families import num_shared_ids
 from megadistill.data.packing import PackingRules, check_span, shares
 from megadistill.head import VocabularyHead
 from megadistill.losses import Loss
@@ -70,9 +71,9 @@ class Engine:
         device = pick_device(config.device, config.cluster.gpus_per_node)
         if config.head == "triton" and device.type != "cuda":
             raise ValueError("head: 'triton' needs a GPU. Use 'auto' or 'torch' on a CPU.")
-        specs = checked_specs(config, device)
+        checked_specs(config, device)
         # Rows beyond the smallest vocabulary are padding or unused, so they get no probability.
-        vocab_size = min(spec.vocab_size for spec in specs)
+        vocab_size = num_shared_ids(config)
         rollout_time = timedelta(seconds=config.rollout.timeout_s if config.rollout else 0)
         self.world = connect(
             config.parallel, device=device, seed=config.seed, timeout=rollout_time + SLACK
@@ -85,7 +86,7 @@ class Engine:
         self._saving: Saving | None = None
         self.scores_fp8 = any(
             precision_of(config, model).startswith("fp8")
-            for model in (config.student, *config.teachers.values())
+            for model in (config.student, *config.trainer_teachers.values())
         )
         """Whether FP8 models also score in FP8. False if the run has no FP8 model."""
         self.replica = self.replica_over(ReplicaPeers(self.world))

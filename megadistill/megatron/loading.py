@@ -39,7 +39,7 @@ def spec_of(config: RunConfig, model: ModelConfig) -> ModelSpec:
 def checked_specs(config: RunConfig, device: torch.device) -> list[ModelSpec]:
     """Return the specs of student and teachers, after checking that the layout fits each."""
     specs = []
-    teachers = {f"teachers.{name}": model for name, model in config.teachers.items()}
+    teachers = {f"teachers.{name}": model for name, model in config.trainer_teachers.items()}
     for key, model in {"student": config.student, **teachers}.items():
         specs.append(spec_of(config, model))
         try:
@@ -71,13 +71,15 @@ def load_teachers(
     if config.student.lora is not None:
         loaded[_identity(config, config.student)] = replace(student, adapted=False)
     teachers: dict[str, Scorable] = {}
-    for name, model in config.teachers.items():
+    for name, model in config.trainer_teachers.items():
         key = _identity(config, model)
         if key not in loaded:
             loaded[key], _ = _load(config, model, student.vocab_size, student.world)
             loaded[key].model.requires_grad_(False)
             offloader.park(name, loaded[key].model)
         teachers[name] = loaded[key]
+        if model.tokenizer == "own":
+            teachers[name] = replace(loaded[key], vocab_size=spec_of(config, model).vocab_size)
     return teachers
 
 
@@ -112,7 +114,7 @@ def packing_rules(config: RunConfig, world: World) -> PackingRules:
     """Return the constraints that the run's layout and precisions put on micro-batches."""
     parallel = config.parallel
     multiple = parallel.tp if parallel.sequence_parallel else 1
-    models = [config.student, *config.teachers.values()]
+    models = [config.student, *config.trainer_teachers.values()]
     precisions = {precision_of(config, model) for model in models}
     if "fp8_blockwise" in precisions and parallel.sequence_parallel:
         # Transformer Engine gathers the sequence in FP8 only if each rank holds whole blocks.

@@ -6,7 +6,7 @@ T is the number of tokens and H is the hidden size.
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from megadistill.config import RunConfig
 from megadistill.config.schema import ParallelConfig, scores_student, scoring_chunk_tokens
@@ -54,15 +54,18 @@ class Job:
     config: RunConfig
     student: ModelSpec
     teachers: Mapping[str, ModelSpec]
+    """The teachers that the trainer loads."""
     lengths: Lengths
     hardware: Hardware
     layout: Layout
     kept: float = 1.0
     """The fraction of responses that are trained on."""
+    served: Mapping[str, ModelSpec] = field(default_factory=dict)
+    """The teachers that the job serves, if their architectures are known."""
 
     @property
     def specs(self) -> dict[str, ModelSpec]:
-        """The spec of every model, by config key."""
+        """The spec of every model in the trainer, by config key."""
         teachers = {f"teachers.{name}": spec for name, spec in self.teachers.items()}
         return {"student": self.student, **teachers}
 
@@ -107,18 +110,39 @@ def step_seconds(job: Job) -> dict[str, float]:
         answers_s = _pass_s(job, job.student, lengths.prompt, lengths.answer)
         seconds["train"] += training_passes(job) * answers_s
     if algorithm.needs_rollouts:
-        teacher = max(job.teachers.values(), key=lambda spec: spec.num_parameters)
         teacher_prompt = lengths.prompt + algorithm.answers_in_context * lengths.answer
-        seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response, sampled=True)
+        scoring = [job.teachers[n] for n in algorithm.teachers.values() if n in job.teachers]
+        if teacher := max(scoring, key=lambda spec: spec.num_parameters, default=None):
+            seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response, sampled=True)
         forward_s = _pass_s(
             job, job.student, lengths.prompt, lengths.response, sampled=True, alone=job.keeps_graphs
         )
         if scores_student(config):
             seconds["score"] += forward_s
+        # Served teachers work at the same time as the trainer.
+        seconds["score"] = max([seconds["score"], *(served_s(job, name) for name in job.served)])
         seconds["train"] += job.kept * training_passes(job) * forward_s
         seconds["publish"] = publish_s(job)
         seconds["rollout"] = _waiting_s(job, seconds)
     return seconds
+
+
+def served_s(job: Job, name: str) -> float:
+    """Estimate the seconds in which a teacher's servers score a whole batch."""
+    server = job.config.teachers[name].serve
+    assert server is not None
+    spec = job.served[name]
+    hardware = job.hardware
+    lengths = job.lengths
+    tokens = lengths.prompt + lengths.response
+    tokens += job.config.algorithm.answers_in_context * lengths.answer
+    # vLLM computes the logits of the prompt's tokens too.
+    flops = forward_flops(spec, tokens, tokens) + _attention_flops(spec) * lengths.variance
+    width = server.tp * math.pow(SPLIT_SHARE, math.log2(server.tp))
+    if hardware.cores:
+        width = min(server.threads, hardware.cores / server.replicas)
+    load = math.ceil(job.sequences / server.replicas)
+    return load * flops / (hardware.flops * hardware.pass_share * width)
 
 
 def training_passes(job: Job) -> float:
@@ -370,7 +394,7 @@ def trainer_memory(job: Job) -> dict[str, float]:
 def teacher_parameters(job: Job) -> list[float]:
     """Count the parameters that one trainer rank holds of each distinct teacher."""
     config = job.config
-    teachers = {model.path: job.teachers[name] for name, model in config.teachers.items()}
+    teachers = {model.path: job.teachers[name] for name, model in config.trainer_teachers.items()}
     if config.student.lora is not None:
         teachers.pop(config.student.path, None)  # it is the student with its adapters disabled
     return [_local_parameters(teacher, config.parallel) for teacher in teachers.values()]

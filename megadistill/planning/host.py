@@ -13,6 +13,7 @@ from megadistill.config.distillation import (
 )
 from megadistill.launch.sbatch_options import memory_parameters
 from megadistill.planning.estimate import GIB, Job, teacher_parameters, trainer_memory
+from megadistill.planning.served import cpu_server_memory
 
 TOKEN_BYTES = 128
 """Bytes per token for its ID, log-probs, weights and temporaries (tools/bench_scale.py)."""
@@ -73,7 +74,23 @@ def node_memory(job: Job) -> float:
     """Estimate the host bytes of the fullest node."""
     rank = sum(host_memory(job).values())
     engine = engine_memory(job)
-    return max(len(node.trainers) * rank + len(node.engines) * engine for node in job.layout.nodes)
+    servers = server_memory(job)
+    return max(
+        len(node.trainers) * rank
+        + len(node.engines) * engine
+        + sum(servers[role.index] for role in node.teachers)
+        for node in job.layout.nodes
+    )
+
+
+def server_memory(job: Job) -> list[float]:
+    """Estimate the host bytes of each teacher's server, in index order."""
+    return [
+        cpu_server_memory(job, name, server)
+        if job.hardware.cores
+        else server.tp * GPU_PROCESS_BYTES
+        for name, server in job.config.teacher_servers
+    ]
 
 
 def host_problems(job: Job) -> list[str]:

@@ -2,12 +2,13 @@
 
 import statistics
 from collections.abc import Mapping
+from contextlib import suppress
 from itertools import takewhile
 
 from rich.table import Table
 
 from megadistill.config import RunConfig
-from megadistill.convert.families import read_spec
+from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.tokenizer import load_tokenizer
@@ -17,8 +18,9 @@ from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import GIB, Job, Lengths, step_seconds, trainer_memory
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
+from megadistill.planning.served import describe_scorers
 from megadistill.planning.suggest import differences, problems, quickest
-from megadistill.preflight import data_problems, model_paths, setting_problems
+from megadistill.preflight import data_problems, setting_problems, trainer_model_paths
 from megadistill.report.ledger import allocated_gpus
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
@@ -49,7 +51,7 @@ def make_job(
     """
     specs = {
         key: read_spec(resolve("model", path, key=f"{key}.path", files=["config.json"]))
-        for key, path in model_paths(config).items()
+        for key, path in trainer_model_paths(config).items()
     }
     if conflicts := setting_problems(config):
         raise ValueError("; ".join(conflicts))
@@ -71,7 +73,19 @@ def make_job(
         hardware=machine,
         layout=layout(config, config.cluster.nodes, gpus if machine.name != "cpu" else 0),
         kept=kept_fraction(config),
+        served=_served_specs(config),
     )
+
+
+def _served_specs(config: RunConfig) -> dict[str, ModelSpec]:
+    """Read the architectures of the teachers that the job serves, where they are known."""
+    specs = {}
+    for name in dict(config.teacher_servers):
+        key = f"teachers.{name}.path"
+        directory = resolve("model", config.teachers[name].path, key=key, files=["config.json"])
+        with suppress(ValueError):
+            specs[name] = read_spec(directory)
+    return specs
 
 
 def kept_fraction(config: RunConfig) -> float:
@@ -94,6 +108,8 @@ def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -
     console.print(_totals(job, sum(seconds.values()), price), soft_wrap=True)
     if job.config.rollout and job.config.rollout.speculative:
         console.print("The effect of rollout.speculative on time and memory is not modeled.")
+    for line in describe_scorers(job):
+        console.print(line, soft_wrap=True)
     memory_problems = problems(job)
     for problem in memory_problems + host_problems(job):
         console.print(f"Does not fit: {problem}", soft_wrap=True)
@@ -154,7 +170,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             names,
             max_answered=algorithm.longest_answered,
             answered=algorithm.answered_pools,
-            supervised=() if algorithm.teachers else names,
+            supervised=() if algorithm.needs_rollouts else names,
         ).values()
     except (ValueError, OSError):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0

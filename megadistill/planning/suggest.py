@@ -18,7 +18,8 @@ from megadistill.planning.estimate import (
     step_seconds,
     trainer_memory,
 )
-from megadistill.planning.host import batch_memory, engine_memory
+from megadistill.planning.host import batch_memory, engine_memory, server_memory
+from megadistill.planning.served import served_problems
 from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
 
@@ -41,7 +42,7 @@ CONTEXT = 8192
 
 def problems(job: Job) -> list[str]:
     """Describe everything that does not fit, each with the settings that would help."""
-    messages = []
+    messages = list(served_problems(job))
     parts = trainer_memory(job)
     hardware = job.hardware
     if hardware.cores:
@@ -60,7 +61,7 @@ def problems(job: Job) -> list[str]:
                 "rollout.kv_cache_gib)."
             )
         if hardware.cores:  # all processes share the machine's memory
-            available -= rollout.engines * engine_memory(job)
+            available -= rollout.engines * engine_memory(job) + sum(server_memory(job))
         elif rollout.placement == "colocated":  # trainers and engines take turns on each GPU
             available -= ENGINE_BYTES
             held = sum(parts[name] for name in ("weights", "optimizer", "other"))

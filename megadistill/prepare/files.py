@@ -11,6 +11,7 @@ from megadistill.data.files import Longest
 from megadistill.data.files import files_of as files_at
 from megadistill.data.hub import HubFile, download_files, list_files
 from megadistill.prepare.sampling import shard_order
+from megadistill.resolve import TOKENIZER_FILES as TOKENIZER_FILES
 from megadistill.resolve import NotCachedError, locate, split_hub_name
 
 log = logging.getLogger(__name__)
@@ -18,7 +19,6 @@ REMEDY = (
     "run `megadistill prepare CONFIG --download-only` on a machine with network access, and share "
     "its HF_HOME"
 )
-TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
 File = TypeVar("File", Path, HubFile)
 
 

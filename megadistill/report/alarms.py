@@ -232,8 +232,10 @@ def _gap_readings(config: RunConfig, name: str, samples: Sequence[_Sample]) -> I
 
 def _starts_at_teacher(config: RunConfig, name: str) -> bool:
     """Check whether the untrained student is this branch's teacher."""
-    teacher = config.teachers[config.algorithm.all_branches()[name].teacher]
-    return teacher.path == config.student.path and teacher.chat_template != "own"
+    teacher = config.teachers.get(config.algorithm.all_branches()[name].teacher or "")
+    if teacher is None or teacher.has_own_template:
+        return False
+    return teacher.path == config.student.path
 
 
 def _gap_severity(start: float, gap: float) -> float:
@@ -294,14 +296,15 @@ def _capped_severity(first: _Sample, latest: _Sample) -> float:
 
 def _samples(config: RunConfig, name: str, rows: Sequence[Row]) -> Iterator[_Sample]:
     """Yield a branch's rollout metrics for each step that sampled it."""
-    keys = [f"{name}/{metric}" for metric in ("gap", "capped_fraction", "response_tokens")]
+    keys = [f"{name}/{metric}" for metric in ("capped_fraction", "response_tokens")]
     count = float(config.batch.size * config.batch.responses)
     schedule = getattr(config.algorithm, "schedule", None)
     if isinstance(schedule, SharesSchedule):
         count *= schedule.first_shares(list(config.algorithm.all_branches()))[name]
     for row in rows:
         if all(key in row for key in keys):
-            gap, capped, tokens = (row[key] for key in keys)
+            capped, tokens = (row[key] for key in keys)
+            gap = row.get(f"{name}/gap", 0.0)  # A branch without a teacher has none.
             capped += row.get(f"{name}/loop_fraction", 0.0)
             yield _Sample(step=row["step"], count=count, gap=gap, capped=capped, tokens=tokens)
 

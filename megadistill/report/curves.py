@@ -11,6 +11,10 @@ Row = Mapping[str, Any]  # One line of metrics.jsonl.
 
 METRICS = {
     "loss": "loss",
+    "reward": "mean reward",
+    "rewarded_fraction": "fraction of responses with a nonzero reward advantage",
+    "unscored_fraction": "fraction of rewards that could not be computed",
+    "aligned_fraction": "fraction of tokens aligned with the teacher's",
     "gap": "mean gap (teacher minus student), nats",
     "gap_absolute": "mean |gap|, nats",
     "gap_positive": "mean of max(gap, 0), nats",
@@ -51,6 +55,8 @@ FAMILIES = {
     "probe/*/norm": "norm of a branch's mean gradient before clipping",
     "probe/*_conflict": "disagreement of two teachers on the same tokens, nats",
     "probe/*_conflict_share": "fraction of tokens on which two teachers differ by over 1 nat",
+    "*/reward/*": "mean of each reward function",
+    "time/reward": "time spent waiting for rewards, seconds",
     "time/teacher/*": "teacher scoring time, seconds",
     "time/switch/*": "time to load a teacher onto the device, seconds",
     "time/switch_waited/*": "time spent waiting for a teacher to load, seconds",
@@ -175,6 +181,8 @@ def _members(rows: Sequence[Row], pattern: str) -> dict[str, str]:
     """Map each metric that matches the pattern to the part that `*` matches."""
     before, _, after = pattern.partition("*")
     keys = dict.fromkeys(key for row in rows for key in row if fnmatchcase(key, pattern))
+    if "*" in after:
+        return {key: key.replace(after.strip("*"), ": ", 1) for key in keys}
     return {key: key.removeprefix(before).removesuffix(after) for key in keys}
 
 

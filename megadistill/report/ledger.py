@@ -100,7 +100,7 @@ def teachers_of(config: RunConfig, phase: str) -> str:
     """Join the names of the teachers that a phase's branches use."""
     branches = config.algorithm.all_branches()
     named = [branches[name].teacher for name in phase.split("+") if name in branches]
-    return ", ".join(dict.fromkeys(named))
+    return ", ".join(dict.fromkeys(filter(None, named)))
 
 
 def allocated_gpus(config: RunConfig) -> int:

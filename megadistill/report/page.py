@@ -23,6 +23,7 @@ from megadistill.report.answers import read_answers
 from megadistill.report.curves import phase_timeline, run_curves
 from megadistill.report.effect import effect_table, effects
 from megadistill.report.ledger import cost_ledger, ledger_table
+from megadistill.report.noise import noise_lines
 from megadistill.report.plots import Columns, Curves, svg
 from megadistill.report.samples import SHADE_BOUNDS, sample_groups
 from megadistill.rundir import RunDir
@@ -54,6 +55,7 @@ def write_page(run: RunDir, file: Path) -> Path:
         "written": last_writes(run),
         "last_error": last_error(run),
         "alarms": find_alarms(config, rows),
+        "noise": noise_lines(rows),
         "nodes": read_nodes(run),
         "evaluations": read_evaluations(run),
         "effects": effect_table(effects(run)),

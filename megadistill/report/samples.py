@@ -1,7 +1,8 @@
 """Example rollouts for the report, with each token shaded by its teacher-student gap."""
 
+import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +46,9 @@ class Example:
     tokens: Sequence[Token]
     num_hidden: int
     """Number of tokens beyond those shown."""
-    mean_gap: float
+    mean_gap: float | None
+    """None if no teacher scored any of its tokens."""
+    rewards: Mapping[str, float | None] = field(default_factory=dict)
     row: Mapping[str, Any]
     """The rollout's stored columns."""
 
@@ -124,8 +127,9 @@ def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
     means = []
     try:
         for row in _branch_rows(file, branch):
-            summaries.append({"selected": row["selected"], "score": row["score"]})
-            means.append(float(_gaps(row).mean()) if len(row["response_ids"]) else 0.0)
+            reward = sum(filter(None, _rewards(row).values())) if row.get("rewards") else None
+            summaries.append({"selected": row["selected"], "score": row["score"], "reward": reward})
+            means.append(_mean_gap(row))
         chosen = _chosen(summaries, means)
         rows = {i: row for i, row in enumerate(_branch_rows(file, branch)) if i in chosen}
     except (pa.ArrowInvalid, OSError):  # The file is truncated or was deleted.
@@ -141,7 +145,23 @@ def _branch_rows(file: Path, branch: str) -> Iterator[dict[str, Any]]:
 
 
 def _gaps(row: Mapping[str, Any]) -> Any:
-    return np.asarray(row["teacher_logprobs"], dtype=np.float64) - row["student_logprobs"]
+    gap_R = np.asarray(row["teacher_logprobs"], dtype=np.float64) - row["student_logprobs"]
+    return np.where(_aligned(row), gap_R, 0.0)
+
+
+def _aligned(row: Mapping[str, Any]) -> Any:
+    """Return the mask of the tokens that the teacher scored."""
+    aligned = row.get("aligned")
+    return np.ones(len(row["response_ids"]), bool) if aligned is None else np.asarray(aligned, bool)
+
+
+def _mean_gap(row: Mapping[str, Any]) -> float | None:
+    gaps = _gaps(row)[_aligned(row)]
+    return float(gaps.mean()) if len(gaps) else None
+
+
+def _rewards(row: Mapping[str, Any]) -> dict[str, float | None]:
+    return dict(json.loads(row.get("rewards") or "{}"))
 
 
 def _with_lists(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -151,16 +171,21 @@ def _with_lists(row: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float]) -> dict[int, list[str]]:
+def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float | None]) -> dict[int, list[str]]:
     """Choose the rollouts to show, and map each one's index to the reasons."""
-    everything = range(len(rows))
-    selected = [index for index in everything if rows[index]["selected"]]
-    unselected = [index for index in everything if not rows[index]["selected"]]
+    taught = [index for index, mean in enumerate(means) if mean is not None]
+    rewarded = [index for index, row in enumerate(rows) if row.get("reward") is not None]
+    selected = [index for index in taught if rows[index]["selected"]]
+    unselected = [index for index in taught if not rows[index]["selected"]]
+    gaps = [mean or 0.0 for mean in means]
+    rewards = [row.get("reward") or 0.0 for row in rows]
     scores = [row["score"] for row in rows]
     chosen: dict[int, list[str]] = {}
     for pick, among, values, why in (
-        (min, everything, means, "lowest mean gap"),
-        (max, everything, means, "highest mean gap"),
+        (max, rewarded, rewards, "highest reward"),
+        (min, rewarded, rewards, "lowest reward"),
+        (min, taught, gaps, "lowest mean gap"),
+        (max, taught, gaps, "highest mean gap"),
         (max, selected, scores, "selected with the highest score"),
         (min, unselected, scores, "not selected, lowest score"),
     ):
@@ -172,6 +197,7 @@ def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float]) -> dict[int,
 def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Example:
     count = min(len(row["response_ids"]), MAX_TOKENS)
     texts = decode(row["response_ids"][:count])
+    aligned_R = _aligned(row)
     tokens = [
         Token(
             text=text,
@@ -180,7 +206,9 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Examp
                 f"gap {gap_R[index]:+.3f}: teacher {row['teacher_logprobs'][index]:.3f}, "
                 f"student {row['student_logprobs'][index]:.3f}, "
                 f"engine {row['rollout_logprobs'][index]:.3f}"
-            ),
+            )
+            if aligned_R[index]
+            else f"not scored by a teacher: student {row['student_logprobs'][index]:.3f}",
         )
         for index, text in enumerate(texts)
     ]
@@ -189,7 +217,8 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Examp
         prompt=prompt_text(row["messages"]),
         tokens=tokens,
         num_hidden=len(row["response_ids"]) - count,
-        mean_gap=float(gap_R.mean()) if len(gap_R) else 0.0,
+        mean_gap=_mean_gap(row),
+        rewards=_rewards(row),
         row=row,
     )
 

@@ -26,6 +26,7 @@ from megadistill.launch.runtime.attempts import (
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
 from megadistill.report.alarms import Alarm, closing_lines, counted, read_alarms
+from megadistill.report.noise import noise_lines
 from megadistill.rundir import RunDir
 from megadistill.support.escaping import shell_word
 from megadistill.support.terminal import plain_console, plain_text
@@ -35,6 +36,7 @@ COLUMNS = (
     ("branch", "phase", "{}"),
     ("loss", "loss", "{:+.4f}"),
     ("gap", "gap", "{:+.3f}"),
+    ("reward", "reward", "{:.3f}"),
     ("selected_fraction", "selected", "{:.0%}"),
     ("grad_norm", "grad norm", "{:.2f}"),
     ("rollout/tokens_per_s", "rollout tok/s", "{:.0f}"),
@@ -49,6 +51,9 @@ OF_BRANCH = (
     ("{branch}/gap", "gap", "{:+.3f}"),
     ("{branch}/gap_absolute", "|gap|", "{:.3f}"),
     ("{branch}/gap_positive", "gap+", "{:.3f}"),
+    ("{branch}/aligned_fraction", "aligned", "{:.0%}"),
+    ("{branch}/reward", "reward", "{:.3f}"),
+    ("{branch}/unscored_fraction", "unscored", "{:.1%}"),
     ("{branch}/selected_fraction", "selected", "{:.0%}"),
     ("{branch}/student_mass", "in top K", "{:.0%}"),
     ("{branch}/top_k_overlap", "overlap", "{:.0%}"),
@@ -225,6 +230,7 @@ def _health(run: RunDir, rows: Sequence[dict[str, Any]], num_warnings: int) -> l
         )
     if rows and (memory := rows[-1].get("memory/trainer_gib")) is not None:
         lines.append(plain_text(f"maximum trainer memory: {memory:.1f} GiB"))
+    lines += map(plain_text, noise_lines(read_metrics(run.metrics_file)))
     if evaluations := read_evaluations(run):
         lines.append(plain_text("; ".join(evaluations)))
     if state != "done" and (nodes := read_nodes(run)):
@@ -245,18 +251,26 @@ def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
     """Tabulate the recent steps. A narrow terminal drops columns instead of truncating numbers."""
     table = Table(box=None, pad_edge=False)
     lines = [_cells(row) for row in rows[-LAST_ROWS:]]
-    for number, (_, heading, _) in enumerate(COLUMNS):
+    shown = []
+    for number, (key, heading, _) in enumerate(COLUMNS):
         widest = max((len(cells[number]) for cells in lines), default=0)
-        table.add_column(heading, justify="right", min_width=widest)
+        if widest or key != "reward":
+            table.add_column(heading, justify="right", min_width=widest)
+            shown.append(number)
     for cells in lines:
-        table.add_row(*cells)
+        table.add_row(*(cells[number] for number in shown))
     return table
 
 
 def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
     """Tabulate each branch's most recent step, omitting empty columns."""
     branches = run.look_at_config().algorithm.all_branches() if rows else {}
-    last = {name: row for name in branches for row in rows if f"{name}/gap" in row}
+    last = {
+        name: row
+        for name in branches
+        for row in rows
+        if row.keys() & {f"{name}/gap", f"{name}/rewarded_fraction"}
+    }
     if not last:
         return []
     columns = {

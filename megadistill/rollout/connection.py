@@ -41,11 +41,13 @@ class Connection:
     token: str
     log_hint: str = ""
     """The location of the engine's log, for error messages."""
+    role: str = "rollout engine"
+    """The kind of server, for error messages."""
 
     @property
     def name(self) -> str:
         where = f"{self.address.node} at {self.address.host}:{self.address.port}"
-        return f"rollout engine {self.index} on {where}{self.log_hint}"
+        return f"{self.role} {self.index} on {where}{self.log_hint}"
 
     def health(self) -> wire.Health:
         """Query the engine's state."""

@@ -1,11 +1,15 @@
 """Readers for what an engine needs from a Hugging Face directory, without loading a tokenizer."""
 
+import sys
 from pathlib import Path
 from typing import Any
 
 from megadistill.convert.families import parse_spec
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import is_wrapper, text_config
+
+SHAPE_KEYS = {"num_attention_heads", "num_hidden_layers", "hidden_size"}
+"""The settings that the size of a KV cache is computed from. Older families name them otherwise."""
 
 
 def read_model_config(path: Path) -> dict[str, Any]:
@@ -49,6 +53,8 @@ def kv_cache_bytes(path: Path, num_tokens: int, bytes_per_value: int) -> int:
     try:
         spec = parse_spec(read_settings(path / "config.json"))
     except ValueError:  # vLLM also runs families that cannot be trained.
+        if not read_model_config(path).keys() >= SHAPE_KEYS:
+            return sys.maxsize
         return num_tokens * kv_bytes_per_token(read_model_config(path), bytes_per_value)
     # vLLM gives all layers pages of the same size.
     per_layer = max(2 * own.num_kv_heads * own.head_dim for own in spec.layer_specs)

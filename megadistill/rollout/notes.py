@@ -21,6 +21,8 @@ def note_of(prompt: Prompt) -> str:
         "date": chat.date and chat.date.isoformat(),
         "target": target and (target.token_ids, target.weights),
     }
+    if prompt.columns:
+        values["columns"] = dict(prompt.columns)
     return json.dumps(values)
 
 
@@ -38,4 +40,5 @@ def prompt_of(note: str, token_ids_P: Int32Array) -> Prompt:
         answer_fields=values["answer_fields"],
         chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
         target=target and Target(token_ids=tuple(target[0]), weights=tuple(target[1])),
+        columns=values.get("columns", {}),
     )

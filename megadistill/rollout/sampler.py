@@ -66,16 +66,18 @@ class Sampler:
         seed: int,
         num_steps: int,
         part_tokens: float = math.inf,
+        group_sizes: Mapping[str, int] | None = None,
     ) -> None:
         """Create a sampler. Colocated engines sleep unless they are sampling or loading weights.
 
-        `take` returns at least `part_tokens` tokens at a time, or a whole step by default.
+        `take` returns at least `part_tokens` tokens at a time, or a whole step by default. In the
+        pools of `group_sizes`, that many consecutive responses always join the same step.
         """
         self.look_ahead = config.max_staleness
         """Number of later steps that may be sampled during a step."""
         self.version = 0
         """The weights version that the engines hold."""
-        self.scheduler = Scheduler(config, num_steps)
+        self.scheduler = Scheduler(config, num_steps, group_sizes=group_sizes)
         self._engines = engines
         self._pool = engines if isinstance(engines, EnginePool) else None
         self.fetcher = self._pool.fetcher if self._pool else Fetcher()
@@ -102,7 +104,7 @@ class Sampler:
         self._taken: list[Ticket] = []
         """What has been taken of the current step."""
         self._wanted: set[Job] = set()
-        """The unfinished jobs of the step that the trainer is waiting for."""
+        """The jobs that are not ready, of the step that the trainer is waiting for."""
         self._num_ready_tokens = 0
         self._num_rounds = 0
         """Rounds that are running or queued."""
@@ -304,8 +306,8 @@ class Sampler:
                 self.scheduler.review(step)  # An adaptive schedule may have changed its plans.
             self._continue_with(step)
             members = self.scheduler.members(step).values()
-            self._wanted = {job for job in members if not job.is_finished}
-            ready = [self._tickets[job] for job in members if job in self._tickets]
+            self._wanted = {job for job in members if not job.is_ready}
+            ready = [self._tickets[job] for job in members if job.is_ready and job in self._tickets]
             self._num_ready_tokens = sum(ticket.num_tokens for ticket in ready)
             is_ready = self._changed.wait_for(
                 lambda: self._error or self._is_over(step) or self._has_part(step), timeout_s
@@ -313,7 +315,7 @@ class Sampler:
             self._waited_s += time.perf_counter() - start
             if is_ready:
                 return
-            late = list(self._wanted)
+            late = [job for job in self._wanted if not job.is_finished]
         assert self._stream is not None
         raise EngineTimeoutError(
             f"{self._stream.busiest(late)}: step {step + 1} still lacks {len(late)} responses "
@@ -336,14 +338,14 @@ class Sampler:
         if ticket.finish_reason == "cut":  # The open batch has been closed.
             return
         with self._changed:
-            self.scheduler.finish(job)
+            ready = self.scheduler.finish(job)
             self._unfinished.pop(job, None)
             self._tickets[job] = ticket
             if self._config.tail == "wait" and self.scheduler.is_complete(job.step):
                 self._end_sampling(job.step)
-            if job in self._wanted:
-                self._wanted.remove(job)
-                self._num_ready_tokens += ticket.num_tokens
+            for wanted in self._wanted.intersection(ready):
+                self._wanted.remove(wanted)
+                self._num_ready_tokens += self._tickets[wanted].num_tokens
                 self._changed.notify_all()
 
     def _fail(self, error: BaseException) -> None:
@@ -402,9 +404,10 @@ class Sampler:
         if self._config.is_continuous:
             orders = self._lasting_orders()
             position = {job: number for number, job in enumerate(orders)}
+            among = frozenset(position[job] for job in self.scheduler.unfinished(last).values())
             quota = Quota(
-                count=self.scheduler.num_missing(last),
-                among=frozenset(position[job] for job in self.scheduler.unfinished(last).values()),
+                count=min(self.scheduler.num_missing(last), len(among)),
+                among=among,
                 required=frozenset(position[job] for job in self.scheduler.required(last)),
             )
         else:
@@ -439,6 +442,9 @@ class Sampler:
                     for position, ticket in tickets.items()
                     if ticket.finish_reason == "cut"
                 }
+                if quota is not None and not self.scheduler.is_complete(step):
+                    # The engines met their quota with responses whose groups are not finished.
+                    self._start_round([step])
                 if carries:
                     self._end_sampling(step)
         except BaseException as error:  # noqa: BLE001 - re-raised in the trainer's thread
@@ -474,7 +480,7 @@ class Sampler:
 
     def _end_sampling(self, step: int) -> None:
         now = time.perf_counter()
-        self._sampling_s[step] = now - self._since
+        self._sampling_s[step] = self._sampling_s.get(step, 0.0) + now - self._since
         self._since = now
 
     def _check_age(self, job: Job, ticket: Ticket) -> None:

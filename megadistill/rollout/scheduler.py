@@ -6,10 +6,12 @@
 Step t trains the weights of version t. With both `tail: carry` and `max_staleness: n`, the
 prompts of step t are admitted once the engines have version t - n. A response joins step t or one
 of the next `carry.max_carries` steps that draw from its pool, which bounds its age (`max_age`).
+
+Rewards compare the responses to one prompt, so those form a group that joins a step as a whole.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from megadistill.config.rollout import RolloutConfig
@@ -30,6 +32,13 @@ class Job:
     carries: int = 0
     """Number of steps that it could have joined, but was not finished for."""
     is_finished: bool = False
+    group: list["Job"] = field(default_factory=list, repr=False)
+    """The jobs that must join the same step, including this one. It is empty for a lone job."""
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether it can be trained on, because its whole group is finished."""
+        return self.is_finished and all(job.is_finished for job in self.group)
 
 
 @dataclass(slots=True)
@@ -41,6 +50,7 @@ class Batch:
     jobs: dict[int, Job] = field(default_factory=dict)
     """The step's own jobs by index, followed by the carried ones."""
     num_finished: int = 0
+    """Number of its jobs that are ready."""
     required: set[Job] = field(default_factory=set)
     """Unfinished jobs that may not be carried any further."""
     has_carried: bool = False
@@ -51,9 +61,16 @@ class Scheduler:
     """The state of all admitted jobs. Steps must be admitted and closed in order."""
 
     def __init__(
-        self, config: RolloutConfig, num_steps: int, pools_at: PoolsAt | None = None
+        self,
+        config: RolloutConfig,
+        num_steps: int,
+        pools_at: PoolsAt | None = None,
+        group_sizes: Mapping[str, int] | None = None,
     ) -> None:
-        """Create a scheduler. Without `pools_at`, every step is expected to draw from all pools."""
+        """Create a scheduler. Without `pools_at`, every step is expected to draw from all pools.
+
+        `group_sizes` is the number of consecutive jobs in a group, for the pools that have groups.
+        """
         self.continuous = config.is_continuous
         """Whether sequences stay in flight across steps and weight syncs."""
         self.pools_at = pools_at
@@ -62,6 +79,8 @@ class Scheduler:
         self._config = config
         self._carry = config.carry if config.tail == "carry" else None
         self._num_steps = num_steps
+        # If no job is ever carried, groups stay whole anyway, and their jobs can be scored at once.
+        self._group_sizes = (group_sizes or {}) if self._carry else {}
         self._batches: dict[int, Batch] = {}
         self._batch_of: dict[Job, Batch] = {}
 
@@ -94,7 +113,13 @@ class Scheduler:
 
     def restore(self, step: int, jobs: Iterable[Job]) -> None:
         """Add the jobs of a checkpoint from which the run resumes at `step`."""
-        for job in sorted(jobs, key=lambda job: (job.step, job.index)):
+        jobs = sorted(jobs, key=lambda job: (job.step, job.index))
+        groups: dict[tuple[int, int], list[Job]] = {}
+        for job in jobs:
+            if size := self._group_sizes.get(job.pool):
+                job.group = groups.setdefault((job.step, job.index // size), [])
+                job.group.append(job)
+        for job in jobs:
             if job.step < step:
                 self.carried.append(job)
             else:
@@ -106,12 +131,14 @@ class Scheduler:
         """Return every job that has not been trained on."""
         return [*self._batch_of, *self.carried]
 
-    def finish(self, job: Job) -> None:
-        """Record that an engine has finished `job`."""
+    def finish(self, job: Job) -> list[Job]:
+        """Record that an engine has finished `job`, and return the jobs that this makes ready."""
         job.is_finished = True
+        ready = (job.group or [job]) if job.is_ready else []
         if (batch := self._batch_of.get(job)) is not None:
-            batch.num_finished += 1
+            batch.num_finished += len(ready)
             batch.required.discard(job)
+        return ready
 
     def members(self, step: int) -> dict[int, Job]:
         """Return the jobs that can join `step`, by their position in its batch.
@@ -121,8 +148,8 @@ class Scheduler:
         return self._open(step).jobs
 
     def finished(self, step: int) -> dict[int, Job]:
-        """Return the `members` that are finished."""
-        return {index: job for index, job in self.members(step).items() if job.is_finished}
+        """Return the `members` that are finished, along with their groups."""
+        return {index: job for index, job in self.members(step).items() if job.is_ready}
 
     def unfinished(self, step: int) -> dict[int, Job]:
         """Return the `members` that are not finished."""
@@ -159,7 +186,7 @@ class Scheduler:
         finished = self.finished(step)
         for job in self._batches.pop(step).jobs.values():
             del self._batch_of[job]
-            if not job.is_finished:
+            if not job.is_ready:
                 job.carries += 1
                 self.carried.append(job)
         return finished
@@ -206,5 +233,5 @@ class Scheduler:
 
     def _add(self, batch: Batch, index: int, job: Job) -> None:
         batch.jobs[index] = job
-        batch.num_finished += job.is_finished
+        batch.num_finished += job.is_ready
         self._batch_of[job] = batch

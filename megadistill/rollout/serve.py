@@ -13,7 +13,7 @@ import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import uvicorn
 from fastapi import Depends, FastAPI, HTTPException, Request, Response
@@ -27,6 +27,8 @@ from megadistill.rollout import frames, wire
 from megadistill.rollout.batches import Batches
 from megadistill.rollout.generate_decoder import GenerateDecoder
 from megadistill.rollout.wire import RequestError
+
+Body = TypeVar("Body")
 
 REQUEST_TIMEOUT_S = 60
 """Seconds a client may take to send the body of its request."""
@@ -104,22 +106,15 @@ BODIES: dict[str, type[wire.Body]] = {
 SCHEMAS = {path: TypeAdapter(body) for path, body in BODIES.items()}
 
 
-class EngineServer:
-    """An engine's server. It listens once created, and `work` runs jobs until the process ends."""
+class WebServer:
+    """An application that listens on a free port of `host`, in a thread of its own."""
 
-    def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
-        self.engine = engine
-        self._batches = getattr(engine, "batches", None) or Batches(GenerateDecoder(engine))
-        self._job: Job | None = None
-        self._progress = 0
-        """A counter that the engine's thread advances for as long as it is not stuck."""
-        self._token = token
-        self._jobs: queue.Queue[Job] = queue.Queue()
+    def __init__(self, app: FastAPI, host: str) -> None:
         listener = socket.create_server((host, 0))
-        self.server_port: int = listener.getsockname()[1]
-        self._web = uvicorn.Server(
+        self.port: int = listener.getsockname()[1]
+        self._server = uvicorn.Server(
             uvicorn.Config(
-                self._application(),
+                app,
                 loop="asyncio",
                 http="h11",
                 ws="none",
@@ -132,8 +127,54 @@ class EngineServer:
             )
         )
         # Outside the main thread, uvicorn does not install signal handlers.
-        self._thread = threading.Thread(target=self._web.run, args=([listener],), daemon=True)
+        self._thread = threading.Thread(target=self._server.run, args=([listener],), daemon=True)
         self._thread.start()
+
+    def close(self) -> None:
+        """Stop listening once the pending responses have been sent."""
+        self._server.should_exit = True
+        self._thread.join()
+
+
+def application(token: str) -> FastAPI:
+    """Create an application without routes, which requires `token` and reports `Failure`s."""
+
+    async def authorize(request: Request) -> None:
+        credentials = request.headers.get("Authorization", "").encode("latin-1")
+        if not hmac.compare_digest(credentials, f"Bearer {token}".encode()):
+            raise HTTPException(401, "missing or wrong token")
+
+    app = FastAPI(openapi_url=None, dependencies=[Depends(authorize)])
+
+    @app.exception_handler(AnyHTTPException)
+    async def handle_http_error(_: Request, error: AnyHTTPException) -> Response:
+        return failure(error.detail, error.status_code)
+
+    @app.exception_handler(ValidationError)
+    @app.exception_handler(frames.FrameError)
+    @app.exception_handler(RequestError)
+    async def handle_invalid_body(_: Request, error: ValueError) -> Response:
+        return failure(str(error), 400)
+
+    return app
+
+
+class EngineServer:
+    """An engine's server. It listens once created, and `work` runs jobs until the process ends."""
+
+    def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
+        self.engine = engine
+        self._batches = getattr(engine, "batches", None) or Batches(GenerateDecoder(engine))
+        self._job: Job | None = None
+        self._progress = 0
+        """A counter that the engine's thread advances for as long as it is not stuck."""
+        self._jobs: queue.Queue[Job] = queue.Queue()
+        app = application(token)
+        app.add_api_route("/health", self._health)
+        for path in BODIES:
+            app.add_api_route(path, self._handle_post, methods=["POST"])
+        self._web = WebServer(app, host)
+        self.server_port = self._web.port
 
     def work(self) -> None:
         """Run the engine on the calling thread: first any queued jobs, in order, then a step.
@@ -162,8 +203,7 @@ class EngineServer:
 
     def close(self) -> None:
         """Stop listening once the pending responses have been sent."""
-        self._web.should_exit = True
-        self._thread.join()
+        self._web.close()
 
     def _serve(self, job: Job) -> None:
         """Run one job. The response to `Open` stays open until its batch ends."""
@@ -218,29 +258,6 @@ class EngineServer:
         elif job.path == "/wake":
             self.engine.wake()
 
-    def _application(self) -> FastAPI:
-        app = FastAPI(openapi_url=None, dependencies=[Depends(self._authorize)])
-        app.add_api_route("/health", self._health)
-        for path in BODIES:
-            app.add_api_route(path, self._handle_post, methods=["POST"])
-
-        @app.exception_handler(AnyHTTPException)
-        async def handle_http_error(_: Request, error: AnyHTTPException) -> Response:
-            return failure(error.detail, error.status_code)
-
-        @app.exception_handler(ValidationError)
-        @app.exception_handler(frames.FrameError)
-        @app.exception_handler(RequestError)
-        async def handle_invalid_body(_: Request, error: ValueError) -> Response:
-            return failure(str(error), 400)
-
-        return app
-
-    async def _authorize(self, request: Request) -> None:
-        credentials = request.headers.get("Authorization", "").encode("latin-1")
-        if not hmac.compare_digest(credentials, f"Bearer {self._token}".encode()):
-            raise HTTPException(401, "missing or wrong token")
-
     async def _health(self) -> wire.Health:
         busy = self._job is not None or self._batches.num_unfinished > 0
         return wire.Health(version=self.engine.version, checksum=self.engine.checksum, busy=busy)
@@ -249,7 +266,10 @@ class EngineServer:
         """Queue a job and stream its response. The first line determines the HTTP status."""
         path = request.url.path
         framed = request.headers.get("Content-Type") == frames.MEDIA_TYPE
-        body = _parse(path, await _read_body(request), framed=framed)
+        if framed:
+            body = await read_frame(request, SCHEMAS[path])
+        else:
+            body = SCHEMAS[path].validate_json(await _read_body(request))
         if isinstance(body, wire.More):
             return self._extend_batch(body)
         if isinstance(body, wire.Keys):
@@ -329,10 +349,9 @@ async def _read_body(request: Request) -> bytes:
         raise HTTPException(408, "the request body was not received") from error
 
 
-def _parse(path: str, content: bytes, *, framed: bool) -> wire.Body:
-    if not framed:
-        return SCHEMAS[path].validate_json(content)
-    bodies = list(frames.decode([content], SCHEMAS[path]))
+async def read_frame(request: Request, schema: TypeAdapter[Body]) -> Body:
+    """Read a request whose body is one binary frame."""
+    bodies = list(frames.decode([await _read_body(request)], schema))
     if len(bodies) != 1:
         raise RequestError(f"found {len(bodies)} frames in the body, expected 1")
     return bodies[0]

@@ -151,6 +151,8 @@ def _chat_column(prompt: Prompt) -> str:
         "variables": dict(chat.variables),
         "date": chat.date and chat.date.isoformat(),
     }
+    if prompt.columns:
+        values["columns"] = dict(prompt.columns)
     return json.dumps(values)
 
 
@@ -164,6 +166,7 @@ def _with_chat(prompt: Prompt, column: str) -> Prompt:
         messages=tuple({**message, **others} for message, others in pairs),
         answer_fields=values["answer_fields"],
         chat=ChatOptions(tools=tuple(values["tools"]), variables=values["variables"], date=date),
+        columns=values.get("columns", {}),
     )
 
 

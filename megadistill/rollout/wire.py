@@ -15,6 +15,10 @@ An engine holds the sequences of an open batch, and announces each with a `Heade
 fetch them until they are released. New weights take effect between two steps of the engine, even
 while batches are open.
 
+A teacher's server has only one route.
+
+    POST /score    Score    -> one Scores per sequence, as they finish, then End
+
 Two older routes return the sequences themselves, as JSON. Weights never change during such a batch.
 
     POST /generate Generate -> Sequences as they finish, then End
@@ -353,6 +357,43 @@ class Hold(Message):
     sequences: list[Held]
 
 
+class ScoredSpan(Message):
+    """A sequence whose last `num_scored` tokens are to be scored."""
+
+    token_ids_N: Int32Vector
+    """All of its tokens."""
+    num_scored: Annotated[int, Field(ge=1)]
+
+    @model_validator(mode="after")
+    def _check_length(self) -> Self:
+        if self.num_scored >= len(self.token_ids_N):
+            raise ValueError(
+                f"found {self.num_scored} scored tokens, expected fewer than all "
+                f"{len(self.token_ids_N)}"
+            )
+        return self
+
+
+class Score(Message):
+    """Sequences for a teacher to score as one batch."""
+
+    sequences: Annotated[list[ScoredSpan], Field(min_length=1)]
+    top_k: Annotated[int, Field(ge=0)] = 0
+    """Number of most probable tokens to return at each position."""
+
+
+class Scores(Message):
+    """A teacher's log-probs of one sequence."""
+
+    kind: Literal["scores"] = "scores"
+    id: int
+    """The sequence's position in the request."""
+    logprobs_R: Float32Vector
+    top_ids: Int32Vector
+    """The top K IDs of each position in descending order, flattened from `[R, K]`."""
+    top_logprobs: Float32Vector
+
+
 class Alive(Message):
     """A heartbeat during generation."""
 
@@ -391,7 +432,9 @@ class Failure(Message):
 
 
 BatchLine = Opened | Header | Paused | Snapshot | End | Failure
-Line = Annotated[BatchLine | Held | Sequence | Alive | Loaded | Done, Field(discriminator="kind")]
+Line = Annotated[
+    BatchLine | Held | Sequence | Scores | Alive | Loaded | Done, Field(discriminator="kind")
+]
 
 
 class Health(Message):
@@ -415,7 +458,7 @@ class EngineAddress(Message):
     """The reason why it could not start. In that case `port` is 0."""
 
 
-Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty
-FRAMED = (Open, Add, Keys, Hold)
+Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty | Score
+FRAMED = (Open, Add, Keys, Hold, Score)
 """The requests that are sent as binary frames."""
 LINE: TypeAdapter[Line] = TypeAdapter(Line)

@@ -18,10 +18,12 @@ from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.targets import answered_ids
 from megadistill.data.teacher_view import TeacherViews
+from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
-from megadistill.trainer.scoring import RolloutScorer
+from megadistill.trainer.scoring import Finish, RolloutScorer
+from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed as timed
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Prompt, Replica, Rollout, Sample, Scored, TokenScores, TrainingEngine
@@ -129,18 +131,23 @@ class OnPolicyCollector:
         *,
         replica: Replica | None = None,
         fetcher: Fetcher | None = None,
+        teachers: Teachers | None = None,
+        rewarder: Rewarder | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
         `sampler` is rank 0's connection to the rollout engines, and `fetcher` is that of every
         replica's leader. The other ranks pass None. Without a `replica`, every rank holds the whole
-        batch. Without `views`, every teacher reads the student's tokens.
+        batch. Without `views`, every teacher reads the student's tokens, and without `teachers`, it
+        runs in the training engine. Branches with rewards need a `rewarder`.
         """
         self._branches = algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
         self.cursors = dict.fromkeys(pool_names, 0) | dict(cursors)
         self.replica = replica or WholeBatch(engine)
         self.views = views or TeacherViews()
+        self.teachers = teachers or Teachers()
+        self._rewarder = rewarder
         self._algorithm = algorithm
         self._pools = pools
         self._engine = engine
@@ -148,7 +155,12 @@ class OnPolicyCollector:
         self._fetcher = fetcher or (sampler.fetcher if sampler else Fetcher())
         self._responses = responses
         self._scorer = RolloutScorer(
-            algorithm=algorithm, engine=engine, replica=self.replica, views=self.views
+            algorithm=algorithm,
+            engine=engine,
+            replica=self.replica,
+            views=self.views,
+            teachers=self.teachers,
+            rewarder=rewarder,
         )
         if sampler is not None:
             sampler.pools_at = lambda step: {self._branches[b].pool for b in algorithm.draws(step)}
@@ -160,6 +172,9 @@ class OnPolicyCollector:
         self._advance(self.cursors, draws)
         branch_of = [name for name, count in draws.items() for _ in range(count * self._responses)]
         shard = self._score_finished(step, branch_of, times)
+        rewards = {}
+        if self._rewarder is not None:
+            rewards = self._rewarder.report(self.replica, logs=self._engine.is_writer)
         selection = select(self._algorithm, shard, self.replica)
         local_tokens = sum(len(item.rollout.response_ids_R) for item in shard.values())
         tokens = sum(self.replica.gather(local_tokens))
@@ -172,12 +187,15 @@ class OnPolicyCollector:
             selection=selection,
             scored=list(shard.values()),
             indices=list(shard),
-            metrics={**selection.metrics, **times, **speed, **self._switch_metrics()},
+            metrics={**selection.metrics, **rewards, **times, **speed, **self._switch_metrics()},
         )
 
     def prefetch(self, step: int) -> None:
-        first = next(iter(self._algorithm.draws(step)))
-        self._engine.prefetch(self._branches[first].teacher)
+        for branch in self._algorithm.draws(step):
+            teacher = self._branches[branch].teacher
+            if teacher is not None and teacher not in self.teachers.served:
+                self._engine.prefetch(teacher)
+                return
 
     def shard_aside(self, step: int, count: int) -> dict[int, Scored]:
         """Sample and score responses to the first `count` prompts of every branch's pool.
@@ -261,7 +279,7 @@ class OnPolicyCollector:
         branch_by_pool = {self._branches[name].pool: name for name in reversed(branch_of)}
         loads = [0] * self.replica.count
         finished: list[int] = []
-        scored: dict[int, Scored] = {}
+        chunks: list[Finish] = []
         is_last_chunk = False
         while not is_last_chunk:
             with timed(times, "time/rollout"):
@@ -278,8 +296,10 @@ class OnPolicyCollector:
                 rollouts = self._fetch({index: tickets[index] for index in owned})
             if tickets:
                 with timed(times, "time/score"):
-                    scored |= self._scorer.score(rollouts, branches, times)
+                    chunks.append(self._scorer.begin(rollouts, branches, times, step))
             finished += tickets
+        with timed(times, "time/score"):
+            scored = {index: item for finish in chunks for index, item in finish().items()}
         # Prompts whose rollouts are carried to a later step leave gaps in the sampler's indices.
         numbered = enumerate(sorted(finished))
         return {position: scored[index] for position, index in numbered if index in scored}

@@ -34,6 +34,7 @@ from megadistill.trainer.pending import pending_share
 from megadistill.trainer.probe import compare_gradients
 from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.state import RunState, save
+from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed
 from megadistill.trainer.weight_sync import sync_weights
 from megadistill.types import Sample, StepResult, TokenScores
@@ -121,6 +122,7 @@ def collect(parts: Parts, step: int) -> Batch:
     make_room(parts)
     batch = parts.collector.collect(step)
     prefetch_teacher(parts, step + 1)
+    check_alignment(batch.selection.metrics, parts.config.checks)
     if step == 0:
         startup.check_first_batch(batch.selection.metrics, parts.config.checks)
     return batch
@@ -259,7 +261,7 @@ def teacher_lengths(parts: Parts) -> dict[str, float]:
 def log_start(parts: Parts, measured: Mapping[str, float]) -> None:
     """Log the measurements of the untrained student as step 0."""
     if parts.metrics is not None:
-        parts.metrics.write(0, {"branch": "start", **measured})
+        parts.metrics.write(0, {"branch": "start", **parts.start_metrics, **measured})
         report_progress(parts, 0, "start")
 
 

@@ -8,11 +8,13 @@ from megadistill.evaluate.heldout import Heldout
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
+from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Collector
 from megadistill.trainer.rollout_log import RolloutLog
+from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Replica
 
@@ -38,6 +40,10 @@ class Parts:
     """The connection through which a replica's leader gets its rollouts from the engines."""
     rollout_log: RolloutLog | None = None
     """The writer of this replica's rollouts, which `train` opens on each leader."""
+    teachers: Teachers = field(default_factory=Teachers)
+    rewarder: Rewarder | None = None
+    start_metrics: dict[str, float] = field(default_factory=dict)
+    """The measurements of the startup, which a new run logs as part of step 0."""
 
     @property
     def replica(self) -> Replica:
@@ -48,6 +54,9 @@ class Parts:
         """Disconnect from the rollout engines and the other ranks, and flush the metrics."""
         if self.sampler is not None:
             self.sampler.close()
+        self.teachers.close()
+        if self.rewarder is not None:
+            self.rewarder.close()
         self.engine.close()
         if self.metrics is not None:
             self.metrics.close()

@@ -38,7 +38,8 @@ def read_pools(
         used_pools(config) if names is None else names,
         max_answered=longest_answered(config),
         answered=algorithm.answered_pools,
-        supervised=() if algorithm.teachers else algorithm.answered_pools,
+        supervised=() if algorithm.needs_rollouts else algorithm.answered_pools,
+        with_columns=algorithm.rewarded_pools,
     )
 
 

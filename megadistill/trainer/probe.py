@@ -31,6 +31,8 @@ from megadistill.support.own_process import run_alone
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room
 from megadistill.trainer.startup import common_tokenizer
+from megadistill.trainer.teacher_setup import open_teachers
+from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import FloatArray, Replica, Rollout, Sample, Scored
@@ -67,7 +69,9 @@ def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
         if config.every and steps_taken % config.every == 0:
             make_room(parts)
             shard = collector.shard_aside(steps_taken, config.prompts)
-            metrics |= measure_shard(replica, algorithm, shard, views=collector.views)
+            metrics |= measure_shard(
+                replica, algorithm, shard, views=collector.views, teachers=collector.teachers
+            )
     # Do not log `time/probe` for a step that measured nothing.
     return metrics if len(metrics) > 1 else {}
 
@@ -79,10 +83,13 @@ def measure(
     *,
     exact: bool = False,
     views: TeacherViews | None = None,
+    teachers: Teachers | None = None,
 ) -> dict[str, float]:
     """Run `measure_shard` on responses that every rank holds."""
     shard = dict(enumerate(scored))
-    return measure_shard(WholeBatch(engine), algorithm, shard, exact=exact, views=views)
+    return measure_shard(
+        WholeBatch(engine), algorithm, shard, exact=exact, views=views, teachers=teachers
+    )
 
 
 def measure_shard(
@@ -92,6 +99,7 @@ def measure_shard(
     *,
     exact: bool = False,
     views: TeacherViews | None = None,
+    teachers: Teachers | None = None,
 ) -> dict[str, float]:
     """Compute the `probe/...` metrics of each branch, branch pair and teacher pair.
 
@@ -124,14 +132,24 @@ def measure_shard(
         if min(len(gradients[first]), len(gradients[second])) > 1:
             error = dot_error(gradients[first], gradients[second])
             metrics[f"probe/{first}_{second}_dot_error"] = error
-    return metrics | _conflicts(replica, algorithm, list(shard.values()), views or TeacherViews())
+    scored = list(shard.values())
+    views = views or TeacherViews()
+    return metrics | _conflicts(replica, algorithm, scored, views, teachers or Teachers())
 
 
 def _conflicts(
-    replica: Replica, algorithm: Mopd, scored: Sequence[Scored], views: TeacherViews
+    replica: Replica,
+    algorithm: Mopd,
+    scored: Sequence[Scored],
+    views: TeacherViews,
+    others: Teachers,
 ) -> dict[str, float]:
-    """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`."""
-    teachers = dict.fromkeys(branch.teacher for branch in algorithm.branches.values())
+    """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`.
+
+    Served teachers and those with their own tokenizer are left out.
+    """
+    named = (branch.teacher for branch in algorithm.branches.values())
+    teachers = dict.fromkeys(name for name in named if name and others.is_plain(name))
     if len(teachers) < 2:
         return {}
     logprobs: dict[str, FloatArray] = {}
@@ -162,8 +180,12 @@ def probe(run: RunDir, config: RunConfig, arguments: "ProbeArguments") -> dict[s
         for name in algorithm.branches
     }
     views = TeacherViews.of(config)
-    scored = OnPolicyCollector(algorithm, {}, engine, None, {}, views=views).score(rollouts)
-    metrics = measure(engine, algorithm, scored, exact=arguments.exact, views=views)
+    teachers = open_teachers(config, tokenizer, views, run, WholeBatch(engine))
+    collector = OnPolicyCollector(algorithm, {}, engine, None, {}, views=views, teachers=teachers)
+    scored = collector.score(rollouts)
+    metrics = measure(
+        engine, algorithm, scored, exact=arguments.exact, views=views, teachers=teachers
+    )
     engine.close()
     return {"step": arguments.step} | metrics
 

@@ -37,6 +37,8 @@ SCHEMA = pa.unify_schemas(
                 "teacher_logprobs": pa.list_(pa.float32()),
                 "score": pa.float64(),
                 "selected": pa.bool_(),
+                "aligned": pa.list_(pa.bool_()),
+                "rewards": pa.string(),
             }
         ),
     ]
@@ -149,6 +151,8 @@ def _entries(batch: Batch) -> list[_Entry]:
                 "teacher_logprobs": scored.teacher.logprobs_R,
                 "score": batch.selection.scores[index],
                 "selected": index in selected,
+                "aligned": scored.aligned_R,
+                "rewards": json.dumps(dict(scored.rewards)) if scored.rewards else None,
             },
         )
         for index, scored in zip(batch.indices, batch.scored, strict=True)

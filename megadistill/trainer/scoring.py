@@ -1,21 +1,37 @@
-"""Scores a replica's rollouts with the student, the teachers and any reference model."""
+"""Scores a replica's rollouts with the student, the teachers, any reference model and rewards."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
 
 from megadistill.algorithms import OnPolicy
 from megadistill.algorithms.peers import shared_errors
 from megadistill.data.teacher_view import TeacherViews, paired
+from megadistill.rewards.rewarder import Rewarder, Rewards
+from megadistill.trainer.teachers import Answer, Question, Teachers
 from megadistill.trainer.timing import timed
-from megadistill.types import Replica, Rollout, Scored, TokenScores, TokenSpan, TrainingEngine
+from megadistill.types import (
+    FloatArray,
+    Replica,
+    Rollout,
+    Scored,
+    ScoreRequest,
+    TokenScores,
+    TokenSpan,
+    TrainingEngine,
+)
 
-Groups = Mapping[str, Sequence[int]]
-"""Positions in the batch, by the teacher that scores them."""
+Groups = Mapping[str | None, Sequence[int]]
+"""Positions in the batch, by the teacher that scores them. None is for branches without one."""
+
+Finish = Callable[[], dict[int, Scored]]
+"""Waits for served teachers and rewards, and returns the scores. Must be called on all ranks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RolloutScorer:
-    """Computes what an algorithm's `ScoringPlan` asks for, all in the training engine.
+    """Computes what an algorithm's `ScoringPlan` asks for.
 
     The rollout engines supply only the log-probs of the behavior policy, mu. Rollouts are keyed by
     their position in the global batch.
@@ -25,14 +41,27 @@ class RolloutScorer:
     engine: TrainingEngine
     replica: Replica
     views: TeacherViews
+    teachers: Teachers = field(default_factory=Teachers)
+    rewarder: Rewarder | None = None
 
     def score(
         self, rollouts: Mapping[int, Rollout], branch_of: Mapping[int, str], times: dict[str, float]
     ) -> dict[int, Scored]:
-        """Score this replica's `rollouts`, and add each teacher's seconds to `times`.
+        """Return the results of `begin`, without rewards. Must be called on all ranks."""
+        return self.begin(rollouts, branch_of, times)()
+
+    def begin(
+        self,
+        rollouts: Mapping[int, Rollout],
+        branch_of: Mapping[int, str],
+        times: dict[str, float],
+        step: int | None = None,
+    ) -> Finish:
+        """Score this replica's `rollouts` in the trainer, and start the rest in the background.
 
         `branch_of` also covers the other replicas' rollouts, because all replicas run the same
-        models in the same order, even those for which they have nothing.
+        models in the same order, even those for which they have nothing. The seconds spent on or
+        waiting for each teacher are added to `times`. Rewards are computed only for a `step`.
 
         Must be called on all ranks.
         """
@@ -40,36 +69,71 @@ class RolloutScorer:
             teacher: [index for index in members if index in rollouts]
             for teacher, members in self.by_teacher(branch_of).items()
         }
-        student = self._read_student(rollouts, groups)
+        rewards = self._start_rewards(rollouts, branch_of, times, step)
         with shared_errors(self.replica):
             spans = self._teacher_spans(rollouts, groups)
-        teacher: dict[int, TokenScores] = {}
-        for name, members in groups.items():
-            with timed(times, f"time/teacher/{name}"):
-                scores = self._read_teacher(
-                    name, [spans[index] for index in members], [student[index] for index in members]
+        # Served teachers come first, so that they work while the trainer does.
+        served = {name: members for name, members in groups.items() if name in self.teachers.served}
+        answers = self._ask(served, rollouts, spans, {}, times)
+        student = self._read_student(rollouts, groups)
+        others = {name: members for name, members in groups.items() if name not in served}
+        answers |= self._ask(others, rollouts, spans, student, times)
+        reference = self._ask_reference(rollouts)
+        compared = self._compare(rollouts, spans, groups)
+
+        def finish() -> dict[int, Scored]:
+            teacher = {index: _unscored(rollouts[index]) for index in groups.get(None, ())}
+            for name, wait in answers.items():
+                with timed(times, f"time/teacher/{name}"):
+                    teacher |= zip(groups[name], wait(), strict=True)
+            reference_logprobs = reference()
+            values = rewards()
+            return {
+                index: Scored(
+                    rollout=rollout,
+                    branch=branch_of[index],
+                    student=student[index],
+                    teacher=teacher[index].scores,
+                    aligned_R=teacher[index].aligned_R,
+                    reference_logprobs_R=reference_logprobs.get(index),
+                    expected_gap_R=-compared[index][:, 1] if index in compared else None,
+                    overlap_R=compared[index][:, 2] if index in compared else None,
+                    rewards=values.get(index, {}),
                 )
-            teacher |= zip(members, scores, strict=True)
-        scored = {
-            index: Scored(
-                rollout=rollout,
-                branch=branch_of[index],
-                student=student[index],
-                teacher=teacher[index],
-            )
-            for index, rollout in rollouts.items()
-        }
-        self._add_extra_scores(scored, spans, groups)
-        return scored
+                for index, rollout in rollouts.items()
+            }
+
+        return finish
 
     def by_teacher(self, branch_of: Mapping[int, str]) -> Groups:
         """Group rollouts by teacher, so that each teacher is loaded only once."""
         branches = self.algorithm.branches
-        groups: dict[str, list[int]] = {}
+        groups: dict[str | None, list[int]] = {}
         for name in dict.fromkeys(branch_of.values()):
             members = [index for index, branch in branch_of.items() if branch == name]
             groups.setdefault(branches[name].teacher, []).extend(members)
         return groups
+
+    def _start_rewards(
+        self,
+        rollouts: Mapping[int, Rollout],
+        branch_of: Mapping[int, str],
+        times: dict[str, float],
+        step: int | None,
+    ) -> Callable[[], Rewards]:
+        branches = self.algorithm.branches
+        has_rewards = any(branches[name].rewards for name in set(branch_of.values()))
+        if self.rewarder is None or step is None or not has_rewards:
+            return dict
+        with timed(times, "time/reward"):
+            wait = self.rewarder.submit(rollouts, branch_of, step)
+
+        def shared() -> Rewards:
+            with timed(times, "time/reward"), shared_errors(self.replica):
+                rewards = wait()
+            return self.replica.share(rewards)
+
+        return shared
 
     def _read_student(
         self, rollouts: Mapping[int, Rollout], groups: Groups
@@ -96,42 +160,68 @@ class RolloutScorer:
         """Return the input of each rollout's teacher."""
         if not rollouts:
             return {}
-        viewed: dict[int, Rollout] = {}
+        viewed = dict(rollouts)
         for teacher, members in groups.items():
-            group = self.views.rollouts(teacher, [rollouts[index] for index in members])
-            viewed |= zip(members, group, strict=True)
-        spans = self.algorithm.teacher_spans([viewed[index] for index in rollouts])
-        return dict(zip(rollouts, spans, strict=True))
+            if teacher is not None:
+                group = self.views.rollouts(teacher, [rollouts[index] for index in members])
+                viewed |= zip(members, group, strict=True)
+        return dict(zip(rollouts, self.algorithm.teacher_spans(list(viewed.values())), strict=True))
 
-    def _read_teacher(
-        self, teacher: str, spans: Sequence[TokenSpan], student: Sequence[TokenScores]
-    ) -> list[TokenScores]:
-        """Score spans with a teacher, also at the student's top-K IDs if the algorithm asks."""
+    def _ask(
+        self,
+        groups: Groups,
+        rollouts: Mapping[int, Rollout],
+        spans: Mapping[int, TokenSpan],
+        student: Mapping[int, TokenScores],
+        times: dict[str, float],
+    ) -> dict[str, Callable[[], list[Answer]]]:
+        """Ask each group's teacher, also about the student's top-K IDs if the algorithm says so."""
         plan = self.algorithm.scoring
-        ids = (
-            [scores.top_k.ids_RK for scores in student if scores.top_k]
-            if plan.at_student_ids
-            else None
-        )
-        return self.replica.read(teacher, spans, plan.teacher, ids)
+        top = {index: s.top_k.ids_RK for index, s in student.items() if s.top_k}
+        ids = top if plan.at_student_ids else {}
+        answers = {}
+        for name, members in groups.items():
+            if name is None:
+                continue
+            questions = [
+                Question(rollout=rollouts[index], span=spans[index], ids_RK=ids.get(index))
+                for index in members
+            ]
+            with timed(times, f"time/teacher/{name}"):
+                answers[name] = self.teachers.ask(
+                    self.replica, name, questions, plan.teacher, at_ids=plan.at_student_ids
+                )
+        return answers
 
-    def _add_extra_scores(
-        self, scored: dict[int, Scored], teacher_spans: Mapping[int, TokenSpan], groups: Groups
-    ) -> None:
-        """Add reference log-probs and full-vocabulary comparisons if the algorithm asks."""
-        plan = self.algorithm.scoring
-        if plan.reference is not None:
-            with shared_errors(self.replica):
-                rollouts = [item.rollout for item in scored.values()]
-                viewed = self.views.rollouts(plan.reference, rollouts)
-            logprobs = self.replica.score(plan.reference, [rollout.span for rollout in viewed])
-            for index, logprobs_R in zip(scored, logprobs, strict=True):
-                scored[index] = replace(scored[index], reference_logprobs_R=logprobs_R)
-        if plan.compares:
-            for teacher, members in groups.items():
-                spans = [paired(scored[i].rollout.span, teacher_spans[i]) for i in members]
-                rows = self.replica.token_divergences("student", teacher, spans)
-                for index, rows_R3 in zip(members, rows, strict=True):
-                    scored[index] = replace(
-                        scored[index], expected_gap_R=-rows_R3[:, 1], overlap_R=rows_R3[:, 2]
-                    )
+    def _ask_reference(
+        self, rollouts: Mapping[int, Rollout]
+    ) -> Callable[[], dict[int, FloatArray]]:
+        """Ask the reference model, if there is one. The result waits for its log-probs."""
+        name = self.algorithm.scoring.reference
+        if name is None:
+            return dict
+        with shared_errors(self.replica):
+            viewed = self.views.rollouts(name, list(rollouts.values()))
+        questions = [Question(rollout=rollout, span=rollout.span) for rollout in viewed]
+        wait = self.teachers.ask(self.replica, name, questions, ScoreRequest())
+        return lambda: {i: one.scores.logprobs_R for i, one in zip(rollouts, wait(), strict=True)}
+
+    def _compare(
+        self, rollouts: Mapping[int, Rollout], spans: Mapping[int, TokenSpan], groups: Groups
+    ) -> dict[int, FloatArray]:
+        """Return each response's `token_divergences`, if the algorithm asks for them."""
+        rows: dict[int, FloatArray] = {}
+        for teacher, members in groups.items():
+            if teacher is not None and self.algorithm.scoring.compares:
+                pairs = [paired(rollouts[index].span, spans[index]) for index in members]
+                divergences = self.replica.token_divergences("student", teacher, pairs)
+                rows |= zip(members, divergences, strict=True)
+        return rows
+
+
+def _unscored(rollout: Rollout) -> Answer:
+    """Return the stand-in for the teacher's scores in a branch that has none."""
+    return Answer(
+        scores=TokenScores(logprobs_R=rollout.logprobs_R),
+        aligned_R=np.zeros(len(rollout.logprobs_R), bool),
+    )

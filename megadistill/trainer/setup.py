@@ -5,11 +5,13 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
+from typing import cast
 
 from transformers import PreTrainedTokenizerBase
 
 from megadistill import __version__
 from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
+from megadistill.algorithms.peers import shared_errors
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.data.manifest import manifest
@@ -21,6 +23,7 @@ from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
 from megadistill.resolve import resolve
+from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.protocol import teacher_version
@@ -34,11 +37,12 @@ from megadistill.trainer.collect import AnswerCollector, OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
-from megadistill.trainer.state import RunState, fingerprint, restore
+from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
+from megadistill.trainer.teacher_setup import measure_noise, open_teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
-from megadistill.types import Prompt, Rollout
+from megadistill.types import Prompt, Replica, Rollout
 from megadistill.weight_sync.files import published_at
 
 TEXTS_WAIT_S = 3600.0
@@ -56,17 +60,16 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     views = TeacherViews.of(config)
     pools, sampler, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
-    scores_fp8 = engine.scores_fp8 and state.scores_fp8
-    engine.scores_fp8 = False  # FP8 scales depend on all the sequences of a micro-batch.
-    startup.check_packing(config, engine.replica.score)
-    engine.scores_fp8 = scores_fp8
+    _check_engine(engine, pools, state)
     parts = Parts(run=run, config=config, engine=engine)
-    startup.check_vocabularies(config, pools, engine.read)
     if engine.is_writer:
         parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
         for line in startup.describe_run(run, pools):
             logging.info(line)
     parts.algorithm = algorithm = make_algorithm(config, tokenizer, state.algorithm)
+    replica = replica_for(engine, algorithm)
+    if config.algorithm.rewarded_pools:
+        parts.rewarder = Rewarder(config, tokenizer, is_leader=replica.is_leader)
     if config.rollout is not None:
         if engine.is_writer:
             parts.sampler = sampler or _connect(run, config, engine.size)
@@ -75,13 +78,17 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
         restore_pending(parts, state)
     if isinstance(algorithm, Supervised):
         (pool,) = config.algorithm.pools.values()
-        replica = replica_for(engine, algorithm)
         parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors, replica)
     else:
-        parts.collector = _on_policy_collector(parts, algorithm, pools, views, state)
+        parts.teachers = open_teachers(config, tokenizer, views, run, replica)
+        parts.collector = _on_policy_collector(parts, replica, pools, views, state)
     parts.heldout = _heldout(parts, pools, tokenizer, views)
     if parts.published != state.step:
         send_student(parts, state.step)
+    parts.start_metrics = measure_noise(parts, pools, views, is_new=state.step == 0)
+    if parts.rewarder is not None:
+        with shared_errors(replica):
+            parts.rewarder.wait_until_ready()
     engine.barrier()
     gpu = engine.world.device.type == "cuda"
     parts.utilisation = Utilisation(config, engine.size, gpu=gpu)
@@ -103,6 +110,15 @@ def _start(
         # free memory at startup, and would count a trainer's allocations as its own.
         sampler = _connect(run, config, int(os.environ.get("WORLD_SIZE", "1")))
     return pools, sampler, Engine(config)
+
+
+def _check_engine(engine: Engine, pools: Mapping[str, PromptPool], state: RunState) -> None:
+    """Check the models' scores, and restore whether they are computed in FP8."""
+    scores_fp8 = engine.scores_fp8 and state.scores_fp8
+    engine.scores_fp8 = False  # FP8 scales depend on all the sequences of a micro-batch.
+    startup.check_packing(engine.config, engine.replica.score)
+    engine.scores_fp8 = scores_fp8
+    startup.check_vocabularies(engine.config, pools, engine.read)
 
 
 def _load_pools(
@@ -129,12 +145,13 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
         seed=config.seed,
         num_steps=config.steps,
         part_tokens=scoring_chunk_tokens(config, num_trainers),
+        group_sizes=dict.fromkeys(config.algorithm.rewarded_pools, config.batch.responses),
     )
 
 
 def _on_policy_collector(
     parts: Parts,
-    algorithm: OnPolicy,
+    replica: Replica,
     pools: Mapping[str, PromptPool],
     views: TeacherViews,
     state: RunState,
@@ -142,6 +159,7 @@ def _on_policy_collector(
     """Check a new run's teachers against the student, and build the collector of its rollouts."""
     config = parts.config
     engine = parts.engine
+    algorithm = cast(OnPolicy, parts.algorithm)
     if state.step == 0:
         branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
         for branch in branch_by_teacher.values():
@@ -154,8 +172,10 @@ def _on_policy_collector(
         state.cursors,
         config.batch.responses,
         views,
-        replica=replica_for(engine, algorithm),
+        replica=replica,
         fetcher=parts.fetcher,
+        teachers=parts.teachers,
+        rewarder=parts.rewarder,
     )
     if parts.sampler and config.rollout and config.rollout.is_continuous:
         max_age = parts.sampler.scheduler.max_age()  # This needs the collector's `pools_at`.
@@ -187,10 +207,9 @@ def start_file(config: RunConfig, texts: Texts) -> Path | None:
     """
     if config.evaluate.texts is None:
         return None
-    models = (config.student, *config.teachers.values())
     rounding_keys = {"student", "teachers", "precision", "head", "parallel", "batch"}
     identity = [
-        [fingerprint(model.path) for model in models],
+        list(model_fingerprints(config).values()),
         config.model_dump(mode="json", include=rounding_keys),
         [__version__, config.on_gpu, config.context],
         {name: heldout.teacher for name, heldout in config.evaluate.heldout.items()},

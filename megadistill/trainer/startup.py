@@ -10,13 +10,15 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ChecksConfig
-from megadistill.convert.families import num_shared_ids
+from megadistill.convert.families import num_shared_ids, vocabulary_size
 from megadistill.data.manifest import FILE, RELEASED, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
+from megadistill.data.teacher_view import teacher_tokenizer
 from megadistill.data.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokenizer_files import check_same, check_same_end, unused_tokens
 from megadistill.preflight import check_heldout_sizes, model_problems
 from megadistill.resolve import resolve
+from megadistill.rewards.checks import check_rewards
 from megadistill.rundir import RunDir, changed_values
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
@@ -49,7 +51,7 @@ def check_models(config: RunConfig) -> None:
 
 
 def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
-    """Return the student's tokenizer, after checking that every teacher uses the same token IDs.
+    """Return the student's tokenizer, after checking the teachers that must share its token IDs.
 
     Distillation compares probabilities by token ID. Raises `ConfigError` if a teacher lacks a token
     that can occur in prompts or responses, or gives it a different ID, or if the chat template or
@@ -71,8 +73,8 @@ def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
         )
     unused = unused_tokens(resolve("model", config.student.path))
     for name, model in config.teachers.items():
-        if model.path != config.student.path:
-            _check_ids(name, load_tokenizer(model.path), student, unused)
+        if model.path != config.student.path and model.tokenizer != "own":
+            _check_ids(name, teacher_tokenizer(model), student, unused)
     return student
 
 
@@ -115,10 +117,9 @@ def check_vocabularies(
     Must be called on all ranks.
     """
     prompt = next(iter(pools.values())).train[0]
-    span = TokenSpan(token_ids_N=np.asarray(prompt.token_ids, dtype=np.int32), num_scored=1)
-    models = {"student": config.student, **config.teachers}
-    size = num_shared_ids(config)
-    for name in models:
+    for name, size in _vocabulary_sizes(config).items():
+        token_ids_N = np.asarray(prompt.token_ids, dtype=np.int32) % size
+        span = TokenSpan(token_ids_N=token_ids_N, num_scored=1)
         (scores,) = read(name, [span], ScoreRequest(top_k=size))
         top = scores.top_k
         assert top is not None
@@ -132,6 +133,15 @@ def check_vocabularies(
             )
 
 
+def _vocabulary_sizes(config: RunConfig) -> dict[str, int]:
+    """Return the number of token IDs that each model in the trainer gives probability to."""
+    shared = num_shared_ids(config)
+    return {"student": shared} | {
+        name: vocabulary_size(teacher) if teacher.tokenizer == "own" else shared
+        for name, teacher in config.trainer_teachers.items()
+    }
+
+
 def check_packing(
     config: RunConfig, score: Callable[[str, Sequence[TokenSpan]], list[FloatArray]]
 ) -> None:
@@ -143,13 +153,13 @@ def check_packing(
     Must be called on all ranks.
     """
     rng = np.random.default_rng(0)
-    size = num_shared_ids(config)
+    size = min(_vocabulary_sizes(config).values())
     # The longer sequence is packed first.
     probe, first, second = (
         TokenSpan(token_ids_N=rng.integers(0, size, length, dtype=np.int32), num_scored=length - 1)
         for length in (7, 9, 9)
     )
-    for name, model in {"student": config.student, **config.teachers}.items():
+    for name, model in {"student": config.student, **config.trainer_teachers}.items():
         packed_R, *others = (
             score(name, spans)[-1] for spans in ([first, probe], [second, probe], [probe])
         )
@@ -176,7 +186,9 @@ def check_equal_start(
 
     Must be called on all ranks.
     """
-    teacher_model = config.teachers[branch.teacher]
+    teacher_model = config.trainer_teachers.get(branch.teacher or "")
+    if branch.teacher is None or teacher_model is None or teacher_model.tokenizer == "own":
+        return
     paths = [resolve("model", model.path).resolve() for model in (config.student, teacher_model)]
     if paths[0] != paths[1]:
         return
@@ -227,8 +239,9 @@ def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> Non
 
 
 def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
-    """Raise `ConfigError` if an evaluation asks for more prompts than its pool holds out."""
+    """Raise `ConfigError` if a pool lacks held-out prompts or fields that the run needs."""
     check_heldout_sizes(config, {name: len(pool.heldout) for name, pool in pools.items()})
+    check_rewards(config, pools)
 
 
 def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writes: bool) -> None:

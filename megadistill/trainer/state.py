@@ -101,7 +101,7 @@ def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
     Must be called on all ranks.
     """
     directory = _latest_intact_checkpoint(run, engine)
-    models = {key: fingerprint(path) for key, path in model_paths(config).items()}
+    models = model_fingerprints(config)
     if directory is None:
         return RunState(models=models)
     state = RunState(**engine.load(directory))
@@ -119,6 +119,15 @@ def restore_ahead(run: RunDir, state: RunState) -> list[Rollout]:
     """Return the rollouts that were saved with `state` as `ahead`, if any."""
     file = run.checkpoint(state.step) / AHEAD
     return read_rollouts(file) if file.exists() else []
+
+
+def model_fingerprints(config: RunConfig) -> dict[str, str]:
+    """Return each model's fingerprint by config key. An endpoint has only the model's name."""
+    endpoints = {
+        f"teachers.{n}": t.endpoint.model for n, t in config.teachers.items() if t.endpoint
+    }
+    paths = model_paths(config).items()
+    return {key: endpoints[key] if key in endpoints else fingerprint(path) for key, path in paths}
 
 
 def fingerprint(path: str) -> str:

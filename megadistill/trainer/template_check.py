@@ -11,15 +11,14 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms.raft_prompt import conditioned, raw_text, reference_text
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.algorithm import RaftConfig
-from megadistill.convert.families import read_spec
 from megadistill.data.controls import UnreadableTextError
 from megadistill.data.pools import PromptPool
 from megadistill.data.targets import describe
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.template import parts_in, template_of
 from megadistill.data.template_diff import first_difference, prompt_text, representatives
-from megadistill.data.tokenizer import answer_end, generation_ids, load_tokenizer, text_ids
-from megadistill.resolve import resolve
+from megadistill.data.tokenizer import answer_end, generation_ids, text_ids
+from megadistill.rollout.teacher_limits import teacher_context
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)
@@ -56,9 +55,11 @@ def check_templates(
         if not groups or teacher.path == config.student.path or teacher.chat_template == "student":
             continue
         if own is None:
-            warnings = _student_template_warnings(tokenizer, load_tokenizer(teacher.path), groups)
+            warnings = _student_template_warnings(tokenizer, teacher_tokenizer(teacher), groups)
         else:
-            warnings = _own_template_warnings(tokenizer, own, representatives(chain(*groups)))
+            prompts = representatives(chain(*groups))
+            maps_end = teacher.tokenizer == "own"
+            warnings = _own_template_warnings(tokenizer, own, prompts, maps_end=maps_end)
         for warning in warnings:
             log.warning("teachers.%s.chat_template: %s", name, warning)
 
@@ -112,7 +113,11 @@ def _student_template_warnings(
 
 
 def _own_template_warnings(
-    student: PreTrainedTokenizerBase, teacher: PreTrainedTokenizerBase, prompts: Sequence[Prompt]
+    student: PreTrainedTokenizerBase,
+    teacher: PreTrainedTokenizerBase,
+    prompts: Sequence[Prompt],
+    *,
+    maps_end: bool,
 ) -> Iterator[str]:
     """Describe where the student's responses do not fit the teacher's own prompts."""
     for prompt in prompts:
@@ -127,7 +132,7 @@ def _own_template_warnings(
             )
             break
     ends = [t.decode(answer_end(t)[-1]) for t in (teacher, student)]
-    if ends[0] != ends[1]:
+    if ends[0] != ends[1] and not maps_end:
         yield (
             f"this teacher's template ends a turn with {ends[0]!r} and the student's with "
             f"{ends[1]!r}. The teacher scores the student's token, and may teach it not to stop. "
@@ -202,8 +207,7 @@ def _check_conditioned(
 def _room(config: RunConfig, teacher: str) -> int:
     """Return the number of prompt tokens that fit in a teacher's context before a response."""
     assert config.rollout is not None
-    spec = read_spec(resolve("model", config.teachers[teacher].path))
-    return spec.for_context(config.context).max_positions - config.rollout.max_tokens
+    return teacher_context(config, teacher) - config.rollout.max_tokens
 
 
 def _unreadable(

@@ -38,6 +38,11 @@ HANG_TIMEOUT_S = 30
 DISK_MIB = 64
 MANY_STEPS = 100_000
 CONTINUOUS = {"max_tokens": 96, "tail": "carry", "max_staleness": 1, "carry": {"after": 0.5}}
+MODULES = {
+    "trainer": "megadistill.trainer",
+    "engine": "megadistill.rollout.vllm_server",
+    "teacher": "megadistill.rollout.teacher_server",
+}
 Row = tuple[int, float, float]  # step, loss, gradient norm
 
 
@@ -51,6 +56,8 @@ class Disturbed:
     job: str = ""
     continuous: bool = False
     """Whether it samples continuously, so that every checkpoint holds unfinished rollouts."""
+    served: bool = False
+    """Whether its general teacher runs in a server of the job."""
     lost_lines: set[int] = field(default_factory=set)
     """Steps whose line of metrics a fault destroyed."""
     asked: float = 0.0
@@ -66,7 +73,7 @@ class Disturbed:
         return self.folder / "job.log"
 
     def submit(self, steps: int = MANY_STEPS) -> None:
-        config = write_config(self.folder, "disturbed", steps, "disk", self.continuous)
+        config = write_config(self.folder, "disturbed", steps, "disk", self.continuous, self.served)
         # The undisturbed run deals in turns: who samples what, and beside whom, changes nothing.
         # Continuous sampling, however, is repeatable only in turns.
         queue = () if self.continuous else ("rollout.dealing=queue", "rollout.max_num_seqs=1")
@@ -125,14 +132,14 @@ class Disturbed:
     def process(self, role: str) -> psutil.Process:
         """The process of a role, the oldest where it has forked."""
         kind, _, index = role.partition("-")
-        module = "megadistill.trainer" if kind == "trainer" else "megadistill.rollout.vllm_server"
+        module = MODULES[kind]
         found = []
         for process in psutil.process_iter(["cmdline", "create_time"]):
             words = process.info["cmdline"] or []
             if module not in words or str(self.run.path) not in words:
                 continue
             with suppress(psutil.Error):
-                if kind == "engine" or process.environ().get("RANK") == index:
+                if kind != "trainer" or process.environ().get("RANK") == index:
                     found.append(process)
         assert found, f"{role} does not run: {self.tail()}"
         return min(found, key=lambda process: float(process.info["create_time"]))
@@ -273,6 +280,10 @@ def hang_engine(run: Disturbed) -> None:
     run.process("engine-0").suspend()
 
 
+def hang_teacher(run: Disturbed) -> None:
+    run.process("teacher-0").suspend()
+
+
 def stop_taking_work(run: Disturbed) -> None:
     """The engine halts in the middle of a batch, of which there are prompts in the queue."""
     process = run.process("engine-0")
@@ -358,7 +369,11 @@ FAULTS: dict[str, Callable[[Disturbed], None]] = {
     "trainer 1 killed while logging rollouts": kill_while_logging,
     "checkpoint truncated": truncate_checkpoint,
     "metrics line corrupted": corrupt_metrics,
+    "teacher killed": kill_role("teacher-0"),
+    "teacher hangs": hang_teacher,
 }
+OF_TEACHERS = {"teacher killed", "teacher hangs"}
+"""The faults that need a run with a served teacher."""
 NUM_TESTED = 6
 """Of the first, which lead to the most different code: every test of the whole project does them."""
 
@@ -400,22 +415,33 @@ def let_finish(run: Disturbed) -> int:
     return steps
 
 
-def run_undisturbed(folder: Path, steps: int, continuous: bool = False) -> RunDir:
+def run_undisturbed(
+    folder: Path, steps: int, continuous: bool = False, served: bool = False
+) -> RunDir:
     """The same run through `megadistill train`, with nobody in its way."""
-    config = write_config(folder, "undisturbed", steps, continuous=continuous)
+    config = write_config(folder, "undisturbed", steps, continuous=continuous, served=served)
     finish(start(train_command(config)), timeout_s=3600)
     return RunDir(folder / "runs" / "undisturbed")
 
 
 def write_config(
-    folder: Path, name: str, steps: int, runs: str = "runs", continuous: bool = False
+    folder: Path,
+    name: str,
+    steps: int,
+    runs: str = "runs",
+    continuous: bool = False,
+    served: bool = False,
 ) -> Path:
     """A tiny run of two trainers and an engine on two nodes, which saves every step."""
+    teachers = {name: {"path": str(folder / name)} for name in ("general", "domain")}
+    if served:
+        teachers["general"]["serve"] = {"timeout_s": HANG_TIMEOUT_S}
     return write_run(
         folder,
         name,
         steps=steps,
         runs_dir=str(folder / runs),
+        teachers=teachers,
         parallel={"dp": 2},
         evaluate={"every": 0},
         cluster={"nodes": 2, "cpus_per_node": 1, "max_attempts": 1000, "time_minutes": 60},

@@ -18,6 +18,7 @@ from megadistill.verify.small_run import finish, losses, make_models, start
 from tests.e2e.faults import (
     FAULTS,
     NUM_TESTED,
+    OF_TEACHERS,
     PATIENCE_S,
     Disturbed,
     Outcome,
@@ -44,6 +45,7 @@ pytestmark = [
 NAMED = os.environ.get("MEGADISTILL_FAULTS") or ",".join(list(FAULTS)[:NUM_TESTED])
 CHOSEN = list(FAULTS) if NAMED == "all" else NAMED.split(",")
 CONTINUOUS = os.environ.get("MEGADISTILL_FAULTS_CONTINUOUS") == "1"
+SERVED = not OF_TEACHERS.isdisjoint(CHOSEN)
 
 
 @dataclass
@@ -63,7 +65,12 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     folder = tmp_path_factory.mktemp("faults")
     make_models(folder)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
-        world = World(folder, c, Disturbed(cluster=c, folder=folder, continuous=CONTINUOUS), disk)
+        world = World(
+            folder,
+            c,
+            Disturbed(cluster=c, folder=folder, continuous=CONTINUOUS, served=SERVED),
+            disk,
+        )
         world.disturbed.submit()
         world.disturbed.reach(2)
         yield world
@@ -95,7 +102,7 @@ def undisturbed(world: World) -> RunDir:
     So jobs of submitit give what those of the job script give.
     """
     steps = let_finish(world.disturbed)
-    config = write_config(world.folder, "undisturbed", steps, continuous=CONTINUOUS)
+    config = write_config(world.folder, "undisturbed", steps, continuous=CONTINUOUS, served=SERVED)
     with used_here(world.cluster):
         said = finish(start(submit_command(config)))
     job = said.split("job ", 1)[1].split(",")[0]

@@ -1,6 +1,7 @@
 """The scheduling policy, driven without engines or a clock."""
 
 import random
+from dataclasses import replace
 from itertools import chain
 
 import pytest
@@ -84,3 +85,24 @@ def test_a_large_engine_is_refilled_with_several_prompts_at_once():
         dispatcher.finish(job)
         refills.append(len(dispatcher.assign().get(0, [])))
     assert refills == [0, 0, 0, 4, 0, 0, 0, 4]
+
+
+def test_a_group_joins_a_step_only_as_a_whole():
+    config = RolloutConfig(tail="carry", carry={"after": 0.5})
+    scheduler = Scheduler(config, 3, group_sizes={"task": 2})
+    jobs = scheduler.admit(0, ["task"] * 4 + ["general"] * 2)
+    for job in (jobs[0], jobs[2], jobs[4]):
+        scheduler.finish(job)
+    assert list(scheduler.finished(0)) == [4]
+    assert scheduler.num_missing(0) == 2
+    assert scheduler.finish(jobs[3]) == jobs[2:4]
+    assert list(scheduler.close(0)) == [2, 3, 4]
+
+    # A checkpoint stores the jobs without their groups.
+    resumed = Scheduler(config, 3, group_sizes={"task": 2})
+    carried = [replace(job, group=[]) for job in scheduler.carried]
+    resumed.restore(1, carried)
+    resumed.admit(1, ["task"] * 2)
+    assert not resumed.finished(1)
+    resumed.finish(carried[1])
+    assert list(resumed.finished(1).values()) == carried[:2]

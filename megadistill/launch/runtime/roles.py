@@ -15,10 +15,10 @@ RoleCommand = Callable[[RunDir, Role], list[str]]
 
 
 def role_command(run: RunDir, role: Role) -> list[str]:
-    """Build the command line of a trainer or an engine. Tests substitute another function."""
+    """Build the command line of a role. Tests substitute another function."""
     if role.kind == "trainer":
         return [sys.executable, "-m", "megadistill.trainer", str(run.path)]
-    module = "megadistill.rollout.vllm_server"
+    module = f"megadistill.rollout.{'vllm' if role.kind == 'engine' else 'teacher'}_server"
     return [sys.executable, "-m", module, str(run.path), "--index", str(role.index)]
 
 
@@ -60,7 +60,7 @@ def role_environment(
     """Build a role's environment: the node's variables, the rendezvous, and GPUs or CPU threads.
 
     As under torchrun, each trainer sees all trainer GPUs of its node and uses the one at index
-    LOCAL_RANK. An engine sees only its own GPUs. A CPU run sees no GPU, even if Slurm allocated
+    LOCAL_RANK. Other roles see only their own GPUs. A CPU run sees no GPU, even if Slurm allocated
     some. The role listens at `address`, or at the node's host name if that is None.
     """
     environment = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
@@ -92,7 +92,7 @@ def role_environment(
             # Megatron-LM requires this for tensor and context parallelism on Hopper. Otherwise a
             # matmul may start before the communication that it should overlap.
             environment.setdefault("CUDA_DEVICE_MAX_CONNECTIONS", "1")
-    elif config.rollout and config.rollout.publish == "ipc" and gpus:
+    elif role.kind == "engine" and config.rollout and config.rollout.publish == "ipc" and gpus:
         # The engine maps the first trainer's memory, so it must see that GPU after its own.
         gpus = tuple(dict.fromkeys((*gpus, *node.trainers[0].gpus)))
     environment["CUDA_VISIBLE_DEVICES"] = visible_gpus(gpus)

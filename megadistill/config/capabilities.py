@@ -1,0 +1,128 @@
+"""Checks that a run asks of its teachers and rewards only what they can provide."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from megadistill.config.algorithm import DistillationConfig, RaftConfig
+from megadistill.config.data import ReasoningGymSource
+from megadistill.config.distillation import (
+    AcceptedTokens,
+    FullVocabularyLoss,
+    JsdLoss,
+    TeacherEntropyTokens,
+    TopKLoss,
+)
+
+if TYPE_CHECKING:
+    from megadistill.config.schema import RunConfig
+
+Use = tuple[str, object]
+"""A config key and its value."""
+
+
+def teacher_problems(config: RunConfig) -> Iterator[str]:
+    """Report the settings that a served teacher, or one with its own tokenizer, cannot support."""
+    scoring = {branch.teacher for branch in config.algorithm.all_branches().values()}
+    for name, teacher in config.teachers.items():
+        unsupported = list(_needs_distribution(config, name, scores=name in scoring))
+        if teacher.is_served:
+            why = f"teacher {name!r} is served"
+            advice = "Change this setting, or run that teacher in the trainer."
+            if name in scoring:
+                unsupported += _needs_trainer(config)
+            elif name not in config.algorithm.teachers.values() and not unsupported:
+                yield f"teachers.{name}: this teacher is served, but the algorithm does not use it"
+        elif teacher.tokenizer == "own":
+            why = f"teacher {name!r} has its own tokenizer"
+            advice = "Change this setting, or use a teacher with the student's tokenizer."
+        else:
+            continue
+        if teacher.tokenizer == "own":
+            yield from _alignment_problems(config, name)
+        for key, value in unsupported:
+            yield f"{key}: found {value}, which is not supported because {why}. {advice}"
+        if teacher.is_served and teacher.path == config.student.path:
+            yield from equal_teacher_problems(config, name)
+
+
+def equal_teacher_problems(config: RunConfig, teacher: str) -> Iterator[str]:
+    """Report the branches that select by the gaps to a served teacher that equals the student."""
+    algorithm = config.algorithm
+    for name, branch in algorithm.all_branches().items():
+        if branch.teacher == teacher and branch.mass not in (None, 1.0):
+            yield (
+                f"algorithm.{algorithm.branch_key.format(name)}.mass: found {branch.mass}, but the "
+                f"served teacher {teacher!r} equals the student, so selection would rank the "
+                "rounding errors between vLLM and the trainer. Run this teacher in the trainer, "
+                "or set mass to 1."
+            )
+
+
+def reward_problems(config: RunConfig) -> Iterator[str]:
+    """Report the settings outside `algorithm` that conflict with its rewards."""
+    for name, branch in config.algorithm.all_branches().items():
+        key = f"algorithm.branches.{name}.rewards"
+        if branch.rewards and config.batch.responses == 1:
+            yield (
+                f"batch.responses: found 1, expected at least 2, because {key} compares each "
+                "response with the others to the same prompt"
+            )
+        if branch.rewards and config.evaluate.probe.every:
+            yield (
+                f"evaluate.probe: samples one response per prompt, so it cannot measure {key}. Set "
+                "`every` to 0."
+            )
+        pool = config.data.pools.get(branch.pool)
+        is_generated = pool is None or any(isinstance(s, ReasoningGymSource) for s in pool.sources)
+        for label, reward in branch.rewards.items():
+            if reward.kind == "reasoning_gym" and not is_generated:
+                yield (
+                    f"{key}.{label}.kind: found reasoning_gym, but pool {branch.pool!r} has no "
+                    "source of that kind"
+                )
+
+
+def _needs_distribution(config: RunConfig, teacher: str, *, scores: bool) -> Iterator[Use]:
+    """Yield the settings that compare the student's full distribution with a teacher's."""
+    for name, heldout in config.evaluate.heldout.items():
+        if heldout.teacher == teacher:
+            yield f"evaluate.heldout.{name}.teacher", teacher
+    algorithm = config.algorithm
+    if not scores or not isinstance(algorithm, DistillationConfig):
+        return
+    if isinstance(algorithm.loss, FullVocabularyLoss | JsdLoss):
+        yield "algorithm.loss.kind", algorithm.loss.kind
+    if algorithm.advantage.baseline:
+        yield "algorithm.advantage.baseline", "true"
+    if isinstance(algorithm.tokens, AcceptedTokens) and algorithm.tokens.rule == "sampled":
+        yield "algorithm.tokens.rule", "sampled"
+
+
+def _needs_trainer(config: RunConfig) -> Iterator[Use]:
+    """Yield the settings that need more than vLLM's untempered top-K log-probs of a prompt."""
+    algorithm = config.algorithm
+    if isinstance(algorithm, RaftConfig) and algorithm.temperature != 1:
+        yield "algorithm.temperature", algorithm.temperature
+    if not isinstance(algorithm, DistillationConfig):
+        return
+    loss = algorithm.loss
+    if isinstance(loss, TopKLoss) and loss.temperature != 1:
+        yield "algorithm.loss.temperature", loss.temperature
+    if isinstance(loss, TopKLoss) and loss.side == "student":
+        yield "algorithm.loss.side", "student"
+    if loss.kind == "entropy_aware":
+        yield "algorithm.loss.kind", loss.kind
+    if isinstance(algorithm.tokens, TeacherEntropyTokens):
+        yield "algorithm.tokens.kind", algorithm.tokens.kind
+
+
+def _alignment_problems(config: RunConfig, teacher: str) -> Iterator[str]:
+    """Report the roles in which a teacher must score every one of the student's tokens."""
+    for key, name in config.algorithm.teachers.items():
+        if name == teacher and key in ("teacher", "advantage.reference"):
+            yield (
+                f"algorithm.{key}: found {teacher!r}, which has its own tokenizer. This model must "
+                "have the student's."
+            )

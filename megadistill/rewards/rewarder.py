@@ -1,0 +1,143 @@
+"""Scores a replica's rollouts with their branches' reward functions, and reports failures."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import TYPE_CHECKING
+
+from megadistill.algorithms.peers import Replicas
+from megadistill.config import RunConfig
+from megadistill.inference.requests import open_thought
+from megadistill.rewards.functions import Outcome, Response
+from megadistill.rewards.pool import RewardPool
+from megadistill.types import Rollout
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+log = logging.getLogger(__name__)
+
+Rewards = dict[int, dict[str, float | None]]
+"""Each function's value, by the position of the response in the batch."""
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The outcomes of one function on one replica in one step."""
+
+    count: int = 0
+    num_failed: int = 0
+    first_error: str = ""
+    metrics: dict[str, list[float]] = field(default_factory=dict)
+
+    def add(self, outcome: Outcome, prompt_id: str) -> None:
+        self.count += 1
+        if outcome.error is not None:
+            self.num_failed += 1
+            self.first_error = self.first_error or f"On prompt {prompt_id!r}, {outcome.error}"
+        for name, value in outcome.metrics.items():
+            self.metrics.setdefault(name, []).append(value)
+
+
+class Rewarder:
+    """A run's reward functions. Only a replica's leader runs them."""
+
+    def __init__(
+        self, config: RunConfig, tokenizer: PreTrainedTokenizerBase, *, is_leader: bool = True
+    ) -> None:
+        """Start the workers in the background."""
+        self._tokenizer = tokenizer
+        self._num_steps = config.steps
+        self._pools = {
+            (branch, name): RewardPool(reward, reward_key(branch, name))
+            for branch, settings in config.algorithm.all_branches().items()
+            for name, reward in settings.rewards.items()
+            if is_leader
+        }
+        self._tallies: dict[tuple[str, str], _Tally] = {}
+
+    def wait_until_ready(self) -> None:
+        """Wait for the workers. Raises `ValueError` if a function cannot be loaded."""
+        for pool in self._pools.values():
+            pool.wait_until_ready()
+
+    def submit(
+        self, rollouts: Mapping[int, Rollout], branch_of: Mapping[int, str], step: int
+    ) -> Callable[[], Rewards]:
+        """Start scoring, and return a function that waits for the rewards."""
+        rewarded = {branch for branch, _ in self._pools}
+        responses = {
+            index: self._response(rollout, step)
+            for index, rollout in rollouts.items()
+            if branch_of[index] in rewarded
+        }
+        futures = {
+            (index, branch, name): pool.submit(response)
+            for index, response in responses.items()
+            for (branch, name), pool in self._pools.items()
+            if branch == branch_of[index]
+        }
+
+        def wait() -> Rewards:
+            rewards: Rewards = {}
+            for (index, branch, name), future in futures.items():
+                outcome = future.result()
+                rewards.setdefault(index, {})[name] = outcome.value
+                tally = self._tallies.setdefault((branch, name), _Tally())
+                tally.add(outcome, rollouts[index].prompt.id)
+            return rewards
+
+        return wait
+
+    def report(self, peers: Replicas, *, logs: bool) -> dict[str, float]:
+        """Return the functions' own metrics since the last call, and warn of failures if `logs`.
+
+        Raises `ValueError` if a function failed on every response. Must be called on all ranks.
+        """
+        by_function: dict[tuple[str, str], list[_Tally]] = {}
+        for part in peers.gather(self._tallies):
+            for function, tally in part.items():
+                by_function.setdefault(function, []).append(tally)
+        self._tallies = {}
+        metrics: dict[str, float] = {}
+        for (branch, name), tallies in by_function.items():
+            count = sum(tally.count for tally in tallies)
+            num_failed = sum(tally.num_failed for tally in tallies)
+            example = next(filter(None, (tally.first_error for tally in tallies)), "")
+            failed = f"{reward_key(branch, name)}: failed on {num_failed} of {count} responses"
+            if num_failed == count:
+                raise ValueError(f"{failed}. {example}")
+            if num_failed and logs:
+                log.warning("%s, which stay unscored. %s", failed, example)
+            for label in sorted({label for tally in tallies for label in tally.metrics}):
+                values = [value for tally in tallies for value in tally.metrics.get(label, ())]
+                metrics[f"{branch}/reward/{name}/{label}"] = fmean(values)
+        return metrics
+
+    def close(self) -> None:
+        """Stop the workers."""
+        for pool in self._pools.values():
+            pool.close()
+
+    def _response(self, rollout: Rollout, step: int) -> Response:
+        prompt = rollout.prompt
+        token_ids = rollout.response_ids_R.tolist()
+        text = str(self._tokenizer.decode(token_ids, skip_special_tokens=True))
+        return Response(
+            messages=prompt.messages,
+            text=open_thought(str(self._tokenizer.decode(list(prompt.token_ids[-8:]))), text),
+            token_ids=token_ids,
+            finish_reason=rollout.finish_reason,
+            answer=prompt.answer,
+            columns=prompt.columns,
+            step=step,
+            num_steps=self._num_steps,
+        )
+
+
+def reward_key(branch: str, name: str) -> str:
+    """Return the config key of a reward function."""
+    return f"algorithm.branches.{branch}.rewards.{name}"

@@ -1,0 +1,142 @@
+"""A teacher on a vLLM server outside the job, which returns `prompt_logprobs` for completions."""
+
+import os
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import httpx2
+import numpy as np
+
+from megadistill.config.teachers import TeacherEndpointConfig
+from megadistill.rollout.connection import EngineError
+from megadistill.types import TokenScores, TokenSpan, TopK
+
+Json = Any
+REQUEST_TOKENS = 8192
+RETRY_DELAY_S = 2.0
+"""The wait before the second attempt of a request. Each further one waits four times as long."""
+MAX_RETRY_DELAY_S = 60.0
+RETRIED = (408, 429)
+"""The statuses below 500 after which a request is sent again."""
+
+
+class TeacherEndpoint:
+    """The `Transport` to an endpoint."""
+
+    def __init__(self, name: str, config: TeacherEndpointConfig) -> None:
+        self.name = f"teachers.{name}.endpoint"
+        self.concurrency = config.concurrency
+        self._config = config
+        self._headers = {}
+        if (variable := config.api_key_env) is not None:
+            if variable not in os.environ:
+                raise ValueError(f"{self.name}.api_key_env: {variable} is not set")
+            self._headers["Authorization"] = f"Bearer {os.environ[variable]}"
+        self._ssl = httpx2.create_ssl_context()
+
+    def request_tokens(self, total: int) -> int:
+        return REQUEST_TOKENS
+
+    def score(self, spans: Sequence[TokenSpan], top_k: int) -> list[TokenScores]:
+        prompts = [span.token_ids_N.tolist() for span in spans]
+        replies = self._prompt_logprobs(prompts, top_k)
+        try:
+            return [_scores(*pair, top_k) for pair in zip(spans, replies, strict=True)]
+        except (KeyError, TypeError, ValueError) as error:
+            raise ValueError(
+                f"{self.name}: its prompt_logprobs do not match the tokens that were sent "
+                f"({type(error).__name__}: {error}). The server must not add or truncate tokens."
+            ) from None
+
+    def tokenize(self, texts: Sequence[str]) -> list[list[int]]:
+        """Return the server's token IDs of each text, except for the first, which has no score."""
+        replies = self._prompt_logprobs(texts, 0)
+        return [[int(next(iter(entries))) for entries in reply[1:]] for reply in replies]
+
+    def max_model_len(self) -> int | None:
+        """Return the context length that the server states for the model, if any."""
+        cards = {card["id"]: card for card in self._request("GET", "models").get("data", ())}
+        if self._config.model not in cards:
+            raise ValueError(
+                f"{self.name}.model: found {self._config.model!r}, expected one of {sorted(cards)}"
+            )
+        length: int | None = cards[self._config.model].get("max_model_len")
+        return length
+
+    def _prompt_logprobs(self, prompts: Sequence[Json], top_k: int) -> list[Json]:
+        body = {
+            "model": self._config.model,
+            "prompt": prompts,
+            "max_tokens": 1,
+            "temperature": 0,
+            "prompt_logprobs": top_k,
+            "add_special_tokens": False,
+        }
+        choices = self._request("POST", "completions", body).get("choices", ())
+        by_index = {choice.get("index"): choice.get("prompt_logprobs") for choice in choices}
+        replies = [by_index.get(index) for index in range(len(prompts))]
+        if not all(replies):
+            raise ValueError(
+                f"{self.name}: the reply has no prompt_logprobs, which is an extension of vLLM. "
+                "Serve the teacher with `vllm serve`."
+            )
+        return replies
+
+    def _request(self, method: str, route: str, body: Json = None) -> Mapping[str, Json]:
+        """Send a request until it is answered. Raises `ValueError` if the server rejects it."""
+        config = self._config
+        url = f"{config.base_url.rstrip('/')}/{route}"
+        problem = ""
+        for attempt in range(config.tries):
+            if attempt:
+                time.sleep(min(RETRY_DELAY_S * 4 ** (attempt - 1), MAX_RETRY_DELAY_S))
+            try:
+                reply = httpx2.request(
+                    method,
+                    url,
+                    json=body,
+                    headers=self._headers,
+                    timeout=config.timeout_s,
+                    verify=self._ssl,
+                )
+            except httpx2.RequestError as error:
+                problem = f"{type(error).__name__}: {error}"
+                continue
+            problem = f"status {reply.status_code}: {reply.text[:300]}" if reply.is_error else ""
+            if reply.status_code < 500 and reply.status_code not in RETRIED:
+                return self._parse(reply, problem)
+        raise EngineError(f"{self.name}: {url} failed in {config.tries} attempts ({problem})")
+
+    def _parse(self, reply: httpx2.Response, problem: str) -> Mapping[str, Json]:
+        try:
+            values = reply.json()
+        except ValueError:
+            values = None
+        if not reply.is_success or not isinstance(values, dict):
+            raise ValueError(
+                f"{self.name}: {reply.url} answered with {problem or repr(reply.text[:300])}. "
+                "Check base_url, model and api_key_env, and the server's --max-logprobs and "
+                "--max-model-len."
+            )
+        return values
+
+
+def _scores(span: TokenSpan, reply: Sequence[Json], top_k: int) -> TokenScores:
+    """Read a reply, which maps the token and the top K IDs of each position to their entries."""
+    if len(reply) != len(span.token_ids_N):
+        raise ValueError(f"found {len(reply)} positions, expected {len(span.token_ids_N)}")
+    positions = reply[-span.num_scored :]
+    tokens = span.token_ids_N[-span.num_scored :].tolist()
+    own = [entries[str(token)]["logprob"] for entries, token in zip(positions, tokens, strict=True)]
+    top = None
+    if top_k:
+        ranked = [sorted(entries.items(), key=lambda e: -e[1]["logprob"]) for entries in positions]
+        ids = [[int(token) for token, _ in row[:top_k]] for row in ranked]
+        logprobs = [[entry["logprob"] for _, entry in row[:top_k]] for row in ranked]
+        shape = span.num_scored, top_k
+        top = TopK(
+            ids_RK=np.asarray(ids, np.int32).reshape(shape),
+            logprobs_RK=np.asarray(logprobs, np.float32).reshape(shape),
+        )
+    return TokenScores(logprobs_R=np.asarray(own, np.float32), top_k=top)

@@ -1,0 +1,112 @@
+"""The clients of served teachers, when the server is wrong, slow, stuck or gone."""
+
+import threading
+from contextlib import closing
+
+import numpy as np
+import pytest
+
+from megadistill.config.teachers import TeacherEndpointConfig
+from megadistill.rollout import teacher_endpoint, wire
+from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
+from megadistill.rollout.teacher_endpoint import TeacherEndpoint
+from megadistill.types import TokenSpan
+from tests.trainer.teacher_world import endpoint, save, teacher_server
+from tests.vocabularies import byte_level
+
+pytestmark = pytest.mark.integration
+
+SPANS = [TokenSpan(token_ids_N=np.arange(n, n + 4, dtype=np.int32), num_scored=2) for n in range(5)]
+
+
+class NegatingEngine:
+    """Gives each token its negated ID, after calling `before`."""
+
+    def __init__(self, before=lambda: None, sign=-1):
+        self.before = before
+        self.sign = sign
+        self.sizes = []
+
+    def score(self, body):
+        self.before()
+        self.sizes.append(len(body.sequences))
+        for index, span in enumerate(body.sequences):
+            values = self.sign * span.token_ids_N[-span.num_scored :].astype(np.float32)
+            yield wire.Scores(
+                id=index, logprobs_R=values, top_ids=span.token_ids_N[:0], top_logprobs=values[:0]
+            )
+
+
+def client(*addresses, token="token", timeout_s=60):
+    servers = [
+        Connection(index=index, address=address, token=token, role="teachers.big: server")
+        for index, address in enumerate(addresses)
+    ]
+    return closing(ServedTeacher(TeacherServers("big", servers, timeout_s)))
+
+
+def test_sequences_are_divided_among_the_servers_and_return_in_order():
+    engines = NegatingEngine(), NegatingEngine()
+    with (
+        teacher_server(engines[0], "token") as first,
+        teacher_server(engines[1], "token") as second,
+        client(first, second) as teacher,
+    ):
+        scores = teacher.submit(SPANS)()
+        assert teacher.submit([])() == []
+    assert [one.logprobs_R.tolist() for one in scores] == [[-n - 2, -n - 3] for n in range(5)]
+    assert sorted(engine.sizes for engine in engines) == [[2], [3]]
+
+
+def test_a_server_that_makes_no_progress_is_reported_as_hung():
+    release = threading.Event()
+    with (
+        teacher_server(NegatingEngine(release.wait), "token") as address,
+        client(address, timeout_s=0.3) as teacher,
+    ):
+        wait = teacher.submit(SPANS)
+        with pytest.raises(EngineTimeoutError, match=r"teachers\.big: server 0 .*0\.3 s"):
+            wait()
+        release.set()
+
+
+@pytest.mark.parametrize(
+    ("engine", "token", "message"),
+    [
+        (NegatingEngine(lambda: 1 / 0), "token", "ZeroDivisionError"),
+        (NegatingEngine(), "guess", "token"),
+        (NegatingEngine(sign=1), "token", "logits"),
+        (NegatingEngine(sign=float("nan")), "token", "nan"),
+    ],
+)
+def test_a_failure_or_an_impossible_score_names_the_teacher(engine, token, message):
+    with (
+        teacher_server(engine, "token") as address,
+        client(address, token=token) as teacher,
+        pytest.raises(EngineError, match=rf"teachers\.big.*{message}"),
+    ):
+        teacher.submit(SPANS)()
+
+
+def test_an_endpoints_errors_say_which_setting_to_check(tmp_path, monkeypatch):
+    monkeypatch.setattr(teacher_endpoint, "RETRY_DELAY_S", 0.0)
+    monkeypatch.setenv("KEY", "secret")
+
+    def connect(**changes):
+        settings = {"base_url": url, "model": "big", "api_key_env": "KEY", "tries": 2} | changes
+        return TeacherEndpoint("big", TeacherEndpointConfig(**settings))
+
+    with endpoint(save(tmp_path, byte_level(), 0), failures=[500, 502]) as url:
+        with pytest.raises(EngineError, match=r"teachers\.big\.endpoint.*2 attempts.*502"):
+            connect().score(SPANS, 0)
+        with pytest.raises(ValueError, match=r"401.*api_key_env"):
+            connect(api_key_env=None).score(SPANS, 0)
+        with pytest.raises(ValueError, match=r"api_key_env: UNSET_KEY"):
+            connect(api_key_env="UNSET_KEY")
+        with pytest.raises(ValueError, match=r"model: found 'small'.*big"):
+            connect(model="small").max_model_len()
+        with pytest.raises(ValueError, match=r"404.*base_url"):
+            connect(base_url=url.removesuffix("/v1")).max_model_len()
+    with pytest.raises(EngineError, match="ConnectError"):
+        connect().score(SPANS, 0)
