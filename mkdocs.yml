@@ -39,6 +39,8 @@ nav:
   - Training:
       - Configuration: configuration.md
       - Methods: methods.md
+      - Teachers: teachers.md
+      - Task rewards: rewards.md
       - RAFT: raft.md
       - Data: data.md
       - Chat templates: chat-templates.md

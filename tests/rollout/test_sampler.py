@@ -209,6 +209,34 @@ def test_round_robin_resumes_with_the_same_requests_under_another_layout(start, 
     assert list(map(requests, resumed.engines)) == list(map(requests, whole.engines, counts))
 
 
+@pytest.mark.parametrize(
+    "settings", [{"tail": "carry", "carry": {"after": 0.5}}, CONTINUOUS, STREAM]
+)
+def test_groups_stay_whole_across_steps_and_a_checkpoint(start, settings, tmp_path):
+    def grouping():
+        trainer = start(settings)
+        sizes = {"general": 2, "medical": 2}
+        pool = trainer.pool
+        trainer.sampler = Sampler(pool, pool.config, seed=0, num_steps=NUM_STEPS, group_sizes=sizes)
+        trainer.sampler.pools_at = lambda step: {pool_at(step)}
+        return trainer
+
+    run = RunDir(tmp_path)
+    run.make_directories()
+    first, second = grouping(), grouping()
+    trained = first.train(range(3))
+    first.save(run, 3)
+    first.sampler.close()
+    second.resume(run, 3)
+    trained += second.train(range(3, NUM_STEPS))
+    second.sampler.close()
+    steps = {rollout.prompt.id: step for step, rollout in trained}
+    assert len(steps) == len(trained) >= NUM_STEPS * SIZE - 2 * SIZE
+    for name, step in steps.items():
+        drawn, index = name.split("/")
+        assert steps[f"{drawn}/{int(index) ^ 1}"] == step
+
+
 def test_the_single_file_of_a_released_checkpoint_still_resumes(start, tmp_path):
     run = RunDir(tmp_path)
     whole = start({"max_staleness": 2})

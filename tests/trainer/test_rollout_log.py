@@ -84,7 +84,7 @@ def test_every_layout_writes_the_file_of_the_last_release(run, shares, monkeypat
     for step in (1, 2):
         write(logs, step, shares)
     expected = released_table()
-    table = pq.read_table(run.rollout_file(2))
+    table = pq.read_table(run.rollout_file(2)).drop_columns(["aligned", "rewards"])
     assert table.to_pylist() == expected.to_pylist()
     assert table.drop_columns("answer").schema == expected.drop_columns("answer").schema
     assert pq.read_metadata(run.rollout_file(2)).num_row_groups > 1

@@ -244,7 +244,7 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
         mopd = make_algorithm(config, STUDENT, {})
         collector = OnPolicyCollector(mopd, {}, engine, None, {}, views=views)
         scored = collector.score({"first": rollouts, "second": rollouts})
-        conflicts = probe._conflicts(collector.replica, mopd, scored, views)
+        conflicts = probe._conflicts(collector.replica, mopd, scored, views, collector.teachers)
         for sampler in (sample, None):  # The second time, the texts come from the file.
             arguments = config.evaluate.heldout, make_pools(), tmp_path / "texts.json", sampler
             texts = teacher_texts(*arguments, engine, views)
