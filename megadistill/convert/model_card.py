@@ -98,7 +98,7 @@ def model_card(origin: Origin) -> str:
         (heading, origin.tables.get(heading, ()), origin.notes.get(heading, ()))
         for heading in {**origin.tables, **origin.notes}
     ]
-    if any(map(_is_multimodal, origin.bases.values())):
+    if any(map(is_multimodal, origin.bases.values())):
         sections.append(("Images and audio", (), (TEXT_ONLY,)))
     sections.append(("Versions", [("package", "version"), *versions_of(PACKAGES)], ()))
     values = {"name": origin.name, "method": origin.method, "models": models, "sections": sections}
@@ -144,7 +144,8 @@ def _card_of(name: str) -> Mapping[str, Any]:
         return {}
 
 
-def _is_multimodal(name: str) -> bool:
+def is_multimodal(name: str) -> bool:
+    """Return whether a model on this machine, or an adapter's base, has image or audio parts."""
     try:
         directory = locate("model", name, download=False)
         if base := read_settings(directory / ADAPTER_CONFIG).get("base_model_name_or_path"):

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from megadistill.convert.model_card import TEXT_ONLY, is_multimodal
 from megadistill.pipelines import figures
 from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.model_directory import place_model, remove_model
@@ -57,7 +58,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         metrics={name: one.metric for name, one in series.items()},
         headlines=headlines,
         warnings=(*warnings, *figures.regressions(series, findings.returned)),
-        caveats=findings.caveats,
+        caveats=(*findings.caveats, *([TEXT_ONLY] if is_multimodal(workspace.config.base) else [])),
         choices=findings.choices,
         candidates=findings.candidates,
         min_domain_score=findings.min_domain_score,

@@ -10,7 +10,7 @@ from pathlib import Path
 from huggingface_hub import EvalResult
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.convert.model_card import Origin, Table, model_card
+from megadistill.convert.model_card import TEXT_ONLY, Origin, Table, model_card
 from megadistill.pipelines.outcome import Figure, Outcome
 from megadistill.resolve import split_adapter_name
 
@@ -56,7 +56,8 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
         },
         notes={
             "Results": ["Brackets are 95% confidence intervals over the test items.", *meanings],
-            "Caveats": [public(text) for text in outcome.caveats],
+            # Every card has a section of its own for TEXT_ONLY.
+            "Caveats": [public(text) for text in outcome.caveats if text != TEXT_ONLY],
         },
         results=list(_index_entries(outcome, outcome.returned)),
     )

@@ -56,8 +56,9 @@ class Criteria:
         if self.specialist.domain_score <= 0:
             return (
                 "The specialist scores 0 on the validation rows, so there is no way to tell "
-                "whether a model keeps its skill. Compare its answers in the report with the "
-                "references, and check the prompts' format and --metric."
+                "whether a model keeps its skill. Read its answers in the report. If they are "
+                "empty or garbled, check the model and its chat template. Otherwise, check the "
+                "prompts' format and --metric."
             )
         if self.specialist.general_kl < MIN_KL:
             return (

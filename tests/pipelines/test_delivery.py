@@ -150,3 +150,11 @@ def test_crowded_labels_do_not_overlap():
     places = [[float(texts[str(n)].get(axis)) for axis in "xy"] for n in range(10, 20)]
     for index, (x, y) in enumerate(places):
         assert all(abs(x - u) > 11 or abs(y - v) > 9 for u, v in places[:index])
+
+
+def test_the_page_and_the_card_say_once_that_images_were_not_measured(tmp_path, monkeypatch):
+    for module in ("pipelines.delivery", "convert.model_card"):
+        monkeypatch.setattr(f"megadistill.{module}.is_multimodal", lambda name: True)
+    outcome = deliver(workspace_in(tmp_path), recovery(tmp_path))
+    for file in (outcome.report, outcome.model_dir / "README.md"):
+        assert file.read_text().count("Image and audio abilities") == 1

@@ -1,10 +1,12 @@
 """The choices of `recover`, given results that each test dictates."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from megadistill.config import RunConfig, load
+from megadistill.config.distillation import apportion
 from megadistill.data.sources import read_pool
 from megadistill.data.split import record_key
 from megadistill.launch.layout import layout
@@ -238,3 +240,14 @@ def test_an_8b_model_gets_a_layout_for_its_gpus(simulate, tmp_path, tokenizer, n
     assert {
         (node.node, gpu) for node in plan.nodes for role in node.roles for gpu in role.gpus
     } == {(node, gpu) for node in range(nodes) for gpu in range(gpus)}
+
+
+def test_a_step_draws_no_more_domain_prompts_than_there_are(simulate, inputs, tmp_path):
+    rows = Path(inputs["domain"]["source"]["path"]).read_text().splitlines(keepends=True)
+    (tmp_path / "few.jsonl").write_text("".join(rows[:200]))
+    domain = {"source": {"kind": "file", "path": str(tmp_path / "few.jsonl")}}
+    cluster = {"nodes": 1, "gpus_per_node": 8}
+    simulation, _ = simulate({"domain": domain, "cluster": cluster})
+    run = simulation.runs["round-1"]
+    available = len(list(read_pool(run.data.pools["domain"])))
+    assert apportion(run.batch.size, run.algorithm.schedule.shares)["domain"] == available < 200
