@@ -53,14 +53,7 @@ MAX_STRETCH = 3
 def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     """Yield the phases of a recovery, and return what it found."""
     recovery = yield from plan_recovery(workspace, driver)
-    criteria = yield from recovery.measure_inputs()
-    if criteria.obstacle() is None:
-        prompts = yield from recovery.general_prompts()
-        start = recovery.choose_start(criteria)
-        student, rate = yield from recovery.try_rates(criteria, start, prompts)
-        for number in range(1, len(recovery.plan.round_steps) + 1):
-            student = yield from recovery.train(number, criteria, student, rate, prompts)
-        yield from recovery.blend(criteria, student)
+    criteria = yield from recovery.find_candidates()
     return (yield from recovery.test(criteria))
 
 
@@ -98,6 +91,18 @@ class Recovery:
     _base: Measurement | None = None
     _pace: float | None = None
     """The ratio of the last run's real step time to its modeled one."""
+
+    def find_candidates(self) -> Generator[Phase, None, Criteria]:
+        """Make and validate every candidate, and return the criteria that choose among them."""
+        criteria = yield from self.measure_inputs()
+        if criteria.obstacle() is None:
+            prompts = yield from self.general_prompts()
+            start = self.choose_start(criteria)
+            student, rate = yield from self.try_rates(criteria, start, prompts)
+            for number in range(1, len(self.plan.round_steps) + 1):
+                student = yield from self.train(number, criteria, student, rate, prompts)
+            yield from self.blend(criteria, student)
+        return criteria
 
     def measure_inputs(self) -> Generator[Phase, None, Criteria]:
         """Measure what the specialist has lost, what it must keep, and what averaging achieves."""

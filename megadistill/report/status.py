@@ -295,6 +295,9 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
 def _cells(row: dict[str, Any]) -> list[str]:
     """Format one step's values. A cell is empty if its metric is missing or only per branch."""
     branch = str(row.get("branch", ""))
+    rewards = [row[key] for name in branch.split("+") if (key := f"{name}/reward") in row]
+    if len(rewards) == 1:
+        row = {**row, "reward": rewards[0]}
     num_others = branch.count("+")
     if num_others and len(branch) > MAX_PHASE_LENGTH:
         row = {**row, "branch": f"{num_others + 1} branches"}

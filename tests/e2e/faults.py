@@ -29,6 +29,7 @@ from megadistill.rollout.connection import Connection, EngineError
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import finish, start, train_command, write_run
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until
+from tests.tiny import Tree
 
 PATIENCE_S = 840.0
 TRAIN_S = 5.0
@@ -433,7 +434,7 @@ def write_config(
     served: bool = False,
 ) -> Path:
     """A tiny run of two trainers and an engine on two nodes, which saves every step."""
-    teachers = {name: {"path": str(folder / name)} for name in ("general", "domain")}
+    teachers: Tree = {name: {"path": str(folder / name)} for name in ("general", "domain")}
     if served:
         teachers["general"]["serve"] = {"timeout_s": HANG_TIMEOUT_S}
     return write_run(

@@ -11,7 +11,7 @@ name in `data`. Commands for different runs or models can run at the same time.
 import argparse
 
 from tools.recover_proof.arms import DOMAINS, SYSTEMS
-from tools.recover_proof.table import store, table
+from tools.recover_proof.table import store, store_validation, table
 from tools.recover_proof.testing import evaluate
 from tools.recover_proof.training import train
 
@@ -34,6 +34,7 @@ def main() -> None:
             evaluate(domain, name)
     else:
         store(domain)
+        store_validation(domain)
         print(table(domain))
 
 

@@ -20,10 +20,13 @@ SYSTEMS = {
     "camopd": "CaMOPD as in the paper",
     "replay": "SFT with replay",
     **{f"default-{seed}": "`recover`" for seed in SEEDS},
-    "unmerged": "`recover` without the merged start",
-    "collected": "`recover` on Self-Instruct's prompts",
 }
 """The models of the test, and the row of each in the table."""
+ABLATIONS: dict[str, dict[str, Any]] = {
+    "unmerged": {"start": 1},
+    "collected": {"general": {"kind": "file", "path": str(SELF_INSTRUCT)}},
+}
+"""The changes to the default. Only their trials are run, and compared on the validation rows."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,15 +56,19 @@ class Domain:
     def runs(self) -> dict[str, dict[str, Any]]:
         """Return the settings of each run. A name is an arm, and then a seed or a rate."""
         runs: dict[str, dict[str, Any]] = {f"default-{seed}": {"seed": seed} for seed in SEEDS}
-        runs["unmerged-0"] = {"start": 1}
-        runs["collected-0"] = {"general": {"kind": "file", "path": str(SELF_INSTRUCT)}}
+        runs |= {f"{arm}-1": {**settings, "seed": 1} for arm, settings in ABLATIONS.items()}
         baselines: dict[str, dict[str, Any]] = {
             "camopd": {"method": "camopd"},
             "replay": {"start": 1},
         }
         for arm, settings in baselines.items():
             for rate in self.rates[arm]:
-                runs[f"{arm}-{rate:.1e}"] = {**settings, "learning_rate": rate, "steps": STEPS}
+                runs[f"{arm}-{rate:.1e}"] = {
+                    **settings,
+                    "seed": 1,
+                    "learning_rate": rate,
+                    "steps": STEPS,
+                }
         return runs
 
 

@@ -8,23 +8,20 @@ import random
 from collections.abc import Generator
 from pathlib import Path
 
-from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.comparison import sample_shard
-from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.recover import WARMUP_STEPS, Model, Recovery, plan_recovery
+from megadistill.pipelines.recover import WARMUP_STEPS, Model, Recovery
 from megadistill.pipelines.run_configs import drop_checkpoints, run_tree, training_stage
-from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 
 ANSWER_TOKENS = 384
 """The length limit of a replayed answer. One that does not end is left out."""
 
 
-def replay_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
+def train_with_replay(recovery: Recovery) -> Generator[Phase, None, None]:
     """Yield the phases of a recovery that trains with replay, at the config's steps and rate."""
-    recovery = yield from plan_recovery(workspace, driver)
     criteria = yield from recovery.measure_inputs()
     rows = yield from _mixture(recovery, (yield from recovery.general_prompts()))
     config, batch, machine = recovery.config, recovery.plan.batch, recovery.comparison.machine
@@ -40,13 +37,12 @@ def replay_program(workspace: Workspace, driver: Driver) -> Generator[Phase, Non
         "optimizer": {"lr": config.learning_rate, "warmup_steps": WARMUP_STEPS, "decay": "linear"},
     }
     fit = machine.fit(tree, Lengths(prompt=64, response=ANSWER_TOKENS / 2, longest=ANSWER_TOKENS))
-    run = training_stage(workspace, tree, fit, "SFT with replayed general answers.")
+    run = training_stage(recovery.workspace, tree, fit, "SFT with replayed general answers.")
     yield recovery.timeline.phase("train 2", "Training with replay", [run])
     drop_checkpoints(run)
     model = Model("SFT with replay", "checkpoint", str(run.run.export))
     measured = yield from recovery.validate("validate 2", "Validating", {"replay": model})
     yield from recovery.blend(criteria, *recovery.record(criteria, measured))
-    return (yield from recovery.test(criteria))
 
 
 def _mixture(recovery: Recovery, prompts_file: Path) -> Generator[Phase, None, Path]:

@@ -1,6 +1,7 @@
 """Stores the score of every test item in results/recover, and summarizes them as a table."""
 
 import csv
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -9,9 +10,11 @@ from megadistill.evaluate.results import load_scores
 from megadistill.report.stats import Array, Interval, paired_difference, paired_ratio
 from tools.recover_proof.arms import SYSTEMS, Domain
 from tools.recover_proof.testing import results_file
+from tools.recover_proof.training import CANDIDATES_FILE, candidates
 
 RESULTS = Path(__file__).parents[2] / "results" / "recover"
 BENCHMARKS = ("domain", "ifeval")
+VALIDATED = ("domain_score", "general_kl", "full_fraction")
 HEADER = "| Model | Domain score, % | Kept, % | IF-Eval, % | Regained, % |\n" + "| --- " * 5 + "|"
 
 
@@ -32,10 +35,19 @@ def store(domain: Domain) -> None:
         if not rows:
             continue
         columns = [name for name in ("item", *SYSTEMS) if name in next(iter(rows.values()))]
-        with _file(domain, benchmark).open("w", newline="", encoding="utf-8") as stream:
-            writer = csv.DictWriter(stream, columns, lineterminator="\n")
-            writer.writeheader()
-            writer.writerows(rows.values())
+        _write(_file(domain, benchmark), columns, rows.values())
+
+
+def store_validation(domain: Domain) -> None:
+    """Add the validation results of every run that has finished here, and keep the other rows."""
+    names = [name for name in domain.runs() if (domain.root / name / CANDIDATES_FILE).exists()]
+    rows = [row for row in _rows(domain, "validation") if row["run"] not in names]
+    rows += [
+        {"run": name, "model": one.label} | {key: f"{getattr(one, key):.4f}" for key in VALIDATED}
+        for name in names
+        for one in candidates(domain, name)
+    ]
+    _write(_file(domain, "validation"), ["run", "model", *VALIDATED], rows)
 
 
 def table(domain: Domain) -> str:
@@ -54,6 +66,13 @@ def table(domain: Domain) -> str:
 
 def _file(domain: Domain, benchmark: str) -> Path:
     return RESULTS / f"{domain.name}_{benchmark}.csv"
+
+
+def _write(file: Path, columns: Sequence[str], rows: Iterable[Mapping[str, str]]) -> None:
+    with file.open("w", newline="", encoding="utf-8") as stream:
+        writer = csv.DictWriter(stream, columns, lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
 
 
 def _rows(domain: Domain, benchmark: str) -> list[dict[str, str]]:
