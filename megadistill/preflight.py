@@ -3,6 +3,7 @@
 Each check returns its problems, so that all of them can be reported together.
 """
 
+import os
 import shutil
 from collections.abc import Mapping
 from contextlib import suppress
@@ -32,7 +33,7 @@ from megadistill.data.tokenizer_files import (
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rollout.long_tail_checks import draft_problems, option_problems
 from megadistill.rollout.model_files import eos_token_ids
-from megadistill.rollout.teacher_limits import teacher_context
+from megadistill.rollout.teacher_limits import model_context, teacher_context
 from megadistill.rundir import RunDir
 
 CHECKPOINT_BYTES = 14
@@ -120,6 +121,9 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
         problems += _unshared_problem(key, size, read_spec(student).vocab_size)
     if student is not None and directory.resolve() == student.resolve():
         problems += equal_teacher_problems(config, name)
+    variable = teacher.endpoint and teacher.endpoint.api_key_env
+    if variable and variable not in os.environ and variable not in config.cluster.environment:
+        problems.append(f"{key}.endpoint.api_key_env: {variable} is not set")
     if (context := teacher_context(config, name)) < config.context:
         setting = ".serve.max_model_len" if teacher.serve and teacher.serve.max_model_len else ""
         problems.append(
@@ -127,6 +131,9 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
             f"{config.context + 1} (data.max_prompt_tokens + rollout.max_tokens + 1)"
         )
     if teacher.serve is not None:
+        wanted, limit = teacher.serve.max_model_len or 0, model_context(config, name)
+        if wanted > limit and "hf_overrides" not in teacher.serve.vllm_options:
+            problems.append(f"{key}.serve.max_model_len: found {wanted}, expected at most {limit}")
         with suppress(ValueError):  # vLLM itself checks the families that are unknown here.
             problems += engine_problems(read_spec(directory), teacher.serve.tp, f"{key}.serve", key)
     return problems

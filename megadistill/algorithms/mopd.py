@@ -376,7 +376,7 @@ class Mopd:
             if type(self).advantages is Mopd.advantages and self.config.loss.kind != "custom":
                 # A response without an advantage counts in the normalizer, but needs no passes.
                 trained = {members[position] for position in rewarded.nonzero or kept[:1]}
-                metrics["selected_fraction"] = len(trained) / len(members)
+                metrics["selected_fraction"] = len(rewarded.nonzero) / len(members)
         return BranchChoice(
             scores=dict(zip(members, scores, strict=True)),
             kept=sorted(trained),

@@ -158,22 +158,23 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
     sizes: dict[str, int] = {}
 
     def read(name: str) -> None:
+        columns = name in config.algorithm.rewarded_pools
         if name in counted:
-            sizes[name] = _count_heldout(config.data, name)
+            sizes[name] = _count_heldout(config.data, name, columns=columns)
         if not sizes.get(name):
-            check_pool(config.data.pools[name], name)
+            check_pool(config.data.pools[name], name, columns=columns)
 
     yield from (partial(read, name) for name in used_pools(config))
     if counted and counted == sizes.keys():
         yield partial(check_heldout_sizes, config, sizes)
 
 
-def _count_heldout(data: DataConfig, name: str) -> int:
+def _count_heldout(data: DataConfig, name: str, *, columns: bool) -> int:
     """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
     pool = data.pools[name]
     splitter = Splitter(data)
     count = 0
-    for record in read_pool(pool, f"data.pools.{name}"):
+    for record in read_pool(pool, f"data.pools.{name}", columns=columns):
         if splitter.holds_out(record, record.messages):
             is_weighted = any("weight" in turn for turn in record.conversation)
             uses_all = pool.turns == "all" or (pool.turns is None and is_weighted)

@@ -1,5 +1,6 @@
 """The settings of teachers that vLLM serves, as a role of the job or at an endpoint."""
 
+import re
 from collections.abc import Iterator
 
 from pydantic import Field, JsonValue
@@ -7,6 +8,8 @@ from pydantic import Field, JsonValue
 from megadistill.config.fields import Config, PositiveFloat, PositiveInt
 from megadistill.config.inference import EngineConfig
 from megadistill.config.vllm_options import why_reserved_for_teacher
+
+_URL = re.compile(r"https?://([^\s/@]*@)?([^\s/:@]+|\[[\da-fA-F:]+\])(:\d{1,5})?(/\S*)?")
 
 
 class TeacherServerConfig(EngineConfig):
@@ -48,5 +51,5 @@ class TeacherEndpointConfig(Config):
     """Maximum number of attempts for a request. After that, the run's attempt fails."""
 
     def contradictions(self) -> Iterator[str]:
-        if not self.base_url.startswith(("http://", "https://")):
+        if not _URL.fullmatch(self.base_url):
             yield f"base_url: found {self.base_url!r}, expected a URL such as http://node7:8000/v1"

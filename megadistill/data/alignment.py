@@ -73,9 +73,10 @@ class Aligner:
         else:
             token_ids, positions, num_ending = self._translate(rollout)
         # A span needs a scored token, even if the response has no text.
-        token_ids_T = np.asarray(token_ids[:limit] or self._teacher.ending[-1:], np.int32)
+        token_ids = token_ids[:limit]
+        token_ids_T = np.asarray(token_ids or self._teacher.ending[-1:], np.int32)
         positions_R = np.asarray(positions, np.int32)
-        positions_R[positions_R >= len(token_ids_T)] = UNALIGNED
+        positions_R[positions_R >= len(token_ids)] = UNALIGNED
         return Alignment(token_ids_T=token_ids_T, positions_R=positions_R, num_ending=num_ending)
 
     def teacher_ids(self, alignment: Alignment, ids_RK: Int32Array) -> Int32Array:

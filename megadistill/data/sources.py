@@ -92,9 +92,9 @@ def source_rows(source: RowsSource) -> Iterator[Row]:
     return islice(_matching_rows(source, rows) if source.where else rows, source.limit)
 
 
-def check_pool(config: PoolConfig, name: str) -> None:
+def check_pool(config: PoolConfig, name: str, *, columns: bool = False) -> None:
     """Read a whole pool. Raises `ValueError` as `read_pool` does, and if the pool is empty."""
-    if not deque(read_pool(config, f"data.pools.{name}"), maxlen=1):
+    if not deque(read_pool(config, f"data.pools.{name}", columns=columns), maxlen=1):
         raise ValueError(f"data.pools.{name}: its sources have no records")
 
 

@@ -282,6 +282,8 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
     }
     if not any(row.get(f"{name}/loop_fraction") for name, row in last.items()):
         del columns["looped"]  # Without `rollout.stop_loops`, 0% would not mean that none loops.
+    if not any(row.get(f"{name}/unscored_fraction") for name, row in last.items()):
+        del columns["unscored"]
     shown = {heading: cells for heading, cells in columns.items() if any(cells)}
     table = Table(box=None, pad_edge=False)
     table.add_column("branch", overflow="fold", min_width=len("branch"))

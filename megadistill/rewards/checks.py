@@ -8,6 +8,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.rewards.functions import (
     IFEVAL_COLUMNS,
     STANDARD_ARGUMENTS,
+    correct_letter,
     load_custom,
     named_parameters,
 )
@@ -46,6 +47,11 @@ def _problem(reward: RewardConfig, prompts: Sequence[Prompt]) -> str | None:
             f"have no reference answers, which kind {reward.kind} needs. Name their field in the "
             f"source's `answer`; the rows have {sorted(columns)}."
         )
+    elif reward.kind == "choice" and not any(correct_letter(p.answer, p.columns) for p in prompts):
+        return "have no answer that names an option, which kind choice needs"
     if missing := sorted(needed - columns):
-        return f"have no field {missing[0]!r}, which this function needs; found {sorted(columns)}"
+        return (
+            f"have no field {missing[0]!r}, which this function needs; found {sorted(columns)}. "
+            "The source's `prompt` field is passed as `prompts`, and those in `ignore` are dropped."
+        )
     return None

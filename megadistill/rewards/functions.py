@@ -6,8 +6,10 @@ import inspect
 import json
 import logging
 import math
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from decimal import Decimal
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any
@@ -38,6 +40,8 @@ STANDARD_ARGUMENTS = (
     "log_extra",
 )
 """The arguments that a custom function can take in addition to the row's columns."""
+
+_E_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?e[-+]?\d{1,3}", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +142,8 @@ def _call_custom(
     result = function(**{k: v for k, v in arguments.items() if takes_any or k in named})
     if inspect.iscoroutine(result):
         result = _event_loop().run_until_complete(result)
-    return Outcome(value=_only_value(result), metrics=metrics)
+    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    return Outcome(value=_only_value(result), metrics=finite)
 
 
 @lru_cache(maxsize=1)
@@ -166,10 +171,16 @@ def _match(config: MatchReward, response: Response) -> float | None:
     return score_answer(config, response.text, response.answer) if response.answer else None
 
 
+def correct_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:
+    """Return the option that a reference answer names, if any."""
+    options = columns.get(OPTIONS) or ANY
+    reference = without_thinking(answer or "")
+    return final_letter(reference, options) or option_named(reference, options)
+
+
 def _choice(response: Response) -> float | None:
     options = response.columns.get(OPTIONS) or ANY
-    reference = without_thinking(response.answer or "")
-    letter = final_letter(reference, options) or option_named(reference, options)
+    letter = correct_letter(response.answer, response.columns)
     if letter is None:
         return None
     return float(final_letter(without_thinking(response.text), options) == letter)
@@ -181,6 +192,8 @@ def _math(response: Response) -> float | None:
     # Its own time limit would score a response as wrong, and it warns when that is turned off.
     logging.getLogger("math_verify").setLevel(logging.ERROR)
     reference = without_thinking(response.answer or "").rpartition("####")[2].strip()
+    if _E_NOTATION.fullmatch(reference):  # LaTeX would read the e as Euler's number.
+        reference = format(Decimal(reference), "f")
     is_bare = "\\boxed" not in reference and "$" not in reference.replace("\\$", "")
     truth = parse(f"\\boxed{{{reference}}}" if is_bare else reference, parsing_timeout=None)
     if not reference or not truth:

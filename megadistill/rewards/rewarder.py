@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+CHAT_HINT = '. Each completion is a list of messages, and its text is completion[0]["content"].'
+
 Rewards = dict[int, dict[str, float | None]]
 """Each function's value, by the position of the response in the batch."""
 
@@ -29,12 +31,14 @@ class _Tally:
     """The outcomes of one function on one replica in one step."""
 
     count: int = 0
+    num_scored: int = 0
     num_failed: int = 0
     first_error: str = ""
     metrics: dict[str, list[float]] = field(default_factory=dict)
 
     def add(self, outcome: Outcome, prompt_id: str) -> None:
         self.count += 1
+        self.num_scored += outcome.value is not None
         if outcome.error is not None:
             self.num_failed += 1
             self.first_error = self.first_error or f"On prompt {prompt_id!r}, {outcome.error}"
@@ -109,9 +113,12 @@ class Rewarder:
             example = next(filter(None, (tally.first_error for tally in tallies)), "")
             failed = f"{reward_key(branch, name)}: failed on {num_failed} of {count} responses"
             if num_failed == count:
-                raise ValueError(f"{failed}. {example}")
+                raise ValueError(f"{failed}. {example}{CHAT_HINT if 'list' in example else ''}")
             if num_failed and logs:
                 log.warning("%s, which stay unscored. %s", failed, example)
+            elif logs and not any(tally.num_scored for tally in tallies):
+                key = reward_key(branch, name)
+                log.warning("%s: scored none of the %d responses of this step", key, count)
             for label in sorted({label for tally in tallies for label in tally.metrics}):
                 values = [value for tally in tallies for value in tally.metrics.get(label, ())]
                 metrics[f"{branch}/reward/{name}/{label}"] = fmean(values)

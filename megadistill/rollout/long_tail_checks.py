@@ -41,6 +41,9 @@ def option_problems(config: RunConfig) -> list[str]:
             "async_scheduling: rollout.replay_routing sets this vLLM option. Remove it."
         )
     problems = [f"rollout.vllm_options.{problem}" for problem in problems]
+    for name, server in dict(config.teacher_servers).items():
+        key = f"teachers.{name}.serve.vllm_options"
+        problems += [f"{key}.{problem}" for problem in argument_problems(server.vllm_options)]
     if config.rollout.speculative and not config.on_gpu:
         # In vLLM 0.32, `_expand_kernel_impl` writes to an integer copy of its output, so draft
         # tokens are verified at a temperature that is read from uninitialized memory.

@@ -1,5 +1,6 @@
 """A teacher on a vLLM server outside the job, which returns `prompt_logprobs` for completions."""
 
+import logging
 import os
 import time
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,8 @@ from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.rollout.connection import EngineError
 from megadistill.types import TokenScores, TokenSpan, TopK
 
+log = logging.getLogger(__name__)
+
 Json = Any
 REQUEST_TOKENS = 8192
 RETRY_DELAY_S = 2.0
@@ -19,6 +22,12 @@ RETRY_DELAY_S = 2.0
 MAX_RETRY_DELAY_S = 60.0
 RETRIED = (408, 429)
 """The statuses below 500 after which a request is sent again."""
+ADVICE = {
+    400: "Check the server's --max-logprobs and --max-model-len.",
+    401: "Check api_key_env.",
+    403: "Check api_key_env.",
+    404: "Check base_url, which usually ends with /v1.",
+}
 
 
 class TeacherEndpoint:
@@ -90,6 +99,7 @@ class TeacherEndpoint:
         problem = ""
         for attempt in range(config.tries):
             if attempt:
+                log.warning("%s: %s failed (%s); trying again", self.name, url, problem)
                 time.sleep(min(RETRY_DELAY_S * 4 ** (attempt - 1), MAX_RETRY_DELAY_S))
             try:
                 reply = httpx2.request(
@@ -106,7 +116,10 @@ class TeacherEndpoint:
             problem = f"status {reply.status_code}: {reply.text[:300]}" if reply.is_error else ""
             if reply.status_code < 500 and reply.status_code not in RETRIED:
                 return self._parse(reply, problem)
-        raise EngineError(f"{self.name}: {url} failed in {config.tries} attempts ({problem})")
+        raise EngineError(
+            f"{self.name}: {url} failed in {config.tries} attempts ({problem}). Check that the "
+            "server is running, and that this node can reach base_url."
+        )
 
     def _parse(self, reply: httpx2.Response, problem: str) -> Mapping[str, Json]:
         try:
@@ -114,11 +127,9 @@ class TeacherEndpoint:
         except ValueError:
             values = None
         if not reply.is_success or not isinstance(values, dict):
-            raise ValueError(
-                f"{self.name}: {reply.url} answered with {problem or repr(reply.text[:300])}. "
-                "Check base_url, model and api_key_env, and the server's --max-logprobs and "
-                "--max-model-len."
-            )
+            advice = ADVICE.get(reply.status_code, ADVICE[404])
+            content = problem or repr(reply.text[:300])
+            raise ValueError(f"{self.name}: {reply.url} answered with {content}. {advice}")
         return values
 
 

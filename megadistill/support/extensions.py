@@ -38,6 +38,11 @@ def import_object(import_path: str) -> Any:
             # The user's module may exist and fail to import one of its own dependencies.
             if not f"{module_name}.".startswith(f"{error.name}."):
                 raise
+            if module_name.endswith(".py"):
+                raise ExtensionError(
+                    f"import_path: found the file name {module_name}, expected a module. Write "
+                    f"{module_name.removesuffix('.py')}:{name}."
+                ) from None
             raise ExtensionError(
                 f"import_path: cannot find the module {error.name!r} of {import_path!r}. Install "
                 f"it, add its directory to PYTHONPATH, or put it in {Path.cwd()}."

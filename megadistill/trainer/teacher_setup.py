@@ -16,6 +16,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.teacher_view import TeacherViews
 from megadistill.data.token_bytes import TokenBytes
 from megadistill.report.noise import describe_noise
+from megadistill.rollout.connection import EngineError
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
 from megadistill.rollout.teacher_endpoint import TeacherEndpoint
@@ -92,7 +93,10 @@ def check_endpoint(endpoint: TeacherEndpoint, tokenizer: PreTrainedTokenizerBase
 
     Otherwise it would score other tokens than those that are meant, without any error.
     """
-    endpoint.max_model_len()  # A wrong model name gets its own message.
+    try:
+        endpoint.max_model_len()  # A wrong model name gets its own message.
+    except EngineError as error:  # At startup, the cause is usually a wrong URL.
+        raise ConfigError(str(error)) from None
     texts = list(_probe_texts(tokenizer))
     for text, found in zip(texts, endpoint.tokenize(texts), strict=True):
         if found != (expected := tokenizer.encode(text, add_special_tokens=False)[1:]):

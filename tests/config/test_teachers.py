@@ -65,6 +65,7 @@ def test_a_served_teacher_has_only_its_untempered_top_k(teacher, algorithm, key)
         (OWN | {"chat_template": "student"}, "general.chat_template"),
         ({"serve": {"vllm_options": {"speculative_config": {}}}}, "speculative_config"),
         ({"endpoint": {"base_url": "node7:8000", "model": "big"}}, "base_url"),
+        ({"endpoint": {"base_url": "http://node7:80a0/v1", "model": "big"}}, "base_url"),
     ],
 )
 def test_conflicting_teacher_settings_are_rejected(teacher, key):
@@ -149,6 +150,8 @@ def test_a_served_teacher_may_be_of_a_family_that_the_trainer_lacks(tmp_path):
     [
         ({}, {"max_position_embeddings": 80}, "at least 81"),
         ({"max_model_len": 80}, {}, "serve.max_model_len"),
+        ({"max_model_len": 999}, {}, "serve.max_model_len: found 999"),
+        ({"vllm_options": {"quantisation": "fp8"}}, {}, "serve.vllm_options.quantisation"),
         ({"tp": 3}, {}, "general.serve.tp: found 3"),
     ],
 )

@@ -188,6 +188,7 @@ def test_tokens_beyond_the_teachers_context_and_padding_ids_are_unaligned():
     ids = [student.convert_tokens_to_ids(digit) for digit in "9876"]
     alignment = translator.align(response([ids[0], len(student) + 3, *ids[1:]]), limit=3)
     assert alignment.positions_R.tolist() == [0, UNALIGNED, 1, 2, UNALIGNED]
+    assert not translator.align(response(ids), limit=0).aligned_R.any()
     empty = translator.align(response([len(student)]))
     span = empty.span(TokenSpan(token_ids_N=np.asarray([5, 6, 7], np.int32), num_scored=1))
     assert (span.num_scored, empty.aligned_R.tolist()) == (1, [False])

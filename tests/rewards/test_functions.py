@@ -3,10 +3,11 @@
 import pytest
 from pydantic import TypeAdapter
 
+from megadistill.api.checks import _record_checks
 from megadistill.config import ConfigError
 from megadistill.config.data import PoolConfig
 from megadistill.config.rewards import RewardConfig
-from megadistill.data.sources import read_pool
+from megadistill.data.sources import check_pool, read_pool
 from megadistill.rewards.checks import check_rewards
 from megadistill.rewards.functions import Response, load_reward
 from megadistill.rollout.notes import note_of, prompt_of
@@ -49,6 +50,8 @@ def records(**source):
         ("math", r"So \boxed{x^2+2x+1}.", r"Expand: $\boxed{(x+1)^2}$", 1.0),
         ("math", "The answer is 18.", "9 * 2 = 18, less 0.\n#### 18", 1.0),
         ("math", r"So \boxed{3}.", "4", 0.0),
+        ("math", r"So \boxed{0.00001}.", "1e-05", 1.0),
+        ("math", r"So \boxed{e-5}.", "1e-05", 0.0),
         ("math", "No idea.", "4", 0.0),
         ("math", "4", None, None),
     ],
@@ -123,7 +126,7 @@ def test_nan_means_unscored():
 
 def run_config(tmp_path, reward):
     file = tmp_path / "rows.jsonl"
-    file.write_text('{"prompt": "a b", "solution": "c", "tests": [{"in": 1}], "secret": 1}\n')
+    file.write_text('{"prompt": "a b", "solution": "c c", "tests": [{"in": 1}], "secret": 1}\n')
     source = {"kind": "file", "path": str(file), "ignore": ["secret"]}
     data = {"heldout_fraction": 0, "pools": {"general": {"sources": [source]}}}
     return make_config(task_tree({"rewards": {"r": reward.model_dump()}}, data=data))
@@ -134,7 +137,7 @@ def test_a_rows_columns_reach_the_reward_through_the_engine_and_a_checkpoint(tmp
     pools = read_pools(config, make_tokenizer(["a b c"]))
     check_rewards(config, pools)
     (prompt,) = pools["general"].train
-    assert prompt.columns == {"solution": "c", "tests": [{"in": 1}]}
+    assert prompt.columns == {"solution": "c c", "tests": [{"in": 1}]}
     rollout = make_rollout([-1.0], prompt=prompt)
     assert prompt_of(note_of(prompt), rollout.span.token_ids_N[:-1]) == prompt
     write_rollouts(tmp_path / "pending.parquet", [rollout])
@@ -143,7 +146,11 @@ def test_a_rows_columns_reach_the_reward_through_the_engine_and_a_checkpoint(tmp
 
 @pytest.mark.parametrize(
     ("reward", "missing"),
-    [({"function": "id_parity"}, "target"), ({"kind": "ifeval"}, "instruction_id_list")],
+    [
+        ({"function": "id_parity"}, "target"),
+        ({"kind": "choice"}, "option"),
+        ({"kind": "ifeval"}, "instruction_id_list"),
+    ],
 )
 def test_a_field_that_no_row_has_is_named_at_startup(tmp_path, reward, missing):
     config = run_config(tmp_path, reward_config(**reward))
@@ -161,6 +168,7 @@ def test_a_pool_without_answers_is_rejected_for_a_reward_that_needs_them():
     ("reward", "key"),
     [
         ({"function": "absent"}, "import_path"),
+        ({"kind": "custom", "import_path": "tests.rewards.examples.py:solved"}, "import_path"),
         ({"function": "awaited", "kwargs": {"factor": 1}}, "kwargs"),
         ({"function": "solved", "kwargs": {"prompts": 1}}, "kwargs.prompts"),
     ],
@@ -168,3 +176,12 @@ def test_a_pool_without_answers_is_rejected_for_a_reward_that_needs_them():
 def test_a_custom_function_is_checked_before_submission(tmp_path, reward, key):
     (problem,) = extension_problems(run_config(tmp_path, reward_config(**reward)))
     assert problem.startswith(f"algorithm.branches.task.rewards.r.{key}: ")
+
+
+def test_the_columns_of_a_rewarded_pool_are_not_reported_as_unused(tmp_path, caplog):
+    config = run_config(tmp_path, reward_config(function="solved"))
+    for check in _record_checks(config):
+        check()
+    assert not caplog.text
+    check_pool(config.data.pools["general"], "general")
+    assert "'tests'" in caplog.text

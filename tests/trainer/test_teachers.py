@@ -227,7 +227,7 @@ def test_a_branch_without_a_teacher_trains_beside_one_with(trained, models, tmp_
     assert result.rows[1]["loss"] == pytest.approx(-np.mean(advantages.ravel() * means), rel=1e-4)
     assert result.rows[1]["task/reward"] == pytest.approx(np.mean(rewards))
     assert result.rows[2]["main/gap"] < 0
-    assert "unscored" in status(result.run)
+    assert "reward" in status(result.run)
     page = write_page(result.run, tmp_path / "report.html").read_text()
     assert "highest reward" in page
     assert "mean reward" in page
