@@ -81,6 +81,7 @@ def serve(run: RunDir, options: argparse.Namespace) -> None:
         server.wait()
     tokens = sum(len(span.token_ids_N) for span in spans)
     direct, served = tokens / np.median(rounds[1:], axis=0)
+    print("seconds of each round, direct and served:", np.round(rounds, 2).tolist())
     print(f"{tokens} tokens: {direct:.0f}/s direct, {served:.0f}/s served ({served / direct:.1%})")
 
 

@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -25,7 +25,7 @@ from pydantic import TypeAdapter
 from megadistill.config import RunConfig
 from megadistill.resolve import teacher_directory
 from megadistill.rollout import frames, wire
-from megadistill.rollout.serve import WAKE_EVERY_S, Job, WebServer, application, read_frame, stream
+from megadistill.rollout.serve import WAKE_EVERY_S, Job, WebServer, application, read_frame
 from megadistill.rollout.vllm_arguments import unused_by_vllm, vllm_environment
 from megadistill.rollout.vllm_server import LOCALHOST, follow_parent
 from megadistill.rundir import RunDir
@@ -78,10 +78,14 @@ class TeacherServer:
         assert isinstance(job.body, wire.Score)
         if job.cancelled.is_set():
             return
+        # Sending each line at once would make the two threads compete for the GIL.
+        lines = []
         for line in self._engine.score(job.body):
             self._progress += 1
             if isinstance(line, wire.Scores):
-                job.answer(line)
+                lines.append(line)
+        for line in lines:
+            job.answer(line)
         job.answer_batch(wire.End(count=len(job.body.sequences)))
 
     async def _handle(self, request: Request) -> Response:
@@ -89,7 +93,7 @@ class TeacherServer:
         job = Job("/score", body, asyncio.get_running_loop(), framed=True)
         self._jobs.put(job)
         self._send_heartbeats(job, self._progress)
-        return StreamingResponse(stream(job, wire.Alive()), media_type=frames.MEDIA_TYPE)
+        return StreamingResponse(_stream(job), media_type=frames.MEDIA_TYPE)
 
     def _send_heartbeats(self, job: Job, progress: int) -> None:
         """Send `Alive` while the engine makes progress, even on the requests before this one."""
@@ -98,6 +102,19 @@ class TeacherServer:
         if self._progress != progress:
             job.lines.put_nowait(wire.Alive())
         job.loop.call_later(wire.HEARTBEAT_S, self._send_heartbeats, job, self._progress)
+
+
+async def _stream(job: Job) -> AsyncIterator[bytes]:
+    """Yield a job's response, with all the lines that are ready in each chunk."""
+    try:
+        while True:
+            lines = [await job.lines.get()]
+            lines += (job.lines.get_nowait() for _ in range(job.lines.qsize()))
+            yield b"".join(frames.encode(line) for line in lines if line is not None)
+            if any(line is None for line in lines):
+                return
+    finally:
+        job.cancelled.set()
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

@@ -17,7 +17,7 @@ while batches are open.
 
 A teacher's server has only one route.
 
-    POST /score    Score    -> one Scores per sequence, as they finish, then End
+    POST /score    Score    -> one Scores per sequence, then End
 
 Two older routes return the sequences themselves, as JSON. Weights never change during such a batch.
 
