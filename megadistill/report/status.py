@@ -251,12 +251,17 @@ def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
     """Tabulate the recent steps. A narrow terminal drops columns instead of truncating numbers."""
     table = Table(box=None, pad_edge=False)
     lines = [_cells(row) for row in rows[-LAST_ROWS:]]
-    shown = []
-    for number, (key, heading, _) in enumerate(COLUMNS):
-        widest = max((len(cells[number]) for cells in lines), default=0)
-        if widest or key != "reward":
-            table.add_column(heading, justify="right", min_width=widest)
-            shown.append(number)
+    widths = {
+        key: max((len(cells[number]) for cells in lines), default=0)
+        for number, (key, _, _) in enumerate(COLUMNS)
+    }
+    # Rewards need room in 80 columns. The table of branches also has the selected fraction.
+    omitted = {"reward"}
+    if widths["reward"]:
+        omitted = {"selected_fraction", *(key for key, width in widths.items() if not width)}
+    shown = [number for number, (key, _, _) in enumerate(COLUMNS) if key not in omitted]
+    for key, heading, _ in (COLUMNS[number] for number in shown):
+        table.add_column(heading, justify="right", min_width=widths[key])
     for cells in lines:
         table.add_row(*(cells[number] for number in shown))
     return table
