@@ -38,7 +38,8 @@ from megadistill.trainer.parts import Parts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
-from megadistill.trainer.teacher_setup import measure_noise, open_teachers
+from megadistill.trainer.teacher_noise import measure_noise
+from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for

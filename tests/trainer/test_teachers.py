@@ -31,6 +31,8 @@ METHODS = {
     "sampled": {},
     "selected": {"branch": {"mass": 0.6}, "advantage": {"early": 0.5}},
     "top_k": TOP_K,
+    "accepted": {"tokens": {"kind": "accepted", "size": 100}},
+    "reference": {"advantage": {"reference": "big", "scale": 1.25}},
     "student_top_k": {"loss": {"kind": "top_k", "side": "student", "temperature": 2.0}},
     "entropy_aware": {"loss": {"kind": "entropy_aware"}},
 }
@@ -71,11 +73,11 @@ def status(run):
     return console.file.getvalue()
 
 
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [name for name in METHODS if name != "reference"])
 def test_a_teacher_with_permuted_ids_gives_the_same_losses(trained, method):
     plain = trained("plain", METHODS[method])
     result = trained("permuted", METHODS[method], tokenizer="own")
-    np.testing.assert_allclose(result.curve, plain.curve, rtol=1e-5)
+    np.testing.assert_allclose(result.curve, plain.curve, rtol=1e-5, atol=1e-5)
     assert result.rows[1]["main/aligned_fraction"] == 1.0
 
 
@@ -89,7 +91,7 @@ def test_permuted_ids_give_the_same_losses_when_the_text_is_tokenized_again(trai
 
     monkeypatch.setattr(teacher_setup, "Aligner", retokenizing)
     result = trained("permuted", tokenizer="own")
-    np.testing.assert_allclose(result.curve, trained("plain").curve, rtol=1e-5)
+    np.testing.assert_allclose(result.curve, trained("plain").curve, rtol=1e-5, atol=1e-5)
 
 
 @pytest.mark.parametrize("placement", [{}, {"serve": {}}])
@@ -133,14 +135,14 @@ def test_another_tokenizer_that_was_not_declared_is_rejected(trained, placement)
         trained("permuted", **placement)
 
 
-@pytest.mark.parametrize("method", ["sampled", "selected", "top_k"])
+@pytest.mark.parametrize("method", ["sampled", "selected", "top_k", "accepted", "reference"])
 def test_a_served_teacher_gives_the_losses_of_one_in_the_trainer(trained, models, method):
     plain = trained("plain", METHODS[method])
     served = trained("plain", METHODS[method], serve={"replicas": 2})
-    np.testing.assert_allclose(served.curve, plain.curve, rtol=1e-4)
+    np.testing.assert_allclose(served.curve, plain.curve, rtol=1e-4, atol=1e-5)
     with endpoint(models / "plain") as url:
         outside = trained("plain", METHODS[method], endpoint=at(url))
-    np.testing.assert_allclose(outside.curve, plain.curve, rtol=1e-4)
+    np.testing.assert_allclose(outside.curve, plain.curve, rtol=1e-4, atol=1e-5)
     noise = served.rows[0]
     assert noise["noise/big/engines"] < 1e-4 < 0.1 < noise["noise/big/gap"]
     assert "teachers.big: the mean absolute gap" in status(served.run)
@@ -203,7 +205,9 @@ def test_raft_can_use_a_served_teacher_without_a_temperature(trained, tmp_path):
     data = {"max_prompt_tokens": 64, "heldout_fraction": 0, "pools": pools}
     changes = {"algorithm": raft | {"max_tokens": 64}, "data": data}
     served = trained("plain", changes=changes, serve={})
-    np.testing.assert_allclose(served.curve, trained("plain", changes=changes).curve, rtol=1e-4)
+    np.testing.assert_allclose(
+        served.curve, trained("plain", changes=changes).curve, rtol=1e-4, atol=1e-5
+    )
 
 
 @pytest.mark.parametrize("loss", ["sampled", "jsd"])

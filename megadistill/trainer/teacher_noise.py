@@ -1,0 +1,99 @@
+"""Measures at startup how much of a served teacher's gap is numerical noise."""
+
+import logging
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+
+from megadistill.algorithms.peers import shared_errors
+from megadistill.config import ConfigError
+from megadistill.config.capabilities import equal_teacher_problems
+from megadistill.data.pools import PromptPool
+from megadistill.data.teacher_view import TeacherViews
+from megadistill.report.noise import describe_noise
+from megadistill.rollout.seeds import seed_for
+from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.teachers import Question, Teachers
+from megadistill.trainer.whole_batch import WholeBatch
+from megadistill.types import FloatArray, Rollout, ScoreRequest
+
+log = logging.getLogger(__name__)
+
+NOISE_PROMPTS = 4
+NOISE_TOKENS = 64
+"""The number and the length of the responses on which the noise is measured."""
+MIN_SIGNAL = 3.0
+"""A mean absolute gap of at most this many times the noise does not tell two models apart."""
+MIN_NOISE = 1e-5
+"""The noise that is assumed even in fp32, in nats."""
+
+
+def measure_noise(
+    parts: Parts, pools: Mapping[str, PromptPool], views: TeacherViews, *, is_new: bool
+) -> dict[str, float]:
+    """Measure and log how much of each served teacher's gap is rounding.
+
+    The trainer cannot load every served model, so the difference between vLLM and the trainer is
+    measured on the student, which both have. The teacher's own noise is the change of its scores
+    with the batch. In a new run, raises `ConfigError` if a branch would select by noise.
+
+    Must be called on all ranks.
+    """
+    config = parts.config
+    metrics: dict[str, float] = {}
+    for name in parts.teachers.served:
+        rollouts = _sample(parts, pools, name)
+        student = parts.engine.score("student", [rollout.span for rollout in rollouts])
+        viewed = zip(rollouts, views.rollouts(name, rollouts), strict=True)
+        questions = [Question(rollout=rollout, span=view.span) for rollout, view in viewed]
+        together = _logprobs(parts, name, questions)
+        alone = [_logprobs(parts, name, [question])[0] for question in questions]
+        noise = {
+            "engines": _mean_difference(student, [rollout.logprobs_R for rollout in rollouts]),
+            "batching": _mean_difference(together, alone),
+            "gap": _mean_difference(together, student),
+        }
+        metrics |= {f"noise/{name}/{kind}": value for kind, value in noise.items()}
+        is_noise = noise["gap"] <= MIN_SIGNAL * max(noise["engines"], noise["batching"], MIN_NOISE)
+        if is_noise and is_new and (problems := list(equal_teacher_problems(config, name))):
+            raise ConfigError("\n".join([*problems, describe_noise(name, noise)]))
+        if parts.engine.is_writer:
+            warning = " The gap is at the level of the noise." if is_noise else ""
+            log.info("%s%s", describe_noise(name, noise), warning)
+    return metrics
+
+
+def _sample(parts: Parts, pools: Mapping[str, PromptPool], teacher: str) -> list[Rollout]:
+    """Sample a few short responses to the teacher's prompts, without affecting the training."""
+    config = parts.config
+    assert config.rollout is not None
+    branches = list(config.algorithm.all_branches().values())
+    branch = next((branch for branch in branches if branch.teacher == teacher), branches[0])
+    prompts = pools[branch.pool].train[:NOISE_PROMPTS]
+    seeds = [seed_for(config.seed, -1, prompt.id) for prompt in prompts]
+    make_room(parts)
+    rollouts = []
+    with shared_errors(parts.replica):
+        if parts.sampler is not None:
+            limit = min(NOISE_TOKENS, config.rollout.max_tokens)
+            rollouts = parts.sampler.generate(prompts, seeds, limit)
+    return parts.engine.broadcast(rollouts)
+
+
+def _logprobs(parts: Parts, teacher: str, questions: Sequence[Question]) -> list[FloatArray]:
+    """Score the same responses on every rank. Unaligned tokens get NaN."""
+    whole = WholeBatch(parts.engine)
+    asked = parts.teachers
+    if not parts.engine.is_writer:  # The other leaders would only repeat rank 0's requests.
+        asked = Teachers(served={teacher: None}, aligners=asked.aligners, contexts=asked.contexts)
+    answers = asked.ask(whole, teacher, questions, ScoreRequest())()
+    return [
+        np.where(True if one.aligned_R is None else one.aligned_R, one.scores.logprobs_R, np.nan)
+        for one in answers
+    ]
+
+
+def _mean_difference(first: Sequence[FloatArray], second: Sequence[FloatArray]) -> float:
+    difference = np.abs(np.concatenate(first) - np.concatenate(second))
+    scored = difference[~np.isnan(difference)]
+    return float(scored.mean()) if len(scored) else 0.0
