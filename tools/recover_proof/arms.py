@@ -78,7 +78,7 @@ DOMAINS = {
         name="banking77",
         train=DATA / "banking77_train.csv",
         test={"kind": "exact_match", "source": {"kind": "file", **BANKING_TEST}, "max_tokens": 26},
-        rates={"camopd": (1.25e-5, 2.5e-5, 5e-5), "replay": (5e-5, 1e-4)},
+        rates={"camopd": (2.5e-5,), "replay": (1e-4,)},
     ),
     "medquad": Domain(
         name="medquad",

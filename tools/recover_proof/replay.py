@@ -17,7 +17,7 @@ from megadistill.pipelines.run_configs import drop_checkpoints, run_tree, traini
 from megadistill.planning.estimate import Lengths
 
 ANSWER_TOKENS = 384
-"""The length limit of a replayed answer. One that does not end is left out."""
+"""The length limit of a replayed answer. One that is empty or does not end is left out."""
 
 
 def train_with_replay(recovery: Recovery) -> Generator[Phase, None, None]:
@@ -58,7 +58,7 @@ def _mixture(recovery: Recovery, prompts_file: Path) -> Generator[Phase, None, P
     general = [
         json.dumps({"messages": _chat(item.text, answer.text)})
         for item, answer in zip(prompts.items(), answers, strict=True)
-        if answer.ended
+        if answer.ended and answer.text.strip()
     ]
     assert config.steps is not None
     # The general rows repeat, so that every domain row is new, as in the default method.

@@ -47,7 +47,8 @@ def store_validation(domain: Domain) -> None:
         for name in names
         for one in candidates(domain, name)
     ]
-    _write(_file(domain, "validation"), ["run", "model", *VALIDATED], rows)
+    if rows:
+        _write(_file(domain, "validation"), ["run", "model", *VALIDATED], rows)
 
 
 def table(domain: Domain) -> str:
