@@ -45,6 +45,18 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return source / "dist"
 
 
+def test_an_editable_install_is_found_from_the_folder_that_holds_the_clone(built, tmp_path):
+    (tmp_path / "megadistill").symlink_to(built.parent)
+    python = tmp_path / "venv/bin/python"
+    run(sys.executable, "-m", "venv", "--without-pip", "venv", cwd=tmp_path)
+    build = f"from setuptools.build_meta import build_editable; build_editable({str(tmp_path)!r})"
+    run(sys.executable, "-c", build, cwd=built.parent)
+    (wheel,) = tmp_path.glob("*.whl")
+    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", wheel, cwd=built)
+    version = run(python, "-c", "import megadistill; print(megadistill.__version__)", cwd=tmp_path)
+    assert version.strip() == megadistill.__version__
+
+
 @pytest.fixture(scope="module")
 def megadistill_of_wheel(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The command of an environment where the wheel is installed."""
