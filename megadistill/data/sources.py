@@ -218,7 +218,10 @@ def _to_records(
             record = replace(record, columns=json_value(others, is_padded=False))
         yield record
     if unseen and row is not None:  # Some rows may lack a field, but if all do, it is a typo.
-        raise ValueError(f"{row.source}: no row has a field {min(unseen)!r}")
+        raise ValueError(
+            f"{row.source}: no row has a field {min(unseen)!r}; the last row's fields are "
+            f"{sorted(map(str, row.values))}"
+        )
 
 
 def _dataset_rows(source: DatasetSource) -> Iterator[Row]:

@@ -83,6 +83,7 @@ def prepare_domain(
     directory: Path,
     *,
     enable_thinking: bool | None = None,
+    expects_answers: bool = True,
 ) -> Domain:
     """Write `domain_train.jsonl`, `domain_validation.jsonl` and `domain_test.jsonl`.
 
@@ -95,7 +96,7 @@ def prepare_domain(
         test_source = with_fields_of(config.test, config.source, "domain.test")
         test = _Input(test_source, "domain.test", items)
     split = _Split(source, test, config.heldout_fraction, has_answers=source.has_answers)
-    if not split.has_answers:
+    if expects_answers and not split.has_answers:
         log.warning(
             "%s: %d of %d rows have an answer, so answers are not used. If a field holds them, add "
             "domain.source.answer=FIELD to the command.",

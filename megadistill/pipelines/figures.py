@@ -98,7 +98,8 @@ def all_series(findings: Findings) -> dict[str, Series]:
             title="Full answers",
             scope=f"{len(base.general_full):,} general prompts",
             meaning="The fraction of greedy answers to general prompts that are more than a "
-            "quarter as long as the base model's. A model that replies with a label scores 0.",
+            "quarter as long as the base model's. A model that replies with a label scores 0. "
+            "Only the length counts, so a wrong or repetitive answer can be full too.",
         )
     if findings.benchmarks is not None:
         for column in _benchmark_columns(findings.benchmarks, list(findings.tested)):

@@ -70,7 +70,8 @@ def pipeline_config(kind: type[Kind], request: Request) -> Kind:
     _require_domain(kind, tree)
     defaults = {"base", "output"} if issubclass(kind, RecoverConfig) else {"output"}
     defaults -= tree.keys()  # They follow from the other settings, which are validated first.
-    config = parse(kind, dict.fromkeys(defaults, "") | tree, target)
+    heading = target if target.endswith(FILES) else f"cannot {command_of(kind)}"
+    config = parse(kind, dict.fromkeys(defaults, "") | tree, heading)
     tree = config.model_dump(mode="json", exclude=defaults)
     _make_paths_absolute(tree)
     if issubclass(kind, RecoverConfig):

@@ -151,9 +151,19 @@ class Outcome:
             list(self._headline_lines()),
             *(list(self._example_lines(example)) for example in self._short_examples()),
             [_wrapped(f"Note: {text}") for text in self.caveats],
-            [f"Model:  {self.model_dir or 'none'}", f"Report: {self.report}"],
+            list(self._path_lines()),
         ]
         return terminal_text("\n\n".join("\n".join(lines) for lines in sections if lines))
+
+    def _path_lines(self) -> Iterator[str]:
+        yield f"Model:  {self.model_dir or 'none'}"
+        if self.command == "specialize":  # The user may prefer the other side of the trade-off.
+            places = {choice.setting: choice.value for choice in self.choices}
+            for method in ("raft", "sft"):
+                place = places.get(best_model_setting(method))
+                if place and method != self.returned:
+                    yield f"{method.upper() + ':':<8}{self.report.parent / place}"
+        yield f"Report: {self.report}"
 
     def _table_lines(self) -> Iterator[str]:
         metrics = self.metrics.values()
@@ -170,6 +180,9 @@ class Outcome:
         scopes = "; ".join(f"{metric.title}: {metric.scope}" for metric in metrics)
         returned = "* Returned. " if self.returned else ""
         yield _wrapped(f"{returned}Brackets are 95% confidence intervals. {scopes}.")
+        for key, label in self.models.items():
+            if key not in ("base", "specialist"):
+                yield f"{key} = {single_line(label)}"
 
     def _headline_lines(self) -> Iterator[str]:
         if self.headlines and self.command == "recover":
@@ -192,6 +205,11 @@ class Outcome:
             if text is not None:
                 line = f"{name + ':':<12}{' '.join(text.split()) or '(empty)'}"
                 yield line if len(line) <= WIDTH else f"{line[: WIDTH - 3]}..."
+
+
+def best_model_setting(method: str) -> str:
+    """Name the choice whose value is the path of a method's best model in the output directory."""
+    return f"Best {method.upper()} model"
 
 
 def _wrapped(text: str) -> str:

@@ -284,7 +284,7 @@ class Recovery:
                 for key, one in tested.items()
             },
             returned=returned,
-            verdict=recover_texts.verdict(criteria, tested, returned),
+            verdict=recover_texts.verdict(criteria, tested, returned, self.candidates.values()),
             metric=title,
             candidates=tuple(self.candidates.values()),
             min_domain_score=criteria.min_domain_score,
@@ -369,7 +369,8 @@ class Recovery:
         """Judge the candidates, show them, and keep them for the final choice."""
         judged = [criteria.judged(candidate) for candidate in measured]
         self.candidates |= {candidate.name: candidate for candidate in judged}
-        say(recover_texts.validation_lines(judged, self.comparison.metric))
+        metric, domain = self.comparison.metric, self.comparison.domain
+        say(recover_texts.validation_lines(judged, metric, has_answers=domain.has_answers))
         return judged
 
     def _of_kind(self, *kinds: CandidateKind) -> list[Candidate]:

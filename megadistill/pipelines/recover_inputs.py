@@ -1,5 +1,6 @@
 """The prompts and references of a recovery, which the models supply where the user has none."""
 
+import logging
 import math
 from collections.abc import Generator
 from dataclasses import replace
@@ -22,6 +23,8 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages
 
+log = logging.getLogger(__name__)
+
 PROBE_ROWS = 32
 """The number of the specialist's answers from which the metric and the lengths are chosen."""
 DOMAIN_PROMPTS = {False: 240, True: 8000}
@@ -29,7 +32,7 @@ DOMAIN_PROMPTS = {False: 240, True: 8000}
 UNPLANNED_S = 1800.0
 """The assumed duration of the rest of a recovery, until it has been planned."""
 NO_DOMAIN = (
-    "No domain prompts were given, so they were sampled from the specialist. Fine-tuning teaches "
+    "No domain prompts were given, so they are sampled from the specialist. Fine-tuning teaches "
     "answers rather than prompts, and these may have little to do with the real domain. Almost "
     "nothing is known about how well the skill is kept. Pass --domain, or test it yourself."
 )
@@ -67,6 +70,7 @@ def domain_rows(
     settings = config.domain
     caveats = []
     if settings is None:
+        log.warning("%s", NO_DOMAIN)
         count = DOMAIN_PROMPTS[machine.on_gpu]
         if config.minutes is not None and not machine.on_gpu:
             count = min(max(round(6 * config.minutes), count // 2), 4 * count)
@@ -88,6 +92,7 @@ def domain_rows(
             load_tokenizer(config.specialist),
             workspace.data,
             enable_thinking=config.enable_thinking,
+            expects_answers=config.domain is not None,
         ),
     )
     if not domain.has_answers:

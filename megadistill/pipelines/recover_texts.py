@@ -1,7 +1,7 @@
 """The sentences in which `recover` explains its choices and its result."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from megadistill.config import RunConfig
 from megadistill.config.matching import MatchConfig
@@ -22,11 +22,14 @@ def overrun(config: PipelineConfig, seconds: float) -> str | None:
     )
 
 
-def validation_lines(candidates: Sequence[Candidate], metric: MatchConfig) -> str:
+def validation_lines(
+    candidates: Sequence[Candidate], metric: MatchConfig, *, has_answers: bool = True
+) -> str:
     """Describe each candidate's validation results in one line."""
     width = max(len(one.label) for one in candidates)
+    title = metric_title(metric).lower() if has_answers else "agreement with the specialist"
     return "\n".join(
-        f"  {one.label:<{width}}  {metric_title(metric).lower()} {one.domain_score:6.1%}  "
+        f"  {one.label:<{width}}  {title} {one.domain_score:6.1%}  "
         f"general KL {one.general_kl:.3f}  full general answers {one.full_fraction:4.0%}"
         for one in candidates
     )
@@ -133,17 +136,26 @@ def table_label(key: str, candidate: Candidate) -> str:
     return candidate.label
 
 
-def verdict(criteria: Criteria, tested: Mapping[str, Candidate], returned: str | None) -> str:
+def verdict(
+    criteria: Criteria,
+    tested: Mapping[str, Candidate],
+    returned: str | None,
+    candidates: Iterable[Candidate],
+) -> str:
     """Say which model is returned, and why."""
     if (obstacle := criteria.obstacle()) is not None:
         return f"No model is returned. {obstacle}"
     trained = tested["recovered"]
     if returned is None:
+        advice = "To train for longer, choose another --output and raise --minutes."
+        if any(map(criteria.would_qualify_without_limit, candidates)):
+            advice += (
+                " To accept a larger loss of domain score, rerun the command with "
+                "--max-domain-drop, which trains nothing again."
+            )
         return (
             "No model is returned, because none qualified on the validation rows. The closest "
-            f"trained model was rejected for this reason: {trained.rejection} To accept a larger "
-            "loss, rerun the command with --max-domain-drop, which trains nothing again. To train "
-            "for longer, choose another --output and raise --minutes."
+            f"trained model was rejected for this reason: {trained.rejection} {advice}"
         )
     winner = tested[returned]
     figures = (

@@ -71,6 +71,10 @@ class Criteria:
         """Return the candidate with the reason, if there is one, why it may not be returned."""
         return replace(candidate, rejection=self._rejection(candidate))
 
+    def would_qualify_without_limit(self, candidate: Candidate) -> bool:
+        """Return whether nothing but its domain score could disqualify the candidate."""
+        return replace(self, max_domain_drop=1.0)._rejection(candidate) is None
+
     def _rejection(self, candidate: Candidate) -> str | None:
         if candidate.kind in ("base", "specialist"):
             return "It is one of the inputs."

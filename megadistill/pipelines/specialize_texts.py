@@ -9,6 +9,7 @@ from megadistill.config import RunConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.findings import Candidate, Choice
+from megadistill.pipelines.outcome import best_model_setting
 from megadistill.pipelines.specialize_plan import Method, Plan, row_limit
 from megadistill.pipelines.specialize_refining import Refined, Rewriter
 
@@ -79,9 +80,10 @@ def checkpoint_choice(method: Method, candidate: Candidate, root: Path) -> Choic
     """Say which of a run's exports was tested, and where it is."""
     among = "those that qualify" if candidate.rejection is None else "the run's exports"
     return Choice(
-        setting=f"Best {method.upper()} model",
+        setting=best_model_setting(method),
         value=os.path.relpath(candidate.path, root),
-        reason=f"It has the highest validation score among {among}.",
+        reason=f"It has the highest validation score among {among}. The path is relative to the "
+        "output directory.",
     )
 
 

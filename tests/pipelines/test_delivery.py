@@ -11,6 +11,7 @@ from huggingface_hub import ModelCard
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.specialize_texts import checkpoint_choice
 from megadistill.report import plots
 from tests.pipelines.findings import (
     ROWS,
@@ -22,6 +23,21 @@ from tests.pipelines.findings import (
 )
 
 MARKUP = "<script>alert(1)</script>\x1b[2J"
+
+
+def test_the_summary_of_specialize_says_where_the_other_methods_model_is(tmp_path):
+    workspace = workspace_in(tmp_path)
+    choices = tuple(
+        checkpoint_choice(
+            method, candidate(workspace.root, method, method, 0.9, 0.1), workspace.root
+        )
+        for method in ("raft", "sft")
+    )
+    summary = deliver(workspace, replace(specialization(tmp_path), choices=choices)).summary
+    assert summary.splitlines()[-3:-1] == [
+        f"Model:  {workspace.root}/model",
+        f"SFT:    {workspace.root}/models/sft",
+    ]
 
 
 def test_the_page_the_card_and_the_results_have_the_same_figures(tmp_path):

@@ -140,6 +140,14 @@ def test_nothing_is_returned_if_every_model_loses_too_much(simulate):
     assert set(findings.tested) == {"base", "specialist", "average", "recovered"}
 
 
+def test_a_higher_limit_is_not_suggested_if_no_model_would_qualify_with_it(simulate):
+    names = RESULTS.keys() - {"base", "specialist"}
+    _, findings = simulate(results=dict.fromkeys(names, (0.7, 0.4, 1, 0)))
+    assert findings.returned is None
+    assert "--minutes" in findings.verdict
+    assert "--max-domain-drop" not in findings.verdict
+
+
 def test_the_limit_is_the_users(simulate):
     _, findings = simulate({"max_domain_drop": 0.15}, results={"specialist": (0.9, 1.0)})
     assert returned_path(findings).endswith("round-2/export")
@@ -216,7 +224,9 @@ def test_without_answers_the_specialists_are_the_references(simulate, tmp_path, 
     assert recover_inputs.NO_ANSWERS in findings.caveats
 
 
-def test_without_a_domain_the_specialist_writes_prompts_and_the_report_says_so(simulate, inputs):
+def test_without_a_domain_the_specialist_writes_prompts_and_the_user_is_told(
+    simulate, inputs, caplog, capsys
+):
     simulation, findings = simulate({"domain": None})
     assert (
         inputs["specialist"]
@@ -225,6 +235,8 @@ def test_without_a_domain_the_specialist_writes_prompts_and_the_report_says_so(s
         .partition("against")[0]
     )
     assert findings.caveats[0] == recover_inputs.NO_DOMAIN
+    assert caplog.messages == [recover_inputs.NO_DOMAIN]
+    assert "agreement with the specialist" in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (1, 4), (4, 8)])
