@@ -129,9 +129,9 @@ class Criteria:
         return max(candidates, key=self._closeness, default=None)
 
     def _closeness(self, candidate: Candidate) -> tuple[float, float]:
-        """Rank the candidates that do not qualify: by their worst shortfall, then by their KL."""
+        """Rank the candidates that do not qualify: by their total shortfall, then by their KL."""
         shortfalls = (
             self.min_domain_score - candidate.domain_score,
             MIN_FULL * self.base.full_fraction - candidate.full_fraction,
         )
-        return -max(0.0, *shortfalls), -candidate.general_kl
+        return -sum(max(0.0, one) for one in shortfalls), -candidate.general_kl

@@ -11,6 +11,8 @@ from megadistill.data.sources import read_pool
 from megadistill.data.split import record_key
 from megadistill.launch.layout import layout
 from megadistill.pipelines import recover_inputs
+from megadistill.pipelines.selection import Criteria
+from tests.pipelines.findings import candidate
 from tests.pipelines.simulation import LARGE, RESULTS, Simulation, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
@@ -146,6 +148,19 @@ def test_a_higher_limit_is_not_suggested_if_no_model_would_qualify_with_it(simul
     assert findings.returned is None
     assert "--minutes" in findings.verdict
     assert "--max-domain-drop" not in findings.verdict
+
+
+def test_the_closest_miss_does_not_trade_the_domain_for_a_few_full_answers(tmp_path):
+    criteria = Criteria(
+        base=candidate(tmp_path, "base", "base", 0.0, 0.0, full_fraction=1.0),
+        specialist=candidate(tmp_path, "specialist", "specialist", 0.86, 0.6, full_fraction=0.05),
+        max_domain_drop=0.03,
+    )
+    averages = [
+        candidate(tmp_path, "average-50", "average", 0.59, 0.19, full_fraction=0.11),
+        candidate(tmp_path, "average-75", "average", 0.81, 0.36, full_fraction=0.05),
+    ]
+    assert criteria.best([criteria.judged(one) for one in averages]).name == "average-75"
 
 
 def test_the_limit_is_the_users(simulate):
