@@ -292,16 +292,17 @@ def data_problems(config: RunConfig) -> list[str]:
 def longest_answered(config: RunConfig) -> int | None:
     """Return the token limit for a prompt plus its answer, or None if answers are not used.
 
-    Both must fit in the student's context. RAFT's teacher reads the prompt, one or more answers, a
-    short instruction and a response. Raises `ConfigError` if the response leaves no room for the
-    rest.
+    Both must fit in the context of the student, and of each teacher that scores fixed answers.
+    RAFT's teacher reads the prompt, one or more answers, a short instruction and a response. Raises
+    `ConfigError` if the response leaves no room for the rest.
     """
     algorithm = config.algorithm
     if algorithm.longest_answered is None:
         return None
     longest = min(algorithm.longest_answered, _context(config, config.student))
     if not algorithm.answers_in_context:
-        return longest
+        teachers = algorithm.fixed_teachers.values()
+        return min([longest, *(teacher_context(config, name) for name in teachers)])
     assert config.rollout is not None
     (teacher,) = algorithm.teachers.values()
     context = teacher_context(config, teacher)
@@ -412,6 +413,9 @@ def _support_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list
         f"algorithm.{part}.size": getattr(getattr(algorithm, part, None), "size", 0)
         for part in ("loss", "tokens")
     } | {"algorithm.top_k": getattr(algorithm, "top_k", 0)}
+    for name, branch in algorithm.all_branches().items():
+        key = f"algorithm.{algorithm.branch_key.format(name)}.fixed.loss.size"
+        sizes[key] = getattr(branch.fixed and branch.fixed.loss, "size", 0)
     limit = min((spec.vocab_size for spec in specs.values()), default=max(sizes.values()))
     return [
         f"{key}: found {size}, expected at most {limit}, the size of the smallest vocabulary"
@@ -434,7 +438,7 @@ def _overlap_problems(config: RunConfig) -> list[str]:
     limits = {"rollout.placement colocated": 0} if rollout.placement == "colocated" else {}
     if config.evaluate.probe.every and not rollout.is_continuous:
         limits["evaluate.probe"] = 1
-    if isinstance(algorithm, DistillationConfig):
+    if isinstance(algorithm, DistillationConfig) and algorithm.needs_rollouts:
         is_sampled = algorithm.loss.kind in SAMPLED or algorithm.rewarded_pools
         if is_sampled and algorithm.importance.kind == "none":
             # A carried token can be several steps older than `max_staleness`.

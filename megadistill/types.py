@@ -58,8 +58,8 @@ class Prompt:
     messages: tuple[Message, ...]
     token_ids: tuple[int, ...]
     answer: str | None = None
-    """The reference answer, used by SFT, RAFT and the held-out NLL. It is never part of `messages`
-    or `token_ids`.
+    """The reference answer, used by SFT, RAFT, fixed answers and the held-out NLL. It is never
+    part of `messages` or `token_ids`.
     """
     answer_fields: Mapping[str, Any] = field(default_factory=dict)
     """The answer turn's other keys, such as its reasoning, tool calls and weight."""
@@ -71,15 +71,19 @@ class Prompt:
     """The row's other fields as JSON values, if a reward function may need them."""
 
 
+FIXED_VERSION = -1
+"""The `policy_version` of a fixed answer, which no version of the student sampled."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rollout:
-    """One sampled response to one prompt."""
+    """One sampled response to one prompt, or the prompt's stored answer in its place."""
 
     prompt: Prompt
     response_ids_R: Int32Array
     """The sampled token IDs, including the end-of-sequence token if it was sampled."""
     logprobs_R: FloatArray
-    """log mu: the rollout engine's log-probs of the sampled tokens."""
+    """log mu: the rollout engine's log-probs of the sampled tokens. NaN for a fixed answer."""
     policy_version: int
     """The version of the weights that the engine reported while sampling."""
     finish_reason: Literal["stop", "length", "loop", "cut"]
@@ -90,6 +94,11 @@ class Rollout:
     """The weights version of each token, if `policy_version` sampled only the last ones."""
     routing_NLE: Routing | None = None
     """The engine's MoE routing of every token but the last, or None if it was not recorded."""
+
+    @property
+    def is_fixed(self) -> bool:
+        """Whether the response is the prompt's stored answer."""
+        return self.policy_version == FIXED_VERSION
 
     @property
     def span(self) -> TokenSpan:

@@ -3,7 +3,7 @@
 Vanilla MOPD mixes its branches in every step. CaMOPD alternates between them, keeps the samples
 that hold most of the gap mass, and scales the recovery branch. The schedule, token rule, advantage,
 importance weight, loss and normalizer are configured independently. A branch may add task rewards
-to its advantages.
+to its advantages, and may train on fixed answers (see `fixed.py`).
 
 Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response tokens.
 """
@@ -11,6 +11,7 @@ Equation numbers refer to CaMOPD, arXiv:2605.27115. Shape suffixes: R response t
 import copy
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,6 +21,7 @@ import numpy as np
 from transformers import PreTrainedTokenizerBase
 
 from megadistill import losses
+from megadistill.algorithms import fixed
 from megadistill.algorithms.diagnostics import branch_metrics, choice_metrics, token_means
 from megadistill.algorithms.gaps import mean_absolute_gap, mean_positive_gap, select_by_mass
 from megadistill.algorithms.peers import ALONE, Replicas, merge, shared_errors
@@ -42,8 +44,10 @@ from megadistill.config.distillation import (
     CustomLoss,
     EntropyAwareLoss,
     EntropyTokens,
+    FixedLoss,
     FullVocabularyLoss,
     JsdLoss,
+    LossConfig,
     SampledLoss,
     TeacherEntropyTokens,
     Tokens,
@@ -85,7 +89,10 @@ SCORES: Mapping[str, Callable[[FloatArray], float]] = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BranchChoice:
-    """The selection within one branch. Responses are identified by their position in the batch."""
+    """The selection among one branch's sampled responses, or among its fixed answers.
+
+    Responses are identified by their position in the batch.
+    """
 
     scores: Mapping[int, float]
     kept: Sequence[int]
@@ -123,6 +130,7 @@ class Mopd:
     """JSON values of a subclass, which are saved in checkpoints and restored on resume."""
     tokenizer: PreTrainedTokenizerBase | None = None
     """The student's tokenizer; set for custom algorithms."""
+    _responses_per_prompt: int = field(default=1, init=False)
 
     @classmethod
     def of(
@@ -137,7 +145,7 @@ class Mopd:
         fields = dict(fields or {})
         if CUSTOM_STATE in state:
             fields["custom_state"] = copy.deepcopy(state[CUSTOM_STATE])
-        return cls(
+        instance = cls(
             config=algorithm,
             schedule=make_schedule(algorithm, config, schedule_state),
             seed=config.seed,
@@ -146,6 +154,8 @@ class Mopd:
             scores_student=scores_student(config),
             **fields,
         )
+        instance._responses_per_prompt = config.batch.responses
+        return instance
 
     def without_selection(self) -> Self:
         """Return a shallow copy that keeps every sample."""
@@ -186,6 +196,11 @@ class Mopd:
             or (isinstance(tokens, AcceptedTokens) and tokens.rule == "sampled"),
         )
 
+    @property
+    def fixed_scoring(self) -> dict[str, ScoringPlan]:
+        """The quantities that the loss on each branch's fixed answers needs."""
+        return {name: fixed.scoring_plan(loss) for name, loss in self.config.fixed_losses().items()}
+
     def draws(self, step: int) -> Mapping[str, int]:
         """Return the number of prompts of each active branch at `step`, Eq. (5)."""
         return self.schedule.draws(step)
@@ -208,14 +223,17 @@ class Mopd:
         Must be called on all ranks.
         """
         shard = dict(zip(indices, scored, strict=True))
-        branch_of = merge(peers, {index: item.branch for index, item in shard.items()})
+        part_of = merge(peers, {index: fixed.part_of(item) for index, item in shard.items()})
         choices: dict[str, BranchChoice] = {}
         for branch in self.branches:
-            if members := [index for index, name in branch_of.items() if name == branch]:
+            if members := [index for index, name in part_of.items() if name == branch]:
                 local = {index: shard[index] for index in members if index in shard}
                 rewarded = with_reward_advantages(self.branches[branch].rewards, local, peers)
                 shard |= rewarded.responses
                 choices[branch] = self._choose(branch, members, shard, peers, rewarded)
+            part = branch + fixed.SUFFIX
+            if members := [index for index, name in part_of.items() if name == part]:
+                choices[part] = self._keep_fixed(branch, members, shard, peers)
         self._readings = {
             branch: Reading(choice.metrics["gap"], choice.metrics["gap_absolute"])
             for branch, choice in choices.items()
@@ -235,6 +253,9 @@ class Mopd:
             scores |= choice.scores
             metrics |= {f"{branch}/{name}": value for name, value in choice.metrics.items()}
         metrics |= _token_shares(choices)
+        for part, share in self._shares_of_branch(choices).items():
+            if part.endswith(fixed.SUFFIX):
+                metrics[f"{part}/share"] = share
         return Selection(samples=samples, selected=selected, scores=scores, metrics=metrics)
 
     def score(self, branch: str, item: Scored) -> float:
@@ -258,7 +279,15 @@ class Mopd:
         return self.branches[branch].scale
 
     def loss(self, measure: Measure) -> Loss:
-        """Return the loss function that `algorithm.loss` configures."""
+        """Return the loss function that `algorithm.loss` and each `fixed.loss` configure."""
+        parts = {
+            branch + fixed.SUFFIX: fixed.fixed_loss(loss)
+            for branch, loss in self.config.fixed_losses().items()
+        }
+        sampled = self._sampled_loss()
+        return partial(losses.by_branch, parts=parts, default=sampled) if parts else sampled
+
+    def _sampled_loss(self) -> Loss:
         loss = self.config.loss
         if isinstance(loss, CustomLoss):
             with under_key("algorithm.loss"):
@@ -272,8 +301,8 @@ class Mopd:
             forward_kl = partial(losses.top_k, temperature=loss.temperature)
             return partial(losses.policy_gradient_and, divergence=forward_kl, weigh=weigh)
         if self.config.rewarded_pools:
-            return partial(losses.policy_gradient_and, divergence=_divergence(loss))
-        return _divergence(loss)
+            return partial(losses.policy_gradient_and, divergence=fixed.divergence_loss(loss))
+        return fixed.divergence_loss(loss)
 
     def observe(self, result: StepResult) -> dict[str, float]:
         """Update the schedule from the step, and return the loss's token means.
@@ -283,7 +312,7 @@ class Mopd:
         readings = self._readings if result.taken else {}
         schedule_metrics = self.schedule.observe(self.steps_taken, readings)
         self.steps_taken += 1
-        return schedule_metrics | token_means(result.metrics)
+        return schedule_metrics | token_means(result.metrics) | fixed.student_nlls(result.metrics)
 
     def state(self) -> dict[str, Any]:
         """Return the step count, the schedule's state and `custom_state`; `of` restores them."""
@@ -386,6 +415,32 @@ class Mopd:
             weights={index: w for index, w in kept_weights.items() if index in trained},
         )
 
+    def _keep_fixed(
+        self, branch: str, members: Sequence[int], shard: Mapping[int, Scored], peers: Replicas
+    ) -> BranchChoice:
+        """Keep all of one branch's fixed answers, which are at `members` in the batch."""
+        local = {index: shard[index] for index in members if index in shard}
+        ones = {i: np.ones_like(item.rollout.logprobs_R) for i, item in local.items()}
+        num_tokens = sum(peers.gather(sum(map(len, ones.values()))))
+        has_teacher = branch in self.config.fixed_teachers
+        return BranchChoice(
+            scores=dict.fromkeys(members, 0.0),
+            kept=members,
+            length=num_tokens,
+            num_tokens=num_tokens,
+            metrics=fixed.answer_metrics(list(local.values()), peers, has_teacher=has_teacher),
+            weights={
+                index: ResponseWeights(
+                    importance_R=ones_R,
+                    rule_R=ones_R,
+                    advantage_R=ones_R,
+                    length=len(ones_R),
+                    num_kept=len(members),
+                )
+                for index, ones_R in ones.items()
+            },
+        )
+
     def _gather_scores(
         self, branch: str, local: Mapping[int, Scored], peers: Replicas
     ) -> list[float]:
@@ -394,16 +449,37 @@ class Mopd:
             scores = {index: self._finite_score(branch, item) for index, item in local.items()}
         return list(merge(peers, scores).values())
 
+    def _sizes(self, choices: Mapping[str, BranchChoice]) -> dict[str, int]:
+        """Count each choice's responses. A fixed answer stands for all those to its prompt."""
+        repeats = self._responses_per_prompt
+        return {
+            part: len(choice.scores) * (repeats if part.endswith(fixed.SUFFIX) else 1)
+            for part, choice in choices.items()
+        }
+
+    def _shares_of_branch(self, choices: Mapping[str, BranchChoice]) -> dict[str, float]:
+        """Return each choice's fraction of its branch's prompts."""
+        sizes = self._sizes(choices)
+        totals: Counter[str] = Counter()
+        for part, size in sizes.items():
+            totals[part.removesuffix(fixed.SUFFIX)] += size
+        return {
+            part: size / totals[part.removesuffix(fixed.SUFFIX)] for part, size in sizes.items()
+        }
+
     def _factors(self, choices: Mapping[str, BranchChoice]) -> dict[str, float]:
         """Return each branch's loss factor: r_b, times the schedule's, times the normalizer's."""
         lengths = {branch: choice.length for branch, choice in choices.items() if choice.kept}
-        factors = {b: self.scale(b) * self.schedule.factor(b) for b in lengths}
+        branches = {part: part.removesuffix(fixed.SUFFIX) for part in lengths}
+        factors = {part: self.scale(b) * self.schedule.factor(b) for part, b in branches.items()}
         if self.config.normalise == "sequence":
-            return factors
+            # GKD's lambda L_sampled + (1 - lambda) L_fixed, however many responses are selected.
+            shares = self._shares_of_branch(choices)
+            return {part: factor * shares[part] for part, factor in factors.items()}
         total = sum(lengths.values())
         if self.config.normalise == "share":
-            batch_size = sum(len(choice.scores) for choice in choices.values())
-            shares = {b: len(choices[b].scores) / batch_size for b in lengths}
+            sizes = self._sizes(choices)
+            shares = {part: sizes[part] / sum(sizes.values()) for part in lengths}
             balanced = share_factors(shares, lengths)
             factors = {branch: factors[branch] * balanced[branch] for branch in factors}
         return {branch: factor / total if total else 0.0 for branch, factor in factors.items()}
@@ -415,6 +491,11 @@ class Mopd:
         scale = factor
         if config.normalise == "sequence":
             scale = factor / (weights.num_kept * weights.length) if weights.length else 0.0
+        if scored.rollout.is_fixed:
+            fixed_loss = config.fixed_losses()[scored.branch]
+            fixed_teacher = config.fixed_teachers.get(scored.branch)
+            top_k = _support(scored, fixed_loss)
+            return fixed.fixed_sample(scored, fixed_loss, scale, fixed_teacher, top_k)
         token_R = scale * weights.importance_R * weights.rule_R
         divergence_R = scale * weights.rule_R
         if getattr(loss, "importance", False):
@@ -443,23 +524,8 @@ class Mopd:
             branch=scored.branch,
             teacher=teacher,
             hidden_RD=scored.teacher.hidden_RD,
-            top_k=self._support(scored) if has_divergence else None,
+            top_k=_support(scored, loss) if has_divergence else None,
         )
-
-    def _support(self, scored: Scored) -> TopK | None:
-        """Return the token IDs that a top-K loss compares, with the teacher's log-probs."""
-        loss = self.config.loss
-        if isinstance(loss, EntropyAwareLoss):
-            return _first(scored.teacher.top_k, loss.size)
-        if not isinstance(loss, TopKLoss):
-            return None
-        if loss.side == "teacher":
-            return _first(scored.teacher.top_k, loss.size)
-        student = _first(scored.student.top_k, loss.size)
-        teacher_RK = scored.teacher.at_ids_RK
-        assert teacher_RK is not None
-        ids_RK = np.where(teacher_RK == ABSENT_LOGPROB, ABSENT_ID, student.ids_RK)
-        return TopK(ids_RK=ids_RK, logprobs_RK=teacher_RK)
 
 
 def make(config: RunConfig, tokenizer: PreTrainedTokenizerBase, state: Mapping[str, Any]) -> Mopd:
@@ -478,16 +544,19 @@ def share_factors(shares: Mapping[str, float], lengths: Mapping[str, float]) -> 
     }
 
 
-def _divergence(loss: TopKLoss | FullVocabularyLoss | JsdLoss) -> Loss:
-    """Return the function of a loss that compares distributions."""
-    if isinstance(loss, TopKLoss):
-        return partial(
-            losses.top_k, direction=loss.direction, tail=loss.tail, temperature=loss.temperature
-        )
-    beta = loss.beta if isinstance(loss, JsdLoss) else 0.5
-    return partial(
-        losses.full_vocabulary, divergence=loss.kind, beta=beta, temperature=loss.temperature
-    )
+def _support(scored: Scored, loss: LossConfig | FixedLoss) -> TopK | None:
+    """Return the token IDs that a top-K loss compares, with the teacher's log-probs."""
+    if isinstance(loss, EntropyAwareLoss):
+        return _first(scored.teacher.top_k, loss.size)
+    if not isinstance(loss, TopKLoss):
+        return None
+    if loss.side == "teacher":
+        return _first(scored.teacher.top_k, loss.size)
+    student = _first(scored.student.top_k, loss.size)
+    teacher_RK = scored.teacher.at_ids_RK
+    assert teacher_RK is not None
+    ids_RK = np.where(teacher_RK == ABSENT_LOGPROB, ABSENT_ID, student.ids_RK)
+    return TopK(ids_RK=ids_RK, logprobs_RK=teacher_RK)
 
 
 def _token_shares(choices: Mapping[str, BranchChoice]) -> dict[str, float]:

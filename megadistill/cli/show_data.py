@@ -81,7 +81,11 @@ def _without_weights(model: str, key: str) -> Path:
 
 def _with_local_configs(config: RunConfig) -> RunConfig:
     """Point the models whose context length limits the data at directories with their config."""
-    teachers = config.teachers if config.algorithm.answers_in_context else {}
+    algorithm = config.algorithm
+    limiting = (
+        config.teachers if algorithm.answers_in_context else algorithm.fixed_teachers.values()
+    )
+    teachers = {name: config.teachers[name] for name in limiting}
     models = {"student": config.student} | {f"teachers.{n}": m for n, m in teachers.items()}
     student, *others = (
         model.model_copy(update={"path": str(_without_weights(model.path, f"{key}.path"))})

@@ -1,17 +1,21 @@
 """The `algorithm` section: the training method, and the pools and teachers that it uses."""
 
 from collections.abc import Collection, Iterator, Mapping
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import Discriminator, Field, Tag, model_validator
 
 from megadistill.config.custom import CustomConfig
 from megadistill.config.distillation import (
+    FOR_FIXED,
     AdvantageConfig,
     AllTokens,
     BranchConfig,
+    CrossEntropyLoss,
     DivergenceLoss,
     EntropyTokens,
+    FixedConfig,
+    FixedLoss,
     GapSchedule,
     ImportanceConfig,
     LossConfig,
@@ -21,8 +25,17 @@ from megadistill.config.distillation import (
     SharesSchedule,
     Tokens,
     apportion,
+    uses_teacher,
 )
-from megadistill.config.fields import Config, Fraction, Name, PositiveFloat, PositiveInt
+from megadistill.config.distillation import SAMPLED as SAMPLED
+from megadistill.config.fields import (
+    Config,
+    Fraction,
+    Name,
+    PositiveFloat,
+    PositiveInt,
+    added_setting,
+)
 
 TEACHER_WORDS = 64
 """Upper bound on the template tokens around the question and answer in RAFT's teacher prompt."""
@@ -50,6 +63,17 @@ class SelectiveBranchConfig(Config):
     """
     scale: PositiveFloat = 1.0
     """Factor on the branch's advantages; r_b in Eq. (9)."""
+    fixed: FixedConfig | None = added_setting(None)
+    """Train on the pool's stored answers for a share of the prompts, which must be below 1.
+    Selection keeps them all.
+    """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.fixed is not None and self.fixed.share == 1:
+            yield (
+                "fixed.share: found 1, which leaves CaMOPD no sampled responses to select from. "
+                "Lower it, or use kind mopd with a cycle schedule."
+            )
 
 
 class BaseAlgorithmConfig(Config):
@@ -90,9 +114,23 @@ class BaseAlgorithmConfig(Config):
         """Yield conflicts with the batch size and the number of responses per prompt."""
         if responses > 1 and not self.needs_rollouts:
             yield (
-                f"batch.responses: found {responses}, expected 1, because sft trains on the "
-                "reference answers and samples no responses"
+                f"batch.responses: found {responses}, expected 1, because this run trains on "
+                "stored answers and samples no responses"
             )
+
+    def fixed_losses(self) -> dict[str, FixedLoss]:
+        """Return the loss of each branch that trains on fixed answers, by the branch's name."""
+        return {}
+
+    @property
+    def fixed_teachers(self) -> dict[str, str]:
+        """The teachers that score fixed answers, by the name of their branch."""
+        branches = self.all_branches()
+        return {
+            name: teacher
+            for name, loss in self.fixed_losses().items()
+            if (teacher := branches[name].teacher) is not None and uses_teacher(loss)
+        }
 
     @property
     def scores_student(self) -> bool:
@@ -143,10 +181,6 @@ class SftConfig(BaseAlgorithmConfig):
         return self.max_tokens
 
 
-SAMPLED = ("sampled", "entropy_aware", "custom")
-"""The losses that act on the sampled tokens, and so use advantages and importance weights."""
-
-
 class DistillationConfig(BaseAlgorithmConfig):
     """The settings that MOPD and CaMOPD share."""
 
@@ -168,8 +202,33 @@ class DistillationConfig(BaseAlgorithmConfig):
     forward pass. `rollout` uses the rollout engine's log-probs, which are free but slightly off.
     `kept_graph` is deprecated but still works: it reuses the scoring pass for the backward pass, so
     the activations of a whole batch must fit in memory."""
+    max_tokens: PositiveInt = added_setting(8192)
+    """Maximum tokens of a prompt plus its answer in the pools of branches with `fixed` answers,
+    capped at the models' context lengths. Longer records are dropped and counted."""
 
     decisions = "mopd"
+
+    @property
+    def needs_rollouts(self) -> bool:  # type: ignore[override]
+        """Whether any branch trains on the student's own responses."""
+        return any(branch.samples for branch in self.all_branches().values())
+
+    @property
+    def longest_answered(self) -> int | None:
+        return self.max_tokens if self.answered_pools else None
+
+    @property
+    def answered_pools(self) -> Collection[str]:
+        return {branch.pool for branch in self.all_branches().values() if branch.fixed}
+
+    def fixed_losses(self) -> dict[str, FixedLoss]:
+        losses = {}
+        for name, branch in self.all_branches().items():
+            if branch.fixed is not None:
+                default = CrossEntropyLoss() if branch.teacher is None else self.loss
+                # `_fixed_conflicts` rejects the other losses.
+                losses[name] = cast(FixedLoss, branch.fixed.loss or default)
+        return losses
 
     @property
     def mixes_branches(self) -> bool:
@@ -184,7 +243,8 @@ class DistillationConfig(BaseAlgorithmConfig):
     @property
     def scores_student(self) -> bool:
         """Whether selection or the token weights need the student's scores before the step."""
-        return (self.selects and self.selection != "rollout") or self._needs_student_scores
+        is_needed = (self.selects and self.selection != "rollout") or self._needs_student_scores
+        return is_needed and self.needs_rollouts
 
     @property
     def goes_by_steps(self) -> bool:
@@ -232,6 +292,34 @@ class DistillationConfig(BaseAlgorithmConfig):
                 "loss, tokens, importance, advantage or a custom algorithm. Use scored instead."
             )
         yield from self._unused_importance()
+        yield from self._fixed_conflicts()
+
+    def _fixed_conflicts(self) -> Iterator[str]:
+        losses = self.fixed_losses()
+        changed = self.model_dump(exclude_defaults=True)
+        if not losses and "max_tokens" in changed:
+            yield (
+                f"max_tokens: found {self.max_tokens}, but no branch has `fixed` answers. The "
+                "limit on sampled responses is rollout.max_tokens."
+            )
+        for name, loss in losses.items():
+            if loss.kind in SAMPLED:
+                yield (
+                    f"{self.branch_key.format(name)}.fixed.loss: missing, and the algorithm's "
+                    f"loss.kind {loss.kind} is only valid on responses that the student sampled. "
+                    f"Set its kind to {FOR_FIXED}."
+                )
+        if losses and self.selection == "kept_graph":
+            yield "selection: found kept_graph, which does not support fixed answers. Use scored."
+        if self.needs_rollouts:
+            return
+        unused = [key for key in ("tokens", "advantage", "importance") if key in changed]
+        if "loss" in changed and not any(loss is self.loss for loss in losses.values()):
+            unused.append("loss")
+        elif isinstance(self.loss, DivergenceLoss) and self.loss.importance:
+            unused.append("loss.importance")
+        for key in unused:
+            yield f"{key}: this applies to sampled responses, but no branch samples any. Remove it."
 
     def _unused_importance(self) -> Iterator[str]:
         changed = self.importance.model_dump(exclude_defaults=True)
@@ -300,6 +388,7 @@ class MopdConfig(DistillationConfig):
         return isinstance(self.schedule, SharesSchedule) and len(self.branches) > 1
 
     def misfits(self, prompts: int, responses: int) -> Iterator[str]:
+        yield from super().misfits(prompts, responses)
         schedule = self.schedule
         counts = dict.fromkeys(self.branches, prompts)
         if self.mixes_branches and prompts < len(self.branches):
@@ -340,6 +429,12 @@ class MopdConfig(DistillationConfig):
                 f"schedule: found counteraction, but every branch has the role {roles.pop()}. It "
                 "needs at least one branch with role recover and one with role preserve."
             )
+        unsampled = [name for name, branch in self.branches.items() if not branch.samples]
+        if unsampled and self.schedule.kind in ("gap", "velocity"):
+            yield (
+                f"schedule: found {self.schedule.kind}, which follows the gaps of sampled "
+                f"responses, but branch {unsampled[0]!r} samples none. Use cycle or mixed."
+            )
         yield from self._reward_conflicts()
 
     def _reward_conflicts(self) -> Iterator[str]:
@@ -348,7 +443,8 @@ class MopdConfig(DistillationConfig):
                 "schedule: found counteraction, which compares gradients on one response per "
                 "prompt and so cannot measure rewards. Use cycle or mixed."
             )
-        untaught = [name for name, branch in self.branches.items() if branch.teacher is None]
+        sampling = {name: branch for name, branch in self.branches.items() if branch.samples}
+        untaught = [name for name, branch in sampling.items() if branch.teacher is None]
         if not untaught:
             return
         why = f"which needs a teacher, but branch {untaught[0]!r} has none"
@@ -356,12 +452,13 @@ class MopdConfig(DistillationConfig):
             yield f"schedule: found {self.schedule.kind}, {why}. Use cycle or mixed."
         if self.tokens.kind in ("accepted", "teacher_entropy"):
             yield f"tokens.kind: found {self.tokens.kind}, {why}"
-        if len(untaught) < len(self.branches):
+        if len(untaught) < len(sampling):
             return
+        why = "but no branch that samples has a teacher"
         if self.loss.kind not in ("sampled", "custom"):
-            yield f"loss.kind: found {self.loss.kind}, but no branch has a teacher. Use sampled."
+            yield f"loss.kind: found {self.loss.kind}, {why}. Use sampled."
         if changed := self.advantage.model_dump(exclude_defaults=True):
-            yield f"advantage: found {', '.join(changed)}, but no branch has a teacher"
+            yield f"advantage: found {', '.join(changed)}, {why}"
 
 
 class CamopdConfig(DistillationConfig):

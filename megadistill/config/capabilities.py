@@ -9,6 +9,7 @@ from megadistill.config.algorithm import DistillationConfig, RaftConfig
 from megadistill.config.data import ReasoningGymSource
 from megadistill.config.distillation import (
     AcceptedTokens,
+    CrossEntropyLoss,
     FullVocabularyLoss,
     JsdLoss,
     TeacherEntropyTokens,
@@ -24,9 +25,11 @@ Use = tuple[str, object]
 
 def teacher_problems(config: RunConfig) -> Iterator[str]:
     """Report the settings that a served teacher, or one with its own tokenizer, cannot support."""
-    scoring = {branch.teacher for branch in config.algorithm.all_branches().values()}
+    algorithm = config.algorithm
+    scoring = {branch.teacher for branch in algorithm.all_branches().values() if branch.samples}
     for name, teacher in config.teachers.items():
         unsupported = list(_needs_distribution(config, name, scores=name in scoring))
+        unsupported += _fixed_needs(config, name, is_served=teacher.is_served)
         if teacher.is_served:
             why = f"teacher {name!r} is served"
             advice = "Change this setting, or run that teacher in the trainer."
@@ -34,6 +37,11 @@ def teacher_problems(config: RunConfig) -> Iterator[str]:
                 unsupported += _needs_trainer(config)
             elif name not in config.algorithm.teachers.values() and not unsupported:
                 yield f"teachers.{name}: this teacher is served, but the algorithm does not use it"
+            elif not algorithm.needs_rollouts and not unsupported:
+                yield (
+                    f"teachers.{name}: a served teacher is checked on sampled responses at "
+                    "startup, but no branch samples any. Run this teacher in the trainer."
+                )
         elif teacher.tokenizer == "own":
             why = f"teacher {name!r} has its own tokenizer"
             advice = "Change this setting, or use a teacher with the student's tokenizer."
@@ -98,6 +106,23 @@ def _needs_distribution(config: RunConfig, teacher: str, *, scores: bool) -> Ite
         yield "algorithm.advantage.baseline", "true"
     if isinstance(algorithm.tokens, AcceptedTokens) and algorithm.tokens.rule == "sampled":
         yield "algorithm.tokens.rule", "sampled"
+
+
+def _fixed_needs(config: RunConfig, teacher: str, *, is_served: bool) -> Iterator[Use]:
+    """Yield what `_needs_distribution` and `_needs_trainer` do, for the losses on fixed answers."""
+    algorithm = config.algorithm
+    for name, loss in algorithm.fixed_losses().items():
+        if algorithm.fixed_teachers.get(name) != teacher:
+            continue
+        key = f"algorithm.{algorithm.branch_key.format(name)}.fixed.loss"
+        if isinstance(loss, CrossEntropyLoss):
+            yield f"{key}.kl", loss.kl
+        elif not isinstance(loss, TopKLoss):
+            yield f"{key}.kind", loss.kind
+        elif is_served and loss.temperature != 1:
+            yield f"{key}.temperature", loss.temperature
+        elif is_served and loss.side == "student":
+            yield f"{key}.side", "student"
 
 
 def _needs_trainer(config: RunConfig) -> Iterator[Use]:

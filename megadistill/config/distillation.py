@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from megadistill.config.custom import CustomConfig
 from megadistill.config.fields import (
@@ -22,38 +22,6 @@ from megadistill.config.rewards import RewardConfig
 
 Probability = Annotated[float, Field(gt=0, lt=1)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
-
-
-class BranchConfig(Config):
-    """A prompt pool, with the teacher and the rewards that score the student's responses to it."""
-
-    pool: str
-    """Name of the prompt pool in `data.pools`."""
-    teacher: str | None = None
-    """Name of the teacher in `teachers`. Several branches may share one. A branch with `rewards`
-    needs none, and then does plain reinforcement learning.
-    """
-    role: Literal["recover", "preserve"] = "recover"
-    """How responses are scored for selection. `recover` uses the mean absolute gap, so any
-    disagreement counts (CaMOPD Eq. 6). `preserve` uses the mean positive gap, so only tokens that
-    the teacher prefers count (Eq. 7).
-    """
-    mass: Fraction | None = None
-    """Fraction of the branch's total score that the selected samples must cover; rho_b in Eq. (8).
-    If unset, every sample is kept.
-    """
-    scale: PositiveFloat = 1.0
-    """Factor on the branch's loss; r_b in Eq. (9)."""
-    rewards: dict[Name, RewardConfig] = added_setting({})
-    """Reward functions by name. Each adds weight x (reward - the mean reward of the responses to
-    the same prompt) to the advantage of every token of a response.
-    """
-
-    def contradictions(self) -> Iterator[str]:
-        if self.teacher is None and not self.rewards:
-            yield "teacher: missing. A branch needs a teacher, rewards, or both."
-        elif self.teacher is None and self.mass is not None:
-            yield f"mass: found {self.mass}, but without a teacher there are no gaps to select by"
 
 
 def apportion(total: int, shares: Mapping[str, float]) -> dict[str, int]:
@@ -261,6 +229,130 @@ LossConfig = Annotated[
     SampledLoss | FullVocabularyLoss | JsdLoss | TopKLoss | EntropyAwareLoss | CustomLoss,
     Field(discriminator="kind"),
 ]
+
+
+class CrossEntropyLoss(Config):
+    """Cross-entropy on the tokens of fixed answers, as in supervised fine-tuning."""
+
+    kind: Literal["cross_entropy"] = "cross_entropy"
+    weighting: Literal["uniform", "probability"] = "uniform"
+    """`probability` multiplies each token's loss by the student's probability of that token,
+    without gradient (DFT).
+    """
+    kl: Annotated[float, Field(ge=0)] = 0.0
+    """Coefficient of an added KL(teacher || student) over the full vocabulary; alpha in anchored
+    SFT. Above 0, the branch needs a teacher.
+    """
+
+
+FixedLoss = CrossEntropyLoss | FullVocabularyLoss | JsdLoss | TopKLoss
+
+SAMPLED = ("sampled", "entropy_aware", "custom")
+"""The losses that act on the sampled tokens, and so use advantages and importance weights."""
+
+FOR_FIXED = "cross_entropy, forward_kl, reverse_kl, jsd or top_k"
+
+
+class FixedConfig(Config):
+    """Training on the answers that a pool stores, in place of responses that the student samples.
+
+    They can be reference answers, or answers that the teacher wrote beforehand.
+    """
+
+    share: Fraction = 1.0
+    """Fraction of the branch's prompts that use their stored answer; 1 - lambda in GKD. The student
+    samples responses to the others.
+    """
+    loss: Annotated[FixedLoss, Field(discriminator="kind")] | None = None
+    """The loss on these answers. If unset, it is `algorithm.loss` in a branch with a teacher, and
+    cross-entropy in a branch without one.
+    """
+
+    @model_validator(mode="before")
+    @classmethod
+    def _reject_sampled_loss(cls, tree: object) -> object:
+        loss = tree.get("loss") if isinstance(tree, dict) else None
+        if isinstance(loss, dict) and loss.get("kind") in SAMPLED:
+            raise ValueError(
+                f"loss.kind: found {loss['kind']}, which is only valid on responses that the "
+                f"student sampled. Use {FOR_FIXED}."
+            )
+        return tree
+
+    def contradictions(self) -> Iterator[str]:
+        if isinstance(self.loss, DivergenceLoss) and self.loss.importance:
+            yield "loss.importance: found true, but fixed answers have no importance weights"
+
+
+class BranchConfig(Config):
+    """A prompt pool, with the teacher and the rewards that score the student's responses to it."""
+
+    pool: str
+    """Name of the prompt pool in `data.pools`."""
+    teacher: str | None = None
+    """Name of the teacher in `teachers`. Several branches may share one. A branch with `rewards`
+    needs none, and then does plain reinforcement learning. Neither does cross-entropy on `fixed`
+    answers.
+    """
+    role: Literal["recover", "preserve"] = "recover"
+    """How responses are scored for selection. `recover` uses the mean absolute gap, so any
+    disagreement counts (CaMOPD Eq. 6). `preserve` uses the mean positive gap, so only tokens that
+    the teacher prefers count (Eq. 7).
+    """
+    mass: Fraction | None = None
+    """Fraction of the branch's total score that the selected samples must cover; rho_b in Eq. (8).
+    If unset, every sample is kept.
+    """
+    scale: PositiveFloat = 1.0
+    """Factor on the branch's loss; r_b in Eq. (9)."""
+    rewards: dict[Name, RewardConfig] = added_setting({})
+    """Reward functions by name. Each adds weight x (reward - the mean reward of the responses to
+    the same prompt) to the advantage of every token of a response.
+    """
+    fixed: FixedConfig | None = added_setting(None)
+    """Train on the pool's stored answers, for all or a share of the prompts. `mass`, `rewards` and
+    the algorithm's `tokens`, `advantage` and `importance` apply only to sampled responses.
+    """
+
+    @property
+    def fixed_share(self) -> float:
+        """The fraction of the prompts that use their stored answer."""
+        return 0.0 if self.fixed is None else self.fixed.share
+
+    @property
+    def samples(self) -> bool:
+        """Whether the student samples any responses in this branch."""
+        return self.fixed_share < 1
+
+    def contradictions(self) -> Iterator[str]:
+        loss = self.fixed and self.fixed.loss
+        if loss is not None and self.teacher is None and uses_teacher(loss):
+            what = f"kl {loss.kl}" if isinstance(loss, CrossEntropyLoss) else f"kind {loss.kind}"
+            yield f"teacher: missing, but fixed.loss has {what}, which needs one"
+        elif not self.samples:
+            yield from self._unused_without_sampling()
+        elif self.teacher is None and not self.rewards:
+            yield "teacher: missing. A branch that samples needs a teacher, rewards, or both."
+        elif self.teacher is None and self.mass is not None:
+            yield f"mass: found {self.mass}, but without a teacher there are no gaps to select by"
+
+    def _unused_without_sampling(self) -> Iterator[str]:
+        why = "with fixed.share 1, so the branch samples no responses"
+        if self.mass is not None:
+            yield f"mass: found {self.mass} {why} to select from. Remove it."
+        if self.rewards:
+            yield f"rewards: found {', '.join(self.rewards)} {why} to reward. Remove them."
+        loss = self.fixed and self.fixed.loss
+        if loss is not None and self.teacher is not None and not uses_teacher(loss):
+            yield (
+                f"teacher: found {self.teacher!r}, but cross-entropy on fixed answers uses none. "
+                "Remove it, or set fixed.loss.kl."
+            )
+
+
+def uses_teacher(loss: FixedLoss) -> bool:
+    """Return whether a loss on fixed answers compares the student with a teacher."""
+    return not isinstance(loss, CrossEntropyLoss) or loss.kl > 0
 
 
 class AllTokens(Config):

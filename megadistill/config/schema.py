@@ -369,8 +369,8 @@ class RunConfig(Config):
     optimizer: OptimizerConfig = Field(default_factory=OptimizerConfig)
     parallel: ParallelConfig = Field(default_factory=ParallelConfig)
     rollout: RolloutConfig | None = None
-    """Rollout engines. Required for on-policy algorithms. SFT needs them only for
-    `evaluate.heldout`.
+    """Rollout engines. Required for on-policy algorithms. SFT, and a run whose answers are all
+    fixed, need them only for `evaluate.heldout`.
     """
     evaluate: HeldoutEvalConfig = Field(default_factory=HeldoutEvalConfig)
     checkpoint: CheckpointConfig = Field(default_factory=CheckpointConfig)
@@ -424,7 +424,8 @@ class RunConfig(Config):
         elif self.rollout is None and self.evaluate.heldout:
             yield "evaluate.heldout: needs rollout engines to sample the teachers' answers"
         elif not algorithm.needs_rollouts and self.rollout and not self.evaluate.heldout:
-            yield f"rollout: {algorithm.kind} only uses this for evaluate.heldout; remove it"
+            what = "a run on fixed answers" if algorithm.fixed_losses() else algorithm.kind
+            yield f"rollout: {what} only uses this for evaluate.heldout; remove it"
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         yield from teacher_problems(self)
         yield from reward_problems(self)

@@ -17,7 +17,15 @@ import numpy.typing as npt
 import torch
 
 from megadistill.data.prefixes import groups, num_computed, share_prefixes
-from megadistill.types import MicroBatch, Sample, TeacherRows, TokenSpan, TopK
+from megadistill.types import (
+    ABSENT_ID,
+    ABSENT_LOGPROB,
+    MicroBatch,
+    Sample,
+    TeacherRows,
+    TokenSpan,
+    TopK,
+)
 
 PAD_ID = 0
 """Token that pads the end of a micro-batch. No real token attends to it, and it is not scored."""
@@ -265,9 +273,17 @@ def _routing(spans: Sequence[TokenSpan], num_tokens: int) -> torch.Tensor | None
 
 
 def _known(samples: Sequence[Sample]) -> torch.Tensor | None:
-    arrays = [sample.known_RM for sample in samples if sample.known_RM is not None]
-    assert len(arrays) in (0, len(samples))
-    return _float32(arrays) if arrays else None
+    """Concatenate the per-token constants, with zeros for the samples that have none."""
+    widths = {sample.known_RM.shape[1] for sample in samples if sample.known_RM is not None}
+    if not widths:
+        return None
+    (width,) = widths
+    return _float32(
+        [
+            np.zeros((s.span.num_scored, width)) if s.known_RM is None else s.known_RM
+            for s in samples
+        ]
+    )
 
 
 def _divergence_weights(samples: Sequence[Sample]) -> torch.Tensor | None:
@@ -289,17 +305,26 @@ def _branches(samples: Sequence[Sample]) -> dict[str, torch.Tensor]:
 
 
 def _top_k(samples: Sequence[Sample]) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-    """Return the rows' top-k IDs and log-probs, or Nones if no sample has any."""
+    """Return the rows' top-k IDs and log-probs, or Nones if no sample has any.
+
+    Tables that are narrower than the widest are filled up with absent entries.
+    """
     sizes = {sample.top_k.ids_RK.shape[1] for sample in samples if sample.top_k}
     if not sizes:
         return None, None
-    (size,) = sizes
-    blank = [np.broadcast_to(np.int32(0), (sample.span.num_scored, size)) for sample in samples]
-    pairs = list(zip(samples, blank, strict=True))
-    return (
-        _int64([s.top_k.ids_RK if s.top_k else zeros - 1 for s, zeros in pairs]),
-        _float32([s.top_k.logprobs_RK if s.top_k else 0.0 * zeros for s, zeros in pairs]),
-    )
+    shape = sum(sample.span.num_scored for sample in samples), max(sizes)
+    ids_WK = np.full(shape, ABSENT_ID, dtype=np.int64)
+    logprobs_WK = np.zeros(shape, dtype=np.float32)
+    start = 0
+    for sample in samples:
+        rows = slice(start, start + sample.span.num_scored)
+        if top := sample.top_k:
+            size = top.ids_RK.shape[1]
+            ids_WK[rows, :size] = top.ids_RK
+            logprobs_WK[rows, :size] = top.logprobs_RK
+            logprobs_WK[rows, size:] = ABSENT_LOGPROB
+        start = rows.stop
+    return torch.from_numpy(ids_WK), torch.from_numpy(logprobs_WK)
 
 
 def _teachers(samples: Sequence[Sample]) -> dict[str, TeacherRows]:
@@ -344,44 +369,53 @@ def _context_parallel_slice(batch: MicroBatch, rules: PackingRules) -> MicroBatc
     local_index[positions] = torch.arange(len(positions))
     rows = local_index[batch.rows_W]
     is_local_W = rows >= 0
-    num_rows = int(is_local_W.sum())
-
-    def select(values: torch.Tensor | None) -> torch.Tensor | None:
-        return None if values is None else values[is_local_W]
-
     return replace(
-        batch,
+        select_rows(batch, is_local_W),
         token_ids_T=batch.token_ids_T[positions],
         # Padding can be treated as part of the sequence, because attention is causal.
         position_ids_T=positions,
         cu_seqlens=batch.cu_seqlens[[0, -1]],
         rows_W=rows[is_local_W],
-        targets_W=batch.targets_W[is_local_W],
-        weights_W=batch.weights_W[is_local_W],
-        known_WM=select(batch.known_WM),
-        divergence_weights_W=select(batch.divergence_weights_W),
-        teachers=_local_teacher_rows(batch.teachers, is_local_W),
-        top_ids_WK=select(batch.top_ids_WK),
-        top_logprobs_WK=select(batch.top_logprobs_WK),
-        rows_per_sample=(num_rows,) if batch.sample_ids else (),
-        branches={name: rows_W[is_local_W] for name, rows_W in batch.branches.items()},
         routing_TLE=None if batch.routing_TLE is None else batch.routing_TLE[positions],
     )
 
 
-def _local_teacher_rows(
-    teachers: Mapping[str, TeacherRows], is_local_W: torch.Tensor
+def select_rows(batch: MicroBatch, keep_W: torch.Tensor) -> MicroBatch:
+    """Return the micro-batch with only the rows of the bool mask `keep_W`, which is on the host."""
+    rows_S = keep_W.nonzero()[:, 0].to(batch.weights_W.device)
+
+    def select(values: torch.Tensor | None) -> torch.Tensor | None:
+        return None if values is None else values[rows_S]
+
+    by_sample = keep_W.split(list(batch.rows_per_sample)) if batch.rows_per_sample else ()
+    return replace(
+        batch,
+        rows_W=batch.rows_W[rows_S],
+        targets_W=batch.targets_W[rows_S],
+        weights_W=batch.weights_W[rows_S],
+        known_WM=select(batch.known_WM),
+        divergence_weights_W=select(batch.divergence_weights_W),
+        teachers=_kept_teacher_rows(batch.teachers, keep_W),
+        top_ids_WK=select(batch.top_ids_WK),
+        top_logprobs_WK=select(batch.top_logprobs_WK),
+        rows_per_sample=tuple(int(keep_R.sum()) for keep_R in by_sample),
+        branches={name: rows_W[keep_W] for name, rows_W in batch.branches.items()},
+    )
+
+
+def _kept_teacher_rows(
+    teachers: Mapping[str, TeacherRows], keep_W: torch.Tensor
 ) -> dict[str, TeacherRows]:
-    """Keep the teacher rows that are on this rank, and renumber them with local row indices."""
-    local_rows_W = is_local_W.cumsum(0) - 1
-    local = {}
+    """Keep the teachers' rows that are in `keep_W`, and number them among the kept rows."""
+    new_rows_W = keep_W.cumsum(0) - 1
+    kept = {}
     for name, teacher in teachers.items():
-        is_local_S = is_local_W[teacher.rows_S]
-        if is_local_S.any():
-            rows_S = local_rows_W[teacher.rows_S[is_local_S]]
-            hidden_SD = teacher.hidden_SD[is_local_S]
-            local[name] = TeacherRows(rows_S=rows_S, hidden_SD=hidden_SD)
-    return local
+        old_rows_S = teacher.rows_S.cpu()
+        keep_S = keep_W[old_rows_S]
+        if keep_S.any():
+            rows_S = new_rows_W[old_rows_S[keep_S]].to(teacher.rows_S.device)
+            kept[name] = replace(teacher, rows_S=rows_S, hidden_SD=teacher.hidden_SD[keep_S])
+    return kept
 
 
 def _float32(arrays: Sequence[npt.NDArray[np.floating]]) -> torch.Tensor:

@@ -144,6 +144,13 @@ def token_counts(prompts: Sequence[Prompt]) -> Int64Array:
     )
 
 
+def answer_counts(prompts: Sequence[Prompt]) -> Int64Array:
+    """Return the number of trained tokens in each prompt's answer, or 0 if it is not known."""
+    if isinstance(prompts, PromptTable):
+        return prompts.num_trained
+    return np.array([np.count_nonzero(p.target.weights) if p.target else 0 for p in prompts])
+
+
 class _PoolBuilder:
     """Splits one pool's examples, and counts the dropped and shortened ones."""
 

@@ -5,10 +5,13 @@ T is the number of tokens and H is the hidden size.
 """
 
 import math
+from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from megadistill.config import RunConfig
+from megadistill.config.algorithm import ScheduleConfig
+from megadistill.config.distillation import CycleSchedule, SharesSchedule
 from megadistill.config.schema import ParallelConfig, scores_student, scoring_chunk_tokens
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
@@ -106,12 +109,20 @@ def step_seconds(job: Job) -> dict[str, float]:
     algorithm = config.algorithm
     seconds = dict.fromkeys(("rollout", "score", "publish"), 0.0)
     seconds["train"] = update_s(job)
-    if algorithm.longest_answered is not None:
+    fixed_score_s = 0.0
+    if shares := fixed_shares(config):
+        fixed_score_s, fixed_train_s = _fixed_s(job, shares)
+        seconds["train"] += fixed_train_s
+        job = _with_batch(job, 1 - sum(shares.values()), config.batch.responses)
+    elif algorithm.longest_answered is not None:
         answers_s = _pass_s(job, job.student, lengths.prompt, lengths.answer)
         seconds["train"] += training_passes(job) * answers_s
     if algorithm.needs_rollouts:
         teacher_prompt = lengths.prompt + algorithm.answers_in_context * lengths.answer
-        scoring = [job.teachers[n] for n in algorithm.teachers.values() if n in job.teachers]
+        branches = algorithm.all_branches().values()
+        names = {branch.teacher for branch in branches if branch.samples}
+        names.add(algorithm.teachers.get("advantage.reference"))
+        scoring = [spec for name, spec in job.teachers.items() if name in names]
         if teacher := max(scoring, key=lambda spec: spec.num_parameters, default=None):
             seconds["score"] = _pass_s(job, teacher, teacher_prompt, lengths.response, sampled=True)
         forward_s = _pass_s(
@@ -123,8 +134,57 @@ def step_seconds(job: Job) -> dict[str, float]:
         seconds["score"] = max([seconds["score"], *(served_s(job, name) for name in job.served)])
         seconds["train"] += job.kept * training_passes(job) * forward_s
         seconds["publish"] = publish_s(job)
+    seconds["score"] += fixed_score_s
+    if algorithm.needs_rollouts:
         seconds["rollout"] = _waiting_s(job, seconds)
     return seconds
+
+
+def fixed_shares(config: RunConfig) -> dict[str, float]:
+    """Return the fraction of a run's prompts that are each branch's fixed answers, if it has any.
+
+    An adaptive schedule is assumed to keep its initial shares.
+    """
+    branches = config.algorithm.all_branches()
+    schedule = getattr(config.algorithm, "schedule", None)
+    turns: Mapping[str, float] = dict.fromkeys(branches, 1.0)
+    if isinstance(schedule, SharesSchedule):
+        turns = schedule.first_shares(list(branches))
+    elif isinstance(schedule, CycleSchedule):
+        turns = Counter(schedule.order)
+    elif isinstance(schedule, ScheduleConfig):
+        turns = schedule.model_dump()
+    return {
+        name: branch.fixed_share * turns[name] / sum(turns.values())
+        for name, branch in branches.items()
+        if branch.fixed is not None
+    }
+
+
+def _fixed_s(job: Job, shares: Mapping[str, float]) -> tuple[float, float]:
+    """Estimate the seconds per step of scoring the fixed answers, and of training on them."""
+    lengths = job.lengths
+    teachers = job.config.algorithm.fixed_teachers
+    total = sum(shares.values())
+    answers = _with_batch(job, total, 1)
+
+    def pass_s(spec: ModelSpec) -> float:
+        return _pass_s(answers, spec, lengths.prompt, lengths.answer)
+
+    specs = {**job.served, **job.teachers}
+    score_s = sum(
+        shares[name] / total * pass_s(specs[teacher])
+        for name, teacher in teachers.items()
+        if teacher in specs
+    )
+    return score_s, training_passes(job) * pass_s(job.student)
+
+
+def _with_batch(job: Job, fraction: float, responses: int) -> Job:
+    """Return the job with a fraction of its prompts, and `responses` to each."""
+    size = max(1, round(fraction * job.config.batch.size))
+    batch = job.config.batch.model_copy(update={"size": size, "responses": responses})
+    return replace(job, config=job.config.model_copy(update={"batch": batch}))
 
 
 def served_s(job: Job, name: str) -> float:

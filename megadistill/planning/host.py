@@ -6,6 +6,7 @@ from megadistill.config.algorithm import DistillationConfig, RaftConfig
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.distillation import (
     AcceptedTokens,
+    CrossEntropyLoss,
     EntropyAwareLoss,
     FullVocabularyLoss,
     JsdLoss,
@@ -130,12 +131,18 @@ def _table_bytes(job: Job) -> int:
     teacher = max(accepted, loss.size if isinstance(loss, TopKLoss | EntropyAwareLoss) else 0)
     student = loss.size if isinstance(loss, TopKLoss) else min(accepted, 1)
     at_student_ids = isinstance(loss, TopKLoss) and loss.side == "student"
-    return 8 * (teacher + student) + 4 * at_student_ids * student
+    sampled = 8 * (teacher + student) + 4 * at_student_ids * student
+    tables = [loss for loss in algorithm.fixed_losses().values() if isinstance(loss, TopKLoss)]
+    return max([sampled, *(loss.size * (20 if loss.side == "student" else 8) for loss in tables)])
 
 
 def _state_bytes(job: Job) -> int:
     """Return the bytes per token of a rank's slice of the teacher's last hidden state."""
-    if not isinstance(getattr(job.config.algorithm, "loss", None), FullVocabularyLoss | JsdLoss):
+    algorithm = job.config.algorithm
+    fixed = algorithm.fixed_losses()
+    losses = [getattr(algorithm, "loss", None), *(fixed[name] for name in algorithm.fixed_teachers)]
+    with_states = FullVocabularyLoss | JsdLoss | CrossEntropyLoss
+    if not job.teachers or not any(isinstance(loss, with_states) for loss in losses):
         return 0
     parallel = job.config.parallel
     hidden_size = max(teacher.hidden_size for teacher in job.teachers.values())

@@ -90,7 +90,7 @@ def _served_specs(config: RunConfig) -> dict[str, ModelSpec]:
 
 def kept_fraction(config: RunConfig) -> float:
     """Estimate the fraction of responses that are trained on."""
-    branches = config.algorithm.all_branches().values()
+    branches = [branch for branch in config.algorithm.all_branches().values() if branch.samples]
     # Mass approximates the selected fraction: about 70% of the samples hold 80% of the mass.
     return statistics.fmean(branch.mass or 1.0 for branch in branches) if branches else 1.0
 
@@ -170,7 +170,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             names,
             max_answered=algorithm.longest_answered,
             answered=algorithm.answered_pools,
-            supervised=() if algorithm.needs_rollouts else names,
+            supervised=() if algorithm.all_branches() else names,
         ).values()
     except (ValueError, OSError):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0

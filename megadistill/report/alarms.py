@@ -301,6 +301,7 @@ def _samples(config: RunConfig, name: str, rows: Sequence[Row]) -> Iterator[_Sam
     schedule = getattr(config.algorithm, "schedule", None)
     if isinstance(schedule, SharesSchedule):
         count *= schedule.first_shares(list(config.algorithm.all_branches()))[name]
+    count *= 1 - config.algorithm.all_branches()[name].fixed_share
     for row in rows:
         if all(key in row for key in keys):
             capped, tokens = (row[key] for key in keys)
@@ -315,7 +316,7 @@ def _sample_before_training(config: RunConfig, name: str, rows: Sequence[Row]) -
     Without them, responses that stop ending before the branch's first turn would look normal.
     """
     branch = config.algorithm.all_branches()[name]
-    if not rows or not _starts_at_teacher(config, name):
+    if not rows or not branch.samples or not _starts_at_teacher(config, name):
         return []
     for metric, heldout in config.evaluate.heldout.items():
         capped = rows[0].get(f"texts/{metric}/truncated", 1.0)

@@ -18,6 +18,8 @@ METRICS = {
     "gap": "mean gap (teacher minus student), nats",
     "gap_absolute": "mean |gap|, nats",
     "gap_positive": "mean of max(gap, 0), nats",
+    "fixed/nll": "negative log-likelihood of the fixed answers, nats per token",
+    "fixed/divergence": "divergence from the teacher on the fixed answers, nats",
     "selected_fraction": "selected fraction",
     "token_share": "share of the trained tokens",
     "schedule_share": "scheduled share of the batch",

@@ -14,6 +14,7 @@ from megadistill.metrics import read_metrics
 from megadistill.resolve import resolve
 from megadistill.rollout.store import read_rows
 from megadistill.rundir import RunDir
+from megadistill.types import FIXED_VERSION
 
 MAX_TOKENS = 320
 """Number of response tokens to show."""
@@ -141,7 +142,9 @@ def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
 
 
 def _branch_rows(file: Path, branch: str) -> Iterator[dict[str, Any]]:
-    return (row for row in read_rows(file) if row["branch"] == branch)
+    """Yield a branch's sampled responses. Its fixed answers say nothing about the student."""
+    rows = (row for row in read_rows(file) if row["branch"] == branch)
+    return (row for row in rows if row.get("policy_version") != FIXED_VERSION)
 
 
 def _gaps(row: Mapping[str, Any]) -> Any:

@@ -51,6 +51,9 @@ OF_BRANCH = (
     ("{branch}/gap", "gap", "{:+.3f}"),
     ("{branch}/gap_absolute", "|gap|", "{:.3f}"),
     ("{branch}/gap_positive", "gap+", "{:.3f}"),
+    ("{branch}/fixed/token_share", "fixed tokens", "{:.0%}"),
+    ("{branch}/fixed/nll", "fixed NLL", "{:.3f}"),
+    ("{branch}/fixed/divergence", "fixed div.", "{:.3f}"),
     ("{branch}/aligned_fraction", "aligned", "{:.0%}"),
     ("{branch}/reward", "reward", "{:.3f}"),
     ("{branch}/unscored_fraction", "unscored", "{:.1%}"),
@@ -274,7 +277,7 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
         name: row
         for name in branches
         for row in rows
-        if row.keys() & {f"{name}/gap", f"{name}/rewarded_fraction"}
+        if row.keys() & {f"{name}/gap", f"{name}/rewarded_fraction", f"{name}/fixed/nll"}
     }
     if not last:
         return []

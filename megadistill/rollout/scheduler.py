@@ -202,11 +202,12 @@ class Scheduler:
             for pool in self.pools_at(step):
                 steps_by_pool.setdefault(pool, []).append(step)
         most = self._carry.most
-        return max(
+        ages = (
             min(self._config.max_staleness, step) + steps[min(number + most, len(steps) - 1)] - step
             for steps in steps_by_pool.values()
             for number, step in enumerate(steps)
         )
+        return max(ages, default=0)
 
     def _open(self, step: int) -> Batch:
         """Return the batch of `step`, after adding the jobs that were carried from its pools."""

@@ -3,19 +3,23 @@
 Rank 0 schedules the rollout engines and broadcasts a small ticket for each finished rollout. Every
 rank derives the same owner of each ticket. The owning data-parallel replica fetches the rollout,
 scores it and keeps it, so no rank holds the whole batch.
+
+A branch's fixed answers bypass the engines: each replica reads its share of them from the pool.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Protocol, cast
 
 from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import OnPolicy, Selection, Sft, Supervised
+from megadistill.algorithms.fixed import fixed_rollout, num_fixed
 from megadistill.algorithms.fp8_budget import score_errors
 from megadistill.algorithms.peers import portable, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
-from megadistill.data.pools import PromptPool, token_counts
+from megadistill.data.pools import PromptPool, answer_counts, token_counts
 from megadistill.data.targets import answered_ids
 from megadistill.data.teacher_view import TeacherViews
 from megadistill.rewards.rewarder import Rewarder
@@ -41,6 +45,8 @@ class Batch:
     indices: Sequence[int] = ()
     """The position of each of `scored` in the global batch. By default, they are all of it."""
     metrics: Mapping[str, float] = field(default_factory=dict)
+    checks_engines: bool = False
+    """Whether a later step than the first is the first to sample, and so tests the engines."""
 
     def __post_init__(self) -> None:
         if not self.indices:
@@ -116,6 +122,8 @@ class AnswerCollector:
 class OnPolicyCollector:
     """The collector of the student's own rollouts, each scored by its branch's teacher.
 
+    The fixed answers of a step follow its rollouts.
+
     Every method but `prefetch` must be called on all ranks, and returns this replica's share.
     """
 
@@ -133,13 +141,15 @@ class OnPolicyCollector:
         fetcher: Fetcher | None = None,
         teachers: Teachers | None = None,
         rewarder: Rewarder | None = None,
+        tokenizer: PreTrainedTokenizerBase | None = None,
     ) -> None:
         """Create a collector that samples `responses` consecutive rollouts per prompt.
 
         `sampler` is rank 0's connection to the rollout engines, and `fetcher` is that of every
         replica's leader. The other ranks pass None. Without a `replica`, every rank holds the whole
         batch. Without `views`, every teacher reads the student's tokens, and without `teachers`, it
-        runs in the training engine. Branches with rewards need a `rewarder`.
+        runs in the training engine. Branches with rewards need a `rewarder`, and those with fixed
+        answers the student's `tokenizer`.
         """
         self._branches = algorithm.branches
         pool_names = sorted({branch.pool for branch in self._branches.values()})
@@ -148,6 +158,7 @@ class OnPolicyCollector:
         self.views = views or TeacherViews()
         self.teachers = teachers or Teachers()
         self._rewarder = rewarder
+        self._tokenizer = tokenizer
         self._algorithm = algorithm
         self._pools = pools
         self._engine = engine
@@ -163,31 +174,28 @@ class OnPolicyCollector:
             rewarder=rewarder,
         )
         if sampler is not None:
-            sampler.pools_at = lambda step: {self._branches[b].pool for b in algorithm.draws(step)}
+            sampler.pools_at = lambda step: {self._branches[b].pool for b in self._sampled(step)}
 
     def collect(self, step: int) -> Batch:
         times: dict[str, float] = {}
         draws = self._algorithm.draws(step)
         self._start_sampling(step)
-        self._advance(self.cursors, draws)
-        branch_of = [name for name, count in draws.items() for _ in range(count * self._responses)]
-        shard = self._score_finished(step, branch_of, times)
+        sampled, fixed = self._split(self._advance(self.cursors, draws), step)
+        shard, measured = self._score_sampled(step, sampled, times) if sampled else ({}, {})
+        if fixed:
+            with timed(times, "time/score"):
+                shard |= self._score_fixed(fixed, sum(self.replica.gather(len(shard))), times)
         rewards = {}
         if self._rewarder is not None:
             rewards = self._rewarder.report(self.replica, logs=self._engine.is_writer)
         selection = select(self._algorithm, shard, self.replica)
-        local_tokens = sum(len(item.rollout.response_ids_R) for item in shard.values())
-        tokens = sum(self.replica.gather(local_tokens))
-        if self._sampler is not None:
-            times |= self._sampler.measured()
-        sampling_s = times["time/rollout"] + times.get("time/rollout_hidden", 0.0)
-        speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
         return Batch(
             branch="+".join(draws),
             selection=selection,
             scored=list(shard.values()),
             indices=list(shard),
-            metrics={**selection.metrics, **rewards, **times, **speed, **self._switch_metrics()},
+            metrics={**selection.metrics, **rewards, **times, **measured, **self._switch_metrics()},
+            checks_engines=bool(sampled) and self._is_late_first_sample(step, shard),
         )
 
     def prefetch(self, step: int) -> None:
@@ -200,8 +208,9 @@ class OnPolicyCollector:
     def shard_aside(self, step: int, count: int) -> dict[int, Scored]:
         """Sample and score responses to the first `count` prompts of every branch's pool.
 
-        They come from the weights that the engines hold now. The training data is not affected.
-        The keys are their positions among those of all replicas.
+        They come from the weights that the engines hold now, apart from each branch's share of
+        fixed answers. The training data is not affected. The keys are their positions among those
+        of all replicas.
         """
         return self._score_shared(self._rollouts_aside(step, count))
 
@@ -244,8 +253,9 @@ class OnPolicyCollector:
         for steps in ([step], sampler.steps_ahead(step)):
             batches: dict[int, list[DrawnPrompt]] = {}
             for number in steps:
-                positions = self._advance(cursors, self._algorithm.draws(number))
-                if not sampler.is_admitted(number):
+                drawn = self._advance(cursors, self._algorithm.draws(number))
+                positions, _ = self._split(drawn, number)
+                if positions and not sampler.is_admitted(number):
                     batches[number] = self._prompts(positions, self._responses)
             sampler.prefetch(batches)
 
@@ -258,6 +268,37 @@ class OnPolicyCollector:
             cursors[pool] += count
         return positions
 
+    def _split(
+        self, positions: Mapping[str, range], step: int
+    ) -> tuple[dict[str, range], dict[str, range]]:
+        """Divide each branch's positions into those to sample and those with fixed answers."""
+        sampled: dict[str, range] = {}
+        fixed: dict[str, range] = {}
+        for name, drawn in positions.items():
+            branch = self._branches[name]
+            end = len(drawn)
+            if branch.fixed is not None:
+                end -= num_fixed(branch, name, end, seed=self._pools[branch.pool].seed, step=step)
+            if end:
+                sampled[name] = drawn[:end]
+            if end < len(drawn):
+                fixed[name] = drawn[end:]
+        return sampled, fixed
+
+    def _sampled(self, step: int) -> Collection[str]:
+        """Return the branches that sample responses at `step`."""
+        draws = self._algorithm.draws(step)
+        return self._split({name: range(count) for name, count in draws.items()}, step)[0].keys()
+
+    def _is_late_first_sample(self, step: int, shard: Mapping[int, Scored]) -> bool:
+        """Return whether only fixed answers came before `step`, whose responses are not stale."""
+        has_fixed = any(branch.fixed for branch in self._branches.values())
+        if not (step and has_fixed) or any(self._sampled(earlier) for earlier in range(step)):
+            return False
+        sampled = [item.rollout for item in shard.values() if not item.rollout.is_fixed]
+        is_fresh = all(Ticket.of(rollout).versions == (step,) for rollout in sampled)
+        return all(self.replica.gather(is_fresh))
+
     def _prompts(self, positions: Mapping[str, range], repeats: int) -> list[DrawnPrompt]:
         """Draw the prompts at each branch's `positions`, and repeat each one."""
         return [
@@ -266,6 +307,44 @@ class OnPolicyCollector:
             for prompt in DrawnPrompt.draw(self._pools[self._branches[branch].pool], drawn)
             for _ in range(repeats)
         ]
+
+    def _score_sampled(
+        self, step: int, positions: Mapping[str, range], times: dict[str, float]
+    ) -> tuple[dict[int, Scored], dict[str, float]]:
+        """Return this replica's scored rollouts of a step, and the metrics of their sampling."""
+        repeats = self._responses
+        branch_of = [name for name, drawn in positions.items() for _ in range(len(drawn) * repeats)]
+        shard = self._score_finished(step, branch_of, times)
+        local_tokens = sum(len(item.rollout.response_ids_R) for item in shard.values())
+        tokens = sum(self.replica.gather(local_tokens))
+        measured = self._sampler.measured() if self._sampler is not None else {}
+        sampling_s = times["time/rollout"] + measured.get("time/rollout_hidden", 0.0)
+        speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
+        return shard, measured | speed
+
+    def _score_fixed(
+        self, positions: Mapping[str, range], first: int, times: dict[str, float]
+    ) -> dict[int, Scored]:
+        """Read and score this replica's share of a step's fixed answers, numbered from `first`."""
+        loads = [0] * self.replica.count
+        shard: dict[int, Scored] = {}
+        for name, drawn in positions.items():
+            pool = self._pools[self._branches[name].pool]
+            rows = dict(enumerate(pool.rows(drawn.start, len(drawn)), first))
+            first += len(rows)
+            counts = token_counts(pool.train), answer_counts(pool.train)
+            lengths = {i: int(counts[0][row] + counts[1][row]) for i, row in rows.items()}
+            prompts = {index: (pool.name, str(row)) for index, row in rows.items()}
+            branch_of = dict.fromkeys(rows, name)
+            owned = self._assign(branch_of, lengths, prompts, loads)
+            with shared_errors(self.replica):
+                answers = {index: self._answer(pool.train[rows[index]]) for index in owned}
+            shard |= self._scorer.for_fixed(name).score(answers, branch_of, times)
+        return shard
+
+    def _answer(self, prompt: Prompt) -> Rollout:
+        assert self._tokenizer is not None, "fixed answers need the student's tokenizer"
+        return fixed_rollout(prompt, self._tokenizer)
 
     def _score_finished(
         self, step: int, branch_of: Sequence[str], times: dict[str, float]
@@ -346,13 +425,18 @@ class OnPolicyCollector:
 
     def _rollouts_aside(self, step: int, count: int) -> dict[str, list[Rollout]]:
         """Return the unscored responses of `shard_aside` by branch, on every rank."""
+        positions, fixed = self._split(dict.fromkeys(self._branches, range(count)), 0)
         sampled: list[Rollout] = []
         with shared_errors(self.replica):
-            if self._sampler is not None:
-                prompts = self._prompts(dict.fromkeys(self._branches, range(count)), 1)
+            if self._sampler is not None and positions:
+                prompts = self._prompts(positions, 1)
                 sampled = self._sampler.aside(step, [prompt.load() for prompt in prompts])
-        sampled = self._engine.broadcast(sampled)
-        return {name: sampled[n * count : (n + 1) * count] for n, name in enumerate(self._branches)}
+        rest = iter(self._engine.broadcast(sampled))
+        rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}
+        for name, drawn in fixed.items():
+            pool = self._pools[self._branches[name].pool]
+            rollouts[name] += map(self._answer, pool.draw(drawn.start, len(drawn)))
+        return rollouts
 
     def _score_shared(self, by_branch: Mapping[str, Sequence[Rollout]]) -> dict[int, Scored]:
         """Score this replica's share of a few rollouts that every rank holds."""
@@ -361,7 +445,15 @@ class OnPolicyCollector:
         lengths = {i: len(r.prompt.token_ids) + len(r.response_ids_R) for i, r in rollouts.items()}
         prompts = {index: (r.prompt.pool, r.prompt.id) for index, r in rollouts.items()}
         owned = self._assign(branch_of, lengths, prompts, [0] * self.replica.count)
-        return self._scorer.score({index: rollouts[index] for index in owned}, branch_of, {})
+        # The sampled responses are scored together, and each branch's fixed answers apart.
+        groups: dict[str | None, dict[int, str]] = {}
+        for index, name in branch_of.items():
+            groups.setdefault(name if rollouts[index].is_fixed else None, {})[index] = name
+        scored: dict[int, Scored] = {}
+        for fixed, members in groups.items():
+            scorer = self._scorer.for_fixed(fixed, with_student=True) if fixed else self._scorer
+            scored |= scorer.score({i: rollouts[i] for i in owned if i in members}, members, {})
+        return {index: scored[index] for index in owned}
 
     def _switch_metrics(self) -> dict[str, float]:
         """Return the cost of copying teachers to the GPU since the last step (empty on CPUs)."""

@@ -37,7 +37,7 @@ from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed
 from megadistill.trainer.weight_sync import sync_weights
-from megadistill.types import Sample, StepResult, TokenScores
+from megadistill.types import Sample, Scored, StepResult, TokenScores
 
 log = logging.getLogger(__name__)
 
@@ -123,7 +123,7 @@ def collect(parts: Parts, step: int) -> Batch:
     batch = parts.collector.collect(step)
     prefetch_teacher(parts, step + 1)
     check_alignment(batch.selection.metrics, parts.config.checks)
-    if step == 0:
+    if step == 0 or batch.checks_engines:
         startup.check_first_batch(batch.selection.metrics, parts.config.checks)
     return batch
 
@@ -201,24 +201,40 @@ def fill_student_logprobs(parts: Parts, batch: Batch, result: StepResult, *, fir
     """Fill in student log-probs from the training forward pass if there was no scoring pass.
 
     Until now such a batch held the rollout engine's log-probs in their place. The `first` batch is
-    therefore checked again here, before the updated weights are synced or saved.
+    therefore checked again here, before the updated weights are synced or saved. Fixed answers get
+    theirs in any case, for the rollout log.
 
     Must be called on all ranks.
     """
     algorithm = parts.algorithm
-    if not result.taken or isinstance(algorithm, Supervised) or algorithm.scoring.student:
+    if not result.taken or isinstance(algorithm, Supervised):
         return batch
+    if algorithm.scoring.student:
+        trained = with_trained_logprobs(batch, result).items()
+        fixed = {index: item for index, item in trained if item.rollout.is_fixed}
+        shard = dict(zip(batch.indices, batch.scored, strict=True)) | fixed
+        return replace(batch, scored=list(shard.values()))
     if not any(parts.replica.gather(len(batch.scored))):
         return batch
     shard = dict(zip(batch.indices, batch.scored, strict=True))
-    trained = [index for index in batch.selection.selected if index in shard]
-    for index, logprobs_R in zip(trained, result.logprobs, strict=False):
-        shard[index] = replace(shard[index], student=TokenScores(logprobs_R=logprobs_R))
+    shard |= with_trained_logprobs(batch, result)
     selection = select(algorithm, shard, parts.replica)
-    if first:
+    if first or batch.checks_engines:
         startup.check_first_batch(selection.metrics, parts.config.checks)
     metrics = {**batch.metrics, **selection.metrics}
     return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
+
+
+def with_trained_logprobs(batch: Batch, result: StepResult) -> dict[int, Scored]:
+    """Return the responses that the step trained on by position, with that pass's log-probs."""
+    shard = dict(zip(batch.indices, batch.scored, strict=True))
+    selected = [index for index in batch.selection.selected if index in shard]
+    samples = zip(selected, batch.selection.samples, strict=False)
+    trained = [index for index, sample in samples if sample.counts]
+    return {
+        index: replace(shard[index], student=TokenScores(logprobs_R=logprobs_R))
+        for index, logprobs_R in zip(trained, result.logprobs, strict=False)
+    }
 
 
 def evaluate(parts: Parts, steps_taken: int) -> dict[str, float]:

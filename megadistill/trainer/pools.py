@@ -31,16 +31,23 @@ def read_pools(
 ) -> dict[str, PromptPool]:
     """Build the pools exactly as the run trains on them. By default, these are all that it uses."""
     algorithm = config.algorithm
-    return make_pools(
-        config.data,
-        tokenizer,
-        config.seed,
-        used_pools(config) if names is None else names,
-        max_answered=longest_answered(config),
-        answered=algorithm.answered_pools,
-        supervised=() if algorithm.needs_rollouts else algorithm.answered_pools,
-        with_columns=algorithm.rewarded_pools,
-    )
+    answered = algorithm.answered_pools
+    longest = longest_answered(config)
+    has_fixed = bool(algorithm.fixed_losses())
+    pools: dict[str, PromptPool] = {}
+    for name in used_pools(config) if names is None else names:
+        pools |= make_pools(
+            config.data,
+            tokenizer,
+            config.seed,
+            [name],
+            # A branch that only samples keeps its prompts, however long their answers are.
+            max_answered=None if has_fixed and name not in answered else longest,
+            answered=answered,
+            supervised=() if algorithm.all_branches() else answered,
+            with_columns=algorithm.rewarded_pools,
+        )
+    return pools
 
 
 def pools_directory(run: RunDir) -> Path:

@@ -1,12 +1,13 @@
 """Scores a replica's rollouts with the student, the teachers, any reference model and rewards."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from megadistill.algorithms import OnPolicy
+from megadistill.algorithms import Mopd, OnPolicy
 from megadistill.algorithms.peers import shared_errors
+from megadistill.algorithms.protocol import ScoringPlan
 from megadistill.data.teacher_view import TeacherViews, paired
 from megadistill.rewards.rewarder import Rewarder, Rewards
 from megadistill.trainer.teachers import Answer, Question, Teachers
@@ -43,6 +44,20 @@ class RolloutScorer:
     views: TeacherViews
     teachers: Teachers = field(default_factory=Teachers)
     rewarder: Rewarder | None = None
+    fixed_plan: ScoringPlan | None = None
+    """Replaces the algorithm's plan, in a scorer of fixed answers."""
+
+    @property
+    def plan(self) -> ScoringPlan:
+        return self.fixed_plan or self.algorithm.scoring
+
+    def for_fixed(self, branch: str, *, with_student: bool = False) -> "RolloutScorer":
+        """Return the scorer of a branch's fixed answers. `with_student` forces a student's pass."""
+        assert isinstance(self.algorithm, Mopd)
+        plan = self.algorithm.fixed_scoring[branch]
+        if with_student and plan.student is None:
+            plan = replace(plan, student=ScoreRequest())
+        return replace(self, fixed_plan=plan, rewarder=None)
 
     def score(
         self, rollouts: Mapping[int, Rollout], branch_of: Mapping[int, str], times: dict[str, float]
@@ -107,11 +122,14 @@ class RolloutScorer:
 
     def by_teacher(self, branch_of: Mapping[int, str]) -> Groups:
         """Group rollouts by teacher, so that each teacher is loaded only once."""
-        branches = self.algorithm.branches
+        teachers = {name: branch.teacher for name, branch in self.algorithm.branches.items()}
+        if self.fixed_plan is not None:
+            assert isinstance(self.algorithm, Mopd)
+            teachers = dict(self.algorithm.config.fixed_teachers)
         groups: dict[str | None, list[int]] = {}
         for name in dict.fromkeys(branch_of.values()):
             members = [index for index, branch in branch_of.items() if branch == name]
-            groups.setdefault(branches[name].teacher, []).extend(members)
+            groups.setdefault(teachers.get(name), []).extend(members)
         return groups
 
     def _start_rewards(
@@ -144,7 +162,7 @@ class RolloutScorer:
         scores the same groups as the teachers do, so that identical models have gaps of exactly
         zero.
         """
-        request = self.algorithm.scoring.student
+        request = self.plan.student
         if request is None:
             # Use the rollout engine's log-probs until the training forward pass replaces them.
             return {index: TokenScores(logprobs_R=r.logprobs_R) for index, r in rollouts.items()}
@@ -176,7 +194,7 @@ class RolloutScorer:
         times: dict[str, float],
     ) -> dict[str, Callable[[], list[Answer]]]:
         """Ask each group's teacher, also about the student's top-K IDs if the algorithm says so."""
-        plan = self.algorithm.scoring
+        plan = self.plan
         top = {index: s.top_k.ids_RK for index, s in student.items() if s.top_k}
         ids = top if plan.at_student_ids else {}
         answers = {}
@@ -197,7 +215,7 @@ class RolloutScorer:
         self, rollouts: Mapping[int, Rollout]
     ) -> Callable[[], dict[int, FloatArray]]:
         """Ask the reference model, if there is one. The result waits for its log-probs."""
-        name = self.algorithm.scoring.reference
+        name = self.plan.reference
         if name is None:
             return dict
         with shared_errors(self.replica):
@@ -212,7 +230,7 @@ class RolloutScorer:
         """Return each response's `token_divergences`, if the algorithm asks for them."""
         rows: dict[int, FloatArray] = {}
         for teacher, members in groups.items():
-            if teacher is not None and self.algorithm.scoring.compares:
+            if teacher is not None and self.plan.compares:
                 pairs = [paired(rollouts[index].span, spans[index]) for index in members]
                 divergences = self.replica.token_divergences("student", teacher, pairs)
                 rows |= zip(members, divergences, strict=True)

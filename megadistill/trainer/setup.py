@@ -82,7 +82,7 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
         parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors, replica)
     else:
         parts.teachers = open_teachers(config, tokenizer, views, run, replica)
-        parts.collector = _on_policy_collector(parts, replica, pools, views, state)
+        parts.collector = _on_policy_collector(parts, replica, pools, tokenizer, views, state)
     parts.heldout = _heldout(parts, pools, tokenizer, views)
     if parts.published != state.step:
         send_student(parts, state.step)
@@ -154,6 +154,7 @@ def _on_policy_collector(
     parts: Parts,
     replica: Replica,
     pools: Mapping[str, PromptPool],
+    tokenizer: PreTrainedTokenizerBase,
     views: TeacherViews,
     state: RunState,
 ) -> OnPolicyCollector:
@@ -165,11 +166,12 @@ def _on_policy_collector(
         branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
         for branch in branch_by_teacher.values():
             startup.check_equal_start(config, branch, pools, engine.score)
+    sampler = parts.sampler if config.algorithm.needs_rollouts else None
     collector = OnPolicyCollector(
         algorithm,
         pools,
         engine,
-        parts.sampler,
+        sampler,
         state.cursors,
         config.batch.responses,
         views,
@@ -177,9 +179,10 @@ def _on_policy_collector(
         fetcher=parts.fetcher,
         teachers=parts.teachers,
         rewarder=parts.rewarder,
+        tokenizer=tokenizer,
     )
-    if parts.sampler and config.rollout and config.rollout.is_continuous:
-        max_age = parts.sampler.scheduler.max_age()  # This needs the collector's `pools_at`.
+    if sampler and config.rollout and config.rollout.is_continuous:
+        max_age = sampler.scheduler.max_age()  # This needs the collector's `pools_at`.
         logging.info("continuous sampling: a trained token is at most %d steps old", max_age)
     return collector
 

@@ -117,7 +117,8 @@ def check_alignment(metrics: Mapping[str, float], limits: ChecksConfig) -> None:
     """Raise `ConfigError` if a teacher with its own tokenizer scored too little of a batch."""
     for key, value in metrics.items():
         branch, _, quantity = key.partition("/")
-        if quantity == "aligned_fraction" and value < limits.min_aligned_fraction:
+        is_aligned = quantity.removeprefix("fixed/") == "aligned_fraction"
+        if is_aligned and value < limits.min_aligned_fraction:
             raise ConfigError(
                 f"checks.min_aligned_fraction: the teacher of branch {branch!r} could score "
                 f"{value:.0%} of the student's tokens, expected at least "

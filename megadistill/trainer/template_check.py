@@ -12,7 +12,7 @@ from megadistill.algorithms.raft_prompt import conditioned, raw_text, reference_
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.algorithm import RaftConfig
 from megadistill.data.controls import UnreadableTextError
-from megadistill.data.pools import PromptPool
+from megadistill.data.pools import PromptPool, answer_counts
 from megadistill.data.targets import describe
 from megadistill.data.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.template import parts_in, template_of
@@ -45,6 +45,7 @@ def check_templates(
             _check_conditioned(config, name, own or tokenizer, trained[0], every=own is not None)
         if own is not None and trained:
             _check_scored(config, name, own, chain(*trained))
+            _check_fixed(config, name, own, pools)
         if _is_raw(config):
             trained = []
         heldout = _heldout_prompts(config, name, pools)
@@ -147,6 +148,8 @@ def _check_scored(
     config: RunConfig, name: str, tokenizer: PreTrainedTokenizerBase, prompts: Iterable[Prompt]
 ) -> None:
     """Require that a teacher can read each prompt in its own template, followed by a response."""
+    if not config.algorithm.needs_rollouts:
+        return
     room = _room(config, name)
     if problem := _unreadable(prompts, tokenizer, room):
         raise ConfigError(
@@ -154,6 +157,28 @@ def _check_scored(
             "records, or use the value student. If they are too long for this teacher's context, "
             "lower data.max_prompt_tokens or rollout.max_tokens."
         )
+
+
+def _check_fixed(
+    config: RunConfig,
+    name: str,
+    tokenizer: PreTrainedTokenizerBase,
+    pools: Mapping[str, PromptPool],
+) -> None:
+    """Require that a teacher can read the prompts of its fixed answers, followed by the answers."""
+    branches = config.algorithm.all_branches()
+    names = {branches[b].pool for b, one in config.algorithm.fixed_teachers.items() if one == name}
+    tables = [pools[pool].train for pool in sorted(names)]
+    context = teacher_context(config, name)
+    for prompt, length in chain(
+        *(zip(table, answer_counts(table), strict=True) for table in tables)
+    ):
+        if problem := _unreadable([prompt], tokenizer, context - length):
+            raise ConfigError(
+                f"teachers.{name}.chat_template: found own, but {problem}. Edit or remove such "
+                "records, or use the value student. If they are too long for this teacher's "
+                "context, lower algorithm.max_tokens."
+            )
 
 
 def _check_sampled(

@@ -3,6 +3,7 @@
 import math
 import shutil
 import threading
+from dataclasses import replace
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -121,7 +122,8 @@ def assert_same_run(run, expected):
         assert row == pytest.approx(expected_row, rel=1e-5, abs=1e-7)
     for step in range(1, len(rows[0])):
         first, second = (pq.read_table(r.rollout_file(step)) for r in (run, expected))
-        assert first.to_pylist() == second.to_pylist()
+        # As text, because a fixed answer's sampling log-probs are NaN.
+        assert repr(first.to_pylist()) == repr(second.to_pylist())
 
 
 def stop_after_step_3(stage):
@@ -146,6 +148,33 @@ def test_three_replicas_log_what_one_does(tmp_path, name):
     three = train_on(3, tmp_path / "three", **SETTINGS[name])
     assert_same_run(three[0].run, one.run)
     assert {stage.trainer.weights for stage in three} == {one.trainer.weights}
+
+
+@pytest.mark.parametrize("mass", [None, 0.8])
+def test_three_replicas_train_on_the_fixed_answers_that_one_does(tmp_path, mass):
+    """One branch has fewer answers than there are replicas."""
+    fixed = {"share": 0.3, "loss": {"kind": "cross_entropy"}}
+    branches = {
+        "general": {"pool": "general", "teacher": "general", "mass": mass, "fixed": fixed},
+        "domain": {"pool": "medical", "fixed": {}},
+    }
+    settings = {"algorithm": {"kind": "mopd", "branches": branches}, **SETTINGS["probed"]}
+
+    def give_answers(stage):
+        collector = stage.parts.collector
+        collector._tokenizer = make_tokenizer(["a"])
+        collector._pools = {
+            name: replace(
+                pool,
+                train=[replace(p, answer="a " * (1 + n % 4)) for n, p in enumerate(pool.train)],
+            )
+            for name, pool in collector._pools.items()
+        }
+
+    (one,) = train_on(1, tmp_path / "one", give_answers, **settings)
+    three = train_on(3, tmp_path / "three", give_answers, **settings)
+    assert_same_run(three[0].run, one.run)
+    assert all(0 < row["general/fixed/share"] < row["domain/fixed/share"] for row in one.rows[1:])
 
 
 def test_each_rollout_is_scored_by_one_replica(tmp_path):
