@@ -45,6 +45,9 @@ BLOCK = 1 << 24
 HALF_BITS = 16
 """Bits examined per pass of the radix selection. Non-negative floats sort like their bits."""
 
+Combine = Callable[[Tensor], Tensor]
+"""A function from the `[M, P]` entries of all models to the `[P]` merged ones."""
+
 
 def merge_linear(
     sources: Sequence[str | Path], target: str | Path, weights: Sequence[float] | None = None
@@ -55,7 +58,7 @@ def merge_linear(
     model. Raises `ValueError` if the weights are invalid, or if the models differ in tensor names,
     shapes, computation or token IDs.
     """
-    readers = _open_compatible(sources)
+    readers = open_compatible(sources)
     weights = [1.0] * len(readers) if not weights else list(weights)
     if len(weights) != len(readers):
         raise ValueError(
@@ -64,7 +67,6 @@ def merge_linear(
         )
     if not all(weight > 0 for weight in weights) or not math.isfinite(sum(weights)):
         raise ValueError(f"weight: found {weights}, expected positive numbers with a finite sum")
-    fractions_M = torch.tensor(weights, dtype=torch.float64) / math.fsum(weights)
     roles = [f"merged {number}, weight {weight:g}" for number, weight in enumerate(weights, 1)]
     origin = Origin(
         name=Path(target).name,
@@ -72,9 +74,13 @@ def merge_linear(
         bases=dict(zip(roles, map(str, sources), strict=True)),
         relation="merge",
     )
-    return _write_merged(
-        readers, target, origin, lambda parts_MP: (fractions_M[:, None] * parts_MP.double()).sum(0)
-    )
+    return write_merged(readers, target, origin, weighted_mean(weights))
+
+
+def weighted_mean(weights: Sequence[float]) -> Combine:
+    """Return the function that averages the models with these relative weights."""
+    fractions_M = torch.tensor(weights, dtype=torch.float64) / math.fsum(weights)
+    return lambda parts_MP: (fractions_M[:, None] * parts_MP.double()).sum(0)
 
 
 def merge_ties(
@@ -95,7 +101,7 @@ def merge_ties(
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
     if not 0 < scale < math.inf:
         raise ValueError(f"scale: found {scale}, expected a positive number")
-    base_reader, *readers = _open_compatible([base, *sources])
+    base_reader, *readers = open_compatible([base, *sources])
 
     @cache  # Lazy, so that an existing target is reported before all models are read twice.
     def thresholds() -> Tensor:
@@ -113,7 +119,7 @@ def merge_ties(
         bases={"base": str(base), **bases},
         relation="merge",
     )
-    return _write_merged([base_reader, *readers], target, origin, merged)
+    return write_merged([base_reader, *readers], target, origin, merged)
 
 
 def elected_mean(changes_MP: Tensor) -> Tensor:
@@ -124,7 +130,7 @@ def elected_mean(changes_MP: Tensor) -> Tensor:
     return (total_P / agreeing_MP.sum(0).clamp(min=1)).float()
 
 
-def _open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
+def open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
     """Open the models, checking that their tensor names, shapes, settings and token IDs agree."""
     if len(models) < 2:
         raise ValueError(f"merge: found {len(models)} model, expected at least two")
@@ -196,40 +202,56 @@ def _computation_settings(directory: Path) -> dict[str, object]:
     return {key: config.get(key) for key in COMPUTATION} | defaults | rope
 
 
-def _write_merged(
+def merge_tensor(readers: Sequence[TextModelReader], name: str, merged: Combine) -> Tensor:
+    """Merge one tensor of the text models, in the first model's dtype."""
+    return _merge_parts(readers, name, [reader.read(name) for reader in readers], merged)
+
+
+def write_merged(
     readers: Sequence[TextModelReader],
     target: str | Path,
     origin: Origin,
-    merged: Callable[[Tensor], Tensor],
+    merged: Combine,
+    replacement: Callable[[str], Tensor | None] = lambda name: None,
 ) -> Path:
-    """Write a model like the first, applying `merged` to `[M, P]` blocks of all models' tensors."""
+    """Write a model like the first, applying `merged` to `[M, P]` blocks of all models' tensors.
+
+    A tensor of the text model for which `replacement` returns a value gets that value instead.
+    """
     first = readers[0]
 
-    def merge(name: str, parts: Sequence[Tensor]) -> Tensor:
-        result = parts[0].clone()
-        blocks = torch.split(result.view(-1), BLOCK)
-        for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts), strict=True):
-            block_P.copy_(merged(parts_MP))
-            if not block_P.float().isfinite().all():
-                raise ValueError(
-                    f"{name}: found NaN or infinity in the merged values, which do not fit "
-                    f"in {result.dtype}"
-                )
-        return result
+    def text() -> Iterator[tuple[str, Tensor]]:
+        for name in first.names:
+            tensor = replacement(name)
+            yield name, merge_tensor(readers, name, merged) if tensor is None else tensor
 
     def untrained() -> Iterator[tuple[str, Tensor]]:
         for name, own in first.untrained():
             others = (reader.counterpart(name) for reader in readers)
             parts = [part for part in others if part is not None and part.shape == own.shape]
             is_copied = len(parts) < len(readers) or all(torch.equal(own, part) for part in parts)
-            yield name, own if is_copied else merge(name, parts)
+            yield name, own if is_copied else _merge_parts(readers, name, parts, merged)
 
-    text = ((name, merge(name, [reader.read(name) for reader in readers])) for name in first.names)
     with writing_model(target) as writer:
-        write_text_model(writer, text, first.naming, untrained())
+        write_text_model(writer, text(), first.naming, untrained())
         writer.copy_metadata(first.directory)
         writer.write_card(origin)
     return Path(target).absolute()
+
+
+def _merge_parts(
+    readers: Sequence[TextModelReader], name: str, parts: Sequence[Tensor], merged: Combine
+) -> Tensor:
+    result = parts[0].clone()
+    blocks = torch.split(result.view(-1), BLOCK)
+    for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts), strict=True):
+        block_P.copy_(merged(parts_MP))
+        if not block_P.float().isfinite().all():
+            raise ValueError(
+                f"{name}: found NaN or infinity in the merged values, which do not fit "
+                f"in {result.dtype}"
+            )
+    return result
 
 
 def _blocks(

@@ -1,0 +1,58 @@
+"""The settings of `megadistill convert fit`."""
+
+import datetime
+from collections.abc import Iterator
+from typing import Annotated
+
+from pydantic import Field
+
+from megadistill.config.data import Source
+from megadistill.config.fields import Config, Folder, NaturalInt, PositiveInt
+
+
+class SpecialistConfig(Config):
+    """A fine-tuned model, and prompts on which the fitted model should act like it."""
+
+    path: str
+    """The model or its LoRA adapter, written like a run's `student.path`."""
+    domain: Source
+    """Rows from its domain. Those without an answer get the specialist's."""
+
+
+class FitConfig(Config):
+    """A closed-form fit of one or more specialists and their base model."""
+
+    specialists: Annotated[list[SpecialistConfig], Field(min_length=1)]
+    """The first one's config, tokenizer, chat template and dtype become those of the result."""
+    base: str
+    """The general model that the specialists were fine-tuned from."""
+    target: Folder
+    """The directory to write. It must not exist yet."""
+    general: Source | None = None
+    """Your own general prompts, which are used beside the packaged ones."""
+    general_weight: Annotated[float, Field(ge=0)] = 1.0
+    """The weight of general ability, relative to all domains together. A lower one keeps more of
+    the domains, and 0 returns a single specialist as it is.
+    """
+    tokens: PositiveInt | None = None
+    """Calibration tokens per model in the first round. By default, ten for each input of the widest
+    layer, and at least 12,000.
+    """
+    answer_tokens: PositiveInt | None = None
+    """Tokens that are read of each answer. The default is 128 on CPUs and 1,024 on GPUs."""
+    rounds: PositiveInt = 2
+    """Number of fits. Each after the first adds the prompts that the last one gets wrong."""
+    system_prompts: list[str] = Field(default_factory=list)
+    """System prompts that the model will be used with, besides those of the domain rows."""
+    gpus: NaturalInt = 0
+    """Number of GPUs on each node, or 0 to run on the CPU."""
+    seed: Annotated[int, Field(ge=0, lt=2**31)] = 0
+    """Random seed for choosing rows and sampling answers."""
+    enable_thinking: bool | None = None
+    """Passed to chat templates that support a thinking mode."""
+    date: datetime.date | None = None
+    """The date that chat templates see as today. Defaults to the day the fit started."""
+
+    def contradictions(self) -> Iterator[str]:
+        if self.general is not None and self.general_weight == 0:
+            yield "general_weight: found 0, so `general` would not be used. Remove one of them."

@@ -1,0 +1,90 @@
+"""The shards in which each model of a fit answers its prompts that have no answer."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from megadistill.config.inference import EngineConfig, ServedConfig
+from megadistill.fitting.calibration import Calibration
+from megadistill.fitting.rows import Row
+from megadistill.inference.engine import start_batch_engine
+from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.rollout.seeds import seed_for
+from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.support.atomic import write_atomic
+
+RESULT = "answers.json"
+TEMPERATURE = 0.8
+MIN_PART = 32
+"""The fewest prompts for which it pays to start another engine."""
+
+
+class AnswerArguments(ShardArguments):
+    """A model of the calibration, and the part of its prompts to answer."""
+
+    calibration: KnownFile
+    teacher: int
+    part: int
+    parts: int
+    model: ModelArgument
+    gpu: Runtime[bool]
+
+
+def answer_shards(file: Path, engine: EngineConfig, *, engines: int, gpu: bool) -> list[Shard[Any]]:
+    """Create the shards for the calibration in `file`, of which `engines` can run at once."""
+    calibration = Calibration.read(file)
+    known = KnownFile.of(file)
+    make = ShardMaker(gpu=gpu, threads=engine.threads)
+    asked = {n: teacher for n, teacher in enumerate(calibration.teachers) if teacher.unanswered}
+    shards = []
+    for number, teacher in asked.items():
+        longest = max(row.prompt_length for row in teacher.unanswered)
+        served = ServedConfig(
+            path=teacher.path,
+            precision="bf16" if gpu else "fp32",
+            max_model_len=longest + calibration.answer_tokens + 1,
+            engine=engine,
+        )
+        name = "base" if number == len(calibration.teachers) - 1 else f"specialist {number + 1}"
+        model = ModelArgument.of(name, served)
+        parts = max(1, min(engines // len(asked), len(teacher.unanswered) // MIN_PART))
+        for part in range(parts):
+            arguments = AnswerArguments(
+                calibration=known, teacher=number, part=part, parts=parts, model=model, gpu=gpu
+            )
+            shards.append(make(f"answers of {name}", answer, arguments, model.gpus))
+    return shards
+
+
+def answer(directory: Path, arguments: AnswerArguments) -> None:
+    """Sample the answers, and store their token IDs (shard function)."""
+    calibration = Calibration.read(arguments.calibration.path)
+    rows = calibration.teachers[arguments.teacher].unanswered
+    requests = [
+        BatchRequest(key=n, token_ids=rows[n].token_ids, seed=seed_for(calibration.seed, 0, str(n)))
+        for n in range(arguments.part, len(rows), arguments.parts)
+    ]
+    engine = start_batch_engine(EngineSettings.of(arguments.model.served, gpu=arguments.gpu))
+    sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=calibration.answer_tokens)
+    answers = [(one.key, list(one.token_ids)) for one in engine.generate(requests, sampling)]
+    engine.close()
+    write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "answers": answers}))
+
+
+def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibration:
+    """Move the unanswered prompts to the rows, given the outputs of the finished shards."""
+    answers: dict[tuple[int, int], list[int]] = {}
+    for output in outputs:
+        stored = json.loads((output / RESULT).read_text(encoding="utf-8"))
+        answers |= {(stored["teacher"], key): ids for key, ids in stored["answers"]}
+    teachers = []
+    for number, teacher in enumerate(calibration.teachers):
+        prompts = enumerate(teacher.unanswered)
+        rows = (*teacher.rows, *(Row.of(row.token_ids, answers[number, n]) for n, row in prompts))
+        teachers.append(replace(teacher, rows=rows, unanswered=()))
+    return replace(calibration, teachers=tuple(teachers))

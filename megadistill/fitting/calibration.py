@@ -1,0 +1,217 @@
+"""Chooses the rows of a fit.
+
+Coverage decides the result: the fitted model acts like the base model only on the kinds of prompts
+that it was fitted on. Prompts are cheaper than answers, so some general rows are prompts alone.
+"""
+
+import heapq
+import logging
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, cycle, islice, zip_longest
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
+from megadistill.config.fit import FitConfig
+from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.data.examples import Example, Settings, read_examples
+from megadistill.data.records import Record
+from megadistill.data.sources import read_pool
+from megadistill.data.split import stable_hash
+from megadistill.data.template import template_of
+from megadistill.data.tokenizer import load_tokenizer
+from megadistill.fitting.rows import Row, TokenCounter, take_tokens
+from megadistill.resolve import resolve
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_as
+
+log = logging.getLogger(__name__)
+
+PACKAGED_PROMPTS = "packaged:calibration_prompts"
+TOKENS_PER_INPUT = 10
+MIN_TOKENS = 12_000
+ANSWER_TOKENS = {False: 128, True: 1024}
+PROMPT_TOKENS = {False: 2048, True: 8192}
+"""The length limits of answers and prompts, by whether the fit runs on GPUs."""
+ANSWERED_SHARE = 0.6
+"""The part of the general tokens that goes to rows with answers."""
+SAMPLED_FILL = 0.8
+"""The expected length of a sampled general answer, as a fraction of its limit."""
+SPARE_ANSWER_TOKENS = 16
+"""The tokens of a spare row's answer on which a fitted model is checked."""
+SYSTEM_EVERY = 4
+SYSTEM_PROMPTS = 8
+"""Every fourth general prompt gets one of the user's most common system prompts."""
+MAX_RECORDS = 50_000
+"""The size of the random sample of a file from which rows are chosen."""
+TOKENIZED_RECORDS = 256
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TeacherRows:
+    """The rows for one model."""
+
+    path: str
+    rows: tuple[Row, ...]
+    unanswered: tuple[Row, ...] = ()
+    """Prompts that join `rows` once the model has answered them."""
+    spare: tuple[Row, ...] = ()
+    """Rows on which a fitted model can be checked, to find those that it gets wrong."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Calibration:
+    """The rows of a fit, in the token IDs of the first specialist."""
+
+    teachers: tuple[TeacherRows, ...]
+    """The specialists, and then the base model."""
+    tokens: int
+    """The number of tokens that each model's rows were chosen to fill."""
+    answer_tokens: int
+    seed: int
+
+    def write(self, file: Path) -> None:
+        write_atomic(file, TypeAdapter(Calibration).dump_json(self).decode())
+
+    @staticmethod
+    def read(file: Path) -> "Calibration":
+        calibration = read_as(Calibration, file)
+        if calibration is None:
+            raise ValueError(f"{file}: no such file. Delete the unfinished fit, and run it again.")
+        return calibration
+
+
+def default_tokens(spec: ModelSpec) -> int:
+    """Return enough tokens per model to determine the layer with the most inputs."""
+    widest = max(max(layer.ffn_size, layer.hidden_size) for layer in spec.layer_specs)
+    if spec.mixture is not None:  # An expert receives only its share of the tokens.
+        widest = max(widest, spec.hidden_size * spec.mixture.num_experts // spec.mixture.top_k)
+    return max(MIN_TOKENS, TOKENS_PER_INPUT * widest)
+
+
+def choose_rows(config: FitConfig) -> Calibration:
+    """Read and tokenize the rows of a fit. Raises `ValueError` if a file has no usable row."""
+    chooser = _Chooser(config)
+    domains = [
+        _sample(specialist.domain, f"specialists[{number}].domain", config.seed)
+        for number, specialist in enumerate(config.specialists)
+    ]
+    teachers = [
+        chooser.domain(specialist.path, records, specialist.domain)
+        for specialist, records in zip(config.specialists, domains, strict=True)
+    ]
+    if config.general_weight > 0:
+        teachers.append(chooser.general(_general_records(config, chain(*domains))))
+    else:
+        teachers.append(TeacherRows(path=config.base, rows=()))
+    return Calibration(
+        teachers=tuple(teachers),
+        tokens=chooser.tokens,
+        answer_tokens=chooser.answer_tokens,
+        seed=config.seed,
+    )
+
+
+class _Chooser:
+    """Tokenizes records, and divides them by the token budget."""
+
+    def __init__(self, config: FitConfig) -> None:
+        first = config.specialists[0].path
+        spec = read_spec(resolve("model", first))
+        on_gpu = config.gpus > 0
+        room = spec.max_positions // 2
+        self.tokens = config.tokens or default_tokens(spec)
+        self.answer_tokens = min(config.answer_tokens or ANSWER_TOKENS[on_gpu], room - 1)
+        self._config = config
+        self._template = template_of(load_tokenizer(first))
+        data = DataConfig(
+            pools={},
+            max_prompt_tokens=min(PROMPT_TOKENS[on_gpu], room),
+            enable_thinking=config.enable_thinking,
+            date=config.date,
+        )
+        self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
+
+    def domain(self, path: str, records: Sequence[Record], source: Source) -> TeacherRows:
+        """Fill the budget with rows of a domain."""
+        dropped: Counter[str] = Counter()
+        examples = self._examples(records, dropped)
+        # The specialist's answers may be single labels, so the budget counts them as short.
+        rows, unanswered = self._with_answers(examples, self.tokens, self.answer_tokens // 4)
+        name = source.location.name if source.location else f"the {source.kind} source"
+        reasons = "; ".join(f"{count} because {why}" for why, count in dropped.items())
+        if not rows and not unanswered:
+            raise ValueError(f"{name}: has no usable rows. Left out: {reasons or 'none'}.")
+        if dropped:
+            log.warning("%s: some rows are left out of the fit: %s.", name, reasons)
+        return TeacherRows(path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples))
+
+    def general(self, records: Sequence[Record]) -> TeacherRows:
+        """Fill the budget with general rows: some with answers, and more without."""
+        examples = self._examples(records, Counter())
+        answered_tokens = round(ANSWERED_SHARE * self.tokens)
+        expected = round(SAMPLED_FILL * self.answer_tokens)
+        rows, unanswered = self._with_answers(examples, answered_tokens, expected)
+        prompts = (Row.of(example.prompt_ids.tolist()) for example in examples)
+        rows += take_tokens(prompts, self.tokens - answered_tokens)
+        spare = self._spare(examples)
+        return TeacherRows(path=self._config.base, rows=rows, unanswered=unanswered, spare=spare)
+
+    def _with_answers(
+        self, examples: Iterator[Example], budget: int, sampled_tokens: int
+    ) -> tuple[tuple[Row, ...], tuple[Row, ...]]:
+        """Take rows up to `budget`. Return those with an answer, and those that need one."""
+        rows: list[Row] = []
+        unanswered: list[Row] = []
+        counter = TokenCounter()
+        for example in examples:
+            row = _row(example, self.answer_tokens)
+            (unanswered if example.answered_ids is None else rows).append(row)
+            if counter.add(row) + sampled_tokens * len(unanswered) >= budget:
+                break
+        return tuple(rows), tuple(unanswered)
+
+    def _spare(self, examples: Iterator[Example]) -> tuple[Row, ...]:
+        rows = (_row(example, SPARE_ANSWER_TOKENS) for example in examples)
+        return take_tokens(rows, (self._config.rounds - 1) * self.tokens)
+
+    def _examples(self, records: Sequence[Record], dropped: Counter[str]) -> Iterator[Example]:
+        for start in range(0, len(records), TOKENIZED_RECORDS):
+            some = records[start : start + TOKENIZED_RECORDS]
+            for outcome in list(read_examples(some, self._template, self._settings)):
+                dropped.update(outcome.dropped)
+                yield from outcome.examples
+
+
+def _row(example: Example, answer_tokens: int) -> Row:
+    if example.answered_ids is None:
+        return Row.of(example.prompt_ids.tolist())
+    token_ids = example.answered_ids.tolist()
+    start = example.spans[0].start
+    return Row.of(token_ids[:start], token_ids[start : start + answer_tokens])
+
+
+def _sample(source: Source, key: str, seed: int) -> list[Record]:
+    """Read a random sample of a source, in random order."""
+    records = read_pool(PoolConfig(sources=[source]), key)
+    return heapq.nsmallest(MAX_RECORDS, records, key=lambda r: stable_hash(f"fit/{seed}/{r.id}"))
+
+
+def _general_records(config: FitConfig, domain: Iterable[Record]) -> list[Record]:
+    """Alternate the user's general prompts with the packaged ones, and add system prompts."""
+    packaged = FileSource(path=str(resolve("data", PACKAGED_PROMPTS)), ignore=("kind",))
+    sets = [_sample(packaged, "packaged", config.seed)]
+    if config.general is not None:
+        sets.insert(0, _sample(config.general, "general", config.seed))
+    records = [record for group in zip_longest(*sets) for record in group if record is not None]
+    firsts = (record.messages[0] for record in domain)
+    common = Counter(turn["content"] for turn in firsts if turn["role"] == "system")
+    systems = [*config.system_prompts, *(text for text, _ in common.most_common(SYSTEM_PROMPTS))]
+    plain = (n for n, record in enumerate(records) if record.messages[0]["role"] != "system")
+    for number, text in zip(islice(plain, 0, None, SYSTEM_EVERY), cycle(systems), strict=False):
+        system = {"role": "system", "content": text}
+        records[number] = replace(records[number], prompt=(system, *records[number].messages))
+    return records

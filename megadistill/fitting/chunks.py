@@ -1,0 +1,131 @@
+"""Packs rows into chunks, the batches that the models read, and gives every token its weight.
+
+Shape legend: B sequences of a chunk, T tokens of a sequence, N tokens that have a weight.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from megadistill.convert.model_spec import ModelSpec
+from megadistill.fitting.rows import Row, shared_lengths
+
+FIRST_TOKEN_WEIGHT = 10.0
+"""The weight of the position that predicts an answer's first token, where a model decides what kind
+of answer to give. Every other token has the weight 1.
+"""
+PACKED_TOKENS = 256
+"""The length up to which a sequence takes more rows. Attention makes longer ones slower."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chunk:
+    """Sequences that are padded on the right to the same length."""
+
+    token_ids_BT: Tensor
+    positions_BT: Tensor | None
+    mask_B1TT: Tensor | None
+    """Which tokens attend to which. Like the positions, it is None if each sequence is one row."""
+    indices_N: Tensor
+    """The tokens that count, as indices into the flattened sequences."""
+    weights_N: Tensor
+    answers: dict[int, list[int]]
+    """A row's index -> the tokens that predict its answer, as indices like `indices_N`."""
+
+
+@dataclass(slots=True)
+class _Sequence:
+    """Rows that are stored as a tree, so that the prefixes which they share are computed once."""
+
+    token_ids: list[int] = field(default_factory=list)
+    weights: list[float] = field(default_factory=list)
+    paths: list[list[int]] = field(default_factory=list)
+    """For each row, the indices of its tokens."""
+    answers: dict[int, list[int]] = field(default_factory=dict)
+
+    def add(self, number: int, row: Row, shared: int) -> None:
+        """Append a row whose first `shared` tokens have been counted with the row before it."""
+        path = self.paths[-1][:shared] if self.paths else []
+        new = range(len(path), len(row.token_ids))
+        path += range(len(self.token_ids), len(self.token_ids) + len(new))
+        self.token_ids += row.token_ids[new.start :]
+        self.weights += [float(position >= shared) for position in new]
+        self.weights[path[row.prompt_length - 1]] = FIRST_TOKEN_WEIGHT
+        self.paths.append(path)
+        self.answers[number] = path[row.prompt_length - 1 :]
+
+
+def make_chunks(rows: Sequence[Row], spec: ModelSpec, chunk_tokens: int) -> list[Chunk]:
+    """Pack `rows` into chunks of at most `chunk_tokens`, or of one longer sequence."""
+    sequences = sorted(_sequences(rows, spec), key=lambda one: (_is_tree(one), -len(one.token_ids)))
+    groups: list[list[_Sequence]] = []
+    for sequence in sequences:
+        first = groups[-1][0] if groups else None
+        if (
+            first is None
+            or _is_tree(first) != _is_tree(sequence)
+            or (len(groups[-1]) + 1) * len(first.token_ids) > chunk_tokens
+        ):
+            groups.append([])
+        groups[-1].append(sequence)
+    return [_chunk(group) for group in groups]
+
+
+def _is_tree(sequence: _Sequence) -> bool:
+    return len(sequence.paths) > 1
+
+
+def _sequences(rows: Sequence[Row], spec: ModelSpec) -> Iterator[_Sequence]:
+    # A tree's mask replaces the model's own, which would apply sliding windows. A recurrent layer
+    # takes no mask at all.
+    windows = [layer.window for layer in spec.attention if layer.window]
+    longest = 0 if spec.delta_net else min([spec.max_positions, *windows])
+    order = sorted(range(len(rows)), key=rows.__getitem__)
+    sequence = _Sequence()
+    for number, shared in zip(order, shared_lengths([rows[n] for n in order]), strict=True):
+        length = len(rows[number].token_ids)
+        if sequence.paths and (
+            max(length, len(sequence.paths[0])) > longest
+            or len(sequence.token_ids) + length - shared > max(PACKED_TOKENS, 3 * shared)
+        ):
+            yield sequence
+            sequence = _Sequence()
+        sequence.add(number, rows[number], shared)
+    if sequence.paths:
+        yield sequence
+
+
+def _chunk(sequences: Sequence[_Sequence]) -> Chunk:
+    length = len(sequences[0].token_ids)
+    token_ids_BT = torch.zeros(len(sequences), length, dtype=torch.long)
+    weights_BT = torch.zeros(len(sequences), length)
+    answers = {}
+    for number, sequence in enumerate(sequences):
+        token_ids_BT[number, : len(sequence.token_ids)] = torch.tensor(sequence.token_ids)
+        weights_BT[number, : len(sequence.weights)] = torch.tensor(sequence.weights)
+        for row, path in sequence.answers.items():
+            answers[row] = [number * length + index for index in path]
+    positions_BT, mask_B1TT = _tree_inputs(sequences) if _is_tree(sequences[0]) else (None, None)
+    indices_N = weights_BT.flatten().nonzero()[:, 0]
+    return Chunk(
+        token_ids_BT=token_ids_BT,
+        positions_BT=positions_BT,
+        mask_B1TT=mask_B1TT,
+        indices_N=indices_N,
+        weights_N=weights_BT.flatten()[indices_N],
+        answers=answers,
+    )
+
+
+def _tree_inputs(sequences: Sequence[_Sequence]) -> tuple[Tensor, Tensor]:
+    """Return the positions, and the mask that lets each token see only its own row."""
+    length = len(sequences[0].token_ids)
+    positions_BT = torch.zeros(len(sequences), length, dtype=torch.long)
+    mask_BTT = torch.eye(length, dtype=torch.bool).repeat(len(sequences), 1, 1)
+    for number, sequence in enumerate(sequences):
+        for path in map(torch.tensor, sequence.paths):
+            positions_BT[number, path] = torch.arange(len(path))
+            mask_BTT[number, path[:, None], path] = True
+    return positions_BT, mask_BTT.tril()[:, None]

@@ -1,0 +1,100 @@
+"""Finds the spare rows on which a fitted model does not act like the teacher.
+
+A mean KL hides such rows: a model that answers a question with a class label is wrong in one token.
+
+Shape legend: R rows, N answer tokens, H hidden size, V vocabulary.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.text_model import TextModelReader
+from megadistill.fitting.blockwise import BlockwiseModel
+from megadistill.fitting.calibration import TeacherRows
+from megadistill.fitting.chunks import Chunk, make_chunks
+from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rows import Row, take_tokens
+from megadistill.fitting.solver import CHUNK_TOKENS, compute_dtype
+
+WRONG_KL = 0.3
+"""The KL(teacher || model) at one token, in nats, above which the model gets a row wrong."""
+ADDED_SHARE = 0.4
+"""The most tokens that a round adds to a teacher's rows, as a fraction of the first round's."""
+HEAD_TOKENS = 256
+
+
+def with_wrong_rows(
+    teacher: TeacherRows, model: Path, tokens: int, ranks: Ranks
+) -> tuple[TeacherRows, int, int]:
+    """Check `model` on about `tokens` tokens of spare rows, and add the worst of these rows.
+
+    Also returns the number of rows that were checked, and of those that were wrong.
+    """
+    checked = take_tokens(iter(teacher.spare), tokens)
+    if not checked:
+        return teacher, 0, 0
+    divergences = largest_divergences(teacher.path, model, checked, ranks)
+    ranked = sorted(zip(divergences, checked, strict=True), reverse=True)
+    wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
+    added = take_tokens(iter(wrong), ADDED_SHARE * tokens)
+    grown = replace(teacher, rows=(*teacher.rows, *added), spare=teacher.spare[len(checked) :])
+    return grown, len(checked), len(wrong)
+
+
+@torch.no_grad()
+def largest_divergences(
+    teacher: str, model: Path, rows: Sequence[Row], ranks: Ranks
+) -> list[float]:
+    """Return the largest KL(teacher || model) among the answer tokens of each row."""
+    readers = [TextModelReader(teacher), TextModelReader(model)]
+    spec = read_spec(model)
+    chunks = ranks.share(make_chunks(rows, spec, CHUNK_TOKENS[ranks.device.type]))
+    largest_R = torch.zeros(len(rows), device=ranks.device)
+    if chunks:
+        hidden = [_final_states(reader, spec, chunks, ranks.device) for reader in readers]
+        name = EMBEDDING if spec.tied_embeddings else HEAD
+        heads = [reader.read(name).to(ranks.device, hidden[0].dtype) for reader in readers]
+        owners_N = torch.tensor(
+            [row for chunk in chunks for row, indices in chunk.answers.items() for _ in indices]
+        )
+        for start in range(0, len(owners_N), HEAD_TOKENS):
+            some = slice(start, start + HEAD_TOKENS)
+            wanted_NV, found_NV = (
+                _logprobs(hidden_NH[some].to(ranks.device), head_VH, spec)
+                for hidden_NH, head_VH in zip(hidden, heads, strict=True)
+            )
+            kl_N = (wanted_NV.exp() * (wanted_NV - found_NV)).sum(-1).nan_to_num(0.0, 0.0)
+            largest_R.scatter_reduce_(0, owners_N[some].to(ranks.device), kl_N, "amax")
+    ranks.sum_(largest_R)
+    return [float(value) for value in largest_R.tolist()]
+
+
+def _final_states(
+    reader: TextModelReader, spec: ModelSpec, chunks: Sequence[Chunk], device: torch.device
+) -> Tensor:
+    """Compute the `[N, H]` inputs of the LM head at the tokens that predict answers."""
+    model = BlockwiseModel(reader.directory, reader.read, device, compute_dtype(device))
+    states = model.embed(chunks)
+    for index in range(spec.num_layers):
+        with model.block(index) as block:
+            for state in states:
+                block.advance(state)
+    parts = []
+    with model.final_norm() as norm:
+        for chunk, state in zip(chunks, states, strict=True):
+            indices = [index for indices in chunk.answers.values() for index in indices]
+            parts.append(norm(state.hidden_BTH.flatten(0, 1)[indices].to(device)).cpu())
+    return torch.cat(parts)
+
+
+def _logprobs(hidden_NH: Tensor, head_VH: Tensor, spec: ModelSpec) -> Tensor:
+    logits_NV = spec.logit_scale * (hidden_NH @ head_VH.T).float()
+    if spec.soft_cap is not None:
+        logits_NV = spec.soft_cap * (logits_NV / spec.soft_cap).tanh()
+    return logits_NV.log_softmax(-1)

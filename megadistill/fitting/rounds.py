@@ -1,0 +1,120 @@
+"""One round of a fit: add the rows that the last round's model gets wrong, and solve the model."""
+
+import logging
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from megadistill.convert.model_card import Origin
+from megadistill.fitting.calibration import Calibration
+from megadistill.fitting.mistakes import with_wrong_rows
+from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rows import Teacher, num_distinct_tokens
+from megadistill.fitting.solver import drop_saved_blocks, solve_model
+from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
+from megadistill.support.atomic import write_atomic
+from megadistill.support.json_files import read_as
+
+log = logging.getLogger(__name__)
+
+METHOD = (
+    "A closed-form fit: each linear layer was solved by least squares to compute what the "
+    "specialist does on domain prompts and what the base model does on general ones."
+)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RoundRows:
+    """The rows of a round, from which the next one starts."""
+
+    calibration: Calibration
+    teachers: tuple[TeacherSummary, ...]
+
+    @staticmethod
+    def file(work: Path) -> Path:
+        return work / "rows.json"
+
+
+def calibration_of(work: Path) -> Calibration:
+    """Return the rows of the finished round that used the directory `work`."""
+    rows = read_as(RoundRows, RoundRows.file(work))
+    assert rows is not None
+    return rows.calibration
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Round:
+    """A round of a fit, which all ranks run together. Running it again resumes it."""
+
+    calibration: Calibration
+    """The rows so far, all with their answers."""
+    previous: Path | None
+    """The model whose mistakes are added to the rows first, if there is one."""
+    general_weight: float
+    target: Path
+    work: Path
+    """A directory of this round's own, in which it leaves its rows and its summary."""
+
+    def run(self, ranks: Ranks) -> None:
+        """Write the model and the summary, unless that has been done."""
+        if ranks.of_first((self.work / SUMMARY_FILE).exists()):
+            return
+        rows = self._rows(ranks)
+        *specialists, base = rows.calibration.teachers
+        teachers = [
+            Teacher(path=one.path, rows=one.rows, weight=1 / len(specialists))
+            for one in specialists
+        ]
+        teachers.append(Teacher(path=base.path, rows=base.rows, weight=self.general_weight))
+        names = [f"specialist {n}" for n in range(1, len(specialists) + 1)]
+        roles = [*(names if len(names) > 1 else ["specialist"]), "base"]
+        table = [(r, one.rows, one.tokens) for r, one in zip(roles, rows.teachers, strict=True)]
+        origin = Origin(
+            name=self.target.name,
+            method=f"{METHOD} The general weight was {self.general_weight:g}.",
+            bases={role: one.path for role, one in zip(roles, teachers, strict=True)},
+            relation="merge",
+            tables={"Calibration": [("Model", "Rows", "Tokens"), *table]},
+        )
+        fallbacks = solve_model(teachers, self.target, origin, ranks, self.work)
+        if ranks.is_first:
+            summary = FitSummary(model=self.target, teachers=rows.teachers, fallbacks=fallbacks)
+            text = TypeAdapter(FitSummary).dump_json(summary).decode()
+            write_atomic(self.work / SUMMARY_FILE, text)
+            drop_saved_blocks(self.work)
+        ranks.of_first(0)
+
+    def _rows(self, ranks: Ranks) -> RoundRows:
+        file = RoundRows.file(self.work)
+        if ranks.of_first(file.exists()):
+            stored = read_as(RoundRows, file)
+            assert stored is not None
+            return stored
+        teachers = []
+        summaries = []
+        for teacher in self.calibration.teachers:
+            checked = wrong = 0
+            if self.previous is not None:
+                tokens = self.calibration.tokens
+                teacher, checked, wrong = with_wrong_rows(teacher, self.previous, tokens, ranks)
+            if checked and ranks.is_first:
+                log.info(
+                    "%s: the last fit differs on %d of %d new rows.", teacher.path, wrong, checked
+                )
+            teachers.append(teacher)
+            summaries.append(
+                TeacherSummary(
+                    path=teacher.path,
+                    rows=len(teacher.rows),
+                    tokens=num_distinct_tokens(teacher.rows),
+                    checked=checked,
+                    wrong=wrong,
+                )
+            )
+        calibration = replace(self.calibration, teachers=tuple(teachers))
+        rows = RoundRows(calibration=calibration, teachers=tuple(summaries))
+        if ranks.is_first:
+            self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_atomic(file, TypeAdapter(RoundRows).dump_json(rows).decode())
+        return rows

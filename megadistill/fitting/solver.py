@@ -1,0 +1,262 @@
+"""Fits a whole model, block by block, and writes it.
+
+Every finished block is saved in a work directory. A fit that was killed runs the
+saved blocks forward, which restores the activations, and continues with the next one.
+
+Shape legend: V vocabulary, H hidden size.
+"""
+
+import json
+import logging
+import shutil
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import torch
+from safetensors.torch import save_file
+from torch import Tensor
+
+from megadistill.convert.families import read_spec
+from megadistill.convert.merging import merge_tensor, open_compatible, weighted_mean, write_merged
+from megadistill.convert.model_card import Origin
+from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.text_model import TextModelReader
+from megadistill.convert.weight_files import open_weights
+from megadistill.fitting.block_fit import Batch, BlockFit
+from megadistill.fitting.blockwise import BlockwiseModel
+from megadistill.fitting.chunks import make_chunks
+from megadistill.fitting.least_squares import Inputs, Sums
+from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rows import Teacher
+from megadistill.fitting.summary import Fallback, fallback_sentences
+from megadistill.support.atomic import atomic_file
+from megadistill.support.hashing import content_hash, fingerprint
+
+log = logging.getLogger(__name__)
+
+CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
+"""The tokens that a block reads at a time, by type of device."""
+FALLBACKS = "fallbacks"
+"""The key in the metadata of a saved block that counts its fallbacks."""
+PROGRESS_S = 10.0
+
+
+def compute_dtype(device: torch.device) -> torch.dtype:
+    """Return the dtype in which the models run. Sums are in fp32, and solves in float64."""
+    return torch.bfloat16 if device.type == "cuda" else torch.float32
+
+
+def solve_model(
+    teachers: Sequence[Teacher], target: Path, origin: Origin, ranks: Ranks, work: Path
+) -> Counter[Fallback]:
+    """Write the model that imitates each teacher on its rows, and count the fallbacks by reason.
+
+    The result has the config, tokenizer and dtypes of the first teacher. `work` is a directory of
+    the caller's, which all ranks share. Clean it up with `drop_saved_blocks` afterward.
+    Raises `ValueError` if the teachers cannot be merged.
+    """
+    with torch.no_grad(), _fast_matmuls(ranks.device):
+        solver = _Solver(teachers, ranks, work)
+        solver.fit()
+        fallbacks = solver.saved.fallbacks()
+        # A fit that was killed after writing its model must not be refused for that model.
+        if ranks.is_first and not solver.saved.is_written_to(target):
+            notes = {"Fallbacks": fallback_sentences(fallbacks)} if fallbacks else {}
+            origin = replace(origin, notes={**origin.notes, **notes})
+            write_merged(solver.readers, target, origin, solver.mean, solver.saved.read)
+        ranks.of_first(0)
+    return fallbacks
+
+
+def drop_saved_blocks(work: Path) -> None:
+    """Delete the blocks that `solve_model` has saved, which are as large as the model."""
+    for directory in work.glob("blocks-*"):
+        shutil.rmtree(directory)
+
+
+@dataclass(slots=True)
+class _SavedParts:
+    """The finished parts of a model: its blocks in order, and then its LM head."""
+
+    directory: Path
+    _files: dict[str, Path] = field(default_factory=dict)
+    """The name of a tensor -> the file that holds it."""
+
+    def count(self) -> int:
+        return len(list(self.directory.glob("*.safetensors")))
+
+    def write(self, part: int, tensors: dict[str, Tensor], fallbacks: Counter[Fallback]) -> None:
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with atomic_file(self._file(part)) as temporary:
+            save_file(tensors, temporary, {FALLBACKS: json.dumps(fallbacks)})
+
+    def register(self, part: int) -> None:
+        """Make the tensors of a part that has been written available to `read`."""
+        self._files |= dict.fromkeys(open_weights(self._file(part)).keys(), self._file(part))
+
+    def read(self, name: str) -> Tensor | None:
+        if name not in self._files:
+            return None
+        tensor: Tensor = open_weights(self._files[name], "pt").get_tensor(name)
+        return tensor
+
+    def is_written_to(self, target: Path) -> bool:
+        """Return whether `target` is a model with exactly the saved weights."""
+        if not target.is_dir():
+            return False
+        try:
+            reader = TextModelReader(target)
+        except ValueError:
+            return False
+        pairs = ((name, self.read(name)) for name in self._files)
+        return all(
+            saved is not None and name in reader and torch.equal(saved, reader.read(name))
+            for name, saved in pairs
+        )
+
+    def fallbacks(self) -> Counter[Fallback]:
+        total: Counter[Fallback] = Counter()
+        for file in sorted(set(self._files.values())):
+            total.update(json.loads(open_weights(file).metadata()[FALLBACKS]))
+        return total
+
+    def _file(self, part: int) -> Path:
+        return self.directory / f"{part}.safetensors"
+
+
+class _Solver:
+    """The models and activations of one rank."""
+
+    def __init__(self, teachers: Sequence[Teacher], ranks: Ranks, work: Path) -> None:
+        self.readers = open_compatible([teacher.path for teacher in teachers])
+        self.mean = weighted_mean([teacher.weight for teacher in teachers])
+        inputs = [
+            (
+                fingerprint(reader.directory),
+                t.weight,
+                [(r.token_ids, r.prompt_length) for r in t.rows],
+            )
+            for reader, t in zip(self.readers, teachers, strict=True)
+        ]
+        self.saved = _SavedParts(work / f"blocks-{content_hash([inputs, ranks.device.type])}")
+        self._ranks = ranks
+        self._spec = read_spec(self.readers[0].directory)
+        build = partial(BlockwiseModel, device=ranks.device, dtype=compute_dtype(ranks.device))
+        self._student = build(self.readers[0].directory, self._read)
+        self._teachers = []
+        for reader, teacher in zip(self.readers, teachers, strict=True):
+            if teacher.weight > 0:
+                model = build(reader.directory, reader.read)
+                self._teachers.append((model, self._batches(teacher, model)))
+
+    def fit(self) -> None:
+        """Fit and save every part that has not been saved."""
+        num_blocks = self._spec.num_layers
+        num_saved = self._ranks.of_first(self.saved.count())
+        for part in range(num_saved):
+            self.saved.register(part)
+        if num_saved == num_blocks + (not self._spec.tied_embeddings):
+            return
+        if num_saved and self._ranks.is_first:
+            log.info("Resuming after block %d of %d.", num_saved, num_blocks)
+        for index in range(num_saved):
+            self._run_block(index, is_saved=True)
+        begun = shown = time.monotonic()
+        for index in range(num_saved, num_blocks):
+            self._run_block(index, is_saved=False)
+            now = time.monotonic()
+            if self._ranks.is_first and (index == num_saved or now - shown > PROGRESS_S):
+                shown = now
+                left_s = (now - begun) / (index + 1 - num_saved) * (num_blocks - index - 1)
+                eta = timedelta(seconds=round(left_s))
+                log.info("Fitted block %d of %d, ETA %s", index + 1, num_blocks, eta)
+        if not self._spec.tied_embeddings:
+            self._fit_head()
+
+    def _read(self, name: str) -> Tensor:
+        """Return a tensor of the fitted model, which is the average until it has been fitted."""
+        saved = self.saved.read(name)
+        return merge_tensor(self.readers, name, self.mean) if saved is None else saved
+
+    def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[Batch]:
+        chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])
+        total = sum(float(chunk.weights_N.sum()) for chunk in chunks)
+        chunks = self._ranks.share(chunks)
+        states = zip(chunks, model.embed(chunks), self._student.embed(chunks), strict=True)
+        return [
+            Batch(
+                chunk=chunk,
+                weights_N=chunk.weights_N * (teacher.weight / total),
+                teacher=teacher_state,
+                student=student_state,
+            )
+            for chunk, teacher_state, student_state in states
+        ]
+
+    def _run_block(self, index: int, *, is_saved: bool) -> None:
+        """Fit a block unless it is saved, and run all models through it."""
+        with ExitStack() as stack:
+            student = stack.enter_context(self._student.block(index))
+            teachers = [
+                (stack.enter_context(model.block(index)), batches)
+                for model, batches in self._teachers
+            ]
+            if not is_saved:
+                fit = BlockFit(
+                    student=student,
+                    teachers=teachers,
+                    spec=self._spec,
+                    ranks=self._ranks,
+                    stored_dtype=self.readers[0].dtype(EMBEDDING),
+                )
+                fit.run()
+                self._save(index, fit.fitted_tensors(), fit.fallbacks)
+            for teacher, batches in teachers:
+                for batch in batches:
+                    teacher.advance(batch.teacher)
+                    student.advance(batch.student)
+
+    def _fit_head(self) -> None:
+        device = self._ranks.device
+
+        def inputs(model: BlockwiseModel, batches: Sequence[Batch]) -> Iterator[Inputs]:
+            with self._student.final_norm() as norm, model.final_norm() as teacher_norm:
+                for batch in batches:
+                    yield (
+                        norm(batch.select(batch.student.hidden_BTH).to(device)),
+                        teacher_norm(batch.select(batch.teacher.hidden_BTH).to(device)),
+                        batch.weights_N.to(device),
+                    )
+
+        sums = Sums(self._read(HEAD).to(device))
+        for model, batches in self._teachers:
+            sums.add_teacher(model.read(HEAD).to(device), inputs(model, batches))
+        solution = sums.solve(self._ranks, self.readers[0].dtype(HEAD))
+        fallbacks = Counter([solution.fallback] if solution.fallback else [])
+        self._save(self._spec.num_layers, {HEAD: solution.weight_OI}, fallbacks)
+
+    def _save(self, part: int, tensors: dict[str, Tensor], fallbacks: Counter[Fallback]) -> None:
+        if self._ranks.is_first:
+            dtype = self.readers[0].dtype
+            stored = {name: t.to("cpu", dtype(name), copy=True) for name, t in tensors.items()}
+            self.saved.write(part, stored, fallbacks)
+        self._ranks.of_first(0)
+        self.saved.register(part)
+
+
+@contextmanager
+def _fast_matmuls(device: torch.device) -> Iterator[None]:
+    """Sum with TF32 on a GPU. That rounds less than the bf16 activations have been rounded."""
+    before = torch.get_float32_matmul_precision()
+    if device.type == "cuda":
+        torch.set_float32_matmul_precision("high")
+    try:
+        yield
+    finally:
+        torch.set_float32_matmul_precision(before)

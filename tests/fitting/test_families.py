@@ -1,0 +1,85 @@
+"""The fit of every model family, judged by transformers' whole models."""
+
+import pytest
+import torch
+
+from megadistill.convert.families import FAMILIES, read_spec
+from megadistill.convert.merging import merge_linear
+from megadistill.convert.text_model import TextModelReader
+from megadistill.fitting.blockwise import BlockwiseModel
+from megadistill.fitting.chunks import make_chunks
+from megadistill.verify.hugging_face import read_model
+from tests.convert.conftest import assert_same, read_all
+from tests.fitting.models import (
+    DOMAIN_IDS,
+    GENERAL_IDS,
+    fine_tuned,
+    fit,
+    kl,
+    logprobs,
+    random_rows,
+    two_teachers,
+)
+from tests.megatron.oracle import CASES, write_model
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    root = tmp_path_factory.mktemp("families")
+    return {case.name: write_model(case, root) for case in CASES}
+
+
+@pytest.fixture(params=[case.name for case in CASES])
+def base(request, models):
+    return models[request.param]
+
+
+def test_the_cases_cover_every_family(models):
+    assert {read_spec(model).family for model in models.values()} == set(FAMILIES)
+
+
+@torch.no_grad()
+def test_packed_rows_that_run_block_by_block_get_the_hidden_states_of_transformers(base):
+    spec = read_spec(base)
+    rows = random_rows(DOMAIN_IDS, 8)
+    chunks = make_chunks(rows, spec, chunk_tokens=64)
+    model = BlockwiseModel(base, TextModelReader(base).read, torch.device("cpu"), torch.float32)
+    states = model.embed(chunks)
+    for index in range(spec.num_layers):
+        with model.block(index) as block:
+            for state in states:
+                block.advance(state)
+    whole = read_model(base).get_decoder()
+    with model.final_norm() as norm:
+        for chunk, state in zip(chunks, states, strict=True):
+            for number, indices in chunk.answers.items():
+                row = rows[number]
+                expected = whole(input_ids=torch.tensor([row.token_ids])).last_hidden_state[0]
+                found = norm(state.hidden_BTH.flatten(0, 1)[indices])
+                torch.testing.assert_close(
+                    found, expected[row.prompt_length - 1 :], atol=1e-4, rtol=0
+                )
+
+
+def test_the_fit_is_closer_to_both_teachers_than_the_average_on_unseen_rows(base, tmp_path):
+    specialist = fine_tuned(base, tmp_path / "specialist")
+    fallbacks = fit(two_teachers(specialist, base), tmp_path / "fit")
+    average = merge_linear([specialist, base], tmp_path / "average")
+    for teacher, token_ids in ((specialist, DOMAIN_IDS), (base, GENERAL_IDS)):
+        rows = random_rows(token_ids, 12, seed=1)
+        wanted = logprobs(teacher, rows)
+        before, after = (kl(wanted, logprobs(tmp_path / name, rows)) for name in ("average", "fit"))
+        # No linear fit removes the error of a token that a router sends to other experts.
+        assert after < (0.9 if read_spec(base).mixture else 0.75) * before
+    fitted, averaged = read_all(tmp_path / "fit"), read_all(average)
+    unchanged = [
+        name
+        for name, tensor in fitted.items()
+        if tensor.ndim == 2 and ".layers." in name and torch.equal(tensor, averaged[name])
+    ]
+    assert len([name for name in unchanged if "vision" not in name]) == fallbacks["no tokens"]
+
+
+def test_equal_models_come_back_unchanged(base, tmp_path):
+    fit(two_teachers(base, base, count=4), tmp_path / "fit")
+    assert_same(read_all(tmp_path / "fit"), read_all(base))
