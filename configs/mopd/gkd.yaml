@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # On-policy GKD (arXiv:2306.13649): the generalized Jensen-Shannon divergence over the full vocabulary.
-# Mixing in reference answers (lambda < 1) is not implemented.
+# For lambda < 1, give a branch whose rows have answers `fixed: {share: 1 - lambda}`; see docs/methods.md.
 include: medical.yaml
 name: gkd_medical
 algorithm:

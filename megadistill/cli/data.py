@@ -1,6 +1,7 @@
 """Commands that build and inspect training data."""
 
 import logging
+import os
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,7 +15,7 @@ from megadistill.config.prompts import PromptsConfig
 
 data = command_group(
     "data",
-    "Show a run's training data, or generate prompts.",
+    "Show a run's training data, or generate prompts and answers.",
     example="data show configs/embedded/sft_medical.yaml",
 )
 
@@ -86,6 +87,54 @@ def generate(
     tree = apply_overrides(_prompts_tree(source), overrides or ())
     tree = apply_overrides(tree, {k: value for k, value in options.items() if value is not None})
     echo(run_sampling(parse(PromptsConfig, tree, source), wait=wait))
+
+
+@command(
+    data,
+    example="data answer Qwen/Qwen3-8B runs/prompts/prompts.jsonl --output data/answers.jsonl",
+)
+def answer(  # noqa: PLR0913 - one per option
+    model: Annotated[str, Argument(metavar="MODEL", help="The model that answers.")],
+    prompts: Annotated[str, Argument(metavar="PROMPTS", help="A data file with prompts.")],
+    *,
+    output: Annotated[str, Option(metavar="FILE", help="The .jsonl file to create.")],
+    count: Annotated[
+        int | None, Option(min=1, metavar="N", help="Answer only the first N prompts.")
+    ] = None,
+    max_tokens: Annotated[int, Option(min=1, metavar="N", help="Tokens per answer.")] = 1024,
+    temperature: Annotated[float, Option(min=0, metavar="T", help="0 is greedy.")] = 1.0,
+    thinking: Annotated[
+        bool | None, Option("--thinking/--no-thinking", help="Set the template's enable_thinking.")
+    ] = None,
+    seed: Annotated[int, Option(min=0, metavar="N", help="Random seed.")] = 0,
+    tp: Annotated[int, Option(min=1, metavar="N", help="GPUs to split the model over.")] = 1,
+) -> None:
+    """Store a model's answers to a file of prompts, to train on as fixed answers.
+
+    This runs vLLM on this machine, on GPUs if it has any. Answers that reach the token limit are
+    left out.
+    """
+    import torch
+
+    from megadistill.config.inference import EngineConfig
+    from megadistill.inference.requests import SamplingParams
+    from megadistill.prepare.answering import write_answers
+
+    num_gpus = torch.cuda.device_count()
+    if tp > max(num_gpus, 1):
+        raise ValueError(f"--tp: found {tp}, but this machine has {num_gpus} GPUs")
+    summary = write_answers(
+        model,
+        prompts,
+        Path(resolve_path(output)),
+        SamplingParams(temperature=temperature, max_tokens=max_tokens),
+        limits=EngineConfig(tp=tp, threads=len(os.sched_getaffinity(0))),
+        gpu=num_gpus > 0,
+        count=count,
+        thinking=thinking,
+        seed=seed,
+    )
+    echo(summary)
 
 
 def _prompts_tree(source: str) -> dict[str, Any]:

@@ -313,7 +313,7 @@ class DistillationConfig(BaseAlgorithmConfig):
             yield "selection: found kept_graph, which does not support fixed answers. Use scored."
         if self.needs_rollouts:
             return
-        unused = [key for key in ("tokens", "advantage", "importance") if key in changed]
+        unused = sorted(changed.keys() & {"tokens", "advantage", "importance"})
         if "loss" in changed and not any(loss is self.loss for loss in losses.values()):
             unused.append("loss")
         elif isinstance(self.loss, DivergenceLoss) and self.loss.importance:

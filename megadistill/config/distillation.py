@@ -325,7 +325,7 @@ class BranchConfig(Config):
         return self.fixed_share < 1
 
     def contradictions(self) -> Iterator[str]:
-        loss = self.fixed and self.fixed.loss
+        loss = self.fixed.loss if self.fixed else None
         if loss is not None and self.teacher is None and uses_teacher(loss):
             what = f"kl {loss.kl}" if isinstance(loss, CrossEntropyLoss) else f"kind {loss.kind}"
             yield f"teacher: missing, but fixed.loss has {what}, which needs one"
@@ -342,7 +342,7 @@ class BranchConfig(Config):
             yield f"mass: found {self.mass} {why} to select from. Remove it."
         if self.rewards:
             yield f"rewards: found {', '.join(self.rewards)} {why} to reward. Remove them."
-        loss = self.fixed and self.fixed.loss
+        loss = self.fixed.loss if self.fixed else None
         if loss is not None and self.teacher is not None and not uses_teacher(loss):
             yield (
                 f"teacher: found {self.teacher!r}, but cross-entropy on fixed answers uses none. "

@@ -387,7 +387,7 @@ def select_rows(batch: MicroBatch, keep_W: torch.Tensor) -> MicroBatch:
     def select(values: torch.Tensor | None) -> torch.Tensor | None:
         return None if values is None else values[rows_S]
 
-    by_sample = keep_W.split(list(batch.rows_per_sample)) if batch.rows_per_sample else ()
+    by_sample = torch.split(keep_W, list(batch.rows_per_sample)) if batch.rows_per_sample else ()
     return replace(
         batch,
         rows_W=batch.rows_W[rows_S],

@@ -191,7 +191,7 @@ def describe(pool: str, record_id: str) -> str:
 def missing_answer(pool: str, record_id: str) -> ValueError:
     """Build the error for a record that has no answer to train on."""
     return ValueError(
-        f"{describe(pool, record_id)} has no answer, but this pool's answers are trained on. Set "
+        f"{describe(pool, record_id)} has no answer, which this run trains on. Set "
         "`answer` in its source, remove the record, or skip up to N such records with "
         "data.unusable=N."
     )

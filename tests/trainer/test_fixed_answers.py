@@ -12,6 +12,7 @@ import pytest
 import torch
 from transformers import AutoTokenizer, Qwen3Config, Qwen3ForCausalLM
 
+from megadistill.config import read_tree
 from megadistill.megatron import export
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import step_seconds
@@ -25,7 +26,7 @@ from megadistill.rundir import RunDir
 from megadistill.trainer import setup
 from megadistill.trainer.loop import train
 from megadistill.trainer.pools import read_pools
-from tests.test_methods import HonestEngine
+from tests.test_methods import CONFIGS, HonestEngine
 from tests.tiny import make_config, make_tokenizer
 from tests.trainer.test_loop import numbers
 
@@ -189,6 +190,13 @@ def with_fixed(share=1.0, **loss):
     return GENERAL | {"fixed": {"share": share, "loss": loss or None}}
 
 
+def shipped(name):
+    """Return the algorithm of a shipped file, with its branches on the pools of the same names."""
+    algorithm = read_tree(CONFIGS / "sft" / f"{name}.yaml")["algorithm"]
+    branches = {key: branch | {"pool": key} for key, branch in algorithm["branches"].items()}
+    return algorithm | {"branches": branches}
+
+
 CASES = {
     "replay": (
         {"branches": {"d": DOMAIN | {"scale": 3.0}, "g": {"pool": "general", "fixed": {}}}},
@@ -199,11 +207,12 @@ CASES = {
         lambda rows: mean(nll, rows["d", True]) + mean(forward_kl, rows["g", True]),
     ),
     "anchored SFT": (
-        {
-            "branches": {"g": with_fixed(kind="cross_entropy", weighting="probability", kl=0.1)},
-            "normalise": "token",
-        },
-        lambda rows: token_mean(anchored, rows["g", True]),
+        shipped("anchored_sft"),
+        lambda rows: token_mean(anchored, rows["domain", True]),
+    ),
+    "shipped replay": (
+        shipped("replay"),
+        lambda rows: mean(nll, rows["domain", True] + rows["general", True]),
     ),
     "references beside JSD": (
         {"branches": {"d": DOMAIN, "g": GENERAL}, "loss": {"kind": "jsd"}},
@@ -297,7 +306,7 @@ def test_loss_gradient_and_logs_are_those_of_transformers(name, files, start, tm
             assert one.row["selected"]
             assert np.isnan(one.row["rollout_logprobs"]).all()
     assert all(np.isfinite(value) for key, value in metrics.items() if key != "branch")
-    assert ("time/teacher/base" in metrics) == (name != "replay")
+    assert ("time/teacher/base" in metrics) == (not name.endswith("replay"))
 
 
 def test_cross_entropy_on_one_pool_is_sft(files, start, tmp_path):

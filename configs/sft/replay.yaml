@@ -1,0 +1,19 @@
+# yaml-language-server: $schema=../schemas/run.json
+# The role-play SFT with replay: one row in eight is a general prompt with the base model's own answer. No teacher is
+# loaded and no rollout engine starts. The share is an untuned example. Write the general rows first:
+#
+#   megadistill data generate Qwen/Qwen3-4B-Instruct-2507 --count 10000 --output runs/prompts
+#   megadistill data answer Qwen/Qwen3-4B-Instruct-2507 runs/prompts/prompts.jsonl --output data/general_answers.jsonl
+include: roleplay.yaml
+name: replay_roleplay
+algorithm:
+  kind: mopd
+  branches:
+    domain: {pool: roleplay, role: preserve, scale: 0.875, fixed: {loss: {kind: cross_entropy}}}
+    general: {pool: general, scale: 0.125, fixed: {loss: {kind: cross_entropy}}}
+  schedule: {kind: mixed, shares: {domain: 7, general: 1}}
+data:
+  pools:
+    general:
+      sources: [{kind: file, path: ./data/general_answers.jsonl}]
+checkpoint: {export_dir: "cache:qwen3-4b-coser-replay"}

@@ -1,0 +1,81 @@
+"""`megadistill data answer`, with a made-up engine and the real readers."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from megadistill.config.data import FileSource
+from megadistill.config.inference import EngineConfig
+from megadistill.data.sources import source_records
+from megadistill.data.split import record_key
+from megadistill.data.tokenizer import load_tokenizer
+from megadistill.inference.requests import BatchResponse, SamplingParams
+from megadistill.prepare import answering
+from tests.tiny import write_model
+
+ROWS = [
+    {"id": "kept", "prompt": "a", "answer": "old", "split_key": "group"},
+    {"id": "truncated", "prompt": "b"},
+    {"id": "empty", "prompt": "c"},
+    {"id": "long", "prompt": "a " * 300},
+    {
+        "id": "chat",
+        "messages": [{"role": "system", "content": "a"}, {"role": "user", "content": "b"}],
+    },
+]
+
+
+@pytest.fixture
+def answer(tmp_path, monkeypatch):
+    model = write_model(tmp_path / "model")
+    tokenizer = load_tokenizer(model)
+    texts = {0: "b c", 1: "a", 2: "", 4: "c"}
+
+    def generate(requests, sampling):
+        for request in reversed(list(requests)):
+            ids = [*tokenizer.encode(texts[request.key]), tokenizer.eos_token_id]
+            reason = "length" if request.key == 1 else "stop"
+            yield BatchResponse(key=request.key, token_ids=ids, finish_reason=reason)
+
+    engine = SimpleNamespace(generate=generate, close=lambda: None)
+    monkeypatch.setattr(answering, "start_batch_engine", lambda settings: engine)
+    prompts = tmp_path / "prompts.jsonl"
+    prompts.write_text("".join(json.dumps(row) + "\n" for row in ROWS))
+
+    def answer(output, max_tokens=8):
+        sampling = SamplingParams(max_tokens=max_tokens)
+        options = {"limits": EngineConfig(), "gpu": False, "thinking": False}
+        return answering.write_answers(str(model), str(prompts), output, sampling, **options)
+
+    return answer
+
+
+def read(file):
+    return list(source_records(FileSource(path=str(file))))
+
+
+def test_complete_answers_read_back_with_their_prompts_and_split(answer, tmp_path):
+    summary = answer(tmp_path / "new" / "answers.jsonl")
+    written = read(tmp_path / "new" / "answers.jsonl")
+    first, *_, last = read(tmp_path / "prompts.jsonl")
+    assert [record.answer for record in written] == ["b c", "c"]
+    for record, original in zip(written, (first, last), strict=True):
+        assert (record.id, record.messages) == (original.id, original.messages)
+        assert record_key(record) == record_key(original)
+        assert record.template_kwargs == {"enable_thinking": False}
+    assert "2 of 5" in summary
+    for reason in (answering.TRUNCATED, answering.EMPTY, answering.TOO_LONG):
+        assert f"1 because {reason}" in summary
+
+
+def test_an_existing_file_is_not_overwritten(answer, tmp_path):
+    with pytest.raises(ValueError, match=r"--output: .*prompts\.jsonl already exists"):
+        answer(tmp_path / "prompts.jsonl")
+    assert len(read(tmp_path / "prompts.jsonl")) == len(ROWS)
+
+
+def test_no_file_is_written_if_no_prompt_fits(answer, tmp_path):
+    with pytest.raises(ValueError, match=r"5 because .*--max-tokens"):
+        answer(tmp_path / "answers.jsonl", max_tokens=256)
+    assert not (tmp_path / "answers.jsonl").exists()
