@@ -162,7 +162,7 @@ class BlockFit:
     def _assign(self, linears: Sequence[str], sums: Sums) -> None:
         solution = sums.solve(self.ranks, self.stored_dtype)
         weights = _weights(self.student, linears)
-        parts = solution.weight_OI.split([len(weight) for weight in weights])
+        parts = torch.split(solution.weight_OI, [len(weight) for weight in weights])
         for weight, part in zip(weights, parts, strict=True):
             weight.copy_(part)
         self._fitted.extend(linears)

@@ -86,7 +86,7 @@ class Block:
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the block's weights by their plain names."""
-        tensors = {}
+        tensors: dict[str, Tensor] = {}
         for key, tensor in self.module.state_dict().items():
             names = _plain_names(self.prefix + key, tensor)
             parts = tensor.flatten(0, 1).chunk(len(names)) if _is_stack(key) else [tensor]
@@ -137,7 +137,7 @@ class BlockwiseModel:
         self._device = device
         config = AutoConfig.from_pretrained(directory).get_text_config()
         # Buffers, such as the rotary frequencies, are not in the files and need their real values.
-        with register_module_parameter_registration_hook(_without_storage):
+        with register_module_parameter_registration_hook(_without_storage):  # type: ignore[arg-type]
             self._model: Any = AutoModel.from_config(  # type: ignore[no-untyped-call]
                 config, dtype=dtype, attn_implementation="sdpa", experts_implementation="eager"
             )

@@ -10,7 +10,7 @@ Shape legend: N tokens, I input features, O output features.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 import torch
@@ -83,8 +83,7 @@ class Sums:
             self._num_tokens += len(inputs_NI)
         self._gram_II += gram_II
         gram_II = _symmetric(gram_II)
-        tensors = (self._residual_OI, teacher_OI, self._start_OI)
-        for residual, teacher, start in zip(*(t.split(SOLVED_ROWS) for t in tensors), strict=True):
+        for residual, teacher, start in _row_groups(self._residual_OI, teacher_OI, self._start_OI):
             # y - W₀x = W (x' - x) + (W - W₀) x, which is exactly zero for equal models.
             residual.addmm_(teacher.float(), drift_II)
             residual.addmm_(teacher.float() - start.float(), gram_II)
@@ -121,10 +120,13 @@ class Sums:
         if failure:
             return None
         weight_OI = torch.empty_like(self._start_OI, dtype=dtype)
-        tensors = (weight_OI, self._residual_OI, self._start_OI)
-        for weight, residual, start in zip(*(t.split(SOLVED_ROWS) for t in tensors), strict=True):
+        for weight, residual, start in _row_groups(weight_OI, self._residual_OI, self._start_OI):
             weight.copy_(start.double() + torch.cholesky_solve(residual.double().T, factor_II).T)
         return weight_OI if weight_OI.isfinite().all() else None
+
+
+def _row_groups(*tensors_OI: Tensor) -> Iterator[tuple[Tensor, ...]]:
+    return zip(*(torch.split(tensor, SOLVED_ROWS) for tensor in tensors_OI), strict=True)
 
 
 def _add_upper(gram_II: Tensor, scaled_NI: Tensor) -> None:
