@@ -18,7 +18,6 @@ import json
 import os
 import re
 import secrets
-import shutil
 import time
 import zlib
 from collections.abc import Iterable, Mapping
@@ -34,6 +33,13 @@ from megadistill.config.loading import with_released_split
 from megadistill.config.stored_split import stored_split, with_split
 from megadistill.support.atomic import move_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
+from megadistill.support.user_files import (
+    IsOurs,
+    discard,
+    is_real_directory,
+    stamps,
+    unchanged_since,
+)
 
 WHOLE = "WHOLE"
 """The file that marks a checkpoint as complete. It is written last, and holds the format number and
@@ -71,6 +77,12 @@ SCORING_RESOURCES = re.compile(
     r"|algorithm\.branches\..+\.rewards\.[^.]+\.(workers|timeout_s)$"
 )
 """Matches the keys of served teachers and of rewards that may change too."""
+
+MODEL_FILE = re.compile(
+    r"[^/]+\.(safetensors|json|txt|model|jinja)|additional_chat_templates/[^/]+\.jinja"
+    r"|README\.md|(LICEN[CS]E|NOTICE|USE_POLICY)[^/]*"
+)
+"""Matches the files that an export may have. Version 0.3 did not record which ones it wrote."""
 
 READ_BYTES = 16 << 20
 
@@ -195,9 +207,17 @@ class RunDir:
         progress = self.read_progress()
         export_dir = config.checkpoint.export_dir
         export = Path(resolve_path(export_dir)).absolute() if export_dir else self.export
-        if export.exists():
+        record = self._export_record(export)
+        has_exported = record.exists() or progress.step >= progress.steps
+        is_same_place = export_dir == self.load_config().checkpoint.export_dir
+        # Otherwise, a directory at `export_dir` is someone else's.
+        if export.exists() and (not export_dir or (has_exported and is_same_place)):
             self.exports.mkdir(mode=0o700, exist_ok=True)
-            move_directory(export, self.step_export(progress.steps))
+            target = self.step_export(progress.steps)
+            if record.exists() and not target.exists():
+                write_atomic(self._export_record(target), record.read_text(encoding="utf-8"))
+            move_directory(export, target)
+            record.unlink(missing_ok=True)
         self.write_progress(asdict(progress) | {"steps": config.steps, "done": False})
 
     @property
@@ -252,6 +272,23 @@ class RunDir:
     def step_exports(self) -> list[Path]:
         """List the intermediate exports, oldest first."""
         return step_entries(self.exports)
+
+    def record_export(self, export: Path) -> None:
+        """Record the files of a new export, so that deleting it spares those that are added."""
+        record = self._export_record(export)
+        record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(record, json.dumps(stamps(export)))
+
+    def exported_files(self, export: Path) -> IsOurs:
+        """Build the test of whether the run wrote a file of one of its exports."""
+        recorded = read_as(dict[str, str], self._export_record(export))
+        if recorded is None:
+            return lambda name: MODEL_FILE.fullmatch(name) is not None
+        return unchanged_since(export, recorded)
+
+    def _export_record(self, export: Path) -> Path:
+        name = export.name if export.parent == self.exports else "final"
+        return self.path / "state" / "exports" / f"{name}.json"
 
     @property
     def report(self) -> Path:
@@ -346,8 +383,7 @@ class RunDir:
     def new_checkpoint(self, step: int) -> Path:
         """Create an empty checkpoint directory. Only rank 0 may call this."""
         directory = self.checkpoint(step)
-        if directory.exists():
-            shutil.rmtree(directory)
+        discard(directory, checkpoint_files(directory))
         directory.mkdir(mode=0o700, parents=True)
         return directory
 
@@ -370,13 +406,38 @@ class RunDir:
         for directory in self.checkpoints():
             if directory not in retained and step_of(directory) <= newest:
                 # A checkpoint that is still being read is deleted after the next save instead.
-                shutil.rmtree(directory, ignore_errors=True)
+                drop_checkpoint(directory)
 
     def drop_later_checkpoints(self, step: int) -> None:
         """Delete the checkpoints after `step`, which the run skipped as damaged when it resumed."""
         for directory in self.checkpoints():
             if step_of(directory) > step:
-                shutil.rmtree(directory)
+                discard(directory, checkpoint_files(directory))
+
+
+def drop_checkpoint(directory: Path) -> None:
+    """Delete as much of a checkpoint as possible, unless it is a user's link or copy."""
+    if is_own_step(directory):
+        discard(directory, checkpoint_files(directory), ignore_errors=True)
+
+
+def checkpoint_files(directory: Path) -> IsOurs:
+    """Build the test of whether the run wrote a file of a checkpoint.
+
+    An incomplete checkpoint has no list of its files, so all of them count as the run's.
+    """
+    if not is_own_step(directory):
+        return lambda _: False
+    try:
+        names = {WHOLE, *json.loads((directory / WHOLE).read_text())["sizes"]}
+    except (FileNotFoundError, ValueError, KeyError):
+        return lambda _: True
+    return names.__contains__
+
+
+def is_own_step(path: Path) -> bool:
+    """Return whether one of the `step_entries` is a directory with the name that a run gives it."""
+    return is_real_directory(path) and path.name == f"step-{step_of(path):06d}"
 
 
 def hash_files(directory: Path, names: Iterable[str]) -> dict[str, str]:

@@ -1,7 +1,9 @@
 """Commands that convert, merge and prune checkpoints."""
 
+import json
 import os
-import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -27,22 +29,45 @@ _UnusedMaxFileGb = Annotated[float | None, Option("--max-file-gb", hidden=True)]
 
 
 def claim_target(target: str) -> str:
-    """Return `target`. In a campaign stage, first delete what that stage wrote there earlier.
+    """Return `target`. In a campaign stage, first clear what that stage wrote there earlier.
 
     A stage runs again if it was killed before its completion was recorded, or if its inputs have
     changed. A marker file tells its own earlier output from a directory that belongs to the user.
+    Only the files that `claimed` has listed in the marker are deleted. Any others are set aside.
     """
+    from megadistill.support.json_files import read_json
+    from megadistill.support.user_files import discard, unchanged_since
+
+    path = Path(target).absolute()
+    if (marker := _marker_of(path)) is None:
+        return target
+    if marker.exists() and not path.is_symlink():
+        recorded = read_json(marker) if marker.stat().st_size else None
+        discard(path, unchanged_since(path, recorded or {}))
+    elif not os.path.lexists(path):
+        marker.touch()
+    return target
+
+
+@contextmanager
+def claimed(target: str) -> Iterator[str]:
+    """Yield `claim_target(target)`. In a campaign stage, then record what the block wrote."""
+    from megadistill.support.atomic import write_atomic
+    from megadistill.support.user_files import stamps
+
+    yield claim_target(target)
+    path = Path(target).absolute()
+    if (marker := _marker_of(path)) is not None and marker.exists():
+        write_atomic(marker, json.dumps(stamps(path)))
+
+
+def _marker_of(path: Path) -> Path | None:
+    """Return the current stage's marker file for `path`, or None outside a stage."""
     from megadistill.launch.workflow.shards import OUTPUT
     from megadistill.support.hashing import content_hash
 
-    if output := os.environ.get(OUTPUT):
-        path = Path(target).absolute()
-        marker = Path(output).parents[2] / f"made-{content_hash(str(path))}"
-        if marker.exists():
-            shutil.rmtree(path, ignore_errors=True)
-        elif not path.exists():
-            marker.touch()
-    return target
+    output = os.environ.get(OUTPUT)
+    return Path(output).parents[2] / f"made-{content_hash(str(path))}" if output else None
 
 
 @command(convert, example="convert megatron Qwen/Qwen3-8B ckpt/")
@@ -61,7 +86,8 @@ def megatron(
     """
     from megadistill.convert.conversion import hf_to_megatron
 
-    print(hf_to_megatron(source, claim_target(target), max_file_bytes=max_file_gb * 1e9))
+    with claimed(target) as directory:
+        print(hf_to_megatron(source, directory, max_file_bytes=max_file_gb * 1e9))
 
 
 @command(convert, example="convert hf ckpt/ out/ --model Qwen/Qwen3-8B")
@@ -86,7 +112,8 @@ def hf(
     from megadistill.convert.conversion import megatron_to_hf
 
     max_bytes = max_file_gb * 1e9
-    print(megatron_to_hf(source, claim_target(target), model=model, max_shard_bytes=max_bytes))
+    with claimed(target) as directory:
+        print(megatron_to_hf(source, directory, model=model, max_shard_bytes=max_bytes))
 
 
 @command(convert, example="convert adapter runs/lora/export merged/")
@@ -112,7 +139,8 @@ def adapter(
     """
     from megadistill.convert.peft_files import merge_adapter
 
-    print(merge_adapter(source, claim_target(target), base))
+    with claimed(target) as directory:
+        print(merge_adapter(source, directory, base))
 
 
 @command(convert, example="convert fapm runs/sft/export pruned/ --model Qwen/Qwen3-8B --keep 0.1")
@@ -131,7 +159,8 @@ def fapm(
     """
     from megadistill.convert.pruning import prune_change
 
-    print(prune_change(source, model, claim_target(target), keep))
+    with claimed(target) as directory:
+        print(prune_change(source, model, directory, keep))
 
 
 @command(convert, example="convert merge runs/a/export runs/b/export merged/ --model BASE")
@@ -181,10 +210,12 @@ def merge(
             "with --model."
         )
     if model is None:
-        print(merge_linear(sources, claim_target(target), weight))
+        with claimed(target) as directory:
+            print(merge_linear(sources, directory, weight))
     elif weight:
         raise ValueError(
             "--weight: cannot be combined with --model, which selects TIES. Pass only one of them."
         )
     else:
-        print(merge_ties(sources, model, claim_target(target), **ties))
+        with claimed(target) as directory:
+            print(merge_ties(sources, model, directory, **ties))

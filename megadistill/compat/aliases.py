@@ -310,6 +310,7 @@ NAMES: dict[str, dict[str, str]] = {
         "by_sample": "megatron.released:by_sample",
         "own_batches": "megatron.batches:local_micro_batches",
     },
+    "pipelines.running": {"WORK_FOLDERS": "pipelines.starting_over:WORK_FOLDERS"},
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {
         "GIVEN": "planning.new_sources:CONTEXTS",

@@ -4,7 +4,6 @@ IF-Eval's prompts are in no order of instruction type, so its first N are a fair
 """
 
 import json
-import shutil
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import replace
 from pathlib import Path
@@ -21,6 +20,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.workspace import Workspace
 from megadistill.support.atomic import atomic_file, write_atomic
 from megadistill.support.json_files import read_json
+from megadistill.support.user_files import move, unused_path
 
 NAME = "benchmarks"
 COMMENT = """\
@@ -66,7 +66,8 @@ def ifeval_stages(
         write_results()
         for directory in results.iterdir():
             if directory.is_dir() and directory.name not in config.systems:
-                shutil.rmtree(directory)  # Its answers stay in the shards.
+                # The report shows every directory here, and this one may be the user's.
+                move(directory, unused_path(config.root / "earlier-results" / directory.name))
         return results
 
     stages = [

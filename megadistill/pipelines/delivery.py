@@ -12,6 +12,7 @@ from megadistill.pipelines.results_page import results_page
 from megadistill.pipelines.workspace import Workspace
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
+from megadistill.support.user_files import set_aside
 
 NUM_EXAMPLES = 8
 """Number of general prompts, and of domain prompts, whose answers are shown."""
@@ -26,6 +27,8 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     outcome = _outcome_of(workspace, findings)
     page = results_page(workspace.config, findings, outcome)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if outcome.report.is_symlink() or not (root / RESULTS_FILE).exists():
+        set_aside(outcome.report)  # No finished delivery accounts for it.
     (root / RESULTS_FILE).unlink(missing_ok=True)
     if findings.returned is None:
         remove_model(root / MODEL_DIR)

@@ -1,17 +1,21 @@
 """Writes and removes `OUT/model`, without changing its source or deleting the user's files."""
 
 import json
+import logging
 import os
 import shutil
 from pathlib import Path
 
 from megadistill.convert.model_card import CARD_FILE
 from megadistill.support.atomic import atomic_directory, link_or_copy, remove_torn, write_atomic
-from megadistill.support.hashing import fingerprint
+from megadistill.support.hashing import fingerprint, hash_of
 from megadistill.support.json_files import read_json
+from megadistill.support.user_files import foreign_names
+
+log = logging.getLogger(__name__)
 
 MANIFEST = ".megadistill.json"
-"""The fingerprint of each file that was written, by its name."""
+"""The fingerprint of each file that was written, by its name. Version 0.3 left out the card."""
 PATTERNS = (
     "*.safetensors",
     "*.json",
@@ -36,8 +40,10 @@ def place_model(source: Path, target: Path, card: str) -> None:
     }
     manifest = {name: fingerprint(file) for name, file in files.items()}
     is_complete = all((target / name).is_file() for name in files)
-    if is_complete and read_json(target / MANIFEST) == manifest:
-        write_atomic(target / CARD_FILE, card)
+    manifest[CARD_FILE] = hash_of([card.encode()])
+    stored = (read_json(target / MANIFEST) or {}) if is_complete else {}
+    if stored | {CARD_FILE: manifest[CARD_FILE]} == manifest:
+        _refresh_card(target, card, stored, manifest)
         return
     _check_disposable(target)
     remove_torn(target.parent, target.name)
@@ -62,6 +68,20 @@ def remove_model(target: Path) -> None:
         target.rmdir()
 
 
+def _refresh_card(
+    target: Path, card: str, stored: dict[str, str], manifest: dict[str, str]
+) -> None:
+    """Replace the card of an unchanged model, unless the user has edited it or moved the model."""
+    file = target / CARD_FILE
+    known = (stored.get(CARD_FILE), manifest[CARD_FILE])
+    is_edited = CARD_FILE in stored and file.exists() and fingerprint(file) not in known
+    if is_edited or target.is_symlink() or file.is_symlink():
+        log.warning("%s: was not refreshed, because it was edited or is behind a link.", file)
+        return
+    write_atomic(file, card)
+    write_atomic(target / MANIFEST, json.dumps(manifest, indent=1))
+
+
 def _can_share(file: Path, directory: Path) -> bool:
     """Return whether `atomic_directory` would leave the permissions of a hard link unchanged."""
     readers = directory.stat().st_mode & 0o444
@@ -75,12 +95,14 @@ def _check_disposable(target: Path) -> None:
     if target.is_symlink() or target.is_file():
         raise ValueError(f"{target}: already exists, and megadistill did not write it. {advice}")
     manifest = read_json(target / MANIFEST) or {}
-    for file in sorted(target.rglob("*")):
-        name = str(file.relative_to(target))
-        if not file.is_file() or (manifest and name in (MANIFEST, CARD_FILE)):
-            continue
-        if name not in manifest or manifest[name] != fingerprint(file):
-            raise ValueError(
-                f"{target}: does not match the new result, but cannot be replaced, because {name} "
-                f"was added or changed by someone else. {advice}"
-            )
+
+    def is_ours(name: str) -> bool:
+        if name in manifest:
+            return bool(manifest[name] == fingerprint(target / name))
+        return bool(manifest) and name in (MANIFEST, CARD_FILE)
+
+    if target.exists() and (name := next(foreign_names(target, is_ours), None)):
+        raise ValueError(
+            f"{target}: does not match the new result, but cannot be replaced, because {name} "
+            f"was added or changed by someone else. {advice}"
+        )

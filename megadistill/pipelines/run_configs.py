@@ -1,6 +1,5 @@
 """The settings that all training runs of a pipeline share, and the files that hold them."""
 
-import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -11,6 +10,7 @@ from megadistill.config.loading import apply_overrides
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.machine import CPU_SEQUENCES, Fit, Machine
 from megadistill.pipelines.workspace import Workspace
+from megadistill.rundir import drop_checkpoint
 from megadistill.support.atomic import write_atomic
 
 SITE = "_site.yaml"
@@ -74,4 +74,4 @@ def training_stage(workspace: Workspace, tree: Mapping[str, Any], fit: Fit, comm
 def drop_checkpoints(stage: Gang) -> None:
     """Delete a finished run's checkpoints, which are up to seven times the size of its export."""
     for directory in stage.run.checkpoints():
-        shutil.rmtree(directory, ignore_errors=True)
+        drop_checkpoint(directory)

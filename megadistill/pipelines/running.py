@@ -1,6 +1,5 @@
 """Starts or resumes a pipeline in its output directory."""
 
-import shutil
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 
@@ -8,11 +7,9 @@ from megadistill.compat.formats import check_format, write_format
 from megadistill.config import ConfigError, dump, first_day
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.allowed_paths import check_root
-from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import PERSON_PATIENCE_S, live_jobs
-from megadistill.launch.workflow.phase_records import LOCK, PHASES, PipelineRecord
+from megadistill.launch.workflow.phase_records import LOCK, PipelineRecord
 from megadistill.launch.workflow.phases import LOCK_WAIT_S, Driver, Phase
-from megadistill.launch.workflow.staged_work import PLAN
 from megadistill.pipelines.checks import input_problems, machine_problems
 from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.inputs_record import (
@@ -25,16 +22,15 @@ from megadistill.pipelines.inputs_record import (
     read_record,
 )
 from megadistill.pipelines.outcome import RESULTS_FILE, Outcome
+from megadistill.pipelines.starting_over import reject_inputs_inside, set_work_aside
 from megadistill.pipelines.workspace import Workspace
 from megadistill.report.alarms import read_alarms
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
 from megadistill.support.locks import held_lock
+from megadistill.support.user_files import contents
 
 Program = Callable[[Workspace, Driver], Generator[Phase, None, Findings]]
-
-WORK_FOLDERS = ("configs", "data", "decisions", "models", "runs", "stages")
-"""The folders whose contents follow from the settings."""
 
 
 def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False) -> Outcome | None:
@@ -55,7 +51,10 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
         in_place = config.model_copy(update={"output": record.settings["output"]})
         _reject_changes(root, record.differences(in_place, input_hashes(config)[0]))
         return Outcome.read(root)
-    _store(config, record, _checked_hashes(config, record if _has_results(root) else None))
+    hashes = _checked_hashes(config, record if _has_results(root) else None)
+    if record is None or record.differences(config, hashes):
+        reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
+    _store(config, record, hashes)
     cluster = config.cluster if config.slurm else None
     words = (command, str(root / CONFIG_FILE))
     driver = Driver(root, root.name, words, cluster, read_alarms=read_alarms)
@@ -75,19 +74,21 @@ def _delivered(
 def _record_of(root: Path, command: str) -> InputsRecord | None:
     """Return the directory's record, or None if it is new. Raises if it holds anything else."""
     record = read_record(root)
-    if record is None and root.exists():
-        # A start that was interrupted leaves only the lock.
-        files = (file for file in root.rglob("*") if file != root / LOCK and not file.is_dir())
-        if not root.is_dir() or any(files):
-            raise ValueError(
-                f"--output: {root} exists, and `{command}` did not write it. Choose a new or empty "
-                "directory."
-            )
+    if record is None and root.exists() and not _is_empty(root):
+        raise ValueError(
+            f"--output: {root} exists, and `{command}` did not write it. Choose a new or empty "
+            "directory."
+        )
     if record is not None and record.command != command:
         raise ValueError(
             f"--output: {root} holds the work of `{record.command}`. Choose another directory."
         )
     return record
+
+
+def _is_empty(root: Path) -> bool:
+    """Return whether a directory has no file or link, except the lock of an interrupted start."""
+    return root.is_dir() and all(entry == root / LOCK for entry in contents(root))
 
 
 def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
@@ -134,7 +135,7 @@ def _reject_changes(root: Path, differences: list[str]) -> None:
 
 
 def _store(config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str, str]) -> None:
-    """Create the directory or update its settings. Different inputs discard what was prepared."""
+    """Create the directory or update its settings. Different inputs make it start over."""
     root = config.root
     file = root / CONFIG_FILE
     record = InputsRecord.of(config, hashes)
@@ -151,18 +152,8 @@ def _store(config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str
             jobs = {job for phase in PipelineRecord.read(root).phases for job in phase.jobs}
             if jobs and jobs & live_jobs(PERSON_PATIENCE_S).keys():
                 raise ValueError(busy)
-            say(f"{root}: the inputs have changed and nothing had finished, so it starts over.")
-            _discard_work(root)
+            set_work_aside(root)
         if record != old:
             record.write(root)
         write_format(root)
         write_atomic(file, text)
-
-
-def _discard_work(root: Path) -> None:
-    entries = [entry for name in WORK_FOLDERS for entry in (root / name).glob("*")]
-    for entry in (*entries, root / PHASES, root / PLAN):
-        if entry.is_dir() and not entry.is_symlink():
-            shutil.rmtree(entry)
-        elif entry != root / LOCK:
-            entry.unlink(missing_ok=True)

@@ -24,7 +24,7 @@ from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import with_answer
 from megadistill.refine.records import load_records
 from megadistill.refine.similarity import passes
-from megadistill.support.atomic import write_atomic
+from megadistill.support.atomic import atomic_file, write_atomic
 
 MESSAGES = pa.list_(pa.struct([("role", pa.string()), ("content", pa.string())]))
 REFINED_COLUMNS = {
@@ -297,7 +297,8 @@ def copy_report(output: Path, report: Path) -> None:
     """Copy the diagnostics from the shard's output to the report directory."""
     report.mkdir(mode=0o700, exist_ok=True)
     for file in sorted(output.glob("refinement.*")):
-        shutil.copyfile(file, report / file.name)
+        with atomic_file(report / file.name, sync=False) as temporary:
+            shutil.copyfile(file, temporary)
 
 
 def write_json(file: Path, values: Any) -> None:

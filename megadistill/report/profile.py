@@ -11,6 +11,7 @@ from torch.profiler import profile, schedule
 from megadistill.metrics import ACTIVITIES
 from megadistill.support.atomic import atomic_directory
 from megadistill.support.terminal import plain_console
+from megadistill.support.user_files import rescue
 
 TRACE = "trace.json.gz"
 PRODUCTS = re.compile(r"aten::\w*mm$|gemm|nvjet", re.IGNORECASE)
@@ -38,6 +39,7 @@ class Recorder:
             self._profile.step()
 
     def _write(self, recorded: Any) -> None:
+        rescue(self._summary.parent, lambda name: name in (TRACE, self._summary.name))
         with atomic_directory(self._summary.parent, replace=True, sync=False) as directory:
             recorded.export_chrome_trace(str(directory / TRACE))
             with (directory / self._summary.name).open("w", encoding="utf-8") as stream:

@@ -6,18 +6,24 @@ A run whose results are in the study's `results_dir` is not trained again.
     RESULTS_DIR/RUN/submitted.json    hash of the run's inputs
 """
 
+import filecmp
 import json
+import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
-from megadistill.rundir import RunDir
+from megadistill.rundir import RunDir, drop_checkpoint, is_own_step
 from megadistill.study.results import read_heldout
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
+from megadistill.support.user_files import discard, is_real_directory, set_aside
 
 HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
 """Large directories of a finished run that can be recreated, and are therefore deleted."""
+STEP_FILE = re.compile(r"\.?(version-\d+(\.\w+\.tmp)?/.+|step-\d+\.parquet(\.\w+\.tmp)?)")
+"""Matches the files that a run writes to `weights` and `rollouts`, complete or not."""
 
 
 def has_saved_results(stage: StageRecord, folder: Path) -> bool:
@@ -46,10 +52,29 @@ def keep(stage: StageRecord, folder: Path) -> None:
         saved.mkdir(parents=True, exist_ok=True)
         heldout_files = run.report.glob("heldout-step-*.json")
         for file in (run.config_file, run.metrics_file, run.progress_file, *heldout_files):
-            shutil.copyfile(file, saved / file.name)
+            copy = saved / file.name
+            if copy.is_symlink() or (copy.exists() and not filecmp.cmp(file, copy)):
+                set_aside(copy)
+            shutil.copyfile(file, copy)
         write_atomic(saved / BEGUN, json.dumps({"digest": stage.digest}))
-    for name in HEAVY:
-        shutil.rmtree(run.path / name, ignore_errors=True)
+    _drop_heavy(run)
+
+
+def _drop_heavy(run: RunDir) -> None:
+    """Delete what the run wrote to its `HEAVY` folders, except in those that are links."""
+    for folder in filter(is_real_directory, (run.path / name for name in HEAVY)):
+        if folder == run.export:
+            discard(folder, run.exported_files(folder), ignore_errors=True)
+        elif folder == run.exports:
+            for export in filter(is_own_step, run.step_exports()):
+                discard(export, run.exported_files(export), ignore_errors=True)
+        elif folder.name == "checkpoints":
+            for checkpoint in run.checkpoints():
+                drop_checkpoint(checkpoint)
+        else:
+            discard(folder, lambda name: bool(STEP_FILE.fullmatch(name)), ignore_errors=True)
+        with suppress(OSError):  # It is gone, or holds the user's files.
+            folder.rmdir()
 
 
 def restore(stage: StageRecord, folder: Path) -> None:

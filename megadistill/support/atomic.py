@@ -5,6 +5,7 @@ and `remove_torn` deletes the ones that killed writers leave behind. `sync=False
 which can take a minute on a busy disk. Use it for data that need not survive a machine crash.
 """
 
+import filecmp
 import os
 import secrets
 import shutil
@@ -13,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from megadistill.support.locks import try_lock_directory
+from megadistill.support.user_files import discard, is_real_directory, set_aside
 
 RANDOM_BYTES = 4
 """Length of the random part of a temporary name, which is written in hexadecimal."""
@@ -82,9 +84,11 @@ def atomic_directory(target: Path, *, replace: bool = False, sync: bool = True) 
     """Yield a temporary directory that becomes `target` on success and is deleted on failure.
 
     Its files are made readable to everyone who can read the directory. Raises `ValueError` if
-    `target` exists, unless it is an empty directory or `replace` is set.
+    `target` exists, unless it is an empty directory or `replace` is set. `replace` deletes all
+    that the old directory holds, so the caller must know that it wrote all of it.
     """
-    if not replace and target.exists() and not (target.is_dir() and not any(target.iterdir())):
+    is_empty = is_real_directory(target) and not any(target.iterdir())
+    if not replace and os.path.lexists(target) and not is_empty:
         raise ValueError(f"{target}: already exists; delete it or choose another directory")
     target.parent.mkdir(parents=True, exist_ok=True)
     temporary = _temporary_path(target)
@@ -95,8 +99,10 @@ def atomic_directory(target: Path, *, replace: bool = False, sync: bool = True) 
             _grant_read_access(temporary)
             if sync:
                 sync_tree(temporary)
-            if replace and target.exists():
+            if replace and is_real_directory(target):
                 target.rename(previous)
+            elif replace:
+                set_aside(target)
             temporary.rename(target)
         shutil.rmtree(previous, ignore_errors=True)
     finally:
@@ -106,8 +112,13 @@ def atomic_directory(target: Path, *, replace: bool = False, sync: bool = True) 
 def move_directory(source: Path, target: Path) -> None:
     """Move a directory so that `target` appears atomically, even across file systems.
 
-    If the move is interrupted, call this again to finish it.
+    If the move is interrupted, call this again to finish it. If `target` already exists, the files
+    of which it has no copy are kept (see `user_files.rescue`).
     """
+
+    def has_copy(name: str) -> bool:
+        return (target / name).is_file() and filecmp.cmp(source / name, target / name)
+
     if not target.exists():
         try:
             source.rename(target)
@@ -115,7 +126,7 @@ def move_directory(source: Path, target: Path) -> None:
             remove_torn(target.parent, target.name)
             with atomic_directory(target) as temporary:
                 shutil.copytree(source, temporary, dirs_exist_ok=True)
-    shutil.rmtree(source, ignore_errors=True)
+    discard(source, has_copy, ignore_errors=True)
 
 
 def remove_torn(directory: Path, name: str = "*") -> None:
@@ -125,6 +136,8 @@ def remove_torn(directory: Path, name: str = "*") -> None:
     protection, so the caller must ensure that no file of that name is being written.
     """
     for leftover in directory.glob(f".{name}.{'[0-9a-f]' * 2 * RANDOM_BYTES}.tmp"):
+        if leftover.is_symlink():
+            continue
         if leftover.is_dir():
             with try_lock_directory(leftover) as acquired:
                 if acquired:

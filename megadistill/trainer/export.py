@@ -72,9 +72,10 @@ def export(parts: Parts, target: Path) -> None:
             copy_auxiliary_files(resolve("model", student.path), directory)
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")
-        return
-    source = TextModelReader(student.path)
-    with writing_model(target) as writer:
-        write_text_model(writer, tensors, source.naming, source.untrained())
-        writer.copy_metadata(source.directory)
-        writer.write_card(origin_of(parts.run, parts.config))
+    else:
+        source = TextModelReader(student.path)
+        with writing_model(target) as writer:
+            write_text_model(writer, tensors, source.naming, source.untrained())
+            writer.copy_metadata(source.directory)
+            writer.write_card(origin_of(parts.run, parts.config))
+    parts.run.record_export(target)

@@ -96,9 +96,8 @@ def publish_adapter(
 
 def _drop_old(directory: Path, version: int) -> None:
     """Keep the newest two versions up to `version`. Higher ones are left from before a resume."""
-    versions = sorted(
-        (int(path.name.removeprefix("version-")), path) for path in directory.glob("version-*")
-    )
+    names = ((path.name.removeprefix("version-"), path) for path in directory.glob("version-*"))
+    versions = sorted((int(name), path) for name, path in names if name.isdecimal())
     past = [path for number, path in versions if number <= version]
     abandoned = [path for number, path in versions if number > version]
     for path in [*past[:-KEEP], *abandoned]:

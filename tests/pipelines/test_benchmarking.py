@@ -20,6 +20,7 @@ from megadistill.pipelines.figures import all_series
 from tests.inference.scripted import ScriptedEngine
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import on_test_rows, recovery, workspace_in
+from tests.planted import assert_planted, plant
 from tests.tiny import make_tokenizer
 
 pytest.importorskip("eval_framework")
@@ -76,7 +77,7 @@ def test_a_benchmark_that_the_user_adds_reaches_the_report(tmp_path, monkeypatch
     file = workspace.root / "configs" / "benchmarks.yaml"
     tree = read_yaml(file.read_text()) | {"benchmarks": {"medqa": {"path": str(questions)}}}
     file.write_text(write_yaml(tree))
-    (workspace.runs / "benchmarks" / "results" / "average").mkdir(parents=True)  # Now outdated.
+    plant(workspace.runs / "benchmarks/results/average", "notes.txt")  # Now outdated.
     systems = {"base": ServedConfig(path=findings.tested["base"].path)}
     stages, finish = ifeval_stages(workspace, systems, limit=20, max_tokens=64, concurrency=2)
     with shards_in_process([]):
@@ -85,6 +86,7 @@ def test_a_benchmark_that_the_user_adds_reaches_the_report(tmp_path, monkeypatch
     assert {key: (one.value, one.count) for key, one in metric.figures.items()} == {
         "base": (0.25, 4)
     }
+    assert_planted(workspace.runs / "benchmarks/earlier-results/average-1", "notes.txt")
 
 
 def test_the_first_prompts_of_ifeval_are_as_representative_as_a_random_sample():

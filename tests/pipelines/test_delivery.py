@@ -1,5 +1,6 @@
 """The results of a pipeline: the model, its card, the page and `results.json`."""
 
+import json
 import math
 import re
 from dataclasses import replace
@@ -142,7 +143,8 @@ def test_a_newly_returned_model_replaces_the_earlier_one(tmp_path, source):
 
 
 @pytest.mark.parametrize(
-    ("is_ours", "name"), [(False, "README.md"), (True, "notes.txt"), (True, "config.json")]
+    ("is_ours", "name"),
+    [(False, "README.md"), (True, "notes.txt"), (True, "config.json"), (True, "README.md")],
 )
 def test_the_users_files_are_never_deleted(tmp_path, source, is_ours, name):
     target = tmp_path / "model"
@@ -156,6 +158,36 @@ def test_the_users_files_are_never_deleted(tmp_path, source, is_ours, name):
     with pytest.raises(ValueError, match=name):
         remove_model(target)
     assert (target / name).read_text() == "mine"
+
+
+@pytest.mark.parametrize("destination", [".", "nowhere"])
+def test_a_link_in_the_model_is_never_deleted(tmp_path, source, destination):
+    place_model(source, tmp_path / "model", "card")
+    (tmp_path / "model" / "mine").symlink_to(tmp_path / destination)
+    with pytest.raises(ValueError, match="mine"):
+        remove_model(tmp_path / "model")
+    assert (tmp_path / "model" / "mine").is_symlink()
+
+
+def test_a_card_that_is_edited_or_behind_a_link_is_not_refreshed(tmp_path, source):
+    target = tmp_path / "model"
+    place_model(source, target, "first")
+    (tmp_path / "link").symlink_to(target)
+    place_model(source, tmp_path / "link", "second")
+    assert (target / "README.md").read_text() == "first"
+    (target / "README.md").write_text("mine")
+    place_model(source, target, "second")
+    assert (target / "README.md").read_text() == "mine"
+
+
+def test_the_card_of_a_model_that_0_3_placed_is_refreshed(tmp_path, source):
+    target = tmp_path / "model"
+    place_model(source, target, "first")
+    manifest = json.loads((target / ".megadistill.json").read_text())
+    del manifest["README.md"]
+    (target / ".megadistill.json").write_text(json.dumps(manifest))
+    place_model(source, target, "second")
+    assert (target / "README.md").read_text() == "second"
 
 
 def test_crowded_labels_do_not_overlap():

@@ -14,8 +14,9 @@ from megadistill.cli import main
 from megadistill.cli.check import problem_of
 from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
-from megadistill.pipelines import checks, delivery, inputs
+from megadistill.pipelines import checks, delivery, inputs, running
 from tests.pipelines.findings import recovery, specialization
+from tests.planted import assert_planted, plant
 from tests.tiny import make_tokenizer, set_today, write_model
 
 RECOVER = "recover tuned --base base --domain d.csv"
@@ -140,6 +141,90 @@ def test_before_anything_is_done_a_change_starts_over(cli, toy):
     cli(RECOVER)
     cli(f"{RECOVER} --seed 1")
     assert [file.name for file in (OUT / "data").iterdir()] == ["seed-1"]
+
+
+def test_starting_over_loses_none_of_the_users_files(cli, toy):
+    toy.fails_after = 0
+    cli(RECOVER)
+    names = ["data/fixed.jsonl", "data/seed-1", "models/.fit.work/a", "stages/notes.txt"]
+    plant(OUT, "notes.txt", *names)
+    assert str(OUT / "earlier-1") in cli(f"{RECOVER} --seed 1")[1]
+    cli(f"recover {OUT}/config.yaml --seed 2")
+    assert [config.seed for config, _ in toy.calls] == [0, 1, 2]
+    assert_planted(OUT, "notes.txt")
+    assert_planted(OUT / "earlier-1", *names)
+    assert load(RecoverConfig, OUT / "earlier-2/config.yaml").seed == 1
+    assert not (OUT / "models").exists()
+
+
+def test_starting_over_clears_the_files_of_an_unfinished_fit(cli, toy):
+    toy.fails_after = 0
+    cli(RECOVER)
+    names = ["data/calibration-0123abcd.json", "models/fit-1-0123abcd/a", "stages/calibration/a"]
+    plant(OUT, *names)
+    cli(f"{RECOVER} --seed 1")
+    assert [name for name in names if (OUT / name).exists()] == []
+    assert_planted(OUT / "earlier-1", *names)
+
+
+@pytest.mark.parametrize("name", ["data", "models", "stages"])
+def test_starting_over_does_not_follow_a_link(cli, toy, name):
+    toy.fails_after = 0
+    cli(RECOVER)
+    shutil.rmtree(OUT / name, ignore_errors=True)
+    plant(Path("scratch"), "a.txt", "folder/b.txt")
+    (OUT / name).symlink_to("../../scratch")
+    text = cli(f"{RECOVER} --seed 1")[1]
+    assert ("the toy failed" in text, "../../scratch" in text) == (True, True)
+    assert_planted(Path("scratch"), "a.txt", "folder/b.txt")
+    assert (OUT / "earlier-1" / name).samefile("scratch")
+
+
+@pytest.mark.parametrize("target", ["base", "nowhere"])
+def test_a_directory_that_holds_a_link_is_not_empty(cli, toy, target):
+    OUT.mkdir(parents=True)
+    (OUT / "models").symlink_to(Path(target).absolute())
+    assert "did not write it" in cli(RECOVER)[1]
+    assert list(OUT.iterdir()) == [OUT / "models"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "flag"),
+    [
+        (f"tuned --domain {OUT}/data/fixed.csv", "--domain"),
+        (f"tuned --domain {OUT}/*/fixed.csv", "--domain"),
+        ("tuned --domain link.csv", "--domain"),
+        (f"tuned --domain d.csv --domain-test {OUT}/linked/d.csv", "--domain-test"),
+        (f"{OUT}/models/tuned", "SPECIALIST"),
+    ],
+)
+def test_an_input_inside_the_output_directory_is_rejected(cli, toy, arguments, flag):
+    toy.fails_after = 0
+    cli(RECOVER)
+    shutil.copy("d.csv", OUT / "data/fixed.csv")
+    shutil.copytree("tuned", OUT / "models/tuned")
+    Path("link.csv").symlink_to(OUT / "data/fixed.csv")
+    Path("scratch").mkdir()
+    shutil.copy("d.csv", "scratch")
+    (OUT / "linked").symlink_to("../../scratch")
+    before = sorted(OUT.rglob("*"))
+    code, text = cli(f"recover {arguments} --base base --output {OUT}")
+    assert (code, f"{flag}: " in text, "inside the output" in text) == (2, True, True)
+    assert sorted(OUT.rglob("*")) == before
+
+
+@pytest.mark.parametrize("phases_done", [0, 1])
+def test_work_that_0_3_began_with_an_input_inside_it_resumes(cli, toy, monkeypatch, phases_done):
+    toy.fails_after = 0
+    cli(RECOVER)
+    shutil.copy("d.csv", OUT)
+    toy.fails_after = phases_done
+    with monkeypatch.context() as patch:
+        patch.setattr(running, "reject_inputs_inside", lambda _: None)  # 0.3 had no such check.
+        cli(f"recover tuned --base base --domain {OUT}/d.csv")
+    toy.fails_after = None
+    assert cli(f"recover {OUT}/config.yaml")[0] == 0
+    assert toy.calls[-1][0].domain.source.path == str(OUT.absolute() / "d.csv")
 
 
 def test_a_directory_that_holds_something_else_is_left_alone(cli, toy):

@@ -1,7 +1,6 @@
 """Trial runs: start a run in a separate directory, observe it, and kill it early."""
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, load
 from megadistill.rundir import RunDir
+from megadistill.support.user_files import discard
 
 POLL_S = 0.02
 
@@ -79,6 +79,6 @@ def record_steps(source: str | Path, overrides: Sequence[str], count: int) -> Pa
         settings = [*overrides, f"log.profile={count}", "evaluate.every=0"]
         with trial(file, settings, Path(folder)) as running:
             running.until(running.run.profile.exists)
-        shutil.rmtree(profile_dir, ignore_errors=True)
+        discard(profile_dir, lambda name: (running.run.profile.parent / name).exists())
         running.run.profile.parent.rename(profile_dir)
     return profile_dir / running.run.profile.name

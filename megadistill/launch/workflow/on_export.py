@@ -20,8 +20,9 @@ from megadistill.launch.slurm import JOBS, live_jobs
 from megadistill.launch.workflow.commands import fill, with_resources, work_shards
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord
-from megadistill.rundir import RunDir
+from megadistill.rundir import RunDir, is_own_step
 from megadistill.support.atomic import write_atomic
+from megadistill.support.user_files import is_real_directory, rescue
 
 LOOK_EVERY_S = 5.0
 
@@ -64,10 +65,12 @@ class ExportWatch:
 
     def delete_old(self) -> None:
         """Delete all but `keep` exports, starting with the oldest ones whose work is done."""
-        working = {export: self.is_at_work(export) for export in self.run.step_exports()}
+        exports = filter(is_own_step, self.run.step_exports())
+        working = {export: self.is_at_work(export) for export in exports}
         for export in sorted(working, key=lambda export: (working[export], export))[: -self.keep]:
             if working[export]:
                 note(self.run, f"{export}: deleted before its work was done (keep_exports)")
+            rescue(export, self.run.exported_files(export))
             delete(export)
 
     def is_at_work(self, export: Path) -> bool:
@@ -125,7 +128,7 @@ def delete(export: Path) -> None:
     if trash.exists():  # An earlier attempt was interrupted here, and the step was exported again.
         shutil.rmtree(trash)
     export.rename(trash)
-    for directory in export.parent.glob(".*.deleted"):
+    for directory in filter(is_real_directory, export.parent.glob(".step-*.deleted")):
         shutil.rmtree(directory)
 
 
