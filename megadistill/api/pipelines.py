@@ -32,7 +32,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     metric: MatchKind | None = None,
     pattern: str | None = None,
     max_domain_drop: float | None = None,
-    method: Literal["auto", "camopd"] | None = None,
+    method: Literal["auto", "fit", "average", "camopd"] | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -55,12 +55,14 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         minutes: The time budget. By default, the amount of work is fixed.
         output: The directory of all results. The default is `runs/recover_NAME`.
         domain_test: A separate file for the final test.
-        general: A file of general prompts. By default, they are sampled from the base model.
+        general: A file of your own general prompts. None are needed.
         metric: How answers are scored. By default, it is chosen from the reference answers.
         pattern: The regular expression of the metric `regex`, which it implies.
         max_domain_drop: The largest acceptable loss of domain score, as a fraction of the
             specialist's score. The default is 0.03.
-        method: `auto` (the default), or `camopd` for the CaMOPD paper's method exactly.
+        method: `auto`, the default, fits the two models and then distills if there is time. `fit`
+            only fits, `average` distills from a weight average, and `camopd` is the CaMOPD paper's
+            method exactly.
         seed: The random seed of sampling and training.
         nodes: Run as Slurm jobs on this many nodes.
         gpus: GPUs per node. On this machine, the default is all of them.
@@ -107,6 +109,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     general: PathLike | None = None,
     metric: MatchKind | None = None,
     pattern: str | None = None,
+    method: Literal["auto", "fit", "raft", "sft"] | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -115,7 +118,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     wait: bool = False,
     overrides: Overrides = (),
 ) -> Outcome | None:
-    """Fine-tune a model with RAFT and compare it with plain SFT, like `megadistill specialize`.
+    """Fine-tune a model while keeping its general ability, like `megadistill specialize`.
 
     The arguments that are not listed here, the result and the errors are those of `recover`.
 
@@ -127,6 +130,8 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         test: A separate file for the final test.
         rewriter: The model that rewrites the answers in the base model's style.
         output: The directory of all results. The default is `runs/specialize_NAME`.
+        method: `fit` trains with SFT, and then fits that model and the base model. `raft` and `sft`
+            only train. `auto`, the default, makes all three models and returns the best.
     """
     settings = {
         "domain.source": file_source(data),
@@ -136,6 +141,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "general": file_source(general),
         "minutes": minutes,
         "output": output,
+        "method": method,
         "seed": seed,
     }
     placement = Placement(nodes=nodes, gpus=gpus, profile=cluster, local=local)

@@ -116,8 +116,12 @@ def recover(  # noqa: PLR0913 - each is an option
         ),
     ] = None,
     method: Annotated[
-        Literal["auto", "camopd"] | None,
-        Option(help="camopd is the CaMOPD paper's method exactly. Defaults to auto."),
+        Literal["auto", "fit", "average", "camopd"] | None,
+        Option(
+            help="auto, the default, fits the two models and then distills if there is time. fit "
+            "only fits, average distills from a weight average, and camopd is the CaMOPD paper's "
+            "method exactly."
+        ),
     ] = None,
     seed: Seed = None,
     nodes: Nodes = None,
@@ -164,6 +168,7 @@ def recover(  # noqa: PLR0913 - each is an option
     app,
     example=[
         "specialize org/instruct --data my.jsonl --minutes 30",
+        "specialize org/instruct --data my.jsonl --method fit",
         "specialize org/instruct --data my.jsonl --rewriter org/large --cluster site.yaml",
     ],
 )
@@ -199,6 +204,13 @@ def specialize(  # noqa: PLR0913 - each is an option
     general: General = None,
     metric: Metric = None,
     pattern: Pattern = None,
+    method: Annotated[
+        Literal["auto", "fit", "raft", "sft"] | None,
+        Option(
+            help="fit trains with SFT, and then fits that model and BASE. raft and sft only train. "
+            "auto, the default, makes all three models."
+        ),
+    ] = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -206,10 +218,11 @@ def specialize(  # noqa: PLR0913 - each is an option
     local: Local = False,
     wait: Wait = False,
 ) -> int:
-    """Fine-tune a model on your data with RAFT, and compare it with plain SFT.
+    """Fine-tune a model on your data while keeping its general ability.
 
-    This writes the model to DIR/model, with a report in DIR/report.html. It runs on this machine
-    unless you pass --nodes or --cluster. If it is interrupted, run it again to resume.
+    This trains with SFT, fits the result with the base model, and also trains with RAFT. It writes
+    the best model to DIR/model, with a report in DIR/report.html. It runs on this machine unless
+    you pass --nodes or --cluster. If it is interrupted, run it again to resume.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
     if an input is invalid or a stage fails.
@@ -226,6 +239,7 @@ def specialize(  # noqa: PLR0913 - each is an option
         general=general,
         metric=metric,
         pattern=pattern,
+        method=method,
         seed=seed,
         nodes=nodes,
         gpus=gpus,

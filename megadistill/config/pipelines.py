@@ -12,6 +12,9 @@ from megadistill.config.data import Source
 from megadistill.config.fields import Config, Folder, PositiveFloat, PositiveInt
 from megadistill.config.matching import MatchConfig
 
+Method = Literal["auto", "fit", "average", "camopd"]
+SpecializeMethod = Literal["auto", "fit", "raft", "sft"]
+
 
 class DomainConfig(Config):
     """The user's prompts, with answers if there are any, and how answers are scored."""
@@ -81,21 +84,27 @@ class RecoverConfig(PipelineConfig):
     """The fine-tuned model whose general ability is recovered."""
     domain: DomainConfig | None = None
     """Prompts from the specialist's domain. If unset, they are sampled from the specialist."""
-    method: Literal["auto", "camopd"] = "auto"
-    """`auto` distills from a weight average. `camopd` is the CaMOPD paper's method exactly."""
+    method: Method = "auto"
+    """`auto` fits the two models, and then distills from the fit if there is time. `fit` only fits.
+    `average` distills from a weight average, and `camopd` is the CaMOPD paper's method exactly.
+    """
     max_domain_drop: Annotated[float, Field(ge=0, le=1)] = 0.03
     """The largest acceptable loss of domain score on the validation rows, as a fraction of the
     specialist's score.
     """
     start: Annotated[float, Field(gt=0, le=1)] | None = None
-    """The specialist's share of the weight average that training starts from. 1 is the specialist
-    itself. By default, it is chosen on the validation rows.
+    """The specialist's share of the weight average that method `average` starts from. Setting it
+    selects that method. 1 is the specialist itself. By default, it is chosen on the validation rows.
     """
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
+        if self.method == "fit":
+            for key in ("start", "steps", "learning_rate", "max_tokens"):
+                if (value := getattr(self, key)) is not None:
+                    yield f"{key}: found {value}, but method fit does not train. Remove one of them."
 
 
 class SpecializeConfig(PipelineConfig):
@@ -103,6 +112,10 @@ class SpecializeConfig(PipelineConfig):
 
     domain: DomainConfig
     """The questions and answers to learn."""
+    method: SpecializeMethod = "auto"
+    """`fit` trains with SFT, and then fits that model and the base model. `raft` and `sft` only
+    train with RAFT or SFT. `auto` makes all three models, and returns the best.
+    """
     refine: bool = True
     """Whether RAFT may train on rewritten answers. Turn it off if their wording must be kept."""
     rewriter: str | None = None
@@ -114,3 +127,10 @@ class SpecializeConfig(PipelineConfig):
         yield from super().contradictions()
         if self.rewriter is not None and not self.refine:
             yield f"rewriter: found {self.rewriter!r}, but `refine` is false. Remove one of them."
+        if self.method in ("fit", "sft"):
+            for key in ("rewriter", "max_tokens"):
+                if (value := getattr(self, key)) is not None:
+                    yield (
+                        f"{key}: found {value!r}, but only RAFT uses it, and the method is "
+                        f"{self.method}. Remove one of them."
+                    )

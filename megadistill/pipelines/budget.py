@@ -69,15 +69,20 @@ class Timeline:
         *,
         side_by_side: int = 1,
         scale: float = 1.0,
+        modeled_s: float | None = None,
     ) -> Phase:
-        """Create the next phase, which has `scale` times the work that the plan has for `key`."""
+        """Create the next phase, which has `scale` times the work that the plan has for `key`.
+
+        If the plan could not know the work, pass its modeled duration instead.
+        """
         slowdown = self.slowdown
-        modeled_s = scale * self.seconds[key]
+        if modeled_s is None:
+            modeled_s = scale * self.seconds[key]
         self._modeled_s += modeled_s
         seconds = slowdown * modeled_s
         later = self._after(key)
         later_s = slowdown * sum(later.values())
-        left_s = self._left_s()
+        left_s = self.left_s()
         if left_s is not None and any(map(_is_training, later)):  # It takes the time that is left.
             other_s = sum(s for name, s in later.items() if not _is_training(name))
             later_s = max(left_s - seconds, slowdown * other_s)
@@ -88,14 +93,20 @@ class Timeline:
 
         The training phases from `key` on divide the time that the other phases leave.
         """
-        if (left_s := self._left_s()) is None:
+        if (left_s := self.left_s()) is None:
             return None
         later = self._after(key)
         training_s = self.seconds[key] + sum(s for name, s in later.items() if _is_training(name))
         other_s = sum(s for name, s in later.items() if not _is_training(name))
         return (left_s - self.slowdown * other_s) * self.seconds[key] / training_s
 
-    def _left_s(self) -> float | None:
+    def spare_s(self, reserved_s: float) -> float | None:
+        """Return the modeled time that is free beside `reserved_s`, or None without a budget."""
+        left_s = self.left_s()
+        return None if left_s is None else left_s / self.slowdown - reserved_s
+
+    def left_s(self) -> float | None:
+        """Return what remains of the budget, or None without one."""
         return None if self.minutes is None else 60 * self.minutes - self.driver.spent_s()
 
     def _after(self, key: str) -> dict[str, float]:

@@ -8,7 +8,7 @@ from typing import Literal
 from megadistill.pipelines.measurement import Measurement
 
 CandidateKind = Literal[
-    "base", "specialist", "average", "trial", "checkpoint", "blend", "raft", "sft"
+    "base", "specialist", "average", "fit", "trial", "checkpoint", "blend", "raft", "sft"
 ]
 
 
@@ -29,6 +29,8 @@ class Candidate:
     """The fraction of its answers to general prompts that are not cut short."""
     share: float | None = None
     """The specialist's share of a weight average: 0 for the base model and 1 for the specialist."""
+    kept_interval: tuple[float, float] | None = None
+    """The paired 95% interval of its domain score, as a fraction of the specialist's."""
     rejection: str | None = None
     """Why the model may not be returned, or None if it qualifies."""
 
@@ -61,7 +63,7 @@ class Findings:
 
     The keys are `base`, `specialist`, `average` and `recovered` for `recover`, and `base`, `sft`
     and `raft` for `specialize`. `average` is missing if the weights cannot be averaged, and
-    `recovered`, the best trained model, is missing if nothing was trained.
+    `recovered`, the best fitted or trained model, is missing if there is none.
     """
     returned: str | None
     """The key in `tested` of the model that is handed back, or None if no model qualifies."""

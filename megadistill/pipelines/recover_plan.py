@@ -1,4 +1,4 @@
-"""The plan of a recovery: its method, the size of every phase, and the config of each run.
+"""The plan of a recovery by training: the size of every phase, and the config of each run.
 
 docs/recover.md gives the reasons for the defaults.
 """
@@ -26,6 +26,7 @@ CYCLE = 4
 BLEND_SHARES = (0.15, 0.4)
 """The specialist's share of the blends that can restore a trained model's domain score."""
 MIN_STEPS = 4
+WARMUP_STEPS = 2
 TRIAL_STEPS = 10
 DOMAIN_SCALE = 2.0
 """The weight of the domain loss, relative to the general loss."""
@@ -94,12 +95,14 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
     @cache
     def fit(batch: Batch, beside: int) -> Fit:
         tree = recovery_tree(config, comparison, batch, comparison.general.train.path)
-        may_adapt = config.method == "auto" and beside == 1
-        return machine.fit(tree, _lengths(comparison, batch), beside=beside, may_adapt=may_adapt)
+        may_adapt = config.method != "camopd" and beside == 1
+        return machine.fit(
+            tree, step_lengths(comparison, batch), beside=beside, may_adapt=may_adapt
+        )
 
     def plan_for(effort: float) -> Plan:
         sizes = ComparisonSizes.of(machine, comparison.domain, comparison.general, effort)
-        batch = _batch(config, comparison, effort)
+        batch = choose_batch(config, comparison, effort)
         rates = _rates(config, machine, fit(batch, 1), effort)
         trials_at_once = 1
         if not config.slurm and len(rates) <= machine.hardware.cores:
@@ -109,7 +112,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
             except ValueError:  # There is memory for only one run.
                 pass
         # Longer responses take their part of the effort.
-        default = _batch(config, comparison, 1.0)
+        default = choose_batch(config, comparison, 1.0)
         length_cost = math.sqrt(batch.response_tokens / default.response_tokens)
         steps = config.steps or round((120 if machine.on_gpu else 48) * effort / length_cost)
         trial_steps = round(TRIAL_STEPS * math.sqrt(effort))
@@ -127,7 +130,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
             trial_fit=fit(batch, trials_at_once),
             round_steps=_round_steps(config, steps),
             fit=fit(batch, 1),
-            repair_fit=fit(batch.for_repair() if config.method == "auto" else batch, 1),
+            repair_fit=fit(batch.for_repair() if config.method != "camopd" else batch, 1),
             seconds={},
         )
         return replace(plan, seconds=_seconds(config, replace(comparison, sizes=sizes), plan))
@@ -193,7 +196,7 @@ def sampling_s(machine: Machine, prompts: int, prefix_tokens: int) -> float:
     return machine.shards_s(1, writing_s) + machine.shards_s(1, ranking_s) + MERGE_S
 
 
-def _batch(config: RecoverConfig, comparison: Comparison, effort: float) -> Batch:
+def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -> Batch:
     """Choose the response length, and give both branches about the same number of tokens."""
     machine = comparison.machine
     domain = comparison.domain
@@ -211,7 +214,7 @@ def _batch(config: RecoverConfig, comparison: Comparison, effort: float) -> Batc
     return Batch(general=general, domain=rows, response_tokens=tokens)
 
 
-def _lengths(comparison: Comparison, batch: Batch) -> Lengths:
+def step_lengths(comparison: Comparison, batch: Batch) -> Lengths:
     """Return the mean lengths of a step's sequences."""
     domain = comparison.domain
     limit = batch.response_tokens
@@ -229,13 +232,22 @@ def _lengths(comparison: Comparison, batch: Batch) -> Lengths:
     )
 
 
+def central_rate(machine: Machine, fit: Fit) -> float:
+    """Return the learning rate that suits the student's size."""
+    size = machine.student.num_parameters / REFERENCE_PARAMETERS
+    rate: float = min(REFERENCE_RATE * size**RATE_EXPONENT, 10 * REFERENCE_RATE)
+    return ADAPTER_RATE_FACTOR * rate if fit.has_adapters else rate
+
+
+def merge_s(machine: Machine) -> float:
+    """Estimate the time to write one weight average."""
+    return MERGE_S + 2 * machine.student.num_parameters / MERGE_BYTES_PER_S
+
+
 def _rates(config: RecoverConfig, machine: Machine, fit: Fit, effort: float) -> tuple[float, ...]:
     if config.learning_rate is not None:
         return (config.learning_rate,)
-    size = machine.student.num_parameters / REFERENCE_PARAMETERS
-    center = min(REFERENCE_RATE * size**RATE_EXPONENT, 10 * REFERENCE_RATE)
-    if fit.has_adapters:
-        center *= ADAPTER_RATE_FACTOR
+    center = central_rate(machine, fit)
     if config.method == "camopd":  # Its sampled gradient is noisier.
         center /= 3
     factors = (1.0,) if effort < 0.4 else (0.7, 1.4) if effort < 2 else (0.4, 0.8, 1.6)
@@ -256,9 +268,10 @@ def _round_steps(config: RecoverConfig, steps: int) -> tuple[int, ...]:
 
 def _seconds(config: RecoverConfig, comparison: Comparison, plan: Plan) -> dict[str, float]:
     machine = comparison.machine
-    merge_s = MERGE_S + 2 * machine.student.num_parameters / MERGE_BYTES_PER_S
+    average_s = merge_s(machine)
     seconds = {
-        "prepare": comparison.answers_s() + merge_s * math.ceil(len(plan.shares) / machine.workers),
+        "prepare": comparison.answers_s()
+        + average_s * math.ceil(len(plan.shares) / machine.workers),
         "measure": comparison.measure_s(2 + len(plan.shares), "validation"),
         "prompts": sampling_s(machine, plan.prompts, comparison.general.prefix_tokens),
     }
@@ -270,8 +283,8 @@ def _seconds(config: RecoverConfig, comparison: Comparison, plan: Plan) -> dict[
     for number, steps in enumerate(plan.round_steps, 1):
         seconds[f"train {number}"] = machine.run_start_s + steps * plan.fit.step_s
         seconds[f"validate {number}"] = comparison.measure_s(exports, "validation")
-    if config.method == "auto":  # Blends may not be needed, but the budget must allow for them.
-        seconds["blend"] = merge_s * math.ceil(len(BLEND_SHARES) / machine.workers)
+    if config.method != "camopd":  # Blends may not be needed, but the budget must allow for them.
+        seconds["blend"] = average_s * math.ceil(len(BLEND_SHARES) / machine.workers)
         seconds["validate blends"] = comparison.measure_s(len(BLEND_SHARES), "validation")
     seconds["test"] = comparison.measure_s(4, "test") + comparison.benchmarks_s(4)
     return seconds

@@ -1,5 +1,6 @@
 """The sentences in which `recover` explains its choices and its result."""
 
+import logging
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
@@ -7,9 +8,22 @@ from megadistill.config import RunConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.evaluate.matching import metric_title
+from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.findings import Candidate, Choice
+from megadistill.pipelines.machine import Fit
 from megadistill.pipelines.recover_plan import DOMAIN_SCALE, Plan
 from megadistill.pipelines.selection import START_GAIN, START_KEPT, Criteria
+
+log = logging.getLogger(__name__)
+
+
+def plan_caveats(comparison: Comparison, seconds: float) -> list[str]:
+    """Return the limits of the rows, and warn if the plan, which takes `seconds`, is too long."""
+    caveats = [*comparison.domain.caveats, *comparison.general.caveats]
+    if too_short := overrun(comparison.workspace.config, seconds):
+        log.warning("%s", too_short)
+        caveats.append(too_short)
+    return caveats
 
 
 def overrun(config: PipelineConfig, seconds: float) -> str | None:
@@ -45,6 +59,22 @@ def input_caveats(criteria: Criteria) -> list[str]:
         f"model {criteria.base.domain_score:.1%}. These rows or this metric do not show what the "
         "specialist learned, so they cannot show that it was kept."
     ]
+
+
+def limit_caveats(criteria: Criteria, returned: Candidate, comparison: Comparison) -> list[str]:
+    """Say so if the validation rows cannot show whether the returned model meets the limit."""
+    if returned.kept_interval is None or not criteria.is_unresolved(returned):
+        return []
+    low, high = returned.kept_interval
+    rows = comparison.sizes.domain_rows["validation"]
+    text = (
+        f"The {rows:,} validation rows cannot resolve the limit on the domain score. The returned "
+        f"model keeps {criteria.kept(returned):.1%} of it, with a paired 95% interval from "
+        f"{low:.1%} to {high:.1%}, and the limit is {1 - criteria.max_domain_drop:.1%}."
+    )
+    if not criteria.keeps_domain(returned):
+        text += " It is returned because no model that recovered enough reached the limit."
+    return [text]
 
 
 def prompts_choice(kept: int, candidates: int) -> Choice:
@@ -83,9 +113,6 @@ def method_choices(
         if config.start is not None:
             start_reason = "It was set with `start`."
     length_reason = "It follows from the domain's answers and the amount of work."
-    layout = plan.fit.overrides
-    sizes = {"tp": 1, "pp": 1, "cp": 1} | layout["parallel"]
-    parallel = ", ".join(f"{key} {sizes[key]}" for key in ("tp", "pp", "cp", "dp") if key in sizes)
     return [
         Choice(setting="Method", value=method, reason=why),
         Choice(setting="Starting point", value=start.label, reason=start_reason),
@@ -94,13 +121,20 @@ def method_choices(
             value=f"Up to {batch.response_tokens} tokens",
             reason="It was set with `max_tokens`." if config.max_tokens else length_reason,
         ),
-        Choice(
-            setting="Layout",
-            value=f"Trainers: {parallel}. Engines: {layout['rollout.engines']}",
-            reason="It has the shortest modeled step among the layouts that fit in memory."
-            + (" It trains LoRA adapters, since no other fits." if plan.fit.has_adapters else ""),
-        ),
+        layout_choice(plan.fit),
     ]
+
+
+def layout_choice(layout: Fit) -> Choice:
+    """Describe how a run is divided among the devices."""
+    sizes = {"tp": 1, "pp": 1, "cp": 1} | layout.overrides["parallel"]
+    parallel = ", ".join(f"{key} {sizes[key]}" for key in ("tp", "pp", "cp", "dp") if key in sizes)
+    return Choice(
+        setting="Layout",
+        value=f"Trainers: {parallel}. Engines: {layout.overrides['rollout.engines']}",
+        reason="It has the shortest modeled step among the layouts that fit in memory."
+        + (" It trains LoRA adapters, since no other fits." if layout.has_adapters else ""),
+    )
 
 
 def rate_choice(config: RecoverConfig, plan: Plan, rate: float) -> Choice:
@@ -132,7 +166,7 @@ def round_choice(number: int, run: RunConfig, student: Candidate) -> Choice:
 def table_label(key: str, candidate: Candidate) -> str:
     """Name a tested model."""
     if key == "recovered":
-        return "Recovered model" if candidate.rejection is None else "Best trained model"
+        return "Recovered model" if candidate.rejection is None else "Closest model"
     return candidate.label
 
 
@@ -147,7 +181,7 @@ def verdict(
         return f"No model is returned. {obstacle}"
     trained = tested["recovered"]
     if returned is None:
-        advice = "To train for longer, choose another --output and raise --minutes."
+        advice = "To work for longer, choose another --output and raise --minutes."
         if any(map(criteria.would_qualify_without_limit, candidates)):
             advice += (
                 " To accept a larger loss of domain score, rerun the command with "
@@ -155,7 +189,7 @@ def verdict(
             )
         return (
             "No model is returned, because none qualified on the validation rows. The closest "
-            f"trained model was rejected for this reason: {trained.rejection} {advice}"
+            f"model was rejected for this reason: {trained.rejection} {advice}"
         )
     winner = tested[returned]
     figures = (
@@ -168,5 +202,5 @@ def verdict(
     why = trained.rejection or f"It removes only {criteria.regained(trained):.0%}."
     return (
         f"A weight average with {winner.share:.0%} of the specialist is returned, because it did "
-        f"better than training. {figures} The best trained model fell short: {why}"
+        f"better than the other models. {figures} The best of those fell short: {why}"
     )

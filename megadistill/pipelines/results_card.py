@@ -16,8 +16,8 @@ from megadistill.resolve import split_adapter_name
 
 METHODS = {
     "average": "A weight average of a specialist and its base model",
-    "recovered": "A specialist that was distilled from its base model and from itself to regain "
-    "general ability",
+    "recovered": "A specialist that regained general ability by learning to act like its base "
+    "model on general prompts, and like itself on its domain",
     "specialist": "The unchanged specialist",
     "base": "The unchanged base model",
     "sft": "A base model after supervised fine-tuning (SFT)",
@@ -48,7 +48,7 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
         name=config.root.name,
         method=" ".join([method, public(outcome.verdict), *outcome.warnings]),
         bases={role: split_adapter_name(name)[0] for role, name in bases.items()},
-        relation="merge" if outcome.returned == "average" else "finetune",
+        relation="merge" if outcome.returned in ("average", "fit") else "finetune",
         tables={
             "Results": _results_table(outcome),
             "Paired comparisons": [("Comparison", "Estimate", "Note"), *headlines],

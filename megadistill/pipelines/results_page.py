@@ -14,6 +14,7 @@ STYLES: Mapping[CandidateKind, tuple[str, int, str, str]] = {
     "base": ("Input models", 5, "s", "■"),
     "specialist": ("Input models", 5, "s", "■"),
     "average": ("Weight averages, by the specialist's share", 0, "o", "●"),
+    "fit": ("Fits", 1, "P", "✚"),
     "trial": ("Trials", 3, "^", "▲"),
     "checkpoint": ("Checkpoints", 2, "D", "◆"),
     "blend": ("Blends", 7, "v", "▼"),

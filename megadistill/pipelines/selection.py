@@ -1,5 +1,6 @@
 """The choices that `recover` makes from validation results. Test rows play no part in them."""
 
+import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
@@ -22,6 +23,25 @@ START_GAIN = 0.6
 """The fractions of the specialist's domain score, and of its gain over the base model, that a
 starting point must have.
 """
+UNSEEN_ROWS = 3
+"""With 95% confidence, what none of n rows shows happens in fewer than 3 / n of all rows."""
+
+
+def kept_interval(
+    scores: Sequence[float], specialist_scores: Sequence[float]
+) -> tuple[float, float] | None:
+    """Return the paired 95% interval of a model's score as a fraction of the specialist's."""
+    from megadistill.report.stats import mean_with_ci  # noqa: PLC0415 - SciPy is slow to import
+
+    full = statistics.fmean(specialist_scores)
+    if full <= 0:
+        return None
+    change = mean_with_ci(
+        [own - other for own, other in zip(scores, specialist_scores, strict=True)]
+    )
+    # Without this floor, a few rows on which the two models agree would give an exact result.
+    error = max(change.error or 0.0, UNSEEN_ROWS / len(scores))
+    return max(0.0, 1 + (change.mean - error) / full), 1 + (change.mean + error) / full
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +51,10 @@ class Criteria:
     base: Candidate
     specialist: Candidate
     max_domain_drop: float
+    uses_intervals: bool = False
+    """Whether a model below the domain limit qualifies, as a last resort, if the rows cannot show
+    that it is below it.
+    """
 
     @property
     def min_domain_score(self) -> float:
@@ -46,6 +70,11 @@ class Criteria:
 
     def keeps_domain(self, candidate: Candidate) -> bool:
         return candidate.domain_score >= self.min_domain_score - 1e-9  # Equality passes.
+
+    def is_unresolved(self, candidate: Candidate) -> bool:
+        """Return whether the interval of the candidate's domain score includes the limit."""
+        interval = candidate.kept_interval
+        return interval is not None and interval[0] < 1 - self.max_domain_drop <= interval[1]
 
     def needs_repair(self, candidate: Candidate) -> bool:
         """Return whether a model has lost more than half of what it may lose of the domain."""
@@ -80,7 +109,8 @@ class Criteria:
             return "It is one of the inputs."
         if self.obstacle() is not None:
             return "No recovery could be validated."
-        if not self.keeps_domain(candidate):
+        has_doubt = self.uses_intervals and self.is_unresolved(candidate)
+        if not self.keeps_domain(candidate) and not has_doubt:
             return (
                 f"It loses {1 - self.kept(candidate):.1%} of the specialist's domain score, and "
                 f"the limit is {self.max_domain_drop:.1%}."
@@ -122,9 +152,16 @@ class Criteria:
         gain = self.regained(trial) - self.regained(start)
         return gain < self.kept(start) - self.kept(trial)
 
+    def merit(self, candidate: Candidate) -> float:
+        """Add up a model's shares of the domain score, the lost KL and the base's full answers."""
+        full = candidate.full_fraction / (self.base.full_fraction or 1.0)
+        return min(1.0, self.kept(candidate)) + self.regained(candidate) + min(1.0, full)
+
     def best(self, candidates: Sequence[Candidate]) -> Candidate | None:
-        """Return the qualifying candidate with the lowest general KL, or else the closest miss."""
+        """Return the best qualifying candidate, or else the closest miss."""
         if qualifying := [one for one in candidates if one.rejection is None]:
+            if self.uses_intervals:
+                return max(qualifying, key=lambda one: (self.keeps_domain(one), self.merit(one)))
             return min(qualifying, key=lambda one: one.general_kl)
         return max(candidates, key=self._closeness, default=None)
 

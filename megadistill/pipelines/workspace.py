@@ -4,7 +4,7 @@ config.yaml       the pipeline's own settings
 configs/          an ordinary config for every run and evaluation, which the user may edit
 data/             the training, validation and test rows
 decisions/        choices that depend on timings, stored so that a rerun repeats them
-models/           weight averages
+models/           fitted models and weight averages
 runs/             the training runs, evaluations and prompt sampling
 stages/           the state and log of every stage
 phases.json       the phases so far and their working time, for `megadistill status`
@@ -138,9 +138,16 @@ class Workspace:
 
     def decided(self, name: str, kind: type[Decision], decide: Callable[[], Decision]) -> Decision:
         """Return the stored dataclass of this name, or else store the one that `decide` returns."""
-        file = self.root / "decisions" / f"{name}.json"
+        file = self._decision_file(name)
         if (decision := read_as(kind, file)) is None:
             decision = decide()
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(file, TypeAdapter(kind).dump_json(decision, indent=1).decode())
         return decision
+
+    def has_decided(self, name: str) -> bool:
+        """Return whether `decided` has stored a value under this name."""
+        return self._decision_file(name).exists()
+
+    def _decision_file(self, name: str) -> Path:
+        return self.root / "decisions" / f"{name}.json"

@@ -9,8 +9,11 @@ from pydantic import TypeAdapter
 
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.fitting import answers as fit_answers
+from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines import averages, measuring
+from megadistill.launch.workflow.shards import ShardFolder
+from megadistill.pipelines import averages, fits, measuring
 from megadistill.pipelines.machine import Probe
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.recover import recover_program
@@ -58,6 +61,11 @@ RESULTS = {
     "average-75": (0.76, 0.5),
     "average-90": (0.8, 0.8),
     "specialist": (0.8, 1.0),
+    "fit-1": (0.79, 0.1),
+    "fit-2": (0.8, 0.08),
+    "fit-weight-0.3": (0.8, 0.12),
+    "fit-weight-0.1": (0.8, 0.2),
+    "distill": (0.8, 0.06),
     "trial": (0.7, 0.2),
     "round-1": (0.79, 0.12),
     "round-2": (0.8, 0.08),
@@ -84,6 +92,10 @@ def make_inputs(directory, tokenizer, shape=SMALL, *, answers=True):
     }
 
 
+def returned_path(findings):
+    return findings.tested[findings.returned].path
+
+
 @dataclass
 class Simulation:
     """Stands in for the driver. Every phase takes `slowdown` times its modeled duration."""
@@ -92,8 +104,10 @@ class Simulation:
     results: dict = field(default_factory=dict)
     slowdown: float = 1.0
     merge_problem: str | None = None
+    fallbacks: dict = field(default_factory=dict)
     titles: list = field(default_factory=list)
     runs: dict = field(default_factory=dict)
+    fitted: list = field(default_factory=list)
     measured: list = field(default_factory=list)
     seconds: float = 0.0
 
@@ -146,8 +160,23 @@ class Simulation:
             (output / measuring.RESULT).write_text(json.dumps(sampled))
         elif shard.function is measuring.measure:
             self._measure(arguments, output)
+        elif shard.function is fits.fit_round:
+            self._fit(arguments, output)
+        elif shard.function is fit_answers.answer:
+            (output / fit_answers.RESULT).write_text("{}")
         elif "choos" in shard.entry:
             self._write_prompts(output.parents[4])
+
+    def _fit(self, arguments, output):
+        self.fitted.append(arguments)
+        self._write_model(arguments.target)
+        checked = 50 * arguments.adds_mistakes
+        teacher = TeacherSummary(path="", rows=90, tokens=900, checked=checked, wrong=checked // 5)
+        summary = FitSummary(
+            model=arguments.target, teachers=(teacher, teacher), fallbacks=self.fallbacks
+        )
+        (output / SUMMARY_FILE).write_bytes(TypeAdapter(FitSummary).dump_json(summary))
+        ShardFolder(output.parent).done_file.write_text("{}")
 
     def _measure(self, arguments, output):
         self.measured.append(arguments)

@@ -1,280 +1,222 @@
-"""The choices of `recover`, given results that each test dictates."""
+"""The choices of `recover`'s default method, given results that each test dictates."""
 
 import json
-from pathlib import Path
 
 import pytest
+from scipy import stats
 
 from megadistill.config import RunConfig, load
-from megadistill.config.distillation import apportion
 from megadistill.data.sources import read_pool
-from megadistill.data.split import record_key
+from megadistill.data.tokenizer import load_tokenizer
+from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
-from megadistill.pipelines import recover_inputs
-from megadistill.pipelines.selection import Criteria
-from tests.pipelines.findings import candidate
-from tests.pipelines.simulation import LARGE, RESULTS, Simulation, make_inputs
-from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
+from megadistill.pipelines.selection import kept_interval
+from tests.pipelines.simulation import LARGE, SMALL, make_inputs, returned_path
 
-CONTROLS = ("<|end|>", "<|system|>", "<|user|>", "<|assistant|>")
-
-
-@pytest.fixture(scope="module")
-def tokenizer():
-    return make_bpe_tokenizer(CONTROLS, chat_template=CHAT_TEMPLATE, eos_token="<|end|>")
-
-
-@pytest.fixture(scope="module")
-def inputs(tmp_path_factory, tokenizer):
-    return make_inputs(tmp_path_factory.mktemp("inputs"), tokenizer)
+LOSSY = {"fit-1": (0.7, 0.1), "fit-2": (0.7, 0.08)}
+"""Fits that are clearly below the limit of 0.97 * 0.8."""
 
 
 @pytest.fixture
-def simulate(inputs, tmp_path):
-    def simulate(settings=(), **options):
-        settings = inputs | {"output": str(tmp_path / "out")} | dict(settings)
-        simulation = Simulation(settings, **options)
-        return simulation, simulation.run()
-
-    return simulate
+def simulate(simulate_recover):
+    return simulate_recover
 
 
-def returned_path(findings):
-    return findings.tested[findings.returned].path
+def questions(file):
+    return {json.loads(line)["messages"][-2]["content"] for line in file.read_text().splitlines()}
 
 
-def test_the_default_distills_from_an_average_and_returns_the_best_round(simulate):
-    simulation, findings = simulate(results={"trial-9.8e-05": (0.75, 0.15)})
-    runs = simulation.runs
-    assert [run.student.path.split("/out/")[1] for run in runs.values()] == [
-        "models/average-75",
-        "models/average-75",
-        "runs/trial-9.8e-05/export",
-        "runs/round-1/export",
-    ]
-    assert runs["round-2"].optimizer.lr == 9.8e-5
-    assert runs["round-2"].algorithm.loss.kind == "jsd"
-    assert returned_path(findings).endswith("round-2/export")
-    assert findings.tested["average"].path.endswith("average-90")
-    assert findings.min_domain_score == pytest.approx(0.97 * 0.8)
+def test_the_default_fits_twice_and_distills_from_the_better_fit(simulate, capsys):
+    simulation, findings = simulate()
+    first, second = simulation.fitted
+    assert (first.adds_mistakes, second.adds_mistakes) == (False, True)
+    assert (first.general_weight, second.general_weight) == (1, 1)
+    (run,) = simulation.runs.values()
+    assert run.student.path == str(second.target)
+    assert load(RunConfig, simulation.workspace.root / "configs" / "distill.yaml") == run
+    assert returned_path(findings).endswith("distill/export")
+    assert findings.tested["average"].path.endswith("average-50")
 
-    for name, run in runs.items():
-        assert load(RunConfig, simulation.workspace.root / "configs" / f"{name}.yaml") == run
-
-    # Only the four final models meet the test rows, after the last validation.
+    # A usable model is named before anything has been measured.
+    assert simulation.titles.index("Fitting the two models") == 1
+    assert str(first.target) in "".join(capsys.readouterr())
     splits = [arguments.split for arguments in simulation.measured]
-    assert splits == ["validation"] * (len(splits) - 4) + ["test"] * 4
-    trained = {record_key(r) for r in read_pool(runs["round-1"].data.pools["domain"], "pool")}
-    validated, tested = (
-        {item.text for item in arguments.domain.items()}
-        for arguments in simulation.measured[::-4][:2]
-    )
-    data = simulation.workspace.data / "domain_train.jsonl"
-    questions = {
-        json.loads(line)["messages"][0]["content"] for line in data.read_text().splitlines()
+    assert splits == ["validation"] * 6 + ["test"] * 4
+
+
+def test_no_held_out_row_is_fitted_or_trained_on(simulate, recover_settings):
+    simulation, _ = simulate()
+    held_out = {
+        item.text
+        for arguments in simulation.measured
+        for item in (*arguments.domain.items(), *arguments.general.items())
     }
-    assert len(trained) == len(questions) > 800
-    assert validated
-    assert tested
-    assert not (validated & tested)
-    assert not (questions & (validated | tested))
+    tokenizer = load_tokenizer(recover_settings["specialist"])
+    calibration = Calibration.read(simulation.fitted[0].calibration.path)
+    fitted = {
+        tokenizer.decode(row.token_ids).rpartition("<|user|>")[2].partition("<|end|>")[0].strip()
+        for teacher in calibration.teachers
+        for row in (*teacher.rows, *teacher.unanswered, *teacher.spare)
+    }
+    pools = simulation.runs["distill"].data.pools.values()
+    trained = {record.messages[-1]["content"] for pool in pools for record in read_pool(pool)}
+    training_rows = questions(simulation.workspace.data / "domain_train.jsonl")
+    assert len(held_out) > 100
+    assert len(fitted & training_rows) > 100
+    assert trained > training_rows
+    assert not held_out & (fitted | trained)
+
+
+def test_the_users_general_prompts_join_the_packaged_ones(simulate, tmp_path):
+    file = tmp_path / "general.jsonl"
+    file.write_text("".join(json.dumps({"prompt": f"my task {n}"}) + "\n" for n in range(300)))
+    simulation, _ = simulate({"general": {"kind": "file", "path": str(file)}})
+    pool = simulation.runs["distill"].data.pools["general"]
+    prompts = [record.messages[-1]["content"] for record in read_pool(pool)]
+    assert 200 < sum(prompt.startswith("my task") for prompt in prompts) < 300 < len(prompts)
+
+
+@pytest.mark.parametrize("distilled", [(0.8, 0.09), (0.7, 0.01), (0.78, 0.07), (0.8, 0.01, 1, 0.5)])
+def test_a_distilled_model_is_kept_only_if_it_is_better(simulate, distilled):
+    simulation, findings = simulate(results={"distill": distilled})
+    assert returned_path(findings) == str(simulation.fitted[1].target)
+    assert any("did not improve" in choice.reason for choice in findings.choices)
+
+
+def test_method_fit_trains_nothing(simulate):
+    simulation, findings = simulate({"method": "fit"})
+    assert not simulation.runs
+    assert "fit-2" in returned_path(findings)
 
 
 @pytest.mark.parametrize(
-    ("scores", "start"),
-    [
-        ({"average-75": 0.66}, "average-90"),  # 82% of the specialist's score
-        ({"base": 0.7, "average-25": 0.75, "average-50": 0.77}, "average-50"),  # 50% and 70% gain
-    ],
+    ("results", "weights", "start"),
+    [(LOSSY, [0.3], "0.3"), (LOSSY | {"fit-weight-0.3": (0.75, 0.12)}, [0.3, 0.1], "0.1")],
 )
-def test_the_start_has_most_of_the_specialists_score_and_of_its_gain(simulate, scores, start):
-    results = {name: (score, RESULTS[name][1]) for name, score in scores.items()}
-    simulation, _ = simulate({"learning_rate": 3e-5}, results=results)
-    assert simulation.runs["round-1"].student.path.endswith(start)
+def test_a_fit_below_the_limit_is_repeated_with_a_lower_weight(simulate, results, weights, start):
+    simulation, _ = simulate(results=results)
+    assert [one.general_weight for one in simulation.fitted[2:]] == weights
+    assert f"fit-weight-{start}" in simulation.runs["distill"].student.path
+
+    # A higher limit fits and trains nothing else, and loses no candidate.
+    lenient, findings = simulate({"max_domain_drop": 0.2}, results=results)
+    assert (lenient.fitted, lenient.runs) == (simulation.fitted, simulation.runs)
+    assert findings.returned == "recovered"
 
 
-def test_an_earlier_round_is_returned_if_the_last_loses_the_domain(simulate):
-    simulation, findings = simulate(results={"round-2": (0.0, 0.01)})
-    assert "Blending with the specialist" in simulation.titles
-    assert returned_path(findings).endswith("round-1/export")
-
-
-def test_a_round_near_the_limit_is_followed_by_a_repair_and_one_below_it_by_a_blend(simulate):
-    results = {"round-1": (0.78, 0.5), "round-2": (0.75, 0.08)}
-    simulation, findings = simulate(results=results)
-    first, second = (simulation.runs[f"round-{number}"] for number in (1, 2))
-    assert second.algorithm.branches["domain"].scale == 4
-    assert second.algorithm.schedule.shares["domain"] > first.batch.size
-    assert second.optimizer.lr == first.optimizer.lr / 2
+def test_a_blend_with_the_specialist_is_the_last_resort(simulate):
+    results = LOSSY | dict.fromkeys(("fit-weight-0.3", "fit-weight-0.1", "distill"), (0.7, 0.1))
+    _, findings = simulate(results=results)
     assert "blend-40" in returned_path(findings)
 
-    # A higher limit accepts the same round, and trains nothing else.
-    lenient, findings = simulate({"max_domain_drop": 0.1}, results=results)
-    assert lenient.runs == simulation.runs
-    assert returned_path(findings).endswith("round-2/export")
 
-
-def test_a_weight_average_that_wins_is_returned_and_named(simulate):
-    _, findings = simulate(results={"average-25": (0.8, 0.05)})
-    assert findings.returned == "average"
-    assert returned_path(findings).endswith("average-25")
-    assert "25%" in findings.verdict
-
-
-def test_a_model_that_stops_ending_its_answers_is_not_returned(simulate):
-    _, findings = simulate(results={"round-2": (0.8, 0.01, 0.3)})
-    assert returned_path(findings).endswith("round-1/export")
-    assert "30%" in next(c.rejection for c in findings.candidates if "round-2" in c.name)
-
-
-def test_a_model_that_still_answers_general_prompts_with_labels_is_not_returned(simulate):
-    results = dict.fromkeys(("average-75", "average-90", "blend-40"), (0.8, 0.4, 1, 0))
-    results |= {"round-1": (0.7, 0.12), "round-2": (0.75, 0.08)}
-    _, findings = simulate(results=results)
-    assert findings.returned is None
-    assert "blend-15" in findings.tested["recovered"].path
-
-
-def test_nothing_is_returned_if_every_model_loses_too_much(simulate):
-    _, findings = simulate(results={"specialist": (0.9, 1.0)})
+def test_nothing_is_returned_if_every_model_is_clearly_below_the_limit(simulate):
+    _, findings = simulate(results={"specialist": (0.95, 1.0)})
     assert findings.returned is None
     assert "--max-domain-drop" in findings.verdict
-    assert set(findings.tested) == {"base", "specialist", "average", "recovered"}
 
 
-def test_a_higher_limit_is_not_suggested_if_no_model_would_qualify_with_it(simulate):
-    names = RESULTS.keys() - {"base", "specialist"}
-    _, findings = simulate(results=dict.fromkeys(names, (0.7, 0.4, 1, 0)))
-    assert findings.returned is None
-    assert "--minutes" in findings.verdict
-    assert "--max-domain-drop" not in findings.verdict
+def test_a_model_within_the_noise_of_the_limit_is_returned_with_its_interval(simulate):
+    # With 100 rows, a score is uncertain by at least three points.
+    names = ("fit-1", "fit-2", "fit-weight-0.3", "fit-weight-0.1", "distill")
+    simulation, findings = simulate(results=dict.fromkeys(names, (0.76, 0.1)))
+    assert findings.returned == "recovered"
+    assert len(simulation.fitted) == 4
+    (caveat,) = (text for text in findings.caveats if "cannot resolve" in text)
+    assert "95.0% of it" in caveat
+    assert "from 91.2% to 98.8%" in caveat or "from 91.3% to 98.8%" in caveat
 
 
-def test_the_closest_miss_does_not_trade_the_domain_for_a_few_full_answers(tmp_path):
-    criteria = Criteria(
-        base=candidate(tmp_path, "base", "base", 0.0, 0.0, full_fraction=1.0),
-        specialist=candidate(tmp_path, "specialist", "specialist", 0.86, 0.6, full_fraction=0.05),
-        max_domain_drop=0.03,
-    )
-    averages = [
-        candidate(tmp_path, "average-50", "average", 0.59, 0.19, full_fraction=0.11),
-        candidate(tmp_path, "average-75", "average", 0.81, 0.36, full_fraction=0.05),
-    ]
-    assert criteria.best([criteria.judged(one) for one in averages]).name == "average-75"
+def test_a_model_that_meets_the_limit_beats_a_better_one_that_may_not(simulate):
+    _, findings = simulate(results={"fit-2": (0.77, 0.01), "distill": (0.77, 0.01)})
+    assert "fit-1" in returned_path(findings)
 
 
-def test_the_limit_is_the_users(simulate):
-    _, findings = simulate({"max_domain_drop": 0.15}, results={"specialist": (0.9, 1.0)})
-    assert returned_path(findings).endswith("round-2/export")
+def test_the_interval_of_the_kept_score_is_the_paired_t_interval():
+    specialist = [n % 5 / 4 for n in range(400)]
+    scores = [score * (n % 7 != 0) for n, score in enumerate(specialist)]
+    low, high = stats.ttest_rel(scores, specialist).confidence_interval()
+    assert kept_interval(scores, specialist) == pytest.approx((1 + low / 0.5, 1 + high / 0.5))
 
 
 @pytest.mark.parametrize("specialist", [(0.0, 1.0), (0.8, 0.001)])
-def test_nothing_is_trained_without_a_skill_to_keep_or_a_loss_to_recover(simulate, specialist):
+def test_the_work_stops_without_a_skill_to_keep_or_a_loss_to_recover(simulate, specialist):
     simulation, findings = simulate(results={"specialist": specialist})
-    assert not simulation.runs
+    assert (len(simulation.fitted), simulation.runs) == (1, {})
     assert findings.returned is None
 
 
-def test_a_trial_that_keeps_the_domain_beats_one_that_regains_a_little_more(simulate):
-    results = {"trial-4.9e-05": (0.75, 0.4), "trial-9.8e-05": (0.7, 0.3)}
-    simulation, _ = simulate(results=results)
-    assert simulation.runs["round-1"].optimizer.lr == 4.9e-5
+def test_fallbacks_of_the_fit_are_caveats(simulate):
+    _, findings = simulate(fallbacks={"no tokens": 12})
+    assert any("12 of the weight matrices" in caveat for caveat in findings.caveats)
 
 
-def test_harmful_trials_are_discarded_for_a_lower_rate(simulate):
-    simulation, _ = simulate(results={"trial": (0.0, 2.0)})
-    first, _, round_1, _ = simulation.runs.values()
-    assert round_1.student.path == first.student.path
-    assert round_1.optimizer.lr == first.optimizer.lr / 2
-
-
-def test_models_that_cannot_be_averaged_start_from_the_specialist(simulate, inputs):
-    simulation, findings = simulate({"learning_rate": 3e-5}, merge_problem="lm_head: is absent")
-    assert simulation.runs["round-1"].student.path == inputs["specialist"]
-    assert simulation.runs["round-1"].optimizer.lr == 3e-5
-    assert "average" not in findings.tested
+def test_models_that_cannot_be_merged_are_distilled_instead(simulate, recover_settings):
+    simulation, findings = simulate(merge_problem="lm_head: is absent")
+    assert not simulation.fitted
+    assert {run.student.path for name, run in simulation.runs.items() if "trial" in name} == {
+        recover_settings["specialist"]
+    }
     assert any("lm_head" in caveat for caveat in findings.caveats)
 
 
-def test_method_camopd_has_the_algorithm_and_optimizer_of_the_papers_recipe(simulate, inputs):
-    simulation, findings = simulate({"method": "camopd"})
-    paper = load(RunConfig, "configs/camopd/medical.yaml")
-    run = simulation.runs["round-1"]
-    expected = paper.algorithm.model_dump()
-    expected["domain"]["pool"] = "domain"
-    assert run.algorithm.model_dump() == expected
-    assert run.optimizer == paper.optimizer.model_copy(update={"lr": run.optimizer.lr})
-    assert (run.rollout.temperature, run.rollout.top_p) == (1, 1)
-    assert {one.student.path for one in simulation.runs.values()} == {inputs["specialist"]}
-    assert sum(one.kind == "checkpoint" for one in findings.candidates) >= 3
+def test_method_fit_rejects_a_base_model_of_another_size(simulate, tmp_path, bpe_tokenizer):
+    other = make_inputs(tmp_path / "other", bpe_tokenizer, SMALL | {"num_hidden_layers": 20})
+    with pytest.raises(ValueError, match=r"cannot be fitted\. The specialist has 134,515,008"):
+        simulate({"method": "fit", "base": other["base"]})
 
 
-@pytest.mark.parametrize(("minutes", "slowdown"), [(20, 1), (30, 1.3), (60, 0.7), (240, 1)])
-def test_the_work_fills_the_budget_on_faster_and_slower_machines(simulate, minutes, slowdown):
+def test_a_start_selects_the_method_that_has_one(simulate):
+    simulation, _ = simulate({"start": 0.5, "learning_rate": 3e-5})
+    assert not simulation.fitted
+    assert simulation.runs["round-1"].student.path.endswith("average-50")
+
+
+def test_the_users_steps_and_rate_apply_to_the_run(simulate):
+    simulation, _ = simulate({"steps": 7, "learning_rate": 3e-6, "max_tokens": 20, "minutes": 15})
+    run = simulation.runs["distill"]
+    assert (run.steps, run.optimizer.lr, run.rollout.max_tokens) == (7, 3e-6, 20)
+
+
+@pytest.mark.parametrize(
+    ("minutes", "slowdown"), [(15, 1), (20, 1), (30, 1.3), (60, 0.7), (60, 1), (240, 1)]
+)
+def test_the_work_stays_within_the_budget_and_uses_most_of_it(simulate, minutes, slowdown):
     _, findings = simulate({"minutes": minutes}, slowdown=slowdown)
-    assert 0.88 * minutes < findings.minutes <= 1.01 * minutes
+    assert 0.7 * minutes < findings.minutes <= 1.01 * minutes
+    assert findings.returned == "recovered"
 
 
-def test_a_budget_that_is_too_short_gets_the_smallest_plan_and_a_warning(simulate, caplog):
+def test_a_budget_that_is_too_short_still_returns_a_fit(simulate, caplog):
     simulation, findings = simulate({"minutes": 1})
-    assert [run.steps for run in simulation.runs.values()] == [4]
+    assert (len(simulation.fitted), simulation.runs) == (1, {})
+    assert "fit-1" in returned_path(findings)
     assert "--minutes 1 " in caplog.text
-    assert any("too short" in caveat for caveat in findings.caveats)
+
+
+def test_the_budget_is_exceeded_rather_than_return_no_model(simulate):
+    _, findings = simulate({"minutes": 1}, results=LOSSY)
+    assert "fit-weight-0.3" in returned_path(findings)
 
 
 def test_a_rerun_repeats_the_choices_whatever_the_timings_and_takes_edits(simulate):
-    first, _ = simulate({"minutes": 40})
-    file = first.workspace.root / "configs" / "round-2.yaml"
+    first, _ = simulate({"minutes": 60})
+    file = first.workspace.root / "configs" / "distill.yaml"
     file.write_text(file.read_text().replace("decay: linear", "decay: cosine"))
-    second, _ = simulate({"minutes": 40}, slowdown=2)
-    assert second.runs.pop("round-2").optimizer.decay == "cosine"
-    assert second.runs.items() <= first.runs.items()
+    second, _ = simulate({"minutes": 60}, slowdown=3)
+    assert second.fitted == first.fitted
+    assert second.runs["distill"].steps == first.runs["distill"].steps
+    assert second.runs["distill"].optimizer.decay == "cosine"
 
 
-def test_without_answers_the_specialists_are_the_references(simulate, tmp_path, tokenizer):
-    inputs = make_inputs(tmp_path / "unlabeled", tokenizer, answers=False)
-    simulation, findings = simulate(inputs)
-    assert all(arguments.references is not None for arguments in simulation.measured)
-    assert "Agreement" in findings.metric
-    assert recover_inputs.NO_ANSWERS in findings.caveats
-
-
-def test_without_a_domain_the_specialist_writes_prompts_and_the_user_is_told(
-    simulate, inputs, caplog, capsys
+@pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (4, 8)])
+def test_an_8b_model_is_fitted_and_trained_on_its_gpus(
+    simulate, tmp_path, bpe_tokenizer, nodes, gpus
 ):
-    simulation, findings = simulate({"domain": None})
-    assert (
-        inputs["specialist"]
-        in (simulation.workspace.root / "configs" / "domain_prompts.yaml")
-        .read_text()
-        .partition("against")[0]
-    )
-    assert findings.caveats[0] == recover_inputs.NO_DOMAIN
-    assert caplog.messages == [recover_inputs.NO_DOMAIN]
-    assert "agreement with the specialist" in "".join(capsys.readouterr())
-
-
-@pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (1, 4), (4, 8)])
-def test_an_8b_model_gets_a_layout_for_its_gpus(simulate, tmp_path, tokenizer, nodes, gpus):
     cluster = {"nodes": nodes, "gpus_per_node": gpus, "partition": "big"}
-    inputs = make_inputs(tmp_path / "large", tokenizer, LARGE)
+    inputs = make_inputs(tmp_path / "large", bpe_tokenizer, LARGE)
     simulation, _ = simulate(inputs | {"cluster": cluster, "slurm": True})
-    run = simulation.runs["round-1"]
-    assert (run.cluster.partition, run.precision, run.on_gpu) == ("big", "bf16", True)
+    assert {one.gpus for one in simulation.fitted} == {gpus}
+    run = simulation.runs["distill"]
     assert (run.student.lora is not None) == (gpus == 1)
-    assert 1e-6 < run.optimizer.lr / (10 if gpus == 1 else 1) < 1e-5
-    plan = layout(run, nodes, gpus)
-    assert {
-        (node.node, gpu) for node in plan.nodes for role in node.roles for gpu in role.gpus
-    } == {(node, gpu) for node in range(nodes) for gpu in range(gpus)}
-
-
-def test_a_step_draws_no_more_domain_prompts_than_there_are(simulate, inputs, tmp_path):
-    rows = Path(inputs["domain"]["source"]["path"]).read_text().splitlines(keepends=True)
-    (tmp_path / "few.jsonl").write_text("".join(rows[:200]))
-    domain = {"source": {"kind": "file", "path": str(tmp_path / "few.jsonl")}}
-    cluster = {"nodes": 1, "gpus_per_node": 8}
-    simulation, _ = simulate({"domain": domain, "cluster": cluster})
-    run = simulation.runs["round-1"]
-    available = len(list(read_pool(run.data.pools["domain"])))
-    assert apportion(run.batch.size, run.algorithm.schedule.shares)["domain"] == available < 200
+    assert len(layout(run, nodes, gpus).nodes) == nodes

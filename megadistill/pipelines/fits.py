@@ -1,0 +1,187 @@
+"""The stages in which a pipeline fits a specialist and its base model."""
+
+import math
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+from megadistill.config.data import FileSource
+from megadistill.config.fit import FitConfig, SpecialistConfig
+from megadistill.fitting.answers import answer_shards, with_answers
+from megadistill.fitting.calibration import (
+    ANSWER_TOKENS,
+    ANSWERED_SHARE,
+    SAMPLED_FILL,
+    Calibration,
+    choose_rows,
+    default_tokens,
+)
+from megadistill.fitting.estimate import fit_seconds
+from megadistill.fitting.summary import FitSummary, read_summary
+from megadistill.inference.model_argument import model_hash
+from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.machine import Machine
+from megadistill.planning.estimate import Lengths
+from megadistill.support.hashing import content_hash
+
+START_S = 20.0
+"""The time to start a fit's process, and to read and write the models."""
+SECOND_ROUND_COST = 1.8
+"""The cost of a round that first finds and adds wrong rows, relative to the first round's."""
+TOKEN_FACTORS = (0.5, 4.0)
+"""The range of the factor by which a time budget scales the default number of tokens."""
+
+
+class FitArguments(ShardArguments):
+    """One round of a fit."""
+
+    calibration: KnownFile
+    models: tuple[str, str]
+    """The hashes of the specialist and the base model."""
+    answers: Upstream
+    previous: Upstream | None
+    """The round whose rows this one starts from."""
+    adds_mistakes: bool
+    """Whether to add the rows that the model of `previous` gets wrong."""
+    general_weight: float
+    gpus: Runtime[int]
+    target: Runtime[Path]
+
+
+def fit_round(directory: Path, arguments: FitArguments) -> None:
+    """Write the fitted model to `target`, and its summary to `directory` (shard function)."""
+    # These import torch.
+    from megadistill.fitting.ranks import on_all_ranks  # noqa: PLC0415
+    from megadistill.fitting.rounds import Round, calibration_of  # noqa: PLC0415
+
+    if arguments.previous is None:
+        unanswered = Calibration.read(arguments.calibration.path)
+        calibration = with_answers(unanswered, arguments.answers.outputs)
+        model = None
+    else:
+        calibration = calibration_of(arguments.previous.outputs[0])
+        model = _summary(arguments.previous.outputs[0]).model
+    work = Round(
+        calibration=calibration,
+        previous=model if arguments.adds_mistakes else None,
+        general_weight=arguments.general_weight,
+        target=arguments.target,
+        work=directory,
+    )
+    on_all_ranks(work.run, arguments.gpus)
+
+
+def fit_tokens(machine: Machine, effort: float) -> int:
+    """Return the calibration tokens per model for an effort, which is 1 without a time budget."""
+    factor = min(max(math.sqrt(effort), TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
+    return round(factor * default_tokens(machine.student))
+
+
+def summary_of(stage: ShardedStage) -> FitSummary:
+    """Read the result of a finished `Fits.round_stage`."""
+    return _summary(stage.outputs[0])
+
+
+def _summary(directory: Path) -> FitSummary:
+    summary = read_summary(directory)
+    assert summary is not None
+    return summary
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fits:
+    """The fits of one specialist, on the training rows of a pipeline."""
+
+    comparison: Comparison
+    specialist: str
+    tokens: int
+    """The calibration tokens per model in the first round."""
+    rounds: int
+
+    def answers_stage(self) -> ShardedStage:
+        """Create the stage in which the models answer the calibration prompts."""
+        machine = self.comparison.machine
+        shards = answer_shards(
+            self._calibration, machine.engine, engines=machine.workers, gpu=machine.on_gpu
+        )
+        stage = self.comparison.workspace.stage
+        return stage("calibration", shards, concurrency=machine.workers)
+
+    def round_stage(
+        self,
+        name: str,
+        previous: ShardedStage | None = None,
+        *,
+        adds_mistakes: bool = False,
+        general_weight: float = 1.0,
+    ) -> ShardedStage:
+        """Create the stage of one round, which writes `models/NAME-HASH`."""
+        workspace = self.comparison.workspace
+        machine = self.comparison.machine
+        gpus = workspace.config.cluster.gpus_per_node
+        answers = self.answers_stage()
+        arguments = FitArguments(
+            calibration=KnownFile.of(self._calibration),
+            models=self._hashes,
+            answers=answers.upstream(answers.shards),
+            previous=previous and previous.upstream(previous.shards),
+            adds_mistakes=adds_mistakes,
+            general_weight=general_weight,
+            gpus=gpus,
+            target=workspace.models,
+        )
+        make = ShardMaker(gpu=machine.on_gpu, threads=None if gpus else machine.hardware.cores)
+        shard = make(name, fit_round, arguments, gpus)
+        target = workspace.models / f"{name}-{shard.key[:8]}"
+        shard = replace(shard, arguments=arguments.model_copy(update={"target": target}))
+        return workspace.stage(name, [shard], concurrency=1)
+
+    def answers_s(self) -> float:
+        """Estimate the duration of `answers_stage`."""
+        machine = self.comparison.machine
+        domain = self.comparison.domain
+        limit = ANSWER_TOKENS[machine.on_gpu]
+        prompt = self.comparison.general.prompt_tokens.mean
+        lengths = Lengths(prompt=prompt, response=SAMPLED_FILL * limit, longest=limit)
+        share = ANSWERED_SHARE + domain.num_unanswered / domain.train.count
+        count = math.ceil(share * self.tokens / lengths.response / machine.workers)
+        return machine.shards_s(1, machine.generation_s(count, lengths))
+
+    def round_s(self, number: int) -> float:
+        """Estimate the duration of the round with this number, starting from 1."""
+        machine = self.comparison.machine
+        ranks = max(1, machine.config.cluster.gpus_per_node)
+        seconds = fit_seconds(machine.student, 2 * self.tokens, machine.hardware, ranks)
+        return START_S + seconds * (1.0 if number == 1 else SECOND_ROUND_COST)
+
+    @cached_property
+    def _hashes(self) -> tuple[str, str]:
+        return model_hash(self.specialist), model_hash(self.comparison.workspace.config.base)
+
+    @cached_property
+    def _calibration(self) -> Path:
+        """The file with the rows, which is written if it does not exist."""
+        comparison = self.comparison
+        config = comparison.workspace.config
+        version = content_hash([self._hashes, self.tokens, self.rounds])[:8]
+        file = comparison.workspace.data / f"calibration-{version}.json"
+        if not file.exists():
+            domain = FileSource(path=str(comparison.domain.train.path))
+            general = comparison.general.train
+            settings = FitConfig(
+                specialists=[SpecialistConfig(path=self.specialist, domain=domain)],
+                base=config.base,
+                target=str(comparison.workspace.models),
+                general=FileSource(path=str(general.path)) if general.count else None,
+                tokens=self.tokens,
+                rounds=self.rounds,
+                gpus=config.cluster.gpus_per_node,
+                seed=config.seed,
+                enable_thinking=config.enable_thinking,
+                date=config.date,
+            )
+            choose_rows(settings).write(file)
+        return file

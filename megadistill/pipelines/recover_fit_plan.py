@@ -1,0 +1,142 @@
+"""The plan of a recovery that fits first: the size of every phase, and the run that follows.
+
+docs/recover.md gives the reasons for the defaults.
+"""
+
+import math
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.fitting.calibration import PACKAGED_PROMPTS
+from megadistill.pipelines.budget import largest_plan
+from megadistill.pipelines.comparison import Comparison, ComparisonSizes
+from megadistill.pipelines.fits import Fits, fit_tokens
+from megadistill.pipelines.machine import Fit
+from megadistill.pipelines.recover_plan import (
+    Batch,
+    choose_batch,
+    merge_s,
+    recovery_tree,
+    step_lengths,
+)
+
+TESTED_MODELS = 4
+"""The base model, the specialist, their average and the recovered model."""
+ROUNDS = 2
+SECOND_ROUND_EFFORT = 0.7
+TRAINING_EFFORT = 1.0
+"""The least effort at which the plan has a second round of the fit, and a training run."""
+STEPS = {False: 24, True: 120}
+"""The steps of the run without a budget, by whether the pipeline has GPUs."""
+MIN_STEPS = 12
+"""The shortest run that is worth its startup and its validation."""
+RATE_FACTOR = 0.3
+"""The factor on the learning rate, since the run starts close to both of its teachers."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FitPlan:
+    """Everything about a recovery that is decided before the first fit."""
+
+    sizes: ComparisonSizes
+    tokens: int
+    """The calibration tokens per model in the first round."""
+    batch: Batch
+    layout: Fit | None
+    """The layout of the run, or None if the method does not train or no layout fits in memory."""
+    steps: int
+    seconds: dict[str, float]
+    """The modeled duration of each phase, in order, or 0 if it is not expected to run."""
+    extra_s: float = 0.0
+    """The part of the test that is outside the budget: IF-Eval, if the user has set its size."""
+
+    @property
+    def budgeted_s(self) -> float:
+        return sum(self.seconds.values()) - self.extra_s
+
+
+def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> FitPlan:
+    """Plan the most work that fits in the budget. The sizes of `comparison` are only a start."""
+    machine = comparison.machine
+
+    @cache
+    def layout(batch: Batch) -> Fit | None:
+        if config.method == "fit":
+            return None
+        tree = distillation_tree(config, comparison, batch)
+        try:
+            return machine.fit(tree, step_lengths(comparison, batch), may_adapt=True)
+        except ValueError:  # The fit needs far less memory, so it still runs.
+            return None
+
+    def plan_for(effort: float) -> FitPlan:
+        sizes = ComparisonSizes.of(machine, comparison.domain, comparison.general, effort)
+        batch = choose_batch(config, comparison, effort)
+        # Longer responses take their part of the effort.
+        default = choose_batch(config, comparison, 1.0)
+        length_cost = math.sqrt(batch.response_tokens / default.response_tokens)
+        steps = round(STEPS[machine.on_gpu] * effort / length_cost)
+        plan = FitPlan(
+            sizes=sizes,
+            tokens=fit_tokens(machine, effort),
+            batch=batch,
+            layout=layout(batch),
+            steps=config.steps or (steps if effort >= TRAINING_EFFORT else 0),
+            seconds={},
+        )
+        seconds = _seconds(config, replace(comparison, sizes=sizes), plan, effort)
+        return replace(plan, seconds=seconds)
+
+    plan = largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes - spent_s)
+    if config.ifeval is None:
+        return plan
+    extra_s = replace(comparison, sizes=plan.sizes).benchmarks_s(TESTED_MODELS)
+    seconds = plan.seconds | {"test": plan.seconds["test"] + extra_s}
+    return replace(plan, seconds=seconds, extra_s=extra_s)
+
+
+def fits_of(config: RecoverConfig, comparison: Comparison, plan: FitPlan) -> Fits:
+    """Return the maker of the plan's fits."""
+    return Fits(
+        comparison=comparison, specialist=config.specialist, tokens=plan.tokens, rounds=ROUNDS
+    )
+
+
+def distillation_tree(
+    config: RecoverConfig, comparison: Comparison, batch: Batch
+) -> dict[str, Any]:
+    """Return the config of the run, without its starting point and optimizer."""
+    tree = recovery_tree(config, comparison, batch, comparison.general.train.path)
+    general = tree["data"]["pools"]["general"]
+    own = general["sources"] if comparison.general.train.count else []
+    general["sources"] = [*own, {"kind": "file", "path": PACKAGED_PROMPTS, "ignore": ["kind"]}]
+    return tree
+
+
+def _seconds(
+    config: RecoverConfig, comparison: Comparison, plan: FitPlan, effort: float
+) -> dict[str, float]:
+    machine = comparison.machine
+    fits = fits_of(config, comparison, plan)
+    one_model_s = comparison.measure_s(1, "validation")
+    has_second = effort >= SECOND_ROUND_EFFORT
+    training_s = 0.0
+    if plan.layout is not None and plan.steps:
+        training_s = machine.run_start_s + plan.steps * plan.layout.step_s
+    benchmarks_s = comparison.benchmarks_s(TESTED_MODELS) if config.ifeval is None else 0.0
+    return {
+        "prepare": max(comparison.answers_s() + merge_s(machine), fits.answers_s()),
+        "fit 1": fits.round_s(1),
+        "measure": comparison.measure_s(TESTED_MODELS, "validation"),
+        "fit 2": has_second * fits.round_s(2),
+        "validate fit 2": has_second * one_model_s,
+        "refit": 0.0,
+        "validate refit": 0.0,
+        "train": training_s,
+        "validate training": bool(training_s) * one_model_s,
+        "blend": 0.0,
+        "validate blends": 0.0,
+        "test": comparison.measure_s(TESTED_MODELS, "test") + benchmarks_s,
+    }
