@@ -33,6 +33,7 @@ nav:
       - Overview: index.md
       - Installation: installation.md
       - Recovering a specialist: recover.md
+      - The closed-form fit: fit.md
       - Your own domain: own-domain.md
       - Status: status.md
       - Benchmarks: benchmarks.md
@@ -66,6 +67,7 @@ nav:
       - Command line: reference/cli.md
       - Recover: reference/recover.md
       - Specialize: reference/specialize.md
+      - Fits: reference/fit.md
       - Training runs: reference/run.md
       - Evaluations: reference/eval.md
       - Refinements: reference/refine.md

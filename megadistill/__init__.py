@@ -23,12 +23,14 @@ __version__ = "0.2.0"
 __all__ = [
     "Cancelled",
     "ConfigError",
+    "FitSummary",
     "Outcome",
     "Run",
     "RunConfig",
     "RunStatus",
     "Submitted",
     "check_run",
+    "fit",
     "load",
     "recover",
     "run_here",
@@ -38,6 +40,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from megadistill.api.checks import check_run
+    from megadistill.api.fitting import FitSummary, fit
     from megadistill.api.launching import Submitted, run_here, submit
     from megadistill.api.pipelines import Outcome, recover, specialize
     from megadistill.api.run import Cancelled, Run, RunStatus
@@ -46,12 +49,14 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
     _MODULES = {
         "Cancelled": "api.run",
         "ConfigError": "config",
+        "FitSummary": "api.fitting",
         "Outcome": "api.pipelines",
         "Run": "api.run",
         "RunConfig": "config",
         "RunStatus": "api.run",
         "Submitted": "api.launching",
         "check_run": "api.checks",
+        "fit": "api.fitting",
         "load": "config",
         "recover": "api.pipelines",
         "run_here": "api.launching",

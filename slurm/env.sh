@@ -122,6 +122,29 @@ run_eval() {
   exec "$python" -u -m megadistill eval "$config" ${overrides[@]+"${overrides[@]}"}
 }
 
+# This runs on each node. It starts the command in its arguments once per GPU, or once if there is
+# none, with the variables of torch.distributed. It fails as soon as one of them does.
+# shellcheck disable=SC2016
+start_ranks='ranks=$((${SLURM_GPUS_ON_NODE:-0} > 0 ? SLURM_GPUS_ON_NODE : 1))
+export LOCAL_WORLD_SIZE=$ranks WORLD_SIZE=$((SLURM_JOB_NUM_NODES * ranks))
+export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$((($(nproc) + ranks - 1) / ranks))}
+for ((rank = 0; rank < ranks; rank++)); do
+  LOCAL_RANK=$rank RANK=$((SLURM_NODEID * ranks + rank)) "$@" &
+done
+for ((rank = 0; rank < ranks; rank++)); do wait -n || exit; done'
+
+# Run `megadistill convert fit` with the given arguments on all GPUs of all nodes.
+run_fit() {
+  local options=() interpreter=() first
+  prepare_tasks
+  first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+  MASTER_ADDR=$(scontrol show node "$first" | sed -n 's/^ *NodeAddr=\([^ ]*\).*/\1/p') || true
+  export MASTER_ADDR=${MASTER_ADDR:-$first} MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
+  exec srun --ntasks-per-node=1 --kill-on-bad-exit=1 --wait=0 --cpu-bind=none --input=none \
+    --export=ALL ${options[@]+"${options[@]}"} bash -c "$start_ranks" ranks "${interpreter[@]}" -u \
+    -m megadistill convert fit "$@"
+}
+
 # Print this job's ID for scontrol. For an array's last task, SLURM_JOB_ID names the whole array.
 own_job() {
   echo "${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"

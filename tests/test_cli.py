@@ -33,7 +33,7 @@ FAMILIES = {
     "config": ["show", "check", "schema"],
     "study": ["run", "report"],
     "recipes": ["list", "copy"],
-    "convert": ["megatron", "hf", "adapter", "fapm", "merge"],
+    "convert": ["megatron", "hf", "adapter", "fapm", "merge", "fit"],
 }
 ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]

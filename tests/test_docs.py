@@ -68,6 +68,7 @@ def schemas():
 @for_each_page
 def test_the_settings_that_a_page_names_exist(page, schemas):
     sections = {key for schema in schemas for key in schema["properties"]}
+    sections.remove("tokens")  # A fit's is a number. The pages mean the section of an algorithm.
     names = re.findall(r"`([a-z_]+(?:\.[a-z_0-9]+)+)[`:=]", read(page))
     keys = [
         name.split(".")
@@ -119,7 +120,7 @@ def test_the_messages_that_the_troubleshooting_page_quotes_are_in_the_source():
     assert [fragment for fragment in fragments if fragment not in source] == []
 
 
-@pytest.mark.parametrize("page", ["own-domain.md", "studies.md"])
+@pytest.mark.parametrize("page", ["fit.md", "own-domain.md", "studies.md"])
 def test_the_example_configurations_are_valid(page, tmp_path, monkeypatch):
     pattern = r'^```yaml title="(.+?)"\n(.+?)^```$'
     files = dict(re.findall(pattern, read(DOCS / page), re.MULTILINE | re.DOTALL))

@@ -27,6 +27,7 @@ TITLES = {
     "prompts": "Generated prompts",
     "recover": "Recover",
     "specialize": "Specialize",
+    "fit": "Fits",
 }
 HELP_WIDTH = 100
 MAX_DEFAULT_LENGTH = 60

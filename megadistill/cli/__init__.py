@@ -11,6 +11,7 @@ from megadistill.cli import (  # noqa: F401 - importing a module registers its c
     convert,
     data,
     evaluation,
+    fitting,
     hub,
     internal,
     pipelines,

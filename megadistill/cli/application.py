@@ -16,6 +16,7 @@ from typer import Option
 
 import megadistill
 from megadistill.cli.help_pages import CommandHelp, GroupHelp, RootHelp, examples
+from megadistill.config.loading import FILES
 from megadistill.support.escaping import terminal_text
 from megadistill.support.imports import explained_imports
 
@@ -103,7 +104,10 @@ class Group(GroupHelp):
         return super().parse_args(ctx, args)
 
     def subcommand_first(self, args: list[str]) -> list[str]:
-        """Move the subcommand's name in front of any options that precede it."""
+        """Move the subcommand's name in front of any options or config that precede it."""
+        # A campaign stage passes its `config` before its `args`.
+        if args[0].endswith(FILES) and args[1:] and args[1] in self.commands:
+            return [args[1], args[0], *args[2:]]
         takes_value = {
             name
             for command in self.commands.values()

@@ -44,6 +44,8 @@ def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -
             load(SiteConfig, path, overrides)
         elif kind in ("recover", "specialize"):
             _check_pipeline(path, kind, overrides, with_models=with_models)
+        elif kind == "fit":
+            _check_fit(path, overrides, with_models=with_models)
         elif kind == "run":
             check_run(path, overrides, models=with_models, prompts=with_models)
         else:
@@ -73,6 +75,17 @@ def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_mode
     config = pipeline_config(config_class, Request(target=path, overrides=overrides))
     if with_models and (problems := input_problems(config, download=False)):
         raise ConfigError.listing(path, problems)
+
+
+def _check_fit(path: str, overrides: Sequence[str], *, with_models: bool) -> None:
+    from megadistill.api.fitting import fit_config, with_inputs
+
+    # Any number will do for `gpus`, whose default is to ask the machine.
+    config = fit_config([path], (), {} if "gpus" in read_tree(path) else {"gpus": 0}, overrides)
+    if with_models:
+        from megadistill.fitting.checks import check_inputs
+
+        check_inputs(with_inputs(config, download=False), download=False)
 
 
 def _input_checks(config: Config) -> Iterator[Check]:

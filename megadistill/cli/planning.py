@@ -7,7 +7,8 @@ from typer import Argument, Option
 
 from megadistill.cli.application import app, command
 from megadistill.cli.arguments import Overrides, RunOrSource
-from megadistill.config import RunConfig, load
+from megadistill.cli.fitting import show_plan
+from megadistill.config import RunConfig, kind_of, load
 from megadistill.planning.hardware import HardwareName
 
 Kind = Literal["camopd", "mopd", "raft", "sft"]
@@ -44,8 +45,16 @@ def plan(
     """Estimate a run's memory, time and cost.
 
     The figures come from an analytical model, and nothing is trained. For a run directory, the
-    estimates are shown next to the run's measurements.
+    estimates are shown next to the run's measurements. CONFIG may also describe a `convert fit`.
     """
+    if not Path(config).is_dir() and kind_of(config) == "fit":
+        from megadistill.api.fitting import fit_config
+
+        if prompt_tokens or response_tokens:
+            option = "--prompt-tokens" if prompt_tokens else "--response-tokens"
+            raise ValueError(f"{option}: does not apply to a fit. Set `tokens` instead.")
+        show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
+        return
     from megadistill.planning import plan as planning
     from megadistill.rundir import RunDir
 

@@ -6,6 +6,7 @@ from typing import Literal
 from megadistill.config.campaign import CampaignConfig
 from megadistill.config.evaluate import EvaluateConfig
 from megadistill.config.fields import cache_dir, resolve_path
+from megadistill.config.fit import FitConfig
 from megadistill.config.loading import (
     ConfigError,
     dump,
@@ -27,6 +28,7 @@ __all__ = [
     "CampaignConfig",
     "ConfigError",
     "EvaluateConfig",
+    "FitConfig",
     "KindName",
     "PrepareConfig",
     "PromptsConfig",
@@ -47,7 +49,16 @@ __all__ = [
 ]
 
 KindName = Literal[
-    "run", "eval", "refine", "prepare", "campaign", "study", "prompts", "specialize", "recover"
+    "run",
+    "eval",
+    "refine",
+    "prepare",
+    "campaign",
+    "study",
+    "prompts",
+    "specialize",
+    "recover",
+    "fit",
 ]
 
 KINDS: dict[
@@ -62,6 +73,7 @@ KINDS: dict[
         | PromptsConfig
         | SpecializeConfig
         | RecoverConfig
+        | FitConfig
     ],
 ] = {
     "run": RunConfig,
@@ -73,6 +85,7 @@ KINDS: dict[
     "prompts": PromptsConfig,
     "specialize": SpecializeConfig,  # It comes first to win a tie, as it has no key of its own.
     "recover": RecoverConfig,
+    "fit": FitConfig,
 }
 """Name of a kind of configuration file -> its model."""
 

@@ -30,7 +30,7 @@ class FitConfig(Config):
     """The directory to write. It must not exist yet."""
     general: Source | None = None
     """Your own general prompts, which are used beside the packaged ones."""
-    general_weight: Annotated[float, Field(ge=0)] = 1.0
+    general_weight: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 1.0
     """The weight of general ability, relative to all domains together. A lower one keeps more of
     the domains, and 0 returns a single specialist as it is.
     """
@@ -45,13 +45,37 @@ class FitConfig(Config):
     system_prompts: list[str] = Field(default_factory=list)
     """System prompts that the model will be used with, besides those of the domain rows."""
     gpus: NaturalInt = 0
-    """Number of GPUs on each node, or 0 to run on the CPU."""
+    """Number of GPUs on each node, or 0 to run on the CPU. If it is not given, `convert fit` uses
+    all of the machine's.
+    """
     seed: Annotated[int, Field(ge=0, lt=2**31)] = 0
     """Random seed for choosing rows and sampling answers."""
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode."""
     date: datetime.date | None = None
     """The date that chat templates see as today. Defaults to the day the fit started."""
+
+    @property
+    def models(self) -> dict[str, str]:
+        """The specialists and then the base model, by config key."""
+        paths = {f"specialists[{n}].path": one.path for n, one in enumerate(self.specialists)}
+        return paths | {"base": self.base}
+
+    @property
+    def sources(self) -> dict[str, Source]:
+        """The user's rows, by config key."""
+        sources = {f"specialists[{n}].domain": one.domain for n, one in enumerate(self.specialists)}
+        return sources if self.general is None else sources | {"general": self.general}
+
+    @property
+    def num_teachers(self) -> int:
+        """The number of models that the result imitates."""
+        return len(self.specialists) + (self.general_weight > 0)
+
+    @property
+    def returns_specialist(self) -> bool:
+        """Whether there is only one model to imitate, so that nothing needs to be fitted."""
+        return self.num_teachers == 1
 
     def contradictions(self) -> Iterator[str]:
         if self.general is not None and self.general_weight == 0:

@@ -142,22 +142,20 @@ class _Chooser:
         # The specialist's answers may be single labels, so the budget counts them as short.
         rows, unanswered = self._with_answers(examples, self.tokens, self.answer_tokens // 4)
         name = source.location.name if source.location else f"the {source.kind} source"
-        reasons = "; ".join(f"{count} because {why}" for why, count in dropped.items())
-        if not rows and not unanswered:
-            raise ValueError(f"{name}: has no usable rows. Left out: {reasons or 'none'}.")
-        if dropped:
-            log.warning("%s: some rows are left out of the fit: %s.", name, reasons)
+        _report_dropped(name, dropped, has_rows=bool(rows or unanswered))
         return TeacherRows(path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples))
 
     def general(self, records: Sequence[Record]) -> TeacherRows:
         """Fill the budget with general rows: some with answers, and more without."""
-        examples = self._examples(records, Counter())
+        dropped: Counter[str] = Counter()
+        examples = self._examples(records, dropped)
         answered_tokens = round(ANSWERED_SHARE * self.tokens)
         expected = round(SAMPLED_FILL * self.answer_tokens)
         rows, unanswered = self._with_answers(examples, answered_tokens, expected)
         prompts = (Row.of(example.prompt_ids.tolist()) for example in examples)
         rows += take_tokens(prompts, self.tokens - answered_tokens)
         spare = self._spare(examples)
+        _report_dropped("the general prompts", dropped, has_rows=bool(rows or unanswered))
         return TeacherRows(path=self._config.base, rows=rows, unanswered=unanswered, spare=spare)
 
     def _with_answers(
@@ -184,6 +182,14 @@ class _Chooser:
             for outcome in list(read_examples(some, self._template, self._settings)):
                 dropped.update(outcome.dropped)
                 yield from outcome.examples
+
+
+def _report_dropped(name: str, dropped: Counter[str], *, has_rows: bool) -> None:
+    reasons = "; ".join(f"{count} because {why}" for why, count in dropped.items())
+    if not has_rows:
+        raise ValueError(f"{name}: found no usable rows. Left out: {reasons or 'none'}.")
+    if dropped:
+        log.warning("%s: some rows are left out of the fit: %s.", name, reasons)
 
 
 def _row(example: Example, answer_tokens: int) -> Row:

@@ -6,17 +6,16 @@ In comments, H is the hidden size, and I and O are a linear layer's input and ou
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from megadistill.config.fit import FitConfig
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import projections
-from megadistill.planning.estimate import forward_flops
-from megadistill.planning.hardware import Hardware
+from megadistill.planning.estimate import ENGINE_BYTES, GIB, forward_flops
+from megadistill.planning.hardware import CPU_SHARES, Hardware
 
-CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
-"""The tokens that a block reads at a time, by type of device."""
 BLOCK_PASSES = 3.5
 """The cost of a round's tokens in forward passes: the teacher's, the fitted model's, and sums."""
-FLOAT64_SHARE = {"cpu": 0.5, "h100": 67 / 989, "h200": 67 / 989}
-"""The float64 matmul rate, relative to `Hardware.flops`. The GPUs' are from the data sheets."""
+FLOAT64_SHARE = {"cpu": 0.5, "h100": 67 / 989, "h200": 67 / 989, "rtx4090": 1.3 / 165}
+"""The float64 matmul rate, relative to `Hardware.flops`. The GPUs' are nominal."""
 SOLVE_SHARE = 0.5
 """The assumed fraction of that rate which a Cholesky solve achieves."""
 HOST_LINK = 10e9
@@ -25,6 +24,12 @@ MOVED_STATES = 30
 """The number of `[H]` vectors that cross that link for each token and block."""
 WEIGHT_TRANSFERS = 6
 """The model sizes that a round reads and writes: both models twice, saved blocks and the result."""
+ENGINE_FRACTION = 0.9
+"""The fraction of a GPU's memory that an engine may use, so that an 8B model samples on 24 GB."""
+ENGINE_START_S = {False: 25.0, True: 120.0}
+"""The time to start an engine, by whether it uses GPUs. The GPU's is an assumption."""
+CONTEXT_BYTES = 1.5e9
+"""The assumed GPU memory of CUDA's context, its libraries' workspaces and NCCL's buffers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +44,12 @@ class _Solve:
     @property
     def size(self) -> int:
         return self.outputs * self.inputs
+
+    def peak_bytes(self, value_bytes: int) -> int:
+        """Count the sums, their float64 copy and its factor, and the copies of the weight."""
+        solved_rows = min(self.outputs, 4096)
+        weights = (6 + 4 * value_bytes) * self.size
+        return 28 * self.inputs**2 + weights + 32 * solved_rows * self.inputs
 
 
 def fit_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int = 1) -> float:
@@ -65,6 +76,72 @@ def fit_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int =
     return seconds
 
 
+def check_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int = 1) -> float:
+    """Estimate the seconds of comparing a fitted model with its teachers on `tokens` tokens."""
+    seconds = 2 * _pass_seconds(spec, tokens, hardware) / ranks
+    seconds += 4 * 2 * spec.num_parameters / hardware.storage
+    if not hardware.cores:  # For both models, a block receives one [H] vector and returns three.
+        seconds += 2 * 8 * spec.num_layers * spec.hidden_size * tokens / ranks / HOST_LINK
+    return seconds
+
+
+def answer_seconds(spec: ModelSpec, tokens: float, length: int, hardware: Hardware) -> float:
+    """Estimate the seconds in which an engine samples `tokens` tokens in answers of `length`."""
+    width = hardware.cores or 1
+    weight_bytes = (4 if hardware.cores else 2) * spec.num_parameters
+    step_s = hardware.decode_s + weight_bytes / (hardware.bandwidth * hardware.decode_share * width)
+    matmul_s = tokens * forward_flops(spec, 1, 1) / (hardware.flops * hardware.pass_share * width)
+    return ENGINE_START_S[not hardware.cores] + length * step_s + matmul_s
+
+
+def device_bytes(spec: ModelSpec, teachers: int, chunk_tokens: int, *, gpu: bool) -> float:
+    """Estimate the peak memory of a round on its device, which does not depend on the tokens."""
+    value_bytes = 2 if gpu else 4
+    embeddings = spec.vocab_size * (spec.hidden_size + spec.num_layers * spec.layer_input_size)
+    # The comparison with the teachers holds two LM heads.
+    peaks = [value_bytes * max(embeddings, 2 * spec.vocab_size * spec.hidden_size)]
+    if not spec.tied_embeddings:
+        peaks.append(_head_solve(spec).peak_bytes(value_bytes))
+    for own in set(spec.layer_specs):
+        solves = list(_block_solves(own))
+        blocks = (teachers + 1) * value_bytes * sum(one.size for one in solves)
+        widest = max(max(one.inputs, one.outputs) for one in solves)
+        chunk = chunk_tokens * (8 * widest + 32 * spec.hidden_size)
+        peaks.append(blocks + chunk + max(one.peak_bytes(value_bytes) for one in solves))
+    return max(peaks) + (CONTEXT_BYTES if gpu else 0)
+
+
+def host_bytes(spec: ModelSpec, tokens: float, gpus: int) -> float:
+    """Estimate the host memory of all ranks of a node, without the mapped files of the models."""
+    # Both models keep a block's input, the outputs of its sublayers, and any per-layer embeddings.
+    values = 2 * (3 * spec.hidden_size + spec.num_layers * spec.layer_input_size)
+    values += max(one.inputs for one in _solves(spec))
+    averaged = 2 * spec.vocab_size * spec.hidden_size
+    process_bytes = CPU_SHARES["process_bytes"] + averaged + (CONTEXT_BYTES if gpus else 0)
+    return (2 if gpus else 4) * values * tokens + max(1, gpus) * process_bytes
+
+
+def gpu_engine_bytes(spec: ModelSpec, tp: int) -> float:
+    """Estimate the least memory with which each of an engine's `tp` GPUs can sample."""
+    return (2 * spec.num_parameters / tp + ENGINE_BYTES) / ENGINE_FRACTION
+
+
+def cpu_engine_bytes(spec: ModelSpec) -> float:
+    """Estimate the memory of an fp32 engine on the CPU, with its KV cache."""
+    return 4 * spec.num_parameters + GIB + 2 * CPU_SHARES["process_bytes"]
+
+
+def engine_gpus(spec: ModelSpec, memory: float) -> int:
+    """Return the smallest tensor-parallel size at which a model samples on GPUs of this size."""
+    sizes = [1 << power for power in range(spec.num_heads.bit_length())]
+    return next((tp for tp in sizes if gpu_engine_bytes(spec, tp) <= memory), sizes[-1])
+
+
+def disk_bytes(config: FitConfig, model_bytes: float) -> float:
+    """Estimate the peak disk space: each round's model, and the last round's saved blocks."""
+    return model_bytes * (1 if config.returns_specialist else config.rounds + 1)
+
+
 def _pass_seconds(spec: ModelSpec, tokens: float, hardware: Hardware) -> float:
     """Estimate one device's forward pass without the LM head. The rows are short."""
     rate = hardware.flops * hardware.pass_share * (hardware.cores or 1)
@@ -75,7 +152,11 @@ def _solves(spec: ModelSpec) -> Iterator[_Solve]:
     for own in spec.layer_specs:
         yield from _block_solves(own)
     if not spec.tied_embeddings:
-        yield _Solve(spec.vocab_size, spec.hidden_size, reads_input=True)
+        yield _head_solve(spec)
+
+
+def _head_solve(spec: ModelSpec) -> _Solve:
+    return _Solve(spec.vocab_size, spec.hidden_size, reads_input=True)
 
 
 def _block_solves(spec: ModelSpec) -> Iterator[_Solve]:

@@ -1,16 +1,25 @@
-"""The processes that divide the rows of a fit among them, each with one device."""
+"""The processes that divide the rows of a fit among them, each with one device.
+
+On one machine, a fit spawns its own. Across nodes, a launcher starts them and sets `RANK`,
+`WORLD_SIZE` and the other variables of torch.distributed: `slurm/fit.sh` or `torchrun`.
+"""
 
 import logging
+import multiprocessing
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
+from multiprocessing.queues import SimpleQueue
 from typing import TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.multiprocessing.spawn import ProcessException
 
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.support.rendezvous import open_store
@@ -19,6 +28,9 @@ T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=6)
 """How long a rank waits for the others. Rank 0 samples the answers and writes the model alone."""
+_LAUNCHER_VARIABLE = re.compile(
+    r"((LOCAL|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|ROLE_NAME|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +56,7 @@ class Ranks:
 
     def total(self, count: int) -> int:
         """Return the sum of a number over all ranks."""
-        tensor = torch.tensor([count], device=self.device)
+        tensor = torch.tensor([count], dtype=torch.long, device=self.device)
         self.sum_(tensor)
         return int(tensor.item())
 
@@ -53,27 +65,81 @@ class Ranks:
         return self.total(number if self.is_first else 0)
 
 
-def on_all_ranks(work: Callable[[Ranks], object], gpus: int) -> None:
+RankWork = Callable[[Ranks], object]
+
+
+def is_first_process() -> bool:
+    """Return whether this process is a launcher's rank 0, or was not started by a launcher."""
+    return not _has_launcher() or int(os.environ["RANK"]) == 0
+
+
+@contextmanager
+def outside_launcher() -> Iterator[None]:
+    """Hide the launcher's variables from subprocesses. vLLM would take its store for its own."""
+    names = [name for name in os.environ if _LAUNCHER_VARIABLE.fullmatch(name)]
+    hidden = {name: os.environ.pop(name) for name in names}
+    try:
+        yield
+    finally:
+        os.environ |= hidden
+
+
+def on_all_ranks(work: RankWork, gpus: int) -> None:
     """Call `work` in one process per GPU, or in this one if there is one GPU or none.
 
-    Under `torchrun`, this process is one of the ranks already. `work` must be picklable.
+    Under a launcher, this process is one of the ranks already. `work` must be picklable.
     """
-    if gpus <= 1 or "WORLD_SIZE" in os.environ:
+    with all_ranks(gpus) as run:
+        run(work)
+
+
+@contextmanager
+def all_ranks(gpus: int) -> Iterator[Callable[[RankWork], object]]:
+    """Yield a function like `on_all_ranks`. A launcher's ranks meet now, as that has a timeout."""
+    if gpus <= 1 or _has_launcher():
         with _joined(gpu=gpus > 0) as ranks:
-            work(ranks)
-        return
-    arguments = (work, gpus, free_port(), logging.getLogger("megadistill").getEffectiveLevel())
-    torch.multiprocessing.spawn(_run_rank, arguments, nprocs=gpus)  # type: ignore[attr-defined,no-untyped-call]
+            yield lambda work: work(ranks)
+    else:
+        yield partial(_spawn, gpus=gpus)
 
 
-def _run_rank(rank: int, work: Callable[[Ranks], object], size: int, port: int, level: int) -> None:
+def _has_launcher() -> bool:
+    return "RANK" in os.environ and int(os.environ.get("WORLD_SIZE", "1")) > 1
+
+
+def _spawn(work: RankWork, gpus: int) -> None:
+    errors: SimpleQueue[Exception] = multiprocessing.get_context("spawn").SimpleQueue()
+    level = logging.getLogger(__package__).getEffectiveLevel()
+    arguments = (work, gpus, free_port(), level, errors)
+    try:
+        torch.multiprocessing.spawn(_run_rank, arguments, nprocs=gpus)  # type: ignore[attr-defined,no-untyped-call]
+    except ProcessException:
+        if errors.empty():
+            raise
+        raise errors.get() from None
+
+
+def _run_rank(
+    rank: int,
+    work: RankWork,
+    size: int,
+    port: int,
+    level: int,
+    errors: "SimpleQueue[Exception]",
+) -> None:
+    """Run one rank. Bad input or a full disk goes to `errors`, to be reported like one rank's."""
     os.environ |= dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
     os.environ |= dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
     os.environ |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(port)}
     logging.basicConfig(format="%(message)s")
-    logging.getLogger("megadistill").setLevel(level)
+    logging.getLogger(__package__).setLevel(level)
     torch.set_num_threads(max(1, torch.get_num_threads() // size))
-    on_all_ranks(work, size)
+    with _joined(gpu=True) as ranks:
+        try:
+            work(ranks)
+        except (ValueError, OSError) as error:
+            errors.put(error)  # Once this rank has left, the others fail too.
+            raise
 
 
 @contextmanager
@@ -82,10 +148,10 @@ def _joined(*, gpu: bool) -> Iterator[Ranks]:
     if gpu:
         device = torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
         torch.cuda.set_device(device)
-    size = int(os.environ.get("WORLD_SIZE", "1"))
-    if size == 1:
+    if not _has_launcher():
         yield Ranks(device=device)
         return
+    size = int(os.environ["WORLD_SIZE"])
     backend = "nccl" if gpu else "gloo"
     rank = int(os.environ["RANK"])
     has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"  # torchrun hosts it.

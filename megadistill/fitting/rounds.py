@@ -58,8 +58,13 @@ class Round:
 
     def run(self, ranks: Ranks) -> None:
         """Write the model and the summary, unless that has been done."""
-        if ranks.of_first((self.work / SUMMARY_FILE).exists()):
-            return
+        if not ranks.of_first((self.work / SUMMARY_FILE).exists()):
+            self._solve(ranks)
+        if ranks.is_first:
+            drop_saved_blocks(self.work)
+        ranks.of_first(0)
+
+    def _solve(self, ranks: Ranks) -> None:
         rows = self._rows(ranks)
         *specialists, base = rows.calibration.teachers
         teachers = [
@@ -82,8 +87,6 @@ class Round:
             summary = FitSummary(model=self.target, teachers=rows.teachers, fallbacks=fallbacks)
             text = TypeAdapter(FitSummary).dump_json(summary).decode()
             write_atomic(self.work / SUMMARY_FILE, text)
-            drop_saved_blocks(self.work)
-        ranks.of_first(0)
 
     def _rows(self, ranks: Ranks) -> RoundRows:
         file = RoundRows.file(self.work)

@@ -6,9 +6,10 @@ saved blocks forward, which restores the activations, and continues with the nex
 Shape legend: V vocabulary, H hidden size.
 """
 
+import itertools
 import json
 import logging
-import shutil
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -37,6 +38,7 @@ from megadistill.fitting.rows import Teacher
 from megadistill.fitting.summary import Fallback, fallback_sentences
 from megadistill.support.atomic import atomic_file
 from megadistill.support.hashing import content_hash, fingerprint
+from megadistill.support.user_files import discard, is_real_directory
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +47,9 @@ CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
 FALLBACKS = "fallbacks"
 """The key in the metadata of a saved block that counts its fallbacks."""
 PROGRESS_S = 10.0
+_SAVED_DIRECTORY = re.compile(r"blocks-[0-9a-f]{16}")
+_SAVED_FILE = re.compile(r"\d+\.safetensors|\.\d+\.safetensors\.[0-9a-f]{8}\.tmp|\.tmp\w{6}")
+"""A saved part, or what a killed writer has left of one. safetensors has temporary files too."""
 
 
 def compute_dtype(device: torch.device) -> torch.dtype:
@@ -76,8 +81,9 @@ def solve_model(
 
 def drop_saved_blocks(work: Path) -> None:
     """Delete the blocks that `solve_model` has saved, which are as large as the model."""
-    for directory in work.glob("blocks-*"):
-        shutil.rmtree(directory)
+    for directory in sorted(work.glob("blocks-*")):
+        if _SAVED_DIRECTORY.fullmatch(directory.name) and is_real_directory(directory):
+            discard(directory, lambda name: bool(_SAVED_FILE.fullmatch(name)))
 
 
 @dataclass(slots=True)
@@ -89,7 +95,7 @@ class _SavedParts:
     """The name of a tensor -> the file that holds it."""
 
     def count(self) -> int:
-        return len(list(self.directory.glob("*.safetensors")))
+        return next(part for part in itertools.count() if not self._file(part).exists())
 
     def write(self, part: int, tensors: dict[str, Tensor], fallbacks: Counter[Fallback]) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -12,7 +12,7 @@ from megadistill.config.schema import Precision
 from megadistill.convert.families import ModelSpec
 from megadistill.support.processor import multiplies_bf16
 
-HardwareName = Literal["h100", "h200", "cpu"]
+HardwareName = Literal["h100", "h200", "rtx4090", "cpu"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -73,6 +73,10 @@ GPUS: Mapping[str, Hardware] = {
     "h100": H100,
     # NVIDIA's data sheet: the same chip with 141 GB at 4.8 TB/s.
     "h200": replace(H100, name="h200", memory=141e9, bandwidth=4.8e12),
+    # Nominal rates of a 24 GB card. It has no NVLink, so its GPUs communicate over PCIe 4.0.
+    "rtx4090": replace(
+        H100, name="rtx4090", memory=24e9, flops=165e12, bandwidth=1.0e12, node_link=25e9
+    ),
 }
 TRIES = 15
 MAX_OPERATIONS = 8e10

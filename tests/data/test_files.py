@@ -276,7 +276,7 @@ def test_a_file_in_the_place_of_a_directory_is_called_one(
 @pytest.mark.parametrize(
     ("kind", "name", "message"),
     [
-        ("data", "packaged:none", "data: found 'packaged:none', expected .*one of general_prompts"),
+        ("data", "packaged:none", "data: found 'packaged:none', expected .* general_prompts"),
         ("template", "packaged:none", "template: found 'packaged:none', expected .*fuse-v1"),
         ("model", "org/none@v1", "model: found .*hf download org/none --revision v1`"),
         ("data", "package:no_such/file.jsonl", "data: found 'package:no_such/file.jsonl', which"),

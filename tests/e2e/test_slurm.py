@@ -284,5 +284,5 @@ def test_verify_runs_where_training_would(
 
 
 def test_sbatch_accepts_the_job_scripts(cluster: Cluster) -> None:
-    for script in ("camopd_medical.sh", "camopd_roleplay.sh", "raft.sh", "eval.sh"):
+    for script in ("camopd_medical.sh", "camopd_roleplay.sh", "raft.sh", "eval.sh", "fit.sh"):
         cluster.call("sbatch", "--test-only", str(ROOT / "slurm" / script))

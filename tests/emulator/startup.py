@@ -17,6 +17,7 @@ IN_ENGINE = "EMULATED_GPU_IN_ENGINE"
 """Set in a process that runs vLLM, from which its workers inherit it."""
 VLLM_SHARDS = (
     "megadistill.evaluate.generating:",
+    "megadistill.fitting.answers:",
     "megadistill.pipelines.measuring:",
     "megadistill.prepare.candidates:",
 )

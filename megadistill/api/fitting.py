@@ -1,0 +1,159 @@
+"""`fit`, which merges specialists with their base model in closed form."""
+
+import os
+from collections.abc import Sequence
+from typing import Any
+
+from megadistill.config import FitConfig, parse, read_tree, resolve_path
+from megadistill.config.data import Source
+from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
+from megadistill.fitting.summary import FitSummary as FitSummary
+from megadistill.launch.node_checks import count_gpus
+from megadistill.pipelines.domain_sources import with_fields
+from megadistill.pipelines.inputs import PathLike, file_source
+from megadistill.pipelines.inputs_base import absolute_model, with_adapter_base
+from megadistill.resolve import locate
+
+Paths = PathLike | Sequence[PathLike]
+Tree = dict[str, Any]
+
+DOMAIN_PREFIX = "domain."
+"""The start of the overrides that apply to the `domain` of every specialist."""
+
+
+def fit(  # noqa: PLR0913 - each is an option of the command
+    specialist: Paths,
+    target: PathLike | None = None,
+    *,
+    base: PathLike | None = None,
+    domain: Paths = (),
+    general: PathLike | None = None,
+    general_weight: float | None = None,
+    tokens: int | None = None,
+    answer_tokens: int | None = None,
+    rounds: int | None = None,
+    system_prompts: Sequence[str] = (),
+    gpus: int | None = None,
+    seed: int | None = None,
+    overrides: Overrides = (),
+) -> FitSummary:
+    """Merge specialists with their base model without training, like `megadistill convert fit`.
+
+    If it is interrupted, calling it again resumes it. Progress goes to the logger
+    `megadistill.fitting` at the level INFO. With several GPUs it spawns processes, so a script
+    must call it under `if __name__ == "__main__":`.
+
+    Args:
+        specialist: A fine-tuned model or adapter, a list of them, or a YAML config of a fit.
+        target: The directory to write. It must not exist yet.
+        base: The model that the specialists were fine-tuned from.
+        domain: A file of rows from each specialist's domain, in the same order.
+        general: A file of your own general prompts, which are used beside the packaged ones.
+        general_weight: The weight of general ability, relative to all domains together. The
+            default is 1.
+        tokens: Calibration tokens per model in the first round.
+        answer_tokens: Tokens that are read of each answer.
+        rounds: The number of fits. Each after the first adds the prompts that the last one gets
+            wrong. The default is 2.
+        system_prompts: System prompts that the model will be used with.
+        gpus: GPUs per node, or 0 for the CPU. The default is all of this machine's.
+        seed: The random seed for choosing rows and sampling answers.
+        overrides: Other settings, as a dict of dotted keys or a list of `KEY=VALUE` strings and
+            YAML files. A key such as `domain.answer` applies to the file of every specialist.
+
+    Returns:
+        The model's directory, the rows that it was fitted on, and its fallbacks.
+
+    Raises:
+        ValueError: An input is invalid, or the answers could not be sampled.
+    """
+    settings = {
+        "target": None if target is None else os.fspath(target),
+        "base": None if base is None else os.fspath(base),
+        "general": file_source(general),
+        "general_weight": general_weight,
+        "tokens": tokens,
+        "answer_tokens": answer_tokens,
+        "rounds": rounds,
+        "system_prompts": _listed(system_prompts) or None,
+        "gpus": gpus,
+        "seed": seed,
+    }
+    return run(fit_config(_listed(specialist), _listed(domain), settings, overrides))
+
+
+def fit_config(
+    specialists: Sequence[str], domains: Sequence[str], settings: Tree, overrides: Overrides = ()
+) -> FitConfig:
+    """Build the config of a fit without opening its models or data. Raises `ValueError`.
+
+    `specialists` may be a single YAML file. None in `settings` stands for an option not given.
+    """
+    is_file = len(specialists) == 1 and specialists[0].endswith(FILES)
+    if is_file and domains:
+        raise ValueError(
+            f"--domain: cannot be combined with {specialists[0]}, which names the rows"
+        )
+    tree = read_tree(specialists[0]) if is_file else _first_tree(specialists, domains)
+    tree |= {key: value for key, value in settings.items() if value is not None}
+    words = override_strings(overrides)
+    of_domains = [word for word in words if word.startswith(DOMAIN_PREFIX)]
+    tree = apply_overrides(tree, [word for word in words if word not in of_domains])
+    if not is_file and "base" not in tree:
+        raise ValueError("--base: missing, expected the model that was fine-tuned")
+    if "gpus" not in tree:
+        tree["gpus"] = count_gpus()
+    source = specialists[0] if is_file else "cannot fit"
+    tree = parse(FitConfig, tree, source).model_dump(mode="json")
+    tree["specialists"] = [apply_overrides(one, of_domains) for one in tree["specialists"]]
+    return parse(FitConfig, tree, source)
+
+
+def run(config: FitConfig) -> FitSummary:
+    """Run a fit, after finding the fields of its files and the base models of its adapters."""
+    config = with_inputs(config)
+    from megadistill.fitting.program import run_fit  # noqa: PLC0415 - it imports torch
+
+    return run_fit(config)
+
+
+def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:
+    """Name the fields of the files, and make the paths absolute. Raises `ValueError`."""
+    base = absolute_model(config.base)
+    if not download:  # `with_adapter_base` would download a missing model.
+        for key, path in config.models.items():
+            locate("model", path, key=key, download=False)
+    specialists = [
+        one.model_copy(
+            update={
+                "domain": _absolute(with_fields(one.domain, "domain")),
+                "path": with_adapter_base(absolute_model(one.path), base),
+            }
+        )
+        for one in config.specialists
+    ]
+    general = config.general and _absolute(with_fields(config.general, "general", answers=False))
+    return config.model_copy(update={"base": base, "specialists": specialists, "general": general})
+
+
+def _first_tree(specialists: Sequence[str], domains: Sequence[str]) -> Tree:
+    if len(domains) != len(specialists):
+        raise ValueError(
+            f"--domain: found {len(domains)} file(s) for {len(specialists)} specialist(s), "
+            "expected one for each, in the same order"
+        )
+    pairs = zip(specialists, domains, strict=True)
+    return {"specialists": [{"path": path, "domain": file_source(file)} for path, file in pairs]}
+
+
+def _absolute(source: Source) -> Source:
+    """Let the same file resume a fit however its path is written."""
+    if source.kind != "file" or not os.path.exists(path := resolve_path(source.path)):  # noqa: PTH110
+        return source
+    return source.model_copy(update={"path": os.path.abspath(path)})  # noqa: PTH100 - keeps links
+
+
+def _listed(paths: Paths) -> list[str]:
+    return [
+        os.fspath(path) for path in ([paths] if isinstance(paths, str | os.PathLike) else paths)
+    ]

@@ -1,0 +1,54 @@
+"""The checks of a fit's inputs, which run before anything is written."""
+
+import os
+import shutil
+from pathlib import Path
+
+from megadistill.config.fit import FitConfig
+from megadistill.convert.merging import open_compatible
+from megadistill.convert.weight_checks import check_model_weights
+from megadistill.data.files import files_of
+from megadistill.fitting.estimate import disk_bytes
+from megadistill.launch.allowed_paths import check_root
+from megadistill.planning.estimate import GIB
+from megadistill.preflight import check_model
+from megadistill.resolve import resolve
+from megadistill.support.user_files import is_real_directory
+
+
+def check_inputs(config: FitConfig, *, download: bool = True) -> None:
+    """Raise `ValueError` unless the files exist, and the models are supported and match."""
+    for key, source in config.sources.items():
+        files_of(source.location, key=f"{key}.path")
+    directories: list[Path] = []
+    for key, path in config.models.items():
+        directory = resolve("model", path, key=key, download=download)
+        try:
+            check_model_weights(directory)
+            # Only the first model's chat template is used.
+            check_model(directory, is_asked=not directories)
+        except ValueError as error:
+            raise ValueError(f"{key}: {error}") from None
+        directories.append(directory)
+    open_compatible(directories)
+
+
+def check_target(target: Path) -> None:
+    """Raise `ValueError` unless a model may be written to `target`."""
+    check_root("target", target)
+    is_empty = is_real_directory(target) and not any(target.iterdir())
+    if os.path.lexists(target) and not is_empty:
+        raise ValueError(f"{target}: already exists; delete it or choose another directory")
+
+
+def check_space(config: FitConfig) -> None:
+    """Raise `ValueError` if the file system of the target has no room for a new fit."""
+    first = resolve("model", config.specialists[0].path)
+    model_bytes = sum(file.stat().st_size for file in first.glob("model*.safetensors"))
+    needed = disk_bytes(config, model_bytes)
+    parent = next(filter(os.path.exists, Path(config.target).absolute().parents))
+    if (free := shutil.disk_usage(parent).free) < needed:
+        raise ValueError(
+            f"target: {parent} has {free / GIB:.1f} GiB free, but the fit needs "
+            f"{needed / GIB:.1f} GiB. Free some space, or choose another directory."
+        )

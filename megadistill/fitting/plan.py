@@ -1,0 +1,89 @@
+"""`megadistill plan` for a fit: prints its modeled time, memory and disk space."""
+
+from collections.abc import Iterator
+from datetime import timedelta
+
+from megadistill.config.fit import FitConfig
+from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.fitting import estimate
+from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
+from megadistill.fitting.mistakes import ADDED_SHARE
+from megadistill.fitting.solver import CHUNK_TOKENS
+from megadistill.planning.estimate import GIB
+from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
+from megadistill.resolve import resolve
+
+WIDTH = 38
+"""The width of the column of labels."""
+
+
+def describe_plan(
+    config: FitConfig, name: HardwareName | None = None, price: float | None = None
+) -> Iterator[str]:
+    """Yield the lines of the plan for one node. Only the base model's config is downloaded.
+
+    `name` defaults to H100s if the fit has GPUs. `price` is that of one GPU-hour.
+    """
+    spec = read_spec(resolve("model", config.base, key="base", files=["config.json"]))
+    name = name or ("h100" if config.gpus else "cpu")
+    hardware = measured_cpu(spec, "fp32", CHUNK_TOKENS["cpu"]) if name == "cpu" else GPUS[name]
+    gpus = 0 if hardware.cores else max(1, config.gpus)
+    place = f"{gpus} x {name}" if gpus else f"{hardware.cores} CPU core(s)"
+    billions = spec.num_parameters / 1e9
+    yield f"A fit of {billions:.2f}B parameters on {place}. All figures are modeled."
+    disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
+    if config.returns_specialist:
+        yield f"The general weight is 0, so it only copies the specialist ({disk / GIB:.1f} GiB)."
+        return
+    tokens = config.tokens or default_tokens(spec)
+    yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
+    seconds = _phases(config, spec, hardware, tokens, gpus)
+    total_s = sum(seconds.values())
+    yield "\nTime"
+    for phase, duration_s in (seconds | {"total": total_s}).items():
+        yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
+    if price is not None and gpus:
+        yield f"  {'cost':<{WIDTH}}{price * gpus * total_s / 3600:>9.2f}"
+    chunk_tokens = CHUNK_TOKENS["cuda" if gpus else "cpu"]
+    fitting = estimate.device_bytes(spec, config.num_teachers, chunk_tokens, gpu=gpus > 0)
+    host = estimate.host_bytes(spec, _tokens_of_round(config, tokens, config.rounds), gpus)
+    tp = estimate.engine_gpus(spec, hardware.memory) if gpus else 0
+    if gpus:
+        sizes = {
+            "each GPU, fitting": fitting,
+            f"each of {tp} GPU(s), sampling, at least": estimate.gpu_engine_bytes(spec, tp),
+            "host memory": host,
+        }
+    else:
+        fitting += host
+        sizes = {"memory, fitting": fitting, "memory, sampling": estimate.cpu_engine_bytes(spec)}
+    yield "\nMemory and disk, in GiB"
+    for part, size in (sizes | {"disk, for 16-bit weights": disk}).items():
+        yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
+    if tp > gpus:
+        yield f"\nDoes not fit: sampling the answers takes {tp} of these GPUs."
+    elif (peak := fitting if gpus else max(sizes.values())) > hardware.memory:
+        yield f"\nDoes not fit: it needs {peak / GIB:.1f} of {hardware.memory / GIB:.1f} GiB."
+    else:
+        yield f"\nIt fits in {hardware.memory / GIB:.1f} GiB{' per GPU' if gpus else ''}."
+
+
+def _phases(
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, gpus: int
+) -> dict[str, float]:
+    """Estimate the seconds of each phase, if the domain rows have answers."""
+    ranks = max(1, gpus)
+    length = config.answer_tokens or ANSWER_TOKENS[gpus > 0]
+    seconds = {"answers": estimate.answer_seconds(spec, ANSWERED_SHARE * tokens, length, hardware)}
+    for number in range(1, config.rounds + 1):
+        total = _tokens_of_round(config, tokens, number)
+        round_s = estimate.fit_seconds(spec, total, hardware, ranks)
+        if number > 1:
+            round_s += estimate.check_seconds(spec, config.num_teachers * tokens, hardware, ranks)
+        seconds[f"round {number}"] = round_s
+    return seconds
+
+
+def _tokens_of_round(config: FitConfig, tokens: int, number: int) -> float:
+    """Count a round's tokens over all teachers, if each round adds as many as it may."""
+    return config.num_teachers * tokens * (1 + ADDED_SHARE * (number - 1))

@@ -1,0 +1,165 @@
+"""Runs a fit from start to end: checks, rows, answers and rounds. Running it again resumes it."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import psutil
+import torch
+
+from megadistill.config.fit import FitConfig
+from megadistill.config.inference import EngineConfig
+from megadistill.config.work import LimitsConfig
+from megadistill.convert.families import read_spec
+from megadistill.convert.merging import weighted_mean, write_merged
+from megadistill.convert.model_card import Origin
+from megadistill.convert.text_model import TextModelReader
+from megadistill.fitting.answers import answer_shards, with_answers
+from megadistill.fitting.calibration import Calibration, choose_rows
+from megadistill.fitting.checks import check_inputs, check_space, check_target
+from megadistill.fitting.estimate import ENGINE_FRACTION, cpu_engine_bytes, engine_gpus
+from megadistill.fitting.ranks import (
+    Ranks,
+    all_ranks,
+    is_first_process,
+    on_all_ranks,
+    outside_launcher,
+)
+from megadistill.fitting.rounds import Round, calibration_of
+from megadistill.fitting.summary import FitSummary, TeacherSummary, read_summary
+from megadistill.fitting.work import Work
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.resolve import resolve
+
+log = logging.getLogger(__name__)
+
+CPU_SEQUENCES = 64
+TRIES = 2
+
+
+def run_fit(config: FitConfig) -> FitSummary:
+    """Write the model `config.target`. Under a launcher, every rank calls this.
+
+    Raises `ValueError` for an invalid input, or if the answers cannot be sampled.
+    """
+    check_inputs(config)
+    if config.returns_specialist:
+        return _copy_specialist(config)
+    work = Work.of(config)
+    rounds = _Rounds(work, config.general_weight)
+    if not is_first_process():
+        summaries: list[FitSummary] = []
+        on_all_ranks(lambda ranks: summaries.append(rounds.run(ranks)), config.gpus)
+        return summaries[0]
+    if not work.round(config.rounds).exists():  # Otherwise, a killed fit may have written it.
+        check_target(work.target)
+    engine, engines = _engines(config)
+    prompts = None
+    if not work.prompts.exists():
+        check_space(config)
+        prompts = choose_rows(config)
+    with work.locked(), all_ranks(config.gpus) as run_on_ranks:
+        if prompts is not None:
+            prompts.write(work.prompts)
+        verb = "Resuming the work" if prompts is None else "Keeping unfinished work"
+        log.info("%s in %s.", verb, work.root)
+        if not work.calibration.exists():
+            _answer(work, engine, engines, gpu=config.gpus > 0)
+        for number in range(1, config.rounds + 1):
+            if not work.model(number).exists():  # It may have been moved away since.
+                work.reopen(number)
+        run_on_ranks(rounds.run)
+        summary = rounds.summary()
+    for warning in summary.warnings:
+        log.warning("Warning: %s", warning)
+    return summary
+
+
+@dataclass(frozen=True, slots=True)
+class _Rounds:
+    """The part of a fit that all ranks run together."""
+
+    work: Work
+    general_weight: float
+
+    def run(self, ranks: Ranks) -> FitSummary:
+        work = self.work
+        ranks.of_first(0)  # Rank 0 arrives once it has written the rows.
+        calibration = Calibration.read(work.calibration)
+        for number in range(1, work.rounds + 1):
+            if ranks.is_first:
+                log.info("Round %d of %d.", number, work.rounds)
+            Round(
+                calibration=calibration,
+                previous=work.model(number - 1) if number > 1 else None,
+                general_weight=self.general_weight,
+                target=work.model(number),
+                work=work.round(number),
+            ).run(ranks)
+            if ranks.is_first:
+                work.record_model(number)
+            calibration = calibration_of(work.round(number))
+        summary = self.summary()
+        ranks.of_first(0)  # Rank 0 deletes the work after this.
+        return summary
+
+    def summary(self) -> FitSummary:
+        summary = read_summary(self.work.round(self.work.rounds))
+        assert summary is not None
+        return summary
+
+
+def _answer(work: Work, engine: EngineConfig, engines: int, *, gpu: bool) -> None:
+    """Let each model answer its prompts, and write the complete rows."""
+    outputs: Sequence[Path] = ()
+    if shards := answer_shards(work.prompts, engine, engines=engines, gpu=gpu):
+        limits = LimitsConfig(concurrency=engines, tries=TRIES)
+        stage = ShardedStage(name="answers", root=work.answers, shards=shards, limits=limits)
+        with outside_launcher():
+            stage.run_here(say=log.info)
+        stage.check()
+        outputs = stage.outputs
+    with_answers(Calibration.read(work.prompts), outputs).write(work.calibration)
+
+
+def _engines(config: FitConfig) -> tuple[EngineConfig, int]:
+    """Size the engines that sample the answers, and count those that this machine runs at once."""
+    spec = read_spec(resolve("model", config.base))
+    if not config.gpus:
+        cores = torch.get_num_threads()
+        fitting = int(psutil.virtual_memory().available // cpu_engine_bytes(spec))
+        count = max(1, min(cores, fitting, len(config.models)))
+        return EngineConfig(max_num_seqs=CPU_SEQUENCES, threads=cores // count), count
+    if config.gpus > (present := torch.cuda.device_count()):
+        raise ValueError(
+            f"gpus: found {config.gpus}, but PyTorch sees {present} on this machine. Pass --gpus 0 "
+            "to run on the CPU."
+        )
+    tp = engine_gpus(spec, torch.cuda.get_device_properties(0).total_memory)
+    if tp > config.gpus:
+        raise ValueError(
+            f"gpus: found {config.gpus}, but sampling answers from this model takes {tp} of these "
+            "GPUs."
+        )
+    return EngineConfig(tp=tp, memory_fraction=ENGINE_FRACTION), config.gpus // tp
+
+
+def _copy_specialist(config: FitConfig) -> FitSummary:
+    """Write the only specialist unchanged, which is the exact solution without general rows."""
+    target = Path(config.target).absolute()
+    path = config.specialists[0].path
+    if is_first_process():
+        check_target(target)
+        origin = Origin(
+            name=target.name,
+            method="The specialist unchanged, because the general weight of the fit was 0.",
+            bases={"specialist": path},
+            relation="merge",
+        )
+        write_merged([TextModelReader(path)], target, origin, weighted_mean([1.0]))
+    teachers = tuple(
+        TeacherSummary(path=model, rows=0, tokens=0, checked=0, wrong=0)
+        for model in config.models.values()
+    )
+    return FitSummary(model=target, teachers=teachers, fallbacks={})
