@@ -5,10 +5,13 @@ import random
 from dataclasses import dataclass
 from pathlib import Path
 
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
 from megadistill.fitting.calibration import PACKAGED_PROMPTS
 from megadistill.resolve import resolve
 from megadistill.verify.small_run import WORDS, make_model, make_tokenizer
-from tests.fitting.models import fine_tuned
+from tests.fitting.models import fine_tuned, kl
 
 SMALL = {"tokens": 400, "answer_tokens": 6}
 OPTIONS = ["--tokens", "400", "--answer-tokens", "6"]
@@ -47,6 +50,20 @@ def questions(count, words=WORDS[:100], *, answered=True):
         answer = " ".join(generator.choices(words, k=3))
         rows.append(row | {"answer": answer} if answered else row)
     return rows
+
+
+@torch.no_grad()
+def divergence(teacher, model, rows):
+    """Compute KL(teacher || model) on prompts, with transformers."""
+    tokenizer = AutoTokenizer.from_pretrained(model)
+    chats = [[{"role": "user", "content": row["prompt"]}] for row in rows if "prompt" in row]
+    ids = tokenizer.apply_chat_template(chats, add_generation_prompt=True, return_dict=False)
+    logprobs = []
+    for directory in (teacher, model):
+        loaded = AutoModelForCausalLM.from_pretrained(directory)
+        logits = [loaded(torch.tensor([one])).logits[0] for one in ids]
+        logprobs.append(torch.cat(logits).log_softmax(-1))
+    return kl(*logprobs)
 
 
 def write_chat_models(directory):

@@ -2,6 +2,8 @@
 
 import random
 import shutil
+from dataclasses import replace
+from pathlib import Path
 
 import torch
 from safetensors.torch import load_file, save_file
@@ -11,11 +13,20 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Row, Teacher
 from megadistill.fitting.solver import solve_model
 from megadistill.verify.hugging_face import read_model
+from tests.megatron.oracle import CASES, write_model
 
 PREFIX = (5, 6, 7, 8)
 DOMAIN_IDS = range(10, 16)
 GENERAL_IDS = range(20, 26)
 ORIGIN = Origin(name="fit", method="A test.", bases={}, relation="merge")
+
+
+def small_model(name, directory, dtype=torch.float32):
+    """Write one of the `CASES`, with two blocks unless its config lists their types."""
+    (case,) = (case for case in CASES if case.name == name)
+    if "layer_types" not in case.settings:
+        case = replace(case, settings=case.settings | {"num_hidden_layers": 2})
+    return write_model(case, directory, dtype)
 
 
 def fine_tuned(base, target, seed=1, size=0.15):
@@ -56,7 +67,7 @@ def fit(teachers, target, ranks=None):
 @torch.no_grad()
 def logprobs(directory, rows):
     """Compute the log-probs after the common prefix with transformers' whole model."""
-    model = read_model(directory)
+    model = read_model(Path(directory))
     longest = max(len(row.token_ids) for row in rows)
     ids = torch.tensor([[*row.token_ids, *[9] * (longest - len(row.token_ids))] for row in rows])
     logits = model(input_ids=ids).logits

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM
 
 import megadistill
 from megadistill.api.fitting import fit_config, with_inputs
@@ -16,8 +16,8 @@ from megadistill.convert.merging import merge_linear
 from megadistill.fitting import mistakes, program, rounds, solver, work
 from megadistill.verify.small_run import WORDS
 from tests.convert.conftest import assert_same, read_all
-from tests.fitting.chat_models import SMALL, packaged_rows, questions, write_rows
-from tests.fitting.models import fine_tuned, kl
+from tests.fitting.chat_models import SMALL, divergence, packaged_rows, questions, write_rows
+from tests.fitting.models import fine_tuned
 from tests.planted import assert_planted, plant
 
 pytestmark = pytest.mark.usefixtures("asked")
@@ -46,20 +46,6 @@ def fit_until(chat, target, owner, name, call=1, **settings):
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Killed):  # noqa: PT012
         patch.setattr(owner, name, counted)
         fit(chat, target, **settings)
-
-
-@torch.no_grad()
-def divergence(teacher, model, rows):
-    """Compute KL(teacher || model) on prompts, with transformers."""
-    tokenizer = AutoTokenizer.from_pretrained(model)
-    chats = [[{"role": "user", "content": row["prompt"]}] for row in rows if "prompt" in row]
-    ids = tokenizer.apply_chat_template(chats, add_generation_prompt=True, return_dict=False)
-    logprobs = []
-    for directory in (teacher, model):
-        loaded = AutoModelForCausalLM.from_pretrained(directory)
-        logits = [loaded(torch.tensor([one])).logits[0] for one in ids]
-        logprobs.append(torch.cat(logits).log_softmax(-1))
-    return kl(*logprobs)
 
 
 def test_a_fit_writes_a_model_and_its_card_and_leaves_nothing_else(chat, tmp_path, asked, caplog):

@@ -1,0 +1,92 @@
+"""The fit's method, written out densely in float64 with transformers' whole models.
+
+It shares no code with the product: there are no blocks, chunks, packed rows or sums. For every
+layer it runs the models from the start, and solves the stacked rows with `lstsq`.
+"""
+
+import copy
+
+import torch
+from transformers import AutoModelForCausalLM
+
+PROJECTIONS = {
+    "self_attn": (("q_proj", "k_proj", "v_proj"), "o_proj"),
+    "mlp": (("gate_proj", "up_proj"), "down_proj"),
+}
+
+
+def token_weights(rows, first_token_weight):
+    """Return `[rows, tokens]` weights that sum to 1. Equal prefixes of rows count once."""
+    deciding = {row.token_ids[: row.prompt_length] for row in rows}
+    weights = torch.zeros(len(rows), max(len(row.token_ids) for row in rows), dtype=torch.float64)
+    seen = set()
+    for number, row in enumerate(rows):
+        for position in range(len(row.token_ids)):
+            prefix = row.token_ids[: position + 1]
+            if prefix not in seen:
+                weights[number, position] = first_token_weight if prefix in deciding else 1.0
+            seen.add(prefix)
+    return weights / weights.sum()
+
+
+def record(model, rows):
+    """Run a model, and return a dictionary of its modules' inputs and one of their outputs."""
+    longest = max(len(row.token_ids) for row in rows)
+    ids = [[*row.token_ids, *[9] * (longest - len(row.token_ids))] for row in rows]
+    inputs, outputs = {}, {}
+
+    def hook(name):
+        def store(module, args, output):
+            inputs[name] = args[0] if args else None
+            outputs[name] = output
+
+        return store
+
+    handles = [module.register_forward_hook(hook(name)) for name, module in model.named_modules()]
+    model(input_ids=torch.tensor(ids))
+    for handle in handles:
+        handle.remove()
+    return inputs, outputs
+
+
+@torch.no_grad()
+def dense_fit(teachers, *, ridge, first_token_weight, corrects_stream):
+    """Return the fitted model. `corrects_stream` is false if norms follow the sublayers."""
+    models = [AutoModelForCausalLM.from_pretrained(t.path, dtype=torch.float64) for t in teachers]
+    fitted = copy.deepcopy(models[0])
+    total = sum(teacher.weight for teacher in teachers)
+    for name, parameter in fitted.named_parameters():
+        parts = [t.weight * m.get_parameter(name) for t, m in zip(teachers, models, strict=True)]
+        parameter.copy_(sum(parts) / total)
+    wanted = [record(model, t.rows) for t, model in zip(teachers, models, strict=True)]
+    weights = torch.cat(
+        [t.weight * token_weights(t.rows, first_token_weight).flatten() for t in teachers]
+    )
+    scale = getattr(fitted.config, "residual_multiplier", 1.0)
+
+    def solve(names, stream=None):
+        """Solve layers. The input of the module `stream` is the residual stream that they add to."""
+        found = [record(fitted, teacher.rows) for teacher in teachers]
+        for name in names:
+            inputs, errors = [], []
+            for (their_in, their_out), (our_in, our_out) in zip(wanted, found, strict=True):
+                error = their_out[name] - our_out[name]
+                if stream and corrects_stream:
+                    error = error + (their_in[stream] - our_in[stream]) / scale
+                inputs.append(our_in[name].flatten(0, 1))
+                errors.append(error.flatten(0, 1))
+            x, error = (weights.sqrt()[:, None] * torch.cat(parts) for parts in (inputs, errors))
+            penalty = torch.diag(ridge**0.5 * x.norm(dim=0))
+            zeros = error.new_zeros(len(penalty), error.shape[1])
+            change = torch.linalg.lstsq(torch.cat([x, penalty]), torch.cat([error, zeros])).solution
+            fitted.get_submodule(name).weight += change.T
+
+    for index in range(fitted.config.num_hidden_layers):
+        block = f"model.layers.{index}"
+        norms = ("input_layernorm", "post_attention_layernorm")
+        for norm, (sublayer, (first, last)) in zip(norms, PROJECTIONS.items(), strict=True):
+            solve([f"{block}.{sublayer}.{name}" for name in first])
+            solve([f"{block}.{sublayer}.{last}"], f"{block}.{norm}")
+    if not fitted.config.tie_word_embeddings:
+        solve(["lm_head"])
+    return fitted

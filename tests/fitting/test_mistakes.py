@@ -1,0 +1,59 @@
+"""Finding the rows that a fitted model gets wrong."""
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from megadistill.fitting import mistakes
+from megadistill.fitting.calibration import TeacherRows
+from megadistill.fitting.mistakes import largest_divergences, with_wrong_rows
+from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rows import Row, num_distinct_tokens
+from megadistill.verify.hugging_face import read_model
+from tests.fitting.models import DOMAIN_IDS, PREFIX, fine_tuned, random_rows, small_model
+
+RARE = 40
+
+
+@torch.no_grad()
+def largest_by_transformers(teacher, model, rows):
+    models = [read_model(teacher), read_model(model)]
+    largest = []
+    for row in rows:
+        ids = torch.tensor([row.token_ids])
+        p, q = (one(ids).logits[0, row.prompt_length - 1 :].log_softmax(-1) for one in models)
+        largest.append(float((p.exp() * (p - q)).sum(-1).max()))
+    return largest
+
+
+@pytest.mark.parametrize("name", ["qwen3_untied", "granite", "gemma4", "qwen3_5"])
+def test_the_largest_divergence_of_each_row_matches_transformers(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(mistakes, "HEAD_TOKENS", 16)
+    base = small_model(name, tmp_path)
+    changed = fine_tuned(base, tmp_path / "changed")
+    rows = random_rows(DOMAIN_IDS, 8)
+    found = largest_divergences(str(base), changed, rows, Ranks())
+    assert found == pytest.approx(largest_by_transformers(base, changed, rows), rel=1e-3, abs=1e-6)
+
+
+def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):
+    """The model differs from its teacher only in the embedding of one token."""
+    monkeypatch.setattr(mistakes, "WRONG_KL", 1e-4)
+    base = small_model("qwen3_untied", tmp_path)
+    model = fine_tuned(base, tmp_path / "model", size=0.0)
+    tensors = load_file(model / "model.safetensors")
+    tensors["model.embed_tokens.weight"][RARE] *= -1
+    save_file(tensors, model / "model.safetensors", {"format": "pt"})
+    wrong = [Row((*PREFIX, 30 + n, RARE, 11), 6) for n in range(3)]
+    checked = (*random_rows(DOMAIN_IDS, 5), *wrong)
+    later = (Row((*PREFIX, RARE), 5),)
+    teacher = TeacherRows(path=str(base), rows=(Row(PREFIX, 4),), spare=checked + later)
+    tokens = num_distinct_tokens(checked)
+    divergences = dict(zip(wrong, largest_by_transformers(base, model, wrong), strict=True))
+    worst_first = sorted(wrong, key=divergences.get, reverse=True)
+    for share, added in ((1.0, worst_first), (0.01, worst_first[:1])):
+        monkeypatch.setattr(mistakes, "ADDED_SHARE", share)
+        grown, *counts = with_wrong_rows(teacher, model, tokens, Ranks())
+        assert counts == [8, 3]
+        assert grown.rows == (*teacher.rows, *added)
+        assert grown.spare == later

@@ -1,0 +1,53 @@
+"""Several ranks, against one."""
+
+import os
+
+import pytest
+import torch
+
+from megadistill.fitting import solver
+from megadistill.fitting.mistakes import largest_divergences
+from megadistill.fitting.ranks import Ranks, is_first_process, outside_launcher
+from tests.convert.conftest import read_all
+from tests.fitting.models import fine_tuned, fit, small_model, two_teachers
+from tests.megatron.worlds import run_world
+
+CASES = {"qwen3_untied": 20, "qwen3_5_moe": 20, "qwen2_tied": 1}
+"""A model -> its number of rows. With one row, the second rank has nothing to read."""
+
+
+def fit_all(directory, name, ranks=None):
+    """Fit every case, and return its fallbacks and the divergences from the specialist."""
+    ranks = ranks or Ranks(torch.distributed.get_rank(), 2)
+    results = {}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(solver.CHUNK_TOKENS, "cpu", 100)
+        for case, count in CASES.items():
+            teachers = two_teachers(directory / f"{case}-tuned", directory / case, count)
+            target = directory / name / case
+            fallbacks = fit(teachers, target, ranks)
+            kls = largest_divergences(teachers[0].path, target, teachers[1].rows, ranks)
+            results[case] = (fallbacks, kls)
+    return results
+
+
+@pytest.mark.multi
+def test_two_ranks_give_the_model_of_one(tmp_path):
+    for case in CASES:
+        fine_tuned(small_model(case, tmp_path), tmp_path / f"{case}-tuned")
+    one = fit_all(tmp_path, "one", Ranks())
+    two = run_world(fit_all, 2, tmp_path, "two")
+    for case in CASES:
+        assert two[case][0] == one[case][0]
+        assert two[case][1] == pytest.approx(one[case][1], rel=1e-3)
+        found, expected = (read_all(tmp_path / name / case) for name in ("two", "one"))
+        torch.testing.assert_close(found, expected, atol=2e-5, rtol=0)
+
+
+def test_the_engines_do_not_see_the_launchers_variables(monkeypatch):
+    variables = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_PORT": "1", "TORCHELASTIC_RUN_ID": "a"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    with outside_launcher():
+        assert variables.keys().isdisjoint(os.environ)
+    assert not is_first_process()
