@@ -89,7 +89,8 @@ class _Rounds:
         calibration = Calibration.read(work.calibration)
         for number in range(1, work.rounds + 1):
             if ranks.is_first:
-                log.info("Round %d of %d.", number, work.rounds)
+                place = f", on {ranks.size} ranks" if ranks.size > 1 else ""
+                log.info("Round %d of %d%s.", number, work.rounds, place)
             Round(
                 calibration=calibration,
                 previous=work.model(number - 1) if number > 1 else None,

@@ -21,12 +21,12 @@ GENERAL_IDS = range(20, 26)
 ORIGIN = Origin(name="fit", method="A test.", bases={}, relation="merge")
 
 
-def small_model(name, directory, dtype=torch.float32):
+def small_model(name, directory, dtype=torch.float32, **changes):
     """Write one of the `CASES`, with two blocks unless its config lists their types."""
     (case,) = (case for case in CASES if case.name == name)
-    if "layer_types" not in case.settings:
-        case = replace(case, settings=case.settings | {"num_hidden_layers": 2})
-    return write_model(case, directory, dtype)
+    settings = case.settings | changes
+    settings["num_hidden_layers"] = len(settings.get("layer_types", range(2)))
+    return write_model(replace(case, settings=settings), directory, dtype)
 
 
 def fine_tuned(base, target, seed=1, size=0.15):

@@ -12,7 +12,7 @@ from tests.convert.conftest import read_all
 from tests.fitting.models import fine_tuned, fit, small_model, two_teachers
 from tests.megatron.worlds import run_world
 
-CASES = {"qwen3_untied": 20, "qwen3_5_moe": 20, "qwen2_tied": 1}
+CASES = {"qwen3_untied": 20, "qwen2_moe": 20, "qwen2_tied": 1}
 """A model -> its number of rows. With one row, the second rank has nothing to read."""
 
 
