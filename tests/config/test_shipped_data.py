@@ -43,5 +43,5 @@ def test_a_file_that_is_read_is_made_by_a_shipped_configuration_or_by_the_comman
             assert (CONFIGS.parent / text).is_file()
         if text.startswith("./data/") and ".json" in text and "/eval/" not in text:
             file = re.escape(text.removeprefix("./"))
-            command = rf" -o {file} https://|python tools/\w+\.py .*{file}"
+            command = rf" -o {file} https://|(python tools/\w+\.py|data answer) .*{file}"
             assert text in MADE or re.search(command, written)
