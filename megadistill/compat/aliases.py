@@ -310,6 +310,14 @@ NAMES: dict[str, dict[str, str]] = {
         "by_sample": "megatron.released:by_sample",
         "own_batches": "megatron.batches:local_micro_batches",
     },
+    "pipelines.recover": {
+        "MAX_STRETCH": "pipelines.recover_training:MAX_STRETCH",
+        "Model": "pipelines.recovery:Model",
+        "Recovery": "compat.v0_3:Recovery",
+        "Round": "pipelines.recover_training:Round",
+        "WARMUP_STEPS": "pipelines.recover_plan:WARMUP_STEPS",
+        "plan_recovery": "compat.v0_3:plan_recovery",
+    },
     "pipelines.running": {"WORK_FOLDERS": "pipelines.starting_over:WORK_FOLDERS"},
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {

@@ -1,7 +1,9 @@
 """The format number of the directories that megadistill writes.
 
 Version 0.1 wrote format 1 and version 0.2.0 wrote format 2, both without recording the number.
-Format 3 splits held-out data by content (see `config.stored_split`).
+Version 0.3 wrote format 3, which splits held-out data by content (see `config.stored_split`).
+In format 4, `recover` and `specialize` fit models. Version 0.3 would take such a directory for one
+of its own, and would replace its phases.
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
 """
@@ -10,7 +12,7 @@ import os
 import secrets
 from pathlib import Path
 
-CURRENT_FORMAT = 3
+CURRENT_FORMAT = 4
 FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")

@@ -141,6 +141,7 @@ def _store(config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str
     record = InputsRecord.of(config, hashes)
     text = dump(config)
     if record == old and file.exists() and file.read_text(encoding="utf-8") == text:
+        write_format(root)  # An earlier version may have begun the work.
         return
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     (root / LOCK).parent.mkdir(mode=0o700, exist_ok=True)

@@ -1,5 +1,4 @@
 import os
-import tarfile
 from pathlib import Path
 from unittest import mock
 
@@ -7,7 +6,7 @@ import pytest
 
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import Worker, run_shard
-from tests.compat.support import FIXTURES, RELEASES
+from tests.compat.support import RELEASES, unpack
 
 
 @pytest.fixture(params=RELEASES)
@@ -18,11 +17,7 @@ def version(request):
 @pytest.fixture
 def work(version, tmp_path, monkeypatch):
     """The working directory, holding everything that the release wrote."""
-    with tarfile.open(FIXTURES / f"{version}-directories.tar.xz") as archive:
-        for member in archive:
-            file = tmp_path / member.name
-            file.parent.mkdir(parents=True, exist_ok=True)
-            file.write_bytes(archive.extractfile(member).read())
+    unpack(f"{version}-directories", tmp_path)
     monkeypatch.chdir(tmp_path)
     return tmp_path
 

@@ -112,6 +112,35 @@ def command_lines():
     return lines
 
 
+def config_keys():
+    """List each section's keys as `Section.key=DEFAULT`, and their choices as `Section.key: X`."""
+    from megadistill import config
+
+    found = set()
+    for kind in getattr(config, "KINDS", {}).values():
+        schema = kind.model_json_schema()
+        for section, definition in ({kind.__name__: schema} | schema.get("$defs", {})).items():
+            for key, field in definition.get("properties", {}).items():
+                name = f"{section}.{key}"
+                if key in definition.get("required", ()):
+                    found.add(name)
+                else:
+                    found.add(f"{name}={json.dumps(field.get('default', '...'))}")
+                found |= {f"{name}: {choice}" for choice in choices(field)}
+    return sorted(found)
+
+
+def choices(field):
+    """Yield the words and the kinds of section that a key's JSON schema accepts."""
+    yield from field.get("enum", ())
+    yield from field.get("discriminator", {}).get("mapping", ())
+    if "const" in field:
+        yield field["const"]
+    for part in (*field.get("anyOf", ()), field.get("items"), field.get("additionalProperties")):
+        if isinstance(part, dict):
+            yield from choices(part)
+
+
 def resolved_configs(root):
     """Return each shipped run config as the release stored it in a run directory."""
     from megadistill import config
@@ -137,10 +166,12 @@ def main(output, configs_output):
         ): file
         for file in files
     }
+    exporting = (path for path, file in paths.items() if "\n__all__" in file.read_text())
     interface = {
         "modules": list(paths),
-        "exports": exports(path for path, file in paths.items() if "__all__" in file.read_text()),
+        "exports": exports(exporting),
         "commands": command_lines(),
+        "config_keys": config_keys(),
     }
     # One entry per line keeps the file reviewable.
     sections = []

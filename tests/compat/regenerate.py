@@ -254,16 +254,25 @@ def write_interface(version, source, work):
     shutil.copytree(source / "configs", work / "configs", ignore=ignored)
 
 
+def write_pipelines(version, source, work):
+    """Have the release write finished and stopped directories of `recover` and `specialize`."""
+    work.mkdir()
+    run_release(source, work, Path(__file__).with_name("simulated_pipelines.py"), HERE)
+    pack(work, FIXTURES / f"{version}-pipelines.tar.xz")
+
+
 def regenerate(version, scratch):
     source, work = scratch / "source", scratch / "work"
     work.mkdir()
-    command = ["git", "archive", RELEASES[version], "megadistill", "configs", "slurm"]
+    command = ["git", "archive", RELEASES[version], "megadistill", "configs", "slurm", "tests"]
     archive = subprocess.run(command, cwd=REPOSITORY, check=True, capture_output=True).stdout
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         tar.extractall(source)
     write_interface(version, source, work)
     write_directories(version, source, work)
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
+    if version not in ("0.1", "0.2"):
+        write_pipelines(version, source, scratch / "pipelines")
 
 
 if __name__ == "__main__":

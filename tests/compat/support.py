@@ -1,11 +1,12 @@
 """The releases that must keep working, their fixtures, and a scripted chat endpoint."""
 
 import json
+import tarfile
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-RELEASES = {"0.1": "c5949ed", "0.2": "4fc742b"}
+RELEASES = {"0.1": "c5949ed", "0.2": "4fc742b", "0.3": "cbbd0e9"}
 """Version -> commit."""
 FIXTURES = Path(__file__).with_name("releases")
 HERE = "/proc/self/cwd"
@@ -15,6 +16,14 @@ wherever a fixture is unpacked."""
 
 def snapshot(version, name):
     return json.loads((FIXTURES / f"{version}-{name}.json").read_text())
+
+
+def unpack(name, directory):
+    with tarfile.open(FIXTURES / f"{name}.tar.xz") as archive:
+        for member in archive:
+            file = directory / member.name
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(archive.extractfile(member).read())
 
 
 def run_cli(line):

@@ -133,6 +133,18 @@ def test_every_command_line_still_parses(version):
         check_words(line, line.split())
 
 
+@pytest.mark.parametrize("version", ["0.3"])
+def test_every_config_key_keeps_its_default_and_its_choices(version):
+    old = set(snapshot(version, "interface")["config_keys"])
+    new = set(interface.config_keys())
+    assert {'RecoverConfig.method="auto"', "RecoverConfig.method: camopd"} <= old
+    made_optional = {key.partition("=")[0] for key in new}
+    assert old - new - made_optional == set()
+    sections = {key.partition(".")[0] for key in old}
+    required = {key for key in new - old if "=" not in key and ":" not in key}
+    assert {key for key in required if key.partition(".")[0] in sections} == set()
+
+
 def test_the_key_of_a_command_shard_is_that_of_0_2():
     assert command_shard(["report", "runs/a"], depends=[1]).key == "861cb0f3577922f7"
 

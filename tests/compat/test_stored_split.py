@@ -20,6 +20,12 @@ from tests.tiny import make_config, sft_tree
 only_0_2 = pytest.mark.parametrize("version", ["0.2"])
 
 
+@pytest.fixture(params=["0.1", "0.2"])
+def version(request):
+    """A release that held out records by their IDs."""
+    return request.param
+
+
 def new_run_split(name):
     config = load(RunConfig, "sft.yaml", [f"name={name}"])
     run = RunDir.of(config)
@@ -39,6 +45,14 @@ def test_a_stored_run_keeps_its_split_and_a_new_one_stores_content(work):
     with pytest.raises(ValueError, match=r"data\.split: id -> content"):
         run.create(load(RunConfig, "sft.yaml", ["data.split=content"]))
     assert [new_run_split("new"), new_run_split("new")] == ["content", "content"]
+
+
+@pytest.mark.parametrize("version", ["0.3"])
+def test_the_work_of_0_3_keeps_its_split_by_content(work):
+    assert new_run_split("sft") == eval_split() == "content"
+    shutil.rmtree(work / "runs" / "sft")
+    Campaign.load("campaign.yaml").begin()
+    assert Campaign.load("campaign.yaml").stages["train"].config.data.split == "content"
 
 
 def test_a_stage_that_has_not_started_gets_the_split_of_its_campaign(work, monkeypatch):
