@@ -12,7 +12,7 @@ import numpy as np
 
 from megadistill.evaluate import compare, results
 from megadistill.pipelines.findings import Findings
-from megadistill.pipelines.outcome import Figure, Headline, Metric, Unit
+from megadistill.pipelines.outcome import METHOD_TITLES, Figure, Headline, Metric, Unit, short_title
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 
@@ -252,19 +252,21 @@ def _kept(series: Series, model: str) -> Figure:
 
 
 def difference_headlines(series: Mapping[str, Series]) -> dict[str, Headline]:
-    """Compute RAFT's paired differences from SFT."""
+    """Compute the paired differences of the fit and of RAFT from SFT."""
     headlines = {}
-    for name, one in series.items():
-        if name == "ended" or not one.has("raft", "sft"):
-            continue
-        figure = one.difference("raft", "sft")
-        winner = one.winner("raft", "sft")
-        note = "The difference is not significant."
-        if winner is not None:
-            note = f"{winner.upper()} is significantly better."
-        headlines[f"{name}_difference"] = Headline(
-            title=f"RAFT minus SFT: {one.metric.title}", figure=replace(figure, note=note)
-        )
+    for method, prefix in (("fit", "fit_"), ("raft", "")):
+        for name, one in series.items():
+            if name == "ended" or not one.has(method, "sft"):
+                continue
+            figure = one.difference(method, "sft")
+            winner = one.winner(method, "sft")
+            note = "The difference is not significant."
+            if winner is not None:
+                note = f"{METHOD_TITLES[winner]} is significantly better."
+            headlines[f"{prefix}{name}_difference"] = Headline(
+                title=f"{short_title(method)} minus SFT: {one.metric.title}",
+                figure=replace(figure, note=note),
+            )
     return headlines
 
 

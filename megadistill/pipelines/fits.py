@@ -127,7 +127,7 @@ class Fits:
             calibration=KnownFile.of(self._calibration),
             models=self._hashes,
             answers=answers.upstream(answers.shards),
-            previous=previous and previous.upstream(previous.shards),
+            previous=None if previous is None else previous.upstream(previous.shards),
             adds_mistakes=adds_mistakes,
             general_weight=general_weight,
             gpus=gpus,

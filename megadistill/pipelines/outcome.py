@@ -19,6 +19,8 @@ REPORT_FILE = "report.html"
 MODEL_DIR = "model"
 WIDTH = 100
 """Number of columns of the summary's sentences and answers."""
+METHOD_TITLES = {"fit": "The fit", "raft": "RAFT", "sft": "SFT"}
+"""The models that `specialize` makes, as the subject of a sentence."""
 
 Unit = Literal["fraction", "nats", "ratio", "fraction_difference", "nats_difference"]
 _FORMATS: Mapping[Unit, tuple[int, str, str]] = {
@@ -114,7 +116,8 @@ class Outcome:
     headlines: Mapping[str, Headline]
     """`general_kl_regained`, `ifeval_regained` and `domain_kept` for `recover`.
 
-    For `specialize`, they are RAFT minus SFT: `domain_difference`, `general_kl_difference`, ...
+    For `specialize`, they are the fit minus SFT (`fit_domain_difference`, ...) and RAFT minus SFT
+    (`domain_difference`, `general_kl_difference`, ...).
     """
     warnings: tuple[str, ...] = ()
     """Test results that contradict the validation results."""
@@ -159,10 +162,10 @@ class Outcome:
         yield f"Model:  {self.model_dir or 'none'}"
         if self.command == "specialize":  # The user may prefer the other side of the trade-off.
             places = {choice.setting: choice.value for choice in self.choices}
-            for method in ("raft", "sft"):
+            for method in METHOD_TITLES:
                 place = places.get(best_model_setting(method))
                 if place and method != self.returned:
-                    yield f"{method.upper() + ':':<8}{self.report.parent / place}"
+                    yield f"{short_title(method) + ':':<8}{self.report.parent / place}"
         yield f"Report: {self.report}"
 
     def _table_lines(self) -> Iterator[str]:
@@ -209,7 +212,12 @@ class Outcome:
 
 def best_model_setting(method: str) -> str:
     """Name the choice whose value is the path of a method's best model in the output directory."""
-    return f"Best {method.upper()} model"
+    return "Best fit" if method == "fit" else f"Best {method.upper()} model"
+
+
+def short_title(method: str) -> str:
+    """Name a model of `specialize` in a heading."""
+    return "Fit" if method == "fit" else method.upper()
 
 
 def _wrapped(text: str) -> str:

@@ -21,6 +21,8 @@ METHODS = {
     "specialist": "The unchanged specialist",
     "base": "The unchanged base model",
     "sft": "A base model after supervised fine-tuning (SFT)",
+    "fit": "A base model after supervised fine-tuning (SFT), whose layers were then solved in "
+    "closed form to act like the SFT model on its domain and like the base model elsewhere",
     "raft": "A base model fine-tuned with RAFT",
 }
 _PATH = re.compile(r"(?<![\w:/.~)%])(?:~|\.\.?)?/(?:[^\s/]+/)*(?=[^\s/])")
@@ -48,7 +50,7 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
         name=config.root.name,
         method=" ".join([method, public(outcome.verdict), *outcome.warnings]),
         bases={role: split_adapter_name(name)[0] for role, name in bases.items()},
-        relation="merge" if outcome.returned in ("average", "fit") else "finetune",
+        relation="merge" if outcome.returned == "average" else "finetune",
         tables={
             "Results": _results_table(outcome),
             "Paired comparisons": [("Comparison", "Estimate", "Note"), *headlines],

@@ -1,4 +1,4 @@
-"""`megadistill specialize`: refine the answers, train with RAFT and with SFT, validate and test.
+"""`megadistill specialize`: train with SFT, fit the result, train with RAFT, and test the best.
 
 `specialize_program` reads top to bottom as the phases. Each choice is made from stored results, so
 running it again repeats the choices and skips the finished phases.
@@ -6,34 +6,39 @@ running it again repeats the choices and skips the finished phases.
 
 import json
 import logging
-from collections.abc import Generator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Generator, Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from megadistill.config import resolve_path
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import metric_title
+from megadistill.fitting.summary import FitSummary
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import specialize_texts
 from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes, measurements
 from megadistill.pipelines.domain import Domain, prepare_domain
 from megadistill.pipelines.domain_sources import name_of
-from megadistill.pipelines.findings import Candidate, CandidateKind, Findings, Tested
+from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Findings, Tested
+from megadistill.pipelines.fits import Fits, summary_of
 from megadistill.pipelines.machine import Machine, Probe, probe
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.recover_inputs import general_rows
 from megadistill.pipelines.recover_texts import overrun, validation_lines
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
+from megadistill.pipelines.selection import MIN_KL
 from megadistill.pipelines.specialize_plan import (
-    METHODS,
     MIN_STEPS,
     POOL,
+    RUNS,
     Method,
     Plan,
+    fits_of,
     make_plan,
     method_tree,
     schedule_tree,
@@ -47,8 +52,12 @@ from megadistill.pipelines.specialize_refining import (
     sample_rows,
 )
 from megadistill.pipelines.specialize_selection import (
+    WANTED_GAIN_SHARE,
     Criteria,
+    Finalist,
     best,
+    best_balance,
+    gain_share,
     score_to_beat,
     verdict,
     winner,
@@ -64,30 +73,62 @@ log = logging.getLogger(__name__)
 BASE_LABEL = "Base model"
 COMMENTS: Mapping[Method, str] = {
     "raft": "RAFT: SFT plus distillation from the base model, which sees the answer.",
-    "sft": "Plain SFT on the original answers, with RAFT's steps, batch size and learning rate.",
+    "sft": "Plain SFT on the original answers.",
 }
+LOWER_WEIGHTS = (0.3, 0.1)
+"""The general weights that are tried, in order, while no fit keeps enough of SFT's gain."""
 
 
 def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     """Yield the phases of a specialization, and return what it found."""
     work = _planned(workspace, driver)
-    base = yield from work.measure_base()
-    refined = yield from work.refine()
-    runs = yield from work.train(refined)
-    candidates = yield from work.validate(runs, base)
-    return (yield from work.test(base, candidates, runs, refined))
+    plan = work.plan
+    yield from work.measure_base()
+    if plan.pairs_runs:  # Version 0.3 began this work.
+        yield from work.refine()
+        yield from work.train("raft")
+        yield from work.train("sft")
+        yield from work.validate_runs("validate", "raft", "sft")
+        return (yield from work.test())
+    # SFT and its fit come first, so that a slow machine takes its time from RAFT.
+    if "sft" in plan.fits:
+        yield from work.train("sft")
+        yield from work.validate_runs("validate sft", "sft")
+    if plan.fit_rounds:
+        yield from work.fit()
+    if "raft" in plan.fits:
+        yield from work.refine()
+        yield from work.train("raft")
+        yield from work.validate_runs("validate raft", "raft")
+    return (yield from work.test())
 
 
 @dataclass(frozen=True, slots=True)
 class RunLength:
-    """The steps of both runs, which are stored because they may depend on timings."""
+    """The steps of a run, which are stored because they may depend on timings."""
 
     steps: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
+class HasTime:
+    """Whether the budget had room for another fit, which is stored as it depends on timings."""
+
+    has_time: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Model:
+    """A model that is about to be validated."""
+
+    label: str
+    kind: CandidateKind
+    path: str
+
+
+@dataclass(slots=True, kw_only=True)
 class Specialization:
-    """A planned specialization."""
+    """A planned specialization, and what its phases have produced so far."""
 
     config: SpecializeConfig
     workspace: Workspace
@@ -96,149 +137,238 @@ class Specialization:
     refinement: Refinement | None
     plan: Plan
     timeline: Timeline
-    rows: Path
-    """The training rows. With a rewriter, they are a sample of as many as a run will see."""
-    caveats: tuple[str, ...]
+    rows: Mapping[Method, Path]
+    """Each run's training rows. With a rewriter, RAFT's are a sample of as many as it will see.
+    SFT has the same sample unless it sees more.
+    """
+    caveats: list[str]
+    _base: Measurement = field(init=False)
+    _criteria: Criteria = field(init=False)
+    _candidates: list[Candidate] = field(default_factory=list)
+    _runs: dict[Method, Gang] = field(default_factory=dict)
+    _refined: Refined | None = None
+    _summaries: dict[str, FitSummary] = field(default_factory=dict)
+    """The name of a fitted candidate -> the summary of its fit."""
 
-    def measure_base(self) -> Generator[Phase, None, Measurement]:
+    def measure_base(self) -> Generator[Phase, None, None]:
         """Measure the base model on the validation rows."""
         models = {"base": self.config.base}
         answers = self.comparison.answers_stage()
         stage = self.comparison.measure_stage("measure", models, "validation")
         stages = [answers, replace(stage, needs=[answers.name])]
         yield self.timeline.phase("base", "Measuring the base model", stages)
-        return measurements(stage, models)["base"]
-
-    def refine(self) -> Generator[Phase, None, Refined | None]:
-        """Rewrite the training answers, if there is a rewriter."""
-        if self.refinement is None:
-            return None
-        yield self.timeline.phase("refine", "Refining the answers", self.refinement.stages)
-        return self.refinement.finish()
-
-    def train(self, refined: Refined | None) -> Generator[Phase, None, dict[Method, Gang]]:
-        """Train with each method, for the same number of steps."""
-        steps = self._steps()
-        runs = {method: self._run(method, steps, refined) for method in METHODS}
-        if refined is not None:
-            self._check_same_answers(runs["raft"], refined)
-        for method, run in runs.items():
-            key = f"train {method}"
-            step_s = self.plan.fits[method].step_s
-            seconds = self.comparison.machine.run_start_s + run.config.steps * step_s
-            title = f"Training with {method.upper()}"
-            yield self.timeline.phase(key, title, [run], scale=seconds / self.plan.seconds[key])
-            drop_checkpoints(run)
-        return runs
-
-    def validate(
-        self, runs: Mapping[Method, Gang], base: Measurement
-    ) -> Generator[Phase, None, list[Candidate]]:
-        """Measure and judge every export. Return them after the base model."""
-        exports = {
-            f"{method}-step-{step}": (method, step, str(path))
-            for method, run in runs.items()
-            for step, path in _exports(run).items()
-        }
-        paths = {name: path for name, (_, _, path) in exports.items()}
-        stage = self.comparison.measure_stage("validate", paths, "validation")
-        yield self.timeline.phase("validate", "Validating the checkpoints", [stage])
-        results = measurements(stage, paths) | {"base": base}
-
-        def candidate(name: str, label: str, kind: CandidateKind, path: str) -> Candidate:
-            return Candidate(
-                name=name,
-                label=label,
-                kind=kind,
-                path=path,
-                domain_score=results[name].domain_score,
-                general_kl=results[name].general_kl(base),
-                ended_fraction=results[name].ended_fraction,
-                full_fraction=results[name].full_fraction,
-            )
-
-        criteria = Criteria(
-            base=candidate("base", BASE_LABEL, "base", self.config.base),
-            min_domain_score=score_to_beat(base.domain_scores),
+        self._base = measurements(stage, models)["base"]
+        self._criteria = Criteria(
+            base=self._candidate("base", Model(BASE_LABEL, "base", self.config.base), self._base),
+            min_domain_score=score_to_beat(self._base.domain_scores),
             checks_endings=specialize_texts.measures_whole_answers(self.comparison),
         )
-        candidates = [criteria.base] + [
-            criteria.judged(candidate(name, f"{method.upper()}, step {step}", method, path))
-            for name, (method, step, path) in exports.items()
-        ]
-        say(validation_lines(candidates, self.comparison.metric))
-        return candidates
+        self._record([self._criteria.base])
 
-    def test(
-        self,
-        base: Measurement,
-        candidates: list[Candidate],
-        runs: Mapping[Method, Gang],
-        refined: Refined | None,
-    ) -> Generator[Phase, None, Findings]:
-        """Measure the base model and each method's best model on rows that no choice has seen."""
-        finalists = {
-            kind: best([one for one in candidates if one.kind == kind])
-            for kind in ("base", "sft", "raft")
+    def refine(self) -> Generator[Phase, None, None]:
+        """Rewrite RAFT's training answers, if there is a rewriter."""
+        if self.refinement is not None:
+            yield self.timeline.phase("refine", "Refining the answers", self.refinement.stages)
+            self._refined = self.refinement.finish()
+
+    def train(self, method: Method) -> Generator[Phase, None, None]:
+        """Train the base model with one method."""
+        run = self._runs[method] = self._run(method)
+        if method == "raft" and self._refined is not None:
+            self._check_same_answers(run, self._refined)
+        step_s = self.plan.fits[method].step_s
+        seconds = self.comparison.machine.run_start_s + run.config.steps * step_s
+        title = f"Training with {method.upper()}"
+        yield self.timeline.phase(f"train {method}", title, [run], modeled_s=seconds)
+        drop_checkpoints(run)
+
+    def validate_runs(self, key: str, *methods: Method) -> Generator[Phase, None, None]:
+        """Measure and judge every export of finished runs."""
+        models = {
+            f"{method}-step-{step}": Model(f"{method.upper()}, step {step}", method, str(path))
+            for method in methods
+            for step, path in _exports(self._runs[method]).items()
         }
-        paths = {key: one.path for key, one in finalists.items()}
+        yield from self._validate(key, key.replace(" ", "-"), "Validating the checkpoints", models)
+
+    def fit(self) -> Generator[Phase, None, None]:
+        """Fit the best SFT model and the base model, and validate each round."""
+        sft = best(self._of_kind("sft"))
+        if sft.rejection is not None or sft.general_kl < MIN_KL:
+            return
+        fits = fits_of(self.plan, self.comparison, sft.path)
+        yield self.timeline.phase("calibrate", "Sampling answers", [fits.answers_stage()])
+        last = fits.round_stage("fit-1")
+        yield self.timeline.phase("fit 1", "Fitting the SFT model and the base model", [last])
+        say(f"  A first fit, which is not validated yet, is in {summary_of(last).model}")
+        models = self._fitted(last, "SFT + fit, round 1")
+        for number in range(2, self.plan.fit_rounds + 1):
+            stage = fits.round_stage(f"fit-{number}", last, adds_mistakes=True)
+            if not self._has_time(stage, fits.round_s(number)):
+                break
+            title = "Fitting again, with the prompts that the fit got wrong"
+            yield self.timeline.phase(f"fit {number}", title, [stage])
+            models |= self._fitted(stage, f"SFT + fit, round {number}")
+            last = stage
+        yield from self._validate("validate fit", "validate-fit", "Validating the fit", models)
+        yield from self._lower_weight(fits, sft, last)
+
+    def test(self) -> Generator[Phase, None, Findings]:
+        """Measure the base model and each method's best model on rows that no choice has seen."""
+        base = self._criteria.base
+        finalists = self._finalists()
+        tested = {"base": base, **{str(key): one for key, one in finalists.items()}}
+        paths = {key: one.path for key, one in tested.items()}
         stage = self.comparison.measure_stage("test", paths, "test")
         benchmarks, benchmark_results = self.comparison.benchmark_stages(paths)
         yield self.timeline.phase("test", "Testing", [stage, *benchmarks])
         results = measurements(stage, paths)
-        configs = {method: run.config for method, run in runs.items()}
-        domain = self.comparison.domain
-        rows = self.plan.refined_rows or domain.train.count - domain.num_unanswered
-        plan = replace(self.plan, steps=self._steps())
-        root = self.workspace.root
+        configs = {method: run.config for method, run in self._runs.items()}
+        warnings = self._summaries[tested["fit"].name].warnings if "fit" in tested else []
         return Findings(
             command="specialize",
             tested={
                 key: Tested(label=one.label, path=one.path, measurement=results[key])
-                for key, one in finalists.items()
+                for key, one in tested.items()
             },
-            returned=winner(**finalists),
-            verdict=verdict(**finalists),
+            returned=winner(**tested),
+            verdict=verdict(**tested),
             metric=metric_title(self.comparison.metric),
-            candidates=tuple(candidates),
-            min_domain_score=score_to_beat(base.domain_scores),
+            candidates=tuple(self._candidates),
+            min_domain_score=self._criteria.min_domain_score,
             benchmarks=benchmark_results(),
-            choices=(
-                specialize_texts.refinement_choice(self.rewriter, refined),
-                *specialize_texts.training_choices(self.config, plan, configs["raft"], rows),
-                *(specialize_texts.checkpoint_choice(m, finalists[m], root) for m in METHODS),
+            choices=tuple(self._choices(finalists)),
+            caveats=(
+                *self.caveats,
+                *(f"In the fit, {warning}" for warning in warnings),
+                *specialize_texts.comparison_caveats(configs, self.plan),
+                *specialize_texts.refinement_caveats(self._refined),
             ),
-            caveats=(*self.caveats, *specialize_texts.run_caveats(configs, refined)),
             minutes=self.timeline.driver.spent_s() / 60,
         )
 
-    def _steps(self) -> int:
+    def _lower_weight(
+        self, fits: Fits, sft: Candidate, rows: ShardedStage
+    ) -> Generator[Phase, None, None]:
+        """Fit the same rows with less weight on general ability, until the domain is kept."""
+        for weight in LOWER_WEIGHTS:
+            kept = max(gain_share(self._criteria.base, sft, one) for one in self._of_kind("fit"))
+            stage = fits.round_stage(f"fit-weight-{weight:g}", rows, general_weight=weight)
+            if kept >= WANTED_GAIN_SHARE or not self._has_time(stage, fits.round_s(1)):
+                return
+            title = f"Fitting again, with a general weight of {weight:g}"
+            yield self.timeline.phase("refit", title, [stage], modeled_s=fits.round_s(1))
+            models = self._fitted(stage, f"SFT + fit, general weight {weight:g}")
+            name = f"validate-{stage.name}"
+            yield from self._validate("validate refit", name, "Validating the fit", models)
+
+    def _has_time(self, stage: ShardedStage, fit_s: float) -> bool:
+        """Decide whether to make another fit. It may shorten RAFT, down to its shortest run."""
+        seconds = self.plan.seconds
+        reserved_s = self.comparison.measure_s(1, "validation") + seconds["test"]
+        reserved_s += seconds.get("refine", 0.0) + seconds.get("validate raft", 0.0)
+        if "raft" in self.plan.fits:
+            stepping_s = self._fewest_steps("raft") * self.plan.fits["raft"].step_s
+            reserved_s += self.comparison.machine.run_start_s + stepping_s
+        spare_s = self.timeline.spare_s(reserved_s)
+        decision = HasTime(spare_s is None or fit_s <= spare_s)
+        return self.workspace.decided(stage.name, HasTime, lambda: decision).has_time
+
+    def _fitted(self, stage: ShardedStage, label: str) -> dict[str, Model]:
+        summary = self._summaries[stage.name] = summary_of(stage)
+        return {stage.name: Model(label, "fit", str(summary.model))}
+
+    def _validate(
+        self, key: str, stage_name: str, title: str, models: Mapping[str, Model]
+    ) -> Generator[Phase, None, None]:
+        """Measure and judge models, and add them to the candidates."""
+        paths = {name: model.path for name, model in models.items()}
+        stage = self.comparison.measure_stage(stage_name, paths, "validation")
+        seconds = self.comparison.measure_s(len(models), "validation")
+        yield self.timeline.phase(key, title, [stage], modeled_s=seconds)
+        results = measurements(stage, paths)
+        measured = (self._candidate(name, one, results[name]) for name, one in models.items())
+        self._record([self._criteria.judged(one) for one in measured])
+
+    def _candidate(self, name: str, model: Model, result: Measurement) -> Candidate:
+        return Candidate(
+            name=name,
+            label=model.label,
+            kind=model.kind,
+            path=model.path,
+            domain_score=result.domain_score,
+            general_kl=result.general_kl(self._base),
+            ended_fraction=result.ended_fraction,
+            full_fraction=result.full_fraction,
+        )
+
+    def _record(self, candidates: list[Candidate]) -> None:
+        self._candidates += candidates
+        say(validation_lines(candidates, self.comparison.metric))
+
+    def _of_kind(self, kind: CandidateKind) -> list[Candidate]:
+        return [one for one in self._candidates if one.kind == kind]
+
+    def _finalists(self) -> dict[Finalist, Candidate]:
+        """Return the best model of each method that has one, in the order of the table."""
+        finalists: dict[Finalist, Candidate] = {}
+        if "sft" in self._runs:
+            finalists["sft"] = best(self._of_kind("sft"))
+        if fitted := self._of_kind("fit"):
+            finalists["fit"] = best_balance(self._criteria.base, finalists["sft"], fitted)
+        if "raft" in self._runs:
+            finalists["raft"] = best(self._of_kind("raft"))
+        return finalists
+
+    def _choices(self, finalists: Mapping[Finalist, Candidate]) -> Iterator[Choice]:
+        plan = self.plan
+        domain = self.comparison.domain
+        if "raft" in self._runs:
+            yield specialize_texts.refinement_choice(self.rewriter, self._refined)
+        for method, run in self._runs.items():
+            is_sample = self.rows[method] != domain.train.path
+            rows = plan.refined_rows if is_sample else domain.train.count - domain.num_unanswered
+            yield from specialize_texts.training_choices(
+                self.config, plan, method, run.config, steps=self._steps(method), rows=rows
+            )
+        if fit := finalists.get("fit"):
+            yield specialize_texts.fit_choice(fit, finalists["sft"], self._summaries[fit.name])
+        elif plan.fit_rounds:
+            yield specialize_texts.skipped_fit_choice(finalists["sft"])
+        for key, candidate in finalists.items():
+            yield specialize_texts.checkpoint_choice(key, candidate, self.workspace.root)
+
+    def _steps(self, method: Method) -> int:
         """Return the planned steps, or fewer if the earlier phases have left too little time."""
+        plan = self.plan
 
         def decide() -> RunLength:
-            available_s = self.timeline.training_s("train raft")
-            seconds = self.plan.seconds
+            planned = plan.size(method).steps
+            available_s = self.timeline.training_s(f"train {method}")
             if available_s is None or self.config.steps is not None:
-                return RunLength(self.plan.steps)
-            if overrun(self.config, sum(seconds.values())):  # The plan is already the smallest.
-                return RunLength(self.plan.steps)
-            both_s = available_s * (1 + seconds["train sft"] / seconds["train raft"])
-            stepping_s = both_s / self.timeline.slowdown - 2 * self.comparison.machine.run_start_s
-            steps = round(stepping_s / sum(fit.step_s for fit in self.plan.fits.values()))
-            fewest = max(MIN_STEPS, self.plan.steps // 4)
-            return RunLength(min(max(steps, fewest), self.plan.steps))
+                return RunLength(planned)
+            if overrun(self.config, sum(plan.seconds.values())):  # It is already the smallest.
+                return RunLength(planned)
+            stepping_s = available_s / self.timeline.slowdown - self.comparison.machine.run_start_s
+            steps = round(stepping_s / plan.fits[method].step_s)
+            return RunLength(min(max(steps, self._fewest_steps(method)), planned))
 
-        return self.workspace.decided("steps", RunLength, decide).steps
+        name = "steps" if plan.pairs_runs else f"steps-{method}"
+        return self.workspace.decided(name, RunLength, decide).steps
 
-    def _run(self, method: Method, steps: int, refined: Refined | None) -> Gang:
+    def _fewest_steps(self, method: Method) -> int:
+        return self.config.steps or max(MIN_STEPS, self.plan.size(method).steps // 4)
+
+    def _run(self, method: Method) -> Gang:
         plan = self.plan
+        batch_size = plan.size(method).batch_size
         tree = method_tree(
-            method, self.comparison, self.rows, plan.batch_size, plan.response_tokens
+            method, self.comparison, self.rows[method], batch_size, plan.response_tokens
         )
-        if method == "raft" and refined is not None:
+        if method == "raft" and self._refined is not None:
             (source,) = tree["data"]["pools"][POOL]["sources"]
-            source |= {"path": str(refined.file), "prompt": "messages", "answer": "answer"}
-        tree |= schedule_tree(plan, steps)
+            source |= {"path": str(self._refined.file), "prompt": "messages", "answer": "answer"}
+        tree |= schedule_tree(plan, self._steps(method), plan.rate(method, self.config))
         return training_stage(self.workspace, tree, plan.fits[method], COMMENTS[method])
 
     def _check_same_answers(self, raft: Gang, refined: Refined) -> None:
@@ -286,14 +416,18 @@ def _planned(workspace: Workspace, driver: Driver) -> Specialization:
     )
     plan = workspace.decided("plan", Plan, lambda: make_plan(config, comparison, rewriter))
     comparison = replace(comparison, sizes=plan.sizes)
-    rows = domain.train.path
+    rows = dict.fromkeys(plan.fits, domain.train.path)
     refinement = None
-    if rewriter.path is None:
+    if rewriter.path is not None and plan.refined_rows:
+        sample = workspace.data / "domain_train_sample.jsonl"
+        sample_rows(domain.train.path, plan.refined_rows, sample)
+        rows |= {method: sample for method in rows if plan.size(method) == plan.size("raft")}
+        refinement = plan_refinement(comparison, rewriter.path, sample, plan.refined_rows)
+    elif "raft" in plan.fits:
         say(f"The answers are not refined. {rewriter.reason}")
-    else:
-        rows = sample_rows(rows, plan.refined_rows, workspace.data / "domain_train_sample.jsonl")
-        refinement = plan_refinement(comparison, rewriter.path, rows, plan.refined_rows)
     warnings = list(specialize_texts.length_caveats(comparison, plan))
+    if "raft" in RUNS[config.method] and "raft" not in plan.fits:
+        warnings.append(specialize_texts.NO_ROOM_FOR_RAFT)
     if too_short := overrun(config, sum(plan.seconds.values())):
         warnings.append(too_short)
     for warning in warnings:
@@ -307,7 +441,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Specialization:
         plan=plan,
         timeline=Timeline(driver, plan.seconds, config.minutes),
         rows=rows,
-        caveats=(*domain.caveats, *general.caveats, *warnings),
+        caveats=[*domain.caveats, *general.caveats, *warnings],
     )
 
 

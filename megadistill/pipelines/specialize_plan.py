@@ -1,22 +1,32 @@
-"""The amount of work that `specialize` does, and the settings of its two training runs."""
+"""The amount of work that `specialize` does, and the settings of its training runs."""
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
 from megadistill.config.algorithm import TEACHER_WORDS
-from megadistill.config.pipelines import SpecializeConfig
+from megadistill.config.fit import FitConfig
+from megadistill.config.pipelines import SpecializeConfig, SpecializeMethod
 from megadistill.pipelines.budget import largest_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
+from megadistill.pipelines.fits import Fits, fit_tokens
 from megadistill.pipelines.machine import Fit, Machine
+from megadistill.pipelines.recover_plan import ADAPTER_RATE_FACTOR
 from megadistill.pipelines.run_configs import run_tree
 from megadistill.pipelines.specialize_refining import Rewriter, refining_s
 from megadistill.planning.estimate import Lengths
 
 Method = Literal["raft", "sft"]
-METHODS: tuple[Method, ...] = ("raft", "sft")
+RUNS: Mapping[SpecializeMethod, tuple[Method, ...]] = {
+    "auto": ("sft", "raft"),
+    "fit": ("sft",),
+    "raft": ("raft",),
+    "sft": ("sft",),
+}
+"""The training runs of each `method`, in order."""
 POOL = "domain"
 
 PAPER_BATCH = 16
@@ -28,30 +38,72 @@ RATES = ((135e6, 1e-4), (3e9, 5e-6))
 """(parameters, learning rate): ours for SmolLM2-135M, and the paper's for its 3B models."""
 GPU_EXAMPLES = 32_000
 CPU_TOKENS = 88_000
-"""The default caps on a run: examples on GPUs, and prompt, answer and response tokens on CPUs."""
+"""The default caps on RAFT: examples on GPUs, and prompt, answer and response tokens on CPUs."""
+SFT_CAP_FACTOR = 4
+"""SFT's cap relative to RAFT's. Its steps neither sample nor run a teacher, so they cost less."""
+RAFT_BUDGET_SHARE = 0.15
+"""The largest part of a time budget that RAFT's steps get beside SFT and its fit, which learn more
+in the same time.
+"""
 MIN_BATCH = 4
 WANTED_STEPS = 32
 """A run with fewer steps than this gets a smaller batch instead."""
 MIN_STEPS = 4
 MAX_CHECKPOINT_EVERY = 25
+FIT_ROUNDS: int = FitConfig.model_fields["rounds"].default
+ALL_ROUNDS_EFFORT = 0.7
+"""Below this effort, the fit has one round."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunSize:
+    """The length of a training run."""
+
+    batch_size: int
+    steps: int
+
+    @property
+    def examples(self) -> int:
+        return self.batch_size * self.steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The sizes and layouts of a specialization. RAFT and SFT share all but the layout."""
+    """The sizes and layouts of a specialization. The defaults describe a plan of version 0.3."""
 
     sizes: ComparisonSizes
     steps: int
     batch_size: int
+    smaller_raft: RunSize | None = None
+    """RAFT's size, if its cap or its share of the budget makes it smaller than SFT."""
     learning_rate: float
+    """The peak learning rate of a run that trains all weights."""
     response_tokens: int
     checkpoints: int
     """The number of exports of each run that are validated, including the final one."""
     refined_rows: int
     """The number of rows that are sent to the rewriter, or 0 without one."""
     fits: dict[Method, Fit]
+    """The layout of each run."""
+    fit_rounds: int = 0
+    """The rounds of the closed-form fit, or 0 without one."""
+    fit_tokens: int = 0
+    """Its calibration tokens per model in the first round."""
+    pairs_runs: bool = True
+    """Whether RAFT and then SFT train for the same steps, and are validated together."""
     seconds: dict[str, float]
-    """The modeled duration of each phase, in order."""
+    """The modeled duration of each phase, in order, or 0 if it is not expected to run."""
+
+    def size(self, method: Method) -> RunSize:
+        if method == "raft" and self.smaller_raft is not None:
+            return self.smaller_raft
+        return RunSize(self.batch_size, self.steps)
+
+    def rate(self, method: Method, config: SpecializeConfig) -> float:
+        """Return a run's peak learning rate. The default is higher for LoRA adapters."""
+        if config.learning_rate is None and self.fits[method].has_adapters:
+            return float(f"{ADAPTER_RATE_FACTOR * self.learning_rate:.0e}")
+        return self.learning_rate
 
 
 def default_rate(parameters: int) -> float:
@@ -100,38 +152,88 @@ def make_plan(config: SpecializeConfig, comparison: Comparison, rewriter: Rewrit
     )
     row_tokens = lengths.prompt + lengths.answer + lengths.response
     cap = GPU_EXAMPLES if machine.on_gpu else CPU_TOKENS / row_tokens
+    methods = RUNS[config.method]
 
     @cache
-    def fit(method: Method, size: int) -> Fit:
+    def layout(method: Method, size: int) -> Fit | None:
         tree = method_tree(method, comparison, domain.train.path, size, response_tokens)
-        return machine.fit(tree, lengths)
+        try:
+            return machine.fit(tree, lengths, may_adapt=True)
+        except ValueError:
+            if method == methods[0]:
+                raise
+            return None  # RAFT also holds a teacher and engines. SFT and the fit still run.
+
+    def size_of(method: Method, effort: float) -> RunSize:
+        factor = SFT_CAP_FACTOR if method == "sft" and config.steps is None else 1
+        return RunSize(*batch_and_steps(rows, factor * cap * effort, gpus, config.steps))
 
     def plan_for(effort: float) -> Plan:
-        sized = replace(comparison, sizes=_sizes(comparison, effort))
-        size, steps = batch_and_steps(rows, cap * effort, gpus, config.steps)
-        checkpoints = 3 if machine.on_gpu or effort > 1 or steps * size > 2 * rows else 2
-        refined_rows = 0 if rewriter.path is None else min(rows, steps * size)
-        fits = {method: fit(method, size) for method in METHODS}
-        seconds = {"base": sized.answers_s() + sized.measure_s(1, "validation")}
-        if rewriter.path is not None:
-            seconds["refine"] = refining_s(machine, rewriter.path, domain, refined_rows)
-        for method in METHODS:
-            seconds[f"train {method}"] = machine.run_start_s + steps * fits[method].step_s
-        seconds["validate"] = sized.measure_s(len(METHODS) * checkpoints, "validation")
-        seconds["test"] = sized.measure_s(3, "test") + sized.benchmarks_s(3)
-        return Plan(
-            sizes=sized.sizes,
-            steps=steps,
-            batch_size=size,
+        size = size_of(methods[0], effort)
+        raft = size_of("raft", effort)
+        layouts = {one: layout(one, size_of(one, effort).batch_size) for one in methods}
+        fits = {method: one for method, one in layouts.items() if one is not None}
+        if len(fits) > 1 and config.minutes is not None and config.steps is None:
+            affordable = int(RAFT_BUDGET_SHARE * 60 * config.minutes / fits["raft"].step_s)
+            raft = replace(raft, steps=min(raft.steps, max(MIN_STEPS, affordable)))
+        has_fit = config.method in ("auto", "fit")
+        rounds = FIT_ROUNDS if effort >= ALL_ROUNDS_EFFORT else 1
+        refines = "raft" in fits and rewriter.path is not None
+        plan = Plan(
+            sizes=_sizes(comparison, effort),
+            steps=size.steps,
+            batch_size=size.batch_size,
+            smaller_raft=raft if "raft" in fits and raft != size else None,
             learning_rate=rate,
             response_tokens=response_tokens,
-            checkpoints=checkpoints,
-            refined_rows=refined_rows,
+            checkpoints=3 if machine.on_gpu or effort > 1 or size.examples > 2 * rows else 2,
+            refined_rows=min(rows, raft.examples) if refines else 0,
             fits=fits,
-            seconds=seconds,
+            fit_rounds=rounds if has_fit else 0,
+            fit_tokens=fit_tokens(machine, effort) if has_fit else 0,
+            pairs_runs=False,
+            seconds={},
         )
+        sized = replace(comparison, sizes=plan.sizes)
+        return replace(plan, seconds=_seconds(plan, sized, rewriter))
 
     return largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes)
+
+
+def fits_of(plan: Plan, comparison: Comparison, specialist: str) -> Fits:
+    """Return the maker of the plan's fits of an SFT model."""
+    return Fits(
+        comparison=comparison, specialist=specialist, tokens=plan.fit_tokens, rounds=plan.fit_rounds
+    )
+
+
+def _seconds(plan: Plan, comparison: Comparison, rewriter: Rewriter) -> dict[str, float]:
+    """Model the duration of each phase."""
+    machine = comparison.machine
+
+    def run_seconds(method: Method) -> dict[str, float]:
+        stepping_s = plan.size(method).steps * plan.fits[method].step_s
+        return {
+            f"train {method}": machine.run_start_s + stepping_s,
+            f"validate {method}": comparison.measure_s(plan.checkpoints, "validation"),
+        }
+
+    seconds = {"base": comparison.answers_s() + comparison.measure_s(1, "validation")}
+    if "sft" in plan.fits:
+        seconds |= run_seconds("sft")
+    if plan.fit_rounds:
+        fits = fits_of(plan, comparison, machine.config.base)  # The SFT model has the same shape.
+        seconds["calibrate"] = fits.answers_s()
+        seconds |= {f"fit {n}": fits.round_s(n) for n in range(1, plan.fit_rounds + 1)}
+        seconds["validate fit"] = comparison.measure_s(plan.fit_rounds, "validation")
+        seconds |= {"refit": 0.0, "validate refit": 0.0}
+    if rewriter.path is not None and plan.refined_rows:
+        seconds["refine"] = refining_s(machine, rewriter.path, comparison.domain, plan.refined_rows)
+    if "raft" in plan.fits:
+        seconds |= run_seconds("raft")
+    tested = 1 + len(plan.fits) + bool(plan.fit_rounds)
+    seconds["test"] = comparison.measure_s(tested, "test") + comparison.benchmarks_s(tested)
+    return seconds
 
 
 def method_tree(
@@ -157,12 +259,12 @@ def method_tree(
     return tree | {"name": method, "student": base, "algorithm": algorithm}
 
 
-def schedule_tree(plan: Plan, steps: int) -> dict[str, Any]:
-    """Return the steps, optimizer and checkpoints that both runs have."""
+def schedule_tree(plan: Plan, steps: int, rate: float) -> dict[str, Any]:
+    """Return the steps, optimizer and checkpoints of a run."""
     warmup_steps = min(max(2, steps // 20), steps - 1)
     return {
         "steps": steps,
-        "optimizer": {"lr": plan.learning_rate, "warmup_steps": warmup_steps, "weight_decay": 0.01},
+        "optimizer": {"lr": rate, "warmup_steps": warmup_steps, "weight_decay": 0.01},
         "checkpoint": checkpoint_settings(steps, plan.checkpoints),
     }
 

@@ -70,6 +70,8 @@ class Refinement:
 
 def choose_rewriter(config: SpecializeConfig, metric: MatchConfig, parameters: int) -> Rewriter:
     """Decide whether to refine, given the base model's number of parameters."""
+    if config.method in ("fit", "sft"):
+        return Rewriter(None, "Only RAFT trains on refined answers.")
     if not config.refine:
         return Rewriter(None, "It was turned off with `refine`.")
     if metric.kind != "token_f1":

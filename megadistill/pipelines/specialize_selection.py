@@ -3,15 +3,23 @@
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import numpy as np
 
 from megadistill.pipelines.findings import Candidate
-from megadistill.pipelines.specialize_plan import Method
+from megadistill.pipelines.outcome import METHOD_TITLES
+from megadistill.pipelines.selection import MIN_KL
 from megadistill.report import stats
 
+Finalist = Literal["fit", "raft", "sft"]
+
 MIN_GAIN_SHARE = 0.5
-"""The share of SFT's gain in domain score that RAFT needs. Learning less also forgets less."""
+"""The share of SFT's gain in domain score that the fit and RAFT need. Learning less also forgets
+less.
+"""
+WANTED_GAIN_SHARE = 0.9
+"""While no fit has this share of SFT's gain, another is made with a lower general weight."""
 MIN_ENDED = 0.5
 ENDED_SHARE = 0.8
 """A model must end at least half of its answers, and this share of as many as the base model."""
@@ -66,52 +74,99 @@ def best(candidates: Sequence[Candidate]) -> Candidate:
     )
 
 
-def winner(base: Candidate, raft: Candidate, sft: Candidate) -> Method | None:
-    """Return RAFT if it qualifies, unless SFT does too and is as good or learns far more."""
-    if sft.rejection is not None:
-        return None if raft.rejection else "raft"
-    is_as_good = sft.domain_score >= raft.domain_score and sft.general_kl <= raft.general_kl
-    return "sft" if raft.rejection or is_as_good or _learns_little(base, raft, sft) else "raft"
+def gain_share(base: Candidate, sft: Candidate, candidate: Candidate) -> float:
+    """Return a model's gain in domain score as a fraction of that of a qualifying SFT model."""
+    return (candidate.domain_score - base.domain_score) / (sft.domain_score - base.domain_score)
 
 
-def _learns_little(base: Candidate, raft: Candidate, sft: Candidate) -> bool:
-    gain = sft.domain_score - base.domain_score
-    return raft.domain_score - base.domain_score < MIN_GAIN_SHARE * gain
+def best_balance(base: Candidate, sft: Candidate | None, options: Sequence[Candidate]) -> Candidate:
+    """Choose the option that best combines learning with keeping general ability.
+
+    Three shares are added up: of the largest gain in domain score, of the largest general KL that
+    is avoided, and of the base model's full answers. SFT only helps to set the first two scales.
+    """
+    qualifying = [one for one in options if one.rejection is None]
+    if not qualifying:
+        return best(options)
+    scale = [one for one in (*qualifying, sft) if one is not None and one.rejection is None]
+    gain = max(one.domain_score for one in scale) - base.domain_score
+    drift = max(MIN_KL, *(one.general_kl for one in scale))
+
+    def merit(one: Candidate) -> tuple[bool, float]:
+        learned = (one.domain_score - base.domain_score) / gain
+        full = min(1.0, one.full_fraction / (base.full_fraction or 1.0))
+        return _is_eligible(base, sft, one), learned + 1 - one.general_kl / drift + full
+
+    return max(qualifying, key=merit)
 
 
-def verdict(base: Candidate, raft: Candidate, sft: Candidate) -> str:
+def winner(
+    base: Candidate,
+    raft: Candidate | None = None,
+    sft: Candidate | None = None,
+    fit: Candidate | None = None,
+) -> Finalist | None:
+    """Return the better of the fit and RAFT, unless SFT is as good or learns far more."""
+    eligible = [one for one in (fit, raft) if one is not None and _is_eligible(base, sft, one)]
+    if eligible:
+        return "fit" if best_balance(base, sft, eligible) is fit else "raft"
+    return "sft" if sft is not None and sft.rejection is None else None
+
+
+def _is_eligible(base: Candidate, sft: Candidate | None, candidate: Candidate) -> bool:
+    """Return whether a model qualifies, and is preferred to SFT."""
+    if candidate.rejection is not None:
+        return False
+    if sft is None or sft.rejection is not None:
+        return True
+    return not _is_as_good(sft, candidate) and gain_share(base, sft, candidate) >= MIN_GAIN_SHARE
+
+
+def _is_as_good(first: Candidate, second: Candidate) -> bool:
+    return first.domain_score >= second.domain_score and first.general_kl <= second.general_kl
+
+
+def verdict(
+    base: Candidate,
+    raft: Candidate | None = None,
+    sft: Candidate | None = None,
+    fit: Candidate | None = None,
+) -> str:
     """Say which model is returned, and what it gains and costs."""
-    returned = winner(base, raft, sft)
+    returned = winner(base, raft, sft, fit)
+    made = {key: one for key, one in (("fit", fit), ("raft", raft), ("sft", sft)) if one}
     if returned is None:
+        reasons = " ".join(f"{METHOD_TITLES[key]}: {one.rejection}" for key, one in made.items())
         return (
-            "No model is returned, because neither method improved on the base model on the "
-            f"validation rows. RAFT: {raft.rejection} SFT: {sft.rejection} Check the sample "
-            "answers and --metric, or allow more time with --minutes."
+            "No model is returned, because none improved on the base model on the validation "
+            f"rows. {reasons} Check the sample answers and --metric, or allow more time with "
+            "--minutes."
         )
-    chosen = raft if returned == "raft" else sft
-    figures = (
-        f"On the validation rows, it raises the domain score from {base.domain_score:.1%} to "
-        f"{chosen.domain_score:.1%}, at a general KL of {chosen.general_kl:z.3f}."
-    )
-    if raft.rejection:
-        other = f"RAFT does not qualify: {raft.rejection}"
-    elif returned == "sft" and _learns_little(base, raft, sft):
-        other = (
-            f"RAFT learns less than half as much: {_both(raft)}. `megadistill recover` can give "
-            "the SFT model its general ability back."
-        )
-    elif returned == "sft":
-        other = f"RAFT is no better on either count: {_both(raft)}."
-    elif sft.rejection:
-        other = f"SFT does not qualify: {sft.rejection}"
-    elif sft.domain_score > raft.domain_score:
-        other = f"SFT learns more, but drifts further from the base model: {_both(sft)}."
-    elif sft.general_kl < raft.general_kl:
-        other = f"SFT stays closer to the base model, but learns less: {_both(sft)}."
+    chosen = made.pop(returned)
+    name = "fit of the SFT model" if returned == "fit" else f"{METHOD_TITLES[returned]} model"
+    sentences = [
+        f"The {name} is returned. On the validation rows, it raises the domain score from "
+        f"{base.domain_score:.1%} to {chosen.domain_score:.1%}, at a general KL of "
+        f"{chosen.general_kl:z.3f}.",
+        *(f"{METHOD_TITLES[key]} {_shortfall(base, chosen, one)}" for key, one in made.items()),
+    ]
+    if returned == "sft" and fit is None and chosen.general_kl >= MIN_KL:
+        sentences.append("`megadistill recover` can give the SFT model its general ability back.")
+    return " ".join(sentences)
+
+
+def _shortfall(base: Candidate, chosen: Candidate, other: Candidate) -> str:
+    """Compare another model with the returned one."""
+    if other.rejection:
+        return f"does not qualify: {other.rejection}"
+    if gain_share(base, chosen, other) < MIN_GAIN_SHARE:
+        comparison = "learns less than half as much"
+    elif _is_as_good(chosen, other):
+        comparison = "is no better on either count"
+    elif _is_as_good(other, chosen):
+        comparison = "cuts more of its answers to general prompts short"
+    elif other.domain_score > chosen.domain_score:
+        comparison = "learns more, but drifts further from the base model"
     else:
-        other = f"SFT is no better on either count: {_both(sft)}."
-    return f"The {returned.upper()} model is returned. {figures} {other}"
-
-
-def _both(candidate: Candidate) -> str:
-    return f"{candidate.domain_score:.1%} at a KL of {candidate.general_kl:z.3f}"
+        comparison = "stays closer to the base model, but learns less"
+    return f"{comparison}: {other.domain_score:.1%} at a KL of {other.general_kl:z.3f}."

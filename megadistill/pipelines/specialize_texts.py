@@ -7,13 +7,16 @@ from pathlib import Path
 
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import SpecializeConfig
+from megadistill.fitting.summary import FitSummary
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.findings import Candidate, Choice
 from megadistill.pipelines.outcome import best_model_setting
 from megadistill.pipelines.specialize_plan import Method, Plan, row_limit
 from megadistill.pipelines.specialize_refining import Refined, Rewriter
+from megadistill.pipelines.specialize_selection import Finalist
 
 SHARED_SETTINGS = ("steps", "batch.size", "optimizer.lr")
+NO_ROOM_FOR_RAFT = "RAFT is left out, because it does not fit in memory. Raise --gpus or --nodes."
 
 
 def refinement_choice(rewriter: Rewriter, refined: Refined | None) -> Choice:
@@ -29,61 +32,87 @@ def refinement_choice(rewriter: Rewriter, refined: Refined | None) -> Choice:
 
 
 def training_choices(
-    config: SpecializeConfig, plan: Plan, raft: RunConfig, rows: int
+    config: SpecializeConfig, plan: Plan, method: Method, run: RunConfig, *, steps: int, rows: int
 ) -> Iterator[Choice]:
-    """Describe the settings of the RAFT run as they are in its file, which may have been edited."""
-    assert raft.rollout is not None
+    """Describe a run from its file, which was written with `steps` and may have been edited."""
+    name = method.upper()
 
     def reason(key: str, default: str, *, is_edited: bool) -> str:
         if is_edited:
-            return "It was edited in configs/raft.yaml."
+            return f"It was edited in configs/{method}.yaml."
         return default if getattr(config, key) is None else f"It was set with `{key}`."
 
-    examples = raft.steps * raft.batch.size
     amount = "One epoch up to a cap, or up to three epochs of a small file."
     if config.minutes is not None:
         amount = "As many as the time budget allows, up to one epoch, or three of a small file."
     yield Choice(
-        setting="Training",
-        value=f"{raft.steps:,} steps of {raft.batch.size} examples, from {rows:,} rows",
-        reason=f"{reason('steps', amount, is_edited=raft.steps != plan.steps)} The runs see "
-        f"{examples:,} examples each.",
+        setting=f"Training of {name}",
+        value=f"{run.steps:,} steps of {run.batch.size} examples, from {rows:,} rows",
+        reason=f"{reason('steps', amount, is_edited=run.steps != steps)} The run sees "
+        f"{run.steps * run.batch.size:,} examples.",
     )
+    has_adapters = plan.fits[method].has_adapters
+    by_size = "It follows from the model's size: 1e-4 up to 135M, and the paper's 5e-6 from 3B on."
     yield Choice(
-        setting="Learning rate",
-        value=f"{raft.optimizer.lr:.1e}",
+        setting=f"Learning rate of {name}",
+        value=f"{run.optimizer.lr:.1e}",
         reason=reason(
             "learning_rate",
-            "It follows from the model's size: 1e-4 up to 135M, and the paper's 5e-6 from 3B on.",
-            is_edited=raft.optimizer.lr != plan.learning_rate,
+            by_size + has_adapters * " Adapters get ten times as much.",
+            is_edited=run.optimizer.lr != plan.rate(method, config),
         ),
     )
-    yield Choice(
-        setting="Response length",
-        value=f"Up to {raft.rollout.max_tokens} tokens",
-        reason=reason(
-            "max_tokens",
-            "It follows from the length of the answers, with a cap that is lower on CPUs.",
-            is_edited=raft.rollout.max_tokens != plan.response_tokens,
-        ),
-    )
-    sizes = {key: getattr(raft.parallel, key) for key in ("tp", "pp", "cp", "dp")}
+    sizes = {key: getattr(run.parallel, key) for key in ("tp", "pp", "cp", "dp")}
     parallel = ", ".join(f"{key} {size}" for key, size in sizes.items() if size is not None)
+    layout = f"Trainers: {parallel}"
+    if method == "raft":
+        assert run.rollout is not None
+        layout += f". Engines: {run.rollout.engines}"
+        yield Choice(
+            setting="Response length",
+            value=f"Up to {run.rollout.max_tokens} tokens",
+            reason=reason(
+                "max_tokens",
+                "It follows from the length of the answers, with a cap that is lower on CPUs.",
+                is_edited=run.rollout.max_tokens != plan.response_tokens,
+            ),
+        )
     yield Choice(
-        setting="Layout of RAFT",
-        value=f"Trainers: {parallel}. Engines: {raft.rollout.engines}",
-        reason="It has the shortest modeled step among the layouts that fit in memory.",
+        setting=f"Layout of {name}",
+        value=layout,
+        reason="It has the shortest modeled step among the layouts that fit in memory."
+        + has_adapters * " It trains LoRA adapters, since no other fits.",
     )
 
 
-def checkpoint_choice(method: Method, candidate: Candidate, root: Path) -> Choice:
-    """Say which of a run's exports was tested, and where it is."""
-    among = "those that qualify" if candidate.rejection is None else "the run's exports"
+def fit_choice(fit: Candidate, sft: Candidate, summary: FitSummary) -> Choice:
+    """Describe the best fit and its rows."""
+    domain, general = summary.teachers
+    reason = (
+        f'Each layer was solved to act like "{sft.label}" on {domain.rows:,} domain rows, and like '
+        f"the base model on {general.rows:,} general rows."
+    )
+    return Choice(setting="Fit", value=fit.label, reason=reason)
+
+
+def skipped_fit_choice(sft: Candidate) -> Choice:
+    """Say why the best SFT model was not fitted."""
+    reason = "No SFT checkpoint qualifies, so a fit would have nothing to keep."
+    if sft.rejection is None:
+        reason = f"With a general KL of {sft.general_kl:z.3f}, SFT has lost nothing measurable."
+    return Choice(setting="Fit", value="Skipped", reason=reason)
+
+
+def checkpoint_choice(method: Finalist, candidate: Candidate, root: Path) -> Choice:
+    """Say which of a method's models was tested, and where it is."""
+    among = "those that qualify" if candidate.rejection is None else "the method's models"
+    why = "has the highest validation score"
+    if method == "fit" and candidate.rejection is None:
+        why = "best combines the domain and general ability on the validation rows,"
     return Choice(
         setting=best_model_setting(method),
         value=os.path.relpath(candidate.path, root),
-        reason=f"It has the highest validation score among {among}. The path is relative to the "
-        "output directory.",
+        reason=f"It {why} among {among}. The path is relative to the output directory.",
     )
 
 
@@ -110,18 +139,30 @@ def measures_whole_answers(comparison: Comparison) -> bool:
     return comparison.sizes.answer_tokens >= comparison.domain.answer_tokens.p95
 
 
-def run_caveats(runs: Mapping[Method, RunConfig], refined: Refined | None) -> Iterator[str]:
+def comparison_caveats(runs: Mapping[Method, RunConfig], plan: Plan) -> Iterator[str]:
     """Yield the ways in which the two runs differ, apart from their loss."""
+    if len(runs) < 2:
+        return
+    differences = []
     for key in SHARED_SETTINGS:
         raft, sft = (attrgetter(key)(runs[method]) for method in ("raft", "sft"))
         if raft != sft:
-            yield f"The runs are not comparable: `{key}` is {raft} for RAFT and {sft} for SFT."
+            differences.append(f"`{key}` is {raft} for RAFT and {sft} for SFT")
+    if differences:
+        text = f"The runs differ in more than their loss: {', and '.join(differences)}."
+        if plan.smaller_raft is not None:
+            text += " RAFT's steps cost more, so it gets fewer. Set `steps` to give both the same."
+        yield text
+
+
+def refinement_caveats(refined: Refined | None) -> Iterator[str]:
+    """Yield what the refinement means for the results."""
     if refined is None:
         return
     if refined.num_changed:
         yield (
-            "The domain score compares with the original answers. That favors SFT, which is "
-            "trained on their wording."
+            "The domain score compares with the original answers, but RAFT trained on rewritten "
+            "ones. That favors models that were trained on the original wording."
         )
     else:
         yield (

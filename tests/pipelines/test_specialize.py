@@ -1,23 +1,31 @@
-"""The program of `specialize`, with made-up exports and measurements and a scripted rewriter."""
+"""The program of `specialize`, with made-up exports, fits and measurements, and a scripted rewriter."""
 
 import json
 import logging
+import shutil
+from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from huggingface_hub import ModelCard
+from pydantic import TypeAdapter
 
 from megadistill.api.checks import check_run
 from megadistill.config import RunConfig, SpecializeConfig, load, parse
 from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import load_tokenizer
+from megadistill.fitting.calibration import Calibration, default_tokens
+from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines import specialize, specialize_refining
+from megadistill.pipelines import fits, specialize, specialize_refining
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.domain import prepare_general
-from megadistill.pipelines.machine import Probe, probe
+from megadistill.pipelines.machine import Probe, probe, spec_of
 from megadistill.pipelines.workspace import Workspace
-from megadistill.planning.hardware import CPU_SHARES, Hardware
+from megadistill.planning.hardware import CPU_SHARES, GPUS, Hardware
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import measurement
+from tests.pipelines.simulation import LARGE, SMALL
 from tests.refine.world import make_world
 from tests.tiny import write_model, write_model_config
 
@@ -29,6 +37,7 @@ WORDS = "is a plain thing that grows on a tree in the garden and is ripe when th
 ROWS = [
     {"id": f"q{n}", "question": f"what is f{n} ?", "answer": f"f{n} {WORDS}"} for n in range(60)
 ]
+LONG_ROWS = [{"prompt": f"{n} {4 * WORDS}", "answer": f"label_{n % 7}"} for n in range(1500)]
 
 
 class Bench:
@@ -40,6 +49,9 @@ class Bench:
         self.write_rows(ROWS)
         self.slowdown = 1.0
         self.quality = {"base": (0.1, 0.0), "raft": (0.6, 0.1), "sft": (0.8, 0.6)}
+        self.quality["fit"] = (0.8, 0.05)
+        self.fallbacks = {}
+        self.gpu = None
         self.test_quality = {}
         monkeypatch.setattr(specialize, "probe", self._probe)
         monkeypatch.setattr(specialize, "measurements", self._measurements)
@@ -51,6 +63,7 @@ class Bench:
         tree |= {"ifeval": 0, "cluster": {"gpus_per_node": 0}, "date": "2026-01-01"}
         self.workspace = Workspace(parse(SpecializeConfig, tree | changes))
         self.phases = []
+        self.fits = {}
         self._spent_s = 0.0
         program = specialize.specialize_program(self.workspace, self)
         try:
@@ -64,6 +77,16 @@ class Bench:
 
     def spent_s(self):
         return self._spent_s
+
+    def use_shape(self, shape):
+        """Plan for a larger base model, which has no real weights."""
+        tokenizer = load_tokenizer(self.base)
+        self.base = write_model_config(self.folder / "larger", **shape)
+        tokenizer.save_pretrained(self.base)
+        (self.base / "model.safetensors").write_text("weights")
+
+    def stage_names(self):
+        return [stage.name for phase in self.phases for stage in phase.stages]
 
     def file(self, name):
         return self.folder / "out" / "configs" / f"{name}.yaml"
@@ -85,14 +108,34 @@ class Bench:
                 every = stage.config.checkpoint.export_every
                 exports = map(stage.run.step_export, range(every, stage.config.steps, every))
                 for export in (*exports, stage.run.export):
-                    export.mkdir(parents=True, exist_ok=True)
-                    (export / "config.json").write_text(json.dumps(str(export)))
+                    self._write_model(export)
                 stage.run.metrics_file.touch()
             elif stage.name.startswith("refine"):
                 with shards_in_process([]):
                     stage.run_here()
+            elif stage.shards[0].function is fits.fit_round:
+                self._fit(stage)
+
+    def _write_model(self, path):
+        shutil.copytree(self.base, path, dirs_exist_ok=True)
+        (path / "model.safetensors").write_text(str(path))
+
+    def _fit(self, stage):
+        arguments = self.fits[stage.name] = stage.shards[0].arguments
+        self._write_model(arguments.target)
+        teacher = TeacherSummary(path="", rows=40, tokens=900, checked=0, wrong=0)
+        summary = FitSummary(
+            model=arguments.target,
+            teachers=(teacher, teacher),
+            fallbacks=self.fallbacks.get(stage.name, {}),
+        )
+        (output,) = stage.outputs
+        output.mkdir(parents=True, exist_ok=True)
+        (output / SUMMARY_FILE).write_bytes(TypeAdapter(FitSummary).dump_json(summary))
 
     def _probe(self, config, model):
+        if self.gpu is not None:
+            return Probe(hardware=self.gpu, bf16=True)
         return probe(config, model) if config.on_gpu else Probe(hardware=CPU, bf16=False)
 
     def _measurements(self, stage, models):
@@ -133,8 +176,8 @@ def test_both_runs_are_valid_and_train_alike(bench, nodes, gpus):
 
 
 def test_validation_chooses_the_model_and_the_test_rows_only_report(bench, monkeypatch):
-    bench.quality["raft-step-2"] = (0.7, 0.05)
-    bench.test_quality = {"raft": (0.1, 0.9)}
+    bench.quality |= {"raft-step-2": (0.8, 0.05), "fit": (0.75, 0.3)}
+    bench.test_quality = {"raft": (0.1, 0.9), "fit": (0.9, 0.0)}
     findings = bench.run(steps=4, learning_rate=3e-5, max_tokens=9)
     raft = bench.config("raft")
     assert (raft.steps, raft.optimizer.lr, raft.rollout.max_tokens) == (4, 3e-5, 9)
@@ -178,17 +221,133 @@ def test_a_rewriter_without_an_encoder_fails_before_any_work(bench, monkeypatch)
     assert not bench.phases
 
 
-def test_a_slow_machine_shortens_both_runs_and_a_rerun_keeps_their_length(bench):
-    bench.slowdown = 2.0
-    bench.run(minutes=12)
+def test_by_default_the_best_sft_checkpoint_is_fitted_before_raft_trains(bench):
+    bench.quality |= {"sft-step-2": (0.9, 0.6), "fit-1": (0.9, 0.2), "fit-2": (0.9, 0.05)}
+    bench.fallbacks = {"fit-1": {"singular sums": 3}, "fit-2": {"too few tokens": 7}}
+    findings = bench.run(steps=4)
+    assert bench.stage_names() == [
+        *("answers", "measure", "sft", "validate-sft", "calibration", "fit-1", "fit-2"),
+        *("validate-fit", "raft", "validate-raft", "test"),
+    ]
+    first, second = bench.fits.values()
+    assert (first.adds_mistakes, second.adds_mistakes) == (False, True)
+    calibration = Calibration.read(first.calibration.path)
+    assert [one.path for one in calibration.teachers] == [
+        findings.tested["sft"].path,
+        str(bench.base),
+    ]
+    assert findings.tested["sft"].path.endswith("step-000002")
+    assert calibration.tokens == default_tokens(spec_of(str(bench.base)))
+    assert list(findings.tested) == ["base", "sft", "fit", "raft"]
+
+    outcome = deliver(bench.workspace, findings)
+    assert outcome.returned == "fit"
+    assert (outcome.model_dir / "model.safetensors").read_text() == str(second.target)
+    (caveat,) = [text for text in outcome.caveats if "weight matrices" in text]
+    assert "7 of" in caveat
+    card = ModelCard.load(outcome.model_dir / "README.md")
+    assert "closed form" in card.text
+    for text in (card.text, outcome.summary, outcome.report.read_text()):
+        assert "7 of the weight matrices" in text
+        assert "Fit minus SFT" in text
+        assert "RAFT minus SFT" in text
+    kls = outcome.metrics["general_kl"].figures
+    for key, method in (("fit_general_kl_difference", "fit"), ("general_kl_difference", "raft")):
+        difference = kls[method].value - kls["sft"].value
+        assert outcome.headlines[key].figure.value == pytest.approx(difference)
+    assert bench.run(steps=4) == findings
+
+
+@pytest.mark.parametrize(
+    ("method", "runs", "tested"),
+    [("fit", ["sft"], ["sft", "fit"]), ("raft", ["raft"], ["raft"]), ("sft", ["sft"], ["sft"])],
+)
+def test_a_single_method_does_only_its_own_work(bench, method, runs, tested):
+    outcome = deliver(findings=bench.run(method=method), workspace=bench.workspace)
+    assert outcome.returned == method
+    assert list(outcome.models) == ["base", *tested]
+    assert [path.name for path in bench.workspace.runs.iterdir()] == runs
+    assert bool(bench.fits) == (method == "fit")
+    assert ("RAFT" in outcome.summary) == (method == "raft")
+
+
+@pytest.mark.parametrize(
+    ("sft", "returned", "reason"), [((0.1, 0.6), None, "qualifies"), ((0.8, 0.0), "sft", "0.000")]
+)
+def test_an_sft_model_that_learned_or_lost_nothing_is_not_fitted(bench, sft, returned, reason):
+    bench.quality["sft"] = sft
+    findings = bench.run(method="fit")
+    assert not bench.fits
+    assert findings.returned == returned
+    (choice,) = [one for one in findings.choices if one.setting == "Fit"]
+    assert reason in choice.reason
+
+
+def test_a_fit_that_loses_the_domain_is_repeated_with_a_lower_general_weight(bench):
+    bench.quality |= {"fit": (0.5, 0.05), "fit-weight-0.3": (0.8, 0.1)}
+    findings = bench.run(method="fit")
+    assert [one.general_weight for one in bench.fits.values()] == [1, 1, 0.3]
+    assert findings.returned == "fit"
+    assert findings.tested["fit"].path == str(bench.fits["fit-weight-0.3"].target)
+
+
+def test_adapters_are_trained_and_fitted_if_nothing_else_fits_in_memory(bench):
+    bench.use_shape(LARGE)
+    bench.gpu = replace(GPUS["h100"], memory=28e9)
+    findings = bench.run(cluster={"gpus_per_node": 1}, refine=False)
+    sft = bench.config("sft")
+    assert (sft.student.lora.export, sft.optimizer.lr) == ("merged", 5e-5)
+    assert not any("edited" in choice.reason for choice in findings.choices)
+    assert findings.returned == "fit"
+    assert "raft" not in findings.tested
+    assert any("RAFT" in text and "memory" in text for text in findings.caveats)
+    with pytest.raises(ValueError, match=r"memory.*--gpus"):
+        bench.run(cluster={"gpus_per_node": 1}, method="raft", output=str(bench.folder / "other"))
+
+
+def test_most_of_a_budget_goes_to_sft_and_its_fit(bench):
+    bench.use_shape(SMALL)
+    bench.write_rows(LONG_ROWS)
+    findings = bench.run(minutes=40)
+    seconds = bench.plan()["seconds"]
+    assert 30 * 60 < sum(seconds.values()) <= 40 * 60
+    assert seconds["train sft"] > seconds["train raft"]
+    sft, raft = bench.config("sft"), bench.config("raft")
+    assert raft.steps * bench.plan()["fits"]["raft"]["step_s"] <= 0.15 * 40 * 60
+    assert any(f"is {raft.steps} for RAFT and {sft.steps}" in text for text in findings.caveats)
+    bench.run(minutes=40, method="fit", output=str(bench.folder / "alone"))
+    assert bench.plan()["steps"] > sft.steps
+
+
+def test_a_slow_machine_shortens_the_work_and_a_rerun_repeats_that(bench):
+    bench.use_shape(SMALL)
+    bench.write_rows(LONG_ROWS)
+    bench.slowdown = 3.0
+    findings = bench.run(minutes=90)
     planned = bench.plan()
-    assert sum(planned["seconds"].values()) <= 12 * 60
-    assert bench.config("raft").steps == bench.config("sft").steps < planned["steps"]
+    assert planned["fit_rounds"] == 2
+    assert list(bench.fits) == ["fit-1"]
+    assert bench.config("sft").steps < planned["steps"]
+    assert bench.config("raft").steps < planned["smaller_raft"]["steps"]
     bench.slowdown = 1.0
-    steps = bench.config("raft").steps
     bench.file("sft").unlink()
-    bench.run(minutes=12)
-    assert bench.config("sft").steps == steps
+    assert replace(bench.run(minutes=90), minutes=findings.minutes) == findings
+
+
+def test_work_that_version_0_3_planned_finishes_as_it_was_planned(bench):
+    decisions = bench.folder / "out" / "decisions"
+    decisions.mkdir(parents=True)
+    shutil.copy(Path(__file__).with_name("specialize_plan_0.3.json"), decisions / "plan.json")
+    (decisions / "steps.json").write_text('{"steps": 9}')
+    findings = bench.run()
+    assert bench.stage_names() == ["answers", "measure", "raft", "sft", "validate", "test"]
+    assert [phase.title for phase in bench.phases] == [
+        *("Measuring the base model", "Training with RAFT", "Training with SFT"),
+        *("Validating the checkpoints", "Testing"),
+    ]
+    assert bench.config("raft").steps == bench.config("sft").steps == 9
+    assert list(findings.tested) == ["base", "sft", "raft"]
+    assert findings.returned == "raft"
 
 
 def test_a_tiny_budget_warns_and_gets_the_smallest_plan(bench, caplog):
@@ -196,7 +355,8 @@ def test_a_tiny_budget_warns_and_gets_the_smallest_plan(bench, caplog):
         findings = bench.run(minutes=0.5)
     (warning,) = [text for text in findings.caveats if "--minutes 0.5" in text]
     assert warning in caplog.text
-    assert bench.config("raft").steps == bench.config("sft").steps == bench.plan()["steps"] > 4
+    assert bench.config("sft").steps == bench.plan()["steps"] > 4
+    assert list(bench.fits) == ["fit-1"]
 
 
 def test_an_edit_that_makes_the_runs_differ_is_reported(bench):

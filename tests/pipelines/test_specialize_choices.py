@@ -16,6 +16,7 @@ from megadistill.pipelines.specialize_refining import choose_rewriter
 from megadistill.pipelines.specialize_selection import (
     Criteria,
     best,
+    best_balance,
     score_to_beat,
     verdict,
     winner,
@@ -127,6 +128,44 @@ def test_raft_is_returned_unless_it_fails_or_sft_is_as_good_or_learns_far_more(r
     assert text.startswith(f"The {returned.upper()} model" if returned else "No model")
     for model in models.values():
         assert (model.rejection or f"{model.domain_score:.1%}") in text
+
+
+@pytest.mark.parametrize(
+    ("fit", "raft", "sft", "returned"),
+    [
+        ((0.79, 0.1), (0.55, 0.05), (0.8, 1.5), "fit"),
+        ((0.79, 0.1), None, (0.8, 1.5), "fit"),
+        ((0.6, 0.1), (0.8, 0.3), (0.8, 1.5), "raft"),  # The fit lost a third of the gain.
+        ((0.8, 0.9), (0.75, 0.1), (0.8, 1.5), "raft"),
+        ((0.9, math.nan), (0.6, 0.1), (0.8, 1.5), "raft"),
+        ((0.4, 0.0), (0.4, 0.0), (0.8, 1.5), "sft"),
+        ((0.8, 0.3), None, (0.8, 0.2), "sft"),
+        ((0.8, 0.1, 0.2), None, (0.8, 1.5), "sft"),
+        (None, (0.3, 0.1), None, "raft"),
+        (None, (0.2, 0.1), None, None),
+    ],
+)
+def test_the_better_of_the_fit_and_raft_is_returned_if_it_beats_sft(fit, raft, sft, returned):
+    rows = {"fit": fit, "raft": raft, "sft": sft}
+    models = {key: judged(candidate(*row)) for key, row in rows.items() if row is not None}
+    assert winner(BASE, **models) == returned
+    text = verdict(BASE, **models)
+    assert text.lower().startswith(f"the {returned} " if returned else "no model")
+    for model in models.values():
+        assert (model.rejection or f"{model.domain_score:.1%}") in text
+
+
+def test_a_fit_that_answers_general_prompts_with_labels_loses_to_one_that_does_not():
+    labels = replace(candidate(0.8, 0.10), full_fraction=0.7)
+    answers = candidate(0.79, 0.11)
+    assert best_balance(BASE, candidate(0.8, 1.5), [labels, answers]) is answers
+
+
+@pytest.mark.parametrize("method", ["fit", "sft"])
+@pytest.mark.parametrize(("key", "value"), [("rewriter", "org/large"), ("max_tokens", 9)])
+def test_the_settings_of_raft_contradict_a_method_without_it(method, key, value):
+    with pytest.raises(ConfigError, match=rf"{key}.*{value}.*{method}"):
+        settings(method=method, **{key: value})
 
 
 def test_endings_count_only_if_the_references_fit_in_the_length_limit():
