@@ -94,7 +94,7 @@ class RecoverConfig(PipelineConfig):
     """
     start: Annotated[float, Field(gt=0, le=1)] | None = None
     """The specialist's share of the weight average that method `average` starts from. Setting it
-    selects that method. 1 is the specialist itself. By default, it is chosen on the validation rows.
+    selects that method. 1 is the specialist itself. By default, it is chosen by validation.
     """
 
     def contradictions(self) -> Iterator[str]:
@@ -104,7 +104,7 @@ class RecoverConfig(PipelineConfig):
         if self.method == "fit":
             for key in ("start", "steps", "learning_rate", "max_tokens"):
                 if (value := getattr(self, key)) is not None:
-                    yield f"{key}: found {value}, but method fit does not train. Remove one of them."
+                    yield f"{key}: found {value}, but method fit does not train. Remove either."
 
 
 class SpecializeConfig(PipelineConfig):

@@ -1,17 +1,21 @@
-"""`megadistill recover` on tiny models, with its measurements checked against transformers."""
+"""`megadistill recover` with its defaults on tiny models, checked with transformers."""
 
+import copy
 import json
 import subprocess
 import sys
+from itertools import product
 
 import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.pipelines.outcome import Outcome
-from megadistill.verify.small_run import WORDS, make_models
+from megadistill.verify.small_run import WORDS, make_model, save_model
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
+LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
+"""The last word of a domain prompt -> its answer."""
 
 
 def prompt_ids(tokenizer, prompt):
@@ -19,11 +23,31 @@ def prompt_ids(tokenizer, prompt):
     return tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False)
 
 
-def write_rows(file, rows):
-    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return file
+def answered_ids(tokenizer, rows):
+    """Tokenize domain rows, which all have the same length and end with a label and the end token."""
+    answers = (tokenizer.convert_tokens_to_ids([answer, "<|end|>"]) for _, answer in rows)
+    prompts = (prompt_ids(tokenizer, prompt) for prompt, _ in rows)
+    return torch.tensor([[*one, *answer] for one, answer in zip(prompts, answers, strict=True)])
 
 
+def fine_tuned(base, ids_BT):
+    model = copy.deepcopy(base)
+    optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
+    labels_BT = ids_BT.clone()
+    labels_BT[:, :-2] = -100
+    for _ in range(30):
+        optimizer.zero_grad()
+        model(ids_BT, labels=labels_BT).loss.backward()
+        optimizer.step()
+    return model
+
+
+def accuracy(model, ids_BT):
+    generated_BT = model.generate(ids_BT[:, :-2], max_new_tokens=2, do_sample=False)
+    return (generated_BT == ids_BT).all(-1).float().mean().item()
+
+
+@torch.no_grad()
 def mean_nll(model, prompt, answer):
     ids = torch.tensor([[*prompt, *answer]])
     labels = ids.clone()
@@ -32,35 +56,31 @@ def mean_nll(model, prompt, answer):
 
 
 @pytest.mark.timeout(1200)
-@torch.no_grad()
-def test_a_recovery_returns_a_model_and_measures_what_transformers_does(tmp_path):
-    make_models(tmp_path)
-    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "domain")
-    base, specialist = (
-        AutoModelForCausalLM.from_pretrained(tmp_path / name) for name in ("general", "domain")
-    )
-    prompts = [" ".join(WORDS[n : n + 4]) for n in range(160)]
-    # The pattern compares the first word of an answer with the specialist's own first word.
-    first_ids = specialist(torch.tensor([prompt_ids(tokenizer, p) for p in prompts[:80]]))
-    words = tokenizer.convert_ids_to_tokens(first_ids.logits[:, -1].argmax(-1))
-    rows = [{"prompt": p, "answer": w} for p, w in zip(prompts, words, strict=False) if w in WORDS]
+def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_path):
+    base = make_model(num_hidden_layers=2).eval()
+    tokenizer = AutoTokenizer.from_pretrained(save_model(base, tmp_path / "base"))
+    rows = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30], LABELS)]
+    ids_BT = answered_ids(tokenizer, rows)
+    specialist = fine_tuned(base, ids_BT[::3])
+    data = tmp_path / "domain.jsonl"
+    data.write_text("".join(json.dumps({"prompt": p, "answer": a}) + "\n" for p, a in rows))
     output = tmp_path / "out"
     command = [
-        *(sys.executable, "-m", "megadistill", "recover", tmp_path / "domain"),
-        *("--base", tmp_path / "general", "--output", output, "--minutes", "0.1"),
-        *("--domain", write_rows(tmp_path / "domain.jsonl", rows), "--pattern", r"^\s*(word\d+)"),
-        *(
-            "--general",
-            write_rows(tmp_path / "general.jsonl", ({"prompt": p} for p in prompts[80:])),
-        ),
-        *("--max-domain-drop", "1", "max_tokens=8"),
+        *(sys.executable, "-m", "megadistill", "recover", save_model(specialist, tmp_path / "sft")),
+        *("--base", tmp_path / "base", "--domain", data, "--output", output),
+        "ifeval=0",  # The model knows none of its words.
     ]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     assert finished.returncode == 0, finished.stdout + finished.stderr
 
     outcome = Outcome.read(output)
     assert outcome.report.exists()
+    assert outcome.returned == "recovered"
+    names = [candidate.name for candidate in outcome.candidates]
+    assert names == ["base", "average-50", "fit-1", "specialist", "fit-2", "distilled"]
     returned = AutoModelForCausalLM.from_pretrained(outcome.model_dir)
+    assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
+    assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
     def results(stage):
         shards = (output / "stages" / stage / "shards").iterdir()
@@ -72,8 +92,8 @@ def test_a_recovery_returns_a_model_and_measures_what_transformers_does(tmp_path
         }
 
     tested = results("test")
-    assert {answer["score"] for answer in tested["specialist"]["domain"]} == {1.0}
-    assert {answer["score"] for answer in tested["base"]["domain"]} != {1.0}
+    for name, score in (("base", 0), ("specialist", 1), ("recovered", 1)):
+        assert {answer["score"] for answer in tested[name]["domain"]} == {score}
 
     answers = results("answers")["base"]["test"]
     lines = (output / "data" / "general_test.jsonl").read_text().splitlines()
@@ -82,9 +102,10 @@ def test_a_recovery_returns_a_model_and_measures_what_transformers_does(tmp_path
     ]
     nlls = {
         name: [mean_nll(model, q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
-        for name, model in (("base", base), ("specialist", specialist), ("returned", returned))
+        for name, model in (("base", base), ("specialist", specialist), ("recovered", returned))
     }
     # A CPU with bf16 instructions computes in bf16.
-    for name in ("base", "specialist"):
-        assert tested[name]["general_nll"] == pytest.approx(nlls[name], abs=0.01)
-    assert sum(nlls["returned"]) < sum(nlls["specialist"])
+    for name, expected in nlls.items():
+        assert tested[name]["general_nll"] == pytest.approx(expected, abs=0.01)
+    kls = {name: sum(values) - sum(nlls["base"]) for name, values in nlls.items()}
+    assert kls["recovered"] < 0.25 * kls["specialist"]
