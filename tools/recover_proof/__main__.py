@@ -1,11 +1,12 @@
-"""Compare `recover` with its baselines and ablations. Every command resumes when it is rerun.
+"""Compare `recover` with its baselines. Every command resumes when it is rerun.
 
     python -m tools.recover_proof train banking77 [default-0 ...]
     python -m tools.recover_proof test banking77 [base ...]
     python -m tools.recover_proof table banking77
 
-Train the specialists in configs/recover first, and put the files that `arms.py` and `training.py`
-name in `data`. Commands for different runs or models can run at the same time.
+Train the specialists in configs/recover first, and put the files that `arms.py` names in `data`.
+Commands for different runs or models can run at the same time. Give each one core, with `taskset`,
+so that their CPU times can be compared.
 """
 
 import argparse

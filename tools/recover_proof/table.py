@@ -10,7 +10,7 @@ from megadistill.evaluate.results import load_scores
 from megadistill.report.stats import Array, Interval, paired_difference, paired_ratio
 from tools.recover_proof.arms import SYSTEMS, Domain
 from tools.recover_proof.testing import results_file
-from tools.recover_proof.training import CANDIDATES_FILE, candidates
+from tools.recover_proof.training import CANDIDATES_FILE, candidates, cpu_minutes
 
 RESULTS = Path(__file__).parents[2] / "results" / "recover"
 BENCHMARKS = ("domain", "ifeval")
@@ -43,12 +43,13 @@ def store_validation(domain: Domain) -> None:
     names = [name for name in domain.runs() if (domain.root / name / CANDIDATES_FILE).exists()]
     rows = [row for row in _rows(domain, "validation") if row["run"] not in names]
     rows += [
-        {"run": name, "model": one.label} | {key: f"{getattr(one, key):.4f}" for key in VALIDATED}
+        {"run": name, "cpu_minutes": f"{cpu_minutes(domain, name):.0f}", "model": one.label}
+        | {key: f"{getattr(one, key):.4f}" for key in VALIDATED}
         for name in names
         for one in candidates(domain, name)
     ]
     if rows:
-        _write(_file(domain, "validation"), ["run", "model", *VALIDATED], rows)
+        _write(_file(domain, "validation"), ["run", "cpu_minutes", "model", *VALIDATED], rows)
 
 
 def table(domain: Domain) -> str:

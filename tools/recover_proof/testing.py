@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.core_yaml import write_yaml
-from tools.recover_proof.arms import ROOT, Domain
-from tools.recover_proof.training import DATE, model_of
+from tools.recover_proof.arms import DATE, ROOT, Domain
+from tools.recover_proof.training import model_of
 
 IFEVAL = {"max_tokens": 512}
 
