@@ -1,37 +1,48 @@
 #!/usr/bin/env bash
 # Goes from a fresh clone to a recovered model on a CPU. It installs the packages, fine-tunes a small
-# specialist, starts Slurm on this machine, runs CaMOPD as a job, and prints the result and some
-# answers before and after. If it is interrupted, run it again to resume.
+# specialist, fits it to the original model, starts Slurm on this machine, and continues with CaMOPD
+# as a job. It ends with a table of all models and some of their answers. If it is interrupted, run
+# it again to resume.
 #
 #   MEGADISTILL_NO_SLURM=1 tools/quickstart.sh    run without Slurm
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 cd "$root"
-config=configs/embedded/quickstart.yaml
-run=runs/quickstart
+base=HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
+sft_config=configs/embedded/quickstart_specialist.yaml
+specialist=runs/quickstart_specialist/export
+domain=runs/quickstart_domain.jsonl
+average=runs/quickstart_average
+fit=runs/quickstart_fit
+config=configs/embedded/quickstart_camopd.yaml
+run=runs/quickstart_camopd
 begun=$SECONDS
 
 say() { printf '\n== %s  [%d:%02d]\n' "$*" $(((SECONDS - begun) / 60)) $(((SECONDS - begun) % 60)); }
 
-say "1/5 Installing Python packages"
+say "1/6 Installing Python packages"
 tools/setup_env.sh
 PATH=$root/.venv/bin:$PATH
 
-say "2/5 Downloading SmolLM2-135M-Instruct and fine-tuning a medical specialist"
-# Install Slurm in the background. The next step reports any failure.
+say "2/6 Fine-tuning SmolLM2-135M-Instruct to name the specialty of a medical question"
+# Install Slurm in the background. Step 4 reports any failure.
 if [[ -z ${MEGADISTILL_NO_SLURM:-} ]]; then slurm/local_cluster.sh install &>/dev/null & fi
-megadistill download HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac
+megadistill download "$base"
 export HF_HUB_OFFLINE=1
-cache=${MEGADISTILL_CACHE:-$HOME/.cache/megadistill}
-if [[ -d $cache/smollm2-135m-medical ]]; then
-  echo "Using the specialist in $cache"
-else
-  rm -rf runs/sft_medical_embedded
-  megadistill train configs/embedded/sft_medical.yaml
+# A model's directory appears only once it is complete, so each of these steps is skipped or resumed.
+[[ -f $specialist/config.json ]] || megadistill train "$sft_config"
+
+say "3/6 Merging the specialist with the original model: a weight average, and the closed-form fit"
+[[ -f $average/config.json ]] || megadistill convert merge "$specialist" "$base" "$average"
+if [[ ! -f $fit/config.json ]]; then
+  python tools/quickstart_rows.py "$sft_config" "$domain"
+  # By default, the fit reads three times as many tokens, and fits twice.
+  megadistill convert fit "$specialist" "$fit" --base "$base" --domain "$domain" \
+    --tokens 5000 --answer-tokens 32 --rounds 1 --gpus 0
 fi
 
-say "3/5 Starting Slurm on this machine"
+say "4/6 Starting Slurm on this machine"
 slurm=
 wait
 if [[ -z ${MEGADISTILL_NO_SLURM:-} ]] && slurm/local_cluster.sh start; then
@@ -42,8 +53,7 @@ else
   echo "Slurm is not available, so the run uses 'megadistill train' instead."
 fi
 
-say "4/5 Recovering the specialist's general ability with CaMOPD"
-mkdir -p runs
+say "5/6 Training the fitted model with CaMOPD"
 if [[ $slurm ]]; then
   job=$(sbatch --parsable --output=runs/slurm-%j.out slurm/camopd_medical.sh "$config")
   echo "job $job: sbatch slurm/camopd_medical.sh $config"
@@ -65,7 +75,9 @@ until [[ -e $run/config.yaml ]]; do
 done
 megadistill status "$run" --watch
 
-say "5/5 Writing the report, with answers before and after"
-megadistill report "$run" --answers general=3 --answers medical=1 --answer-tokens 96
+say "6/6 Comparing the models on held-out prompts"
+python tools/quickstart_table.py "$sft_config" --plot "$run/comparison.png" \
+  Specialist="$specialist" "Weight average=$average" Fit="$fit" "Fit + CaMOPD=$run/export"
+echo
 echo "The recovered model is in $root/$run/export"
 say "Done"
