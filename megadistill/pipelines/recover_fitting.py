@@ -2,7 +2,7 @@
 
 from collections.abc import Generator
 from dataclasses import dataclass, field, replace
-from typing import Self
+from typing import Any, Self
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
@@ -141,17 +141,8 @@ class FittingRecovery(Recovery):
             return
         machine = self.comparison.machine
         start = shape.start
-        rate = RATE_FACTOR * central_rate(machine, plan.layout)
-        tree = distillation_tree(config, self.comparison, plan.batch) | {
-            "name": "distill",
-            "steps": shape.steps,
-            "student": {"path": start.path},
-            "optimizer": {
-                "lr": config.learning_rate or float(f"{rate:.1e}"),
-                "warmup_steps": min(WARMUP_STEPS, shape.steps - 1),
-                "decay": "linear",
-            },
-        }
+        tree = distillation_tree(config, self.comparison, plan.batch)
+        tree |= self.run_settings("distill", start, shape.steps)
         comment = f"Distillation that starts from: {start.label}."
         run = training_stage(self.workspace, tree, plan.layout, comment)
         run_s = machine.run_start_s + run.config.steps * plan.layout.step_s
@@ -164,6 +155,21 @@ class FittingRecovery(Recovery):
             recover_fit_texts.training_choice(plan.batch, run.config, start, helped=helped),
             recover_texts.layout_choice(plan.layout),
         ]
+
+    def run_settings(self, name: str, start: Candidate, steps: int) -> dict[str, Any]:
+        """Return the name, length, student and optimizer of a run that starts from a fit."""
+        assert self.plan.layout is not None
+        rate = RATE_FACTOR * central_rate(self.comparison.machine, self.plan.layout)
+        return {
+            "name": name,
+            "steps": steps,
+            "student": {"path": start.path},
+            "optimizer": {
+                "lr": self.config.learning_rate or float(f"{rate:.1e}"),
+                "warmup_steps": min(WARMUP_STEPS, steps - 1),
+                "decay": "linear",
+            },
+        }
 
     def _training(self, criteria: Criteria) -> Training:
         plan, machine = self.plan, self.comparison.machine

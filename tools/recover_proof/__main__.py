@@ -1,6 +1,7 @@
 """Compare `recover` with its baselines. Every command resumes when it is rerun.
 
     python -m tools.recover_proof train banking77 [default-0 ...]
+    python -m tools.recover_proof alternatives banking77 [references ...]
     python -m tools.recover_proof test banking77 [base ...]
     python -m tools.recover_proof table banking77
 
@@ -11,7 +12,8 @@ so that their CPU times can be compared.
 
 import argparse
 
-from tools.recover_proof.arms import DOMAINS, SYSTEMS
+from tools.recover_proof.alternatives import LABELS
+from tools.recover_proof.arms import DOMAINS, FIRST_RUN, SYSTEMS
 from tools.recover_proof.table import store, store_validation, table
 from tools.recover_proof.testing import evaluate
 from tools.recover_proof.training import train
@@ -22,7 +24,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("action", choices=("train", "test", "table"))
+    parser.add_argument("action", choices=("train", "alternatives", "test", "table"))
     parser.add_argument("domain", choices=DOMAINS)
     parser.add_argument("names", nargs="*", help="the runs or models; by default, all of them")
     arguments = parser.parse_args()
@@ -30,6 +32,9 @@ def main() -> None:
     if arguments.action == "train":
         for name in arguments.names or domain.runs():
             train(domain, name)
+    elif arguments.action == "alternatives":
+        train(domain, FIRST_RUN)
+        train(domain, FIRST_RUN, arguments.names or list(LABELS))
     elif arguments.action == "test":
         for name in arguments.names or SYSTEMS:
             evaluate(domain, name)

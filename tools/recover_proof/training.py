@@ -15,6 +15,7 @@ from megadistill.pipelines.recover import read_inputs
 from megadistill.pipelines.recover_fitting import FittingRecovery
 from megadistill.pipelines.selection import Criteria
 from megadistill.pipelines.workspace import Workspace
+from tools.recover_proof.alternatives import train_alternatives
 from tools.recover_proof.arms import BASE, DATE, FIRST_RUN, Domain
 from tools.recover_proof.replay import train_with_replay
 
@@ -26,10 +27,10 @@ SHARED_STAGES = ("answers", "measure")
 """The stages that the runs of a domain have in common, in whole or in part."""
 
 
-def train(domain: Domain, name: str) -> None:
-    """Run or resume a recovery up to its own test."""
+def train(domain: Domain, name: str, alternatives: Sequence[str] = ()) -> None:
+    """Run or resume a recovery up to its own test, and then train with `alternatives`."""
     root = domain.root / name
-    if (root / CANDIDATES_FILE).exists():
+    if (root / CANDIDATES_FILE).exists() and not alternatives:
         return
     tree = {
         "base": BASE,
@@ -44,10 +45,11 @@ def train(domain: Domain, name: str) -> None:
     driver = Driver(root, name, ("recover",), None)
     before_s = _cpu_s()
     try:
-        found = driver.run(_program(config, driver), wait=True)
+        found = driver.run(_program(config, driver, alternatives), wait=True)
     finally:
-        with (root / CPU_FILE).open("a", encoding="utf-8") as stream:
-            print(round(_cpu_s() - before_s), file=stream)
+        if not alternatives:
+            with (root / CPU_FILE).open("a", encoding="utf-8") as stream:
+                print(round(_cpu_s() - before_s), file=stream)
     assert found is not None
     (root / CANDIDATES_FILE).write_bytes(CANDIDATES.dump_json(found, indent=1))
 
@@ -97,7 +99,9 @@ def _best(found: Sequence[Candidate], *kinds: str) -> Candidate:
     return best
 
 
-def _program(config: RecoverConfig, driver: Driver) -> Generator[Phase, None, list[Candidate]]:
+def _program(
+    config: RecoverConfig, driver: Driver, alternatives: Sequence[str]
+) -> Generator[Phase, None, list[Candidate]]:
     _copy_finished_shards(config.root)
     comparison = yield from read_inputs(config, Workspace(config))
     recovery = FittingRecovery.planned(config, comparison, driver)
@@ -106,7 +110,8 @@ def _program(config: RecoverConfig, driver: Driver) -> Generator[Phase, None, li
     elif problem := (yield from recovery.prepare()):
         raise ValueError(problem)
     else:
-        yield from recovery.find_candidates()
+        criteria = yield from recovery.find_candidates()
+        yield from train_alternatives(recovery, criteria, alternatives)
     return list(recovery.candidates.values())
 
 
