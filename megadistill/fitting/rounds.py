@@ -1,6 +1,7 @@
 """One round of a fit: add the rows that the last round's model gets wrong, and solve the model."""
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from megadistill.fitting.solver import drop_saved_blocks, solve_model
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
+from megadistill.support.progress import ShardProgress
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +57,8 @@ class Round:
     target: Path
     work: Path
     """A directory of this round's own, in which it leaves its rows and its summary."""
+    on_block: Callable[[ShardProgress], None] | None = None
+    """Called on the first rank after each block."""
 
     def run(self, ranks: Ranks) -> None:
         """Write the model and the summary, unless that has been done."""
@@ -82,7 +86,7 @@ class Round:
             relation="merge",
             tables={"Calibration": [("Model", "Rows", "Tokens"), *table]},
         )
-        fallbacks = solve_model(teachers, self.target, origin, ranks, self.work)
+        fallbacks = solve_model(teachers, self.target, origin, ranks, self.work, self.on_block)
         if ranks.is_first:
             summary = FitSummary(model=self.target, teachers=rows.teachers, fallbacks=fallbacks)
             text = TypeAdapter(FitSummary).dump_json(summary).decode()

@@ -12,7 +12,7 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -38,6 +38,7 @@ from megadistill.fitting.rows import Teacher
 from megadistill.fitting.summary import Fallback, fallback_sentences
 from megadistill.support.atomic import atomic_file
 from megadistill.support.hashing import content_hash, fingerprint
+from megadistill.support.progress import ShardProgress
 from megadistill.support.user_files import discard, is_real_directory
 
 log = logging.getLogger(__name__)
@@ -58,7 +59,12 @@ def compute_dtype(device: torch.device) -> torch.dtype:
 
 
 def solve_model(
-    teachers: Sequence[Teacher], target: Path, origin: Origin, ranks: Ranks, work: Path
+    teachers: Sequence[Teacher],
+    target: Path,
+    origin: Origin,
+    ranks: Ranks,
+    work: Path,
+    on_block: Callable[[ShardProgress], None] | None = None,
 ) -> Counter[Fallback]:
     """Write the model that imitates each teacher on its rows, and count the fallbacks by reason.
 
@@ -68,7 +74,7 @@ def solve_model(
     """
     with torch.no_grad(), _fast_matmuls(ranks.device):
         solver = _Solver(teachers, ranks, work)
-        solver.fit()
+        solver.fit(on_block if ranks.is_first else None)
         fallbacks = solver.saved.fallbacks()
         # A fit that was killed after writing its model must not be refused for that model.
         if ranks.is_first and not solver.saved.is_written_to(target):
@@ -161,7 +167,7 @@ class _Solver:
                 model = build(reader.directory, reader.read)
                 self._teachers.append((model, self._batches(teacher, model)))
 
-    def fit(self) -> None:
+    def fit(self, on_block: Callable[[ShardProgress], None] | None) -> None:
         """Fit and save every part that has not been saved."""
         num_blocks = self._spec.num_layers
         num_saved = self._ranks.of_first(self.saved.count())
@@ -176,6 +182,8 @@ class _Solver:
         begun = shown = time.monotonic()
         for index in range(num_saved, num_blocks):
             self._run_block(index, is_saved=False)
+            if on_block is not None:
+                on_block(ShardProgress(index + 1, num_blocks, "blocks"))
             now = time.monotonic()
             if self._ranks.is_first and (index == num_saved or now - shown > PROGRESS_S):
                 shown = now

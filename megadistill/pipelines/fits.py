@@ -2,7 +2,7 @@
 
 import math
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from megadistill.config.data import FileSource
@@ -26,6 +26,7 @@ from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.machine import Machine
 from megadistill.planning.estimate import Lengths
 from megadistill.support.hashing import content_hash
+from megadistill.support.progress import ShardProgress
 
 START_S = 20.0
 """The time to start a fit's process, and to read and write the models."""
@@ -70,6 +71,7 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
         general_weight=arguments.general_weight,
         target=arguments.target,
         work=directory,
+        on_block=partial(ShardProgress.write, output=directory),
     )
     on_all_ranks(work.run, arguments.gpus)
 

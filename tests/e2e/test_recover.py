@@ -78,6 +78,8 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     assert outcome.returned == "recovered"
     names = [candidate.name for candidate in outcome.candidates]
     assert names == ["base", "average-50", "fit-1", "specialist", "fit-2", "distilled"]
+    (progress,) = output.glob("stages/fit-1/shards/*/output/progress.json")
+    assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
     returned = AutoModelForCausalLM.from_pretrained(outcome.model_dir)
     assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.

@@ -20,6 +20,7 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, ShardFolder, run_shard
 from megadistill.launch.workflow.stages import add_job
 from megadistill.rundir import RunDir
+from megadistill.support.progress import ShardProgress
 from tests.launch.configs import make_config
 from tests.launch.fake_pipeline import SHARED, items_stage, two_phases
 from tests.launch.in_process import shards_in_process
@@ -237,6 +238,15 @@ def test_the_eta_follows_the_estimate_at_first_and_the_observed_pace_later():
     assert remaining_s(100, spent_s=30, fraction=0.01) == 70
     assert remaining_s(100, spent_s=150, fraction=0.5) == 150
     assert remaining_s(100, spent_s=500, fraction=0) > 0
+
+
+def test_a_phase_of_one_shard_shows_the_progress_that_the_shard_reports(tmp_path):
+    stage = items_stage(tmp_path, 0, items=2)
+    driver(tmp_path).run(one_phase(stage))
+    (phase,) = PipelineRecord.read(tmp_path).phases
+    assert phase.progress() == (1.0, "1 of 1 shards done")
+    ShardProgress(3, 30, "blocks").write(stage.outputs[0])
+    assert phase.progress() == (0.1, "3 of 30 blocks done")
 
 
 def test_the_working_time_of_jobs_leaves_out_the_queue(tmp_path):

@@ -18,6 +18,7 @@ from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
+from megadistill.support.progress import ShardProgress
 
 PHASES = "phases.json"
 LOCK = "stages/driver.lock"
@@ -60,6 +61,9 @@ class PhaseRecord:
         runs = [(s, RunDir(s.run).read_progress().step) for s in self.stages if s.run is not None]
         sharded = [stage for stage in self.stages if stage.keys]
         done = [sum(folder.done_file.exists() for folder in _folders(s)) for s in sharded]
+        is_one_shard = not runs and [len(stage.keys) for stage in sharded] == [1]
+        if is_one_shard and (own := ShardProgress.read(_folders(sharded[0])[0].output)):
+            return own.done / own.total, str(own)
         parts = [f"{s.name} step {step} of {s.steps}" for s, step in runs if 0 < step < s.steps]
         finished_runs = sum(step >= stage.steps for stage, step in runs)
         if len(runs) > 1:
