@@ -79,8 +79,14 @@ SCORING_RESOURCES = re.compile(
 """Matches the keys of served teachers and of rewards that may change too."""
 
 MODEL_FILE = re.compile(
-    r"[^/]+\.(safetensors|json|txt|model|jinja)|additional_chat_templates/[^/]+\.jinja"
-    r"|README\.md|(LICEN[CS]E|NOTICE|USE_POLICY)[^/]*"
+    r"""
+    (model(-\d{5}-of-\d{5})?|adapter_model)\.safetensors | model\.safetensors\.index\.json
+    | ((adapter|generation|tokenizer|(\w*pre)?processor)_)?config\.json
+    | (tokenizer|special_tokens_map|added_tokens|vocab|chat_template)\.json
+    | tokenizer\.model | merges\.txt | (chat_template|additional_chat_templates/[^/]+)\.jinja
+    | README\.md | (LICEN[CS]E|NOTICE|USE_POLICY)(\.(md|txt))?
+    """,
+    re.VERBOSE,
 )
 """Matches the files that an export may have. Version 0.3 did not record which ones it wrote."""
 

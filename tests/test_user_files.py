@@ -85,7 +85,10 @@ def test_deleting_checkpoints_spares_the_users_files(run, outside, drop):
 
 
 def test_pruning_exports_spares_added_and_edited_files(run, outside):
-    plant(write_model(run.step_export(1)), "model.gguf")  # Version 0.3 kept no record.
+    added = ["model-int4.safetensors", "model.gguf", "notes.txt", "scores.json"]
+    plant(write_model(run.step_export(1)), *added)  # Version 0.3 kept no record.
+    for name in ("model-00001-of-00002.safetensors", "tokenizer_config.json", "merges.txt"):
+        (run.step_export(1) / name).write_text("ours")
     run.record_export(write_model(run.step_export(2)))
     plant(run.step_export(2), "scores.json", "config.json")
     run.step_export(3).symlink_to(outside)
@@ -96,7 +99,7 @@ def test_pruning_exports_spares_added_and_edited_files(run, outside):
     assert run.step_exports() == [run.step_export(3), run.step_export(5)]
     kept = {folder.name: names(folder) for folder in run.exports.glob("*.kept-*")}
     assert kept == {
-        "step-000001.kept-1": ["model.gguf"],
+        "step-000001.kept-1": added,
         "step-000002.kept-1": ["config.json", "scores.json"],
     }
     assert_planted(run.exports, ".mine.deleted/a")
