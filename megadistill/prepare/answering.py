@@ -1,6 +1,7 @@
 """`megadistill data answer`: stores a model's answers to a file of prompts, as training rows."""
 
 import json
+import os
 from collections import Counter
 from collections.abc import Sequence
 from itertools import islice
@@ -28,6 +29,7 @@ from megadistill.rollout.model_files import read_model_config
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
+from megadistill.support.user_files import set_aside
 
 TRUNCATED = "the answer reached --max-tokens"
 EMPTY = "the answer is empty"
@@ -56,7 +58,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     """
     if output.suffix != ".jsonl":
         raise ValueError(f"--output: found {output}, expected a .jsonl file")
-    if output.exists():
+    if os.path.lexists(output):
         raise ValueError(f"--output: {output} already exists. Delete it, or choose another name.")
     records = list(islice(source_records(FileSource(path=prompts)), count))
     directory = resolve("model", model, key="MODEL")
@@ -89,6 +91,7 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
             rows.append(_row(records[response.key], open_thought(opening, text), thinking))
     if not rows:
         raise ValueError(f"{prompts}: no prompt got a complete answer.{_describe(dropped)}")
+    set_aside(output)  # A file may have appeared there while the model was answering.
     write_atomic(output, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))
     return f"Wrote {len(rows)} of {len(records)} answers to {output}.{_describe(dropped)}"
 

@@ -75,6 +75,21 @@ def test_an_existing_file_is_not_overwritten(answer, tmp_path):
     assert len(read(tmp_path / "prompts.jsonl")) == len(ROWS)
 
 
+def test_a_link_to_a_missing_file_is_not_replaced(answer, tmp_path):
+    (tmp_path / "answers.jsonl").symlink_to("unmounted/answers.jsonl")
+    with pytest.raises(ValueError, match=r"answers\.jsonl already exists"):
+        answer(tmp_path / "answers.jsonl")
+    assert (tmp_path / "answers.jsonl").is_symlink()
+
+
+def test_a_file_that_appears_during_sampling_is_kept(answer, tmp_path):
+    output = tmp_path / "answers.jsonl"
+    answering.start_batch_engine(None).close = lambda: output.write_text("mine")
+    answer(output)
+    assert len(read(output)) == 2
+    assert (tmp_path / "answers.jsonl.kept-1").read_text() == "mine"
+
+
 def test_no_file_is_written_if_no_prompt_fits(answer, tmp_path):
     with pytest.raises(ValueError, match=r"5 because .*--max-tokens"):
         answer(tmp_path / "answers.jsonl", max_tokens=256)
