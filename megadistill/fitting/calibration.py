@@ -23,7 +23,7 @@ from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
 from megadistill.data.template import template_of
 from megadistill.data.tokenizer import load_tokenizer
-from megadistill.fitting.rows import Row, TokenCounter, take_tokens
+from megadistill.fitting.rows import Row, TokenCounter, num_distinct_tokens, take_tokens
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
@@ -45,6 +45,8 @@ SPARE_ANSWER_TOKENS = 16
 SYSTEM_EVERY = 4
 SYSTEM_PROMPTS = 8
 """Every fourth general prompt gets one of the user's most common system prompts."""
+SCANT_SHARE = 0.1
+"""The fraction of the token budget below which a domain's file gets a warning."""
 MAX_RECORDS = 50_000
 """The size of the random sample of a file from which rows are chosen."""
 TOKENIZED_RECORDS = 256
@@ -140,9 +142,21 @@ class _Chooser:
         dropped: Counter[str] = Counter()
         examples = self._examples(records, dropped)
         # The specialist's answers may be single labels, so the budget counts them as short.
-        rows, unanswered = self._with_answers(examples, self.tokens, self.answer_tokens // 4)
+        expected = self.answer_tokens // 4
+        rows, unanswered = self._with_answers(examples, self.tokens, expected)
         name = source.location.name if source.location else f"the {source.kind} source"
         _report_dropped(name, dropped, has_rows=bool(rows or unanswered))
+        tokens = num_distinct_tokens(rows + unanswered) + expected * len(unanswered)
+        if tokens < SCANT_SHARE * self.tokens:
+            # The solver sees no shortage, because it counts the general tokens too.
+            log.warning(
+                "%s: its %d usable row(s) fill only about %d of the %d calibration tokens, so the "
+                "fit may lose the domain on other prompts. Add rows, with or without answers.",
+                name,
+                len(rows + unanswered),
+                tokens,
+                self.tokens,
+            )
         return TeacherRows(path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples))
 
     def general(self, records: Sequence[Record]) -> TeacherRows:

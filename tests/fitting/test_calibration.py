@@ -109,6 +109,15 @@ def test_rows_that_are_too_long_are_left_out_with_a_warning(choose, tmp_path, ca
         assert any(name in line and "1 because" in line for line in caplog.messages)
 
 
+def test_a_domain_file_with_few_rows_gets_a_warning(choose, tmp_path, caplog):
+    choose()
+    assert caplog.messages == []
+    choose(write_rows(tmp_path / "few.jsonl", questions(3)))
+    (warning,) = caplog.messages
+    assert "few.jsonl: its 3 usable row(s)" in warning
+    assert "of the 1000 " in warning
+
+
 def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_path, monkeypatch):
     monkeypatch.setattr(answers, "MIN_PART", 2)
     file = write_rows(tmp_path / "mixed.jsonl", questions(2) + questions(9, answered=False)[2:])
