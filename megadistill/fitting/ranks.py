@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from multiprocessing.queues import SimpleQueue
+from pathlib import Path
 from typing import TypeVar
 
 import torch
@@ -63,6 +64,13 @@ class Ranks:
     def of_first(self, number: int) -> int:
         """Return rank 0's number, which also waits for all ranks."""
         return self.total(number if self.is_first else 0)
+
+    def exists(self, file: Path) -> bool:
+        """Return whether rank 0 finds `file`, which also waits for all ranks.
+
+        The others must not look: NFS remembers a missing file after rank 0 has written it.
+        """
+        return bool(self.of_first(self.is_first and file.exists()))
 
 
 RankWork = Callable[[Ranks], object]

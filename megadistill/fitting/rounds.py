@@ -62,7 +62,7 @@ class Round:
 
     def run(self, ranks: Ranks) -> None:
         """Write the model and the summary, unless that has been done."""
-        if not ranks.of_first((self.work / SUMMARY_FILE).exists()):
+        if not ranks.exists(self.work / SUMMARY_FILE):
             self._solve(ranks)
         if ranks.is_first:
             drop_saved_blocks(self.work)
@@ -94,7 +94,7 @@ class Round:
 
     def _rows(self, ranks: Ranks) -> RoundRows:
         file = RoundRows.file(self.work)
-        if ranks.of_first(file.exists()):
+        if ranks.exists(file):
             stored = read_as(RoundRows, file)
             assert stored is not None
             return stored

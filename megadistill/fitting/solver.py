@@ -100,8 +100,8 @@ class _SavedParts:
     _files: dict[str, Path] = field(default_factory=dict)
     """The name of a tensor -> the file that holds it."""
 
-    def count(self) -> int:
-        return next(part for part in itertools.count() if not self._file(part).exists())
+    def count(self, ranks: Ranks) -> int:
+        return next(part for part in itertools.count() if not ranks.exists(self._file(part)))
 
     def write(self, part: int, tensors: dict[str, Tensor], fallbacks: Counter[Fallback]) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -170,7 +170,7 @@ class _Solver:
     def fit(self, on_block: Callable[[ShardProgress], None] | None) -> None:
         """Fit and save every part that has not been saved."""
         num_blocks = self._spec.num_layers
-        num_saved = self._ranks.of_first(self.saved.count())
+        num_saved = self.saved.count(self._ranks)
         for part in range(num_saved):
             self.saved.register(part)
         if num_saved == num_blocks + (not self._spec.tied_embeddings):

@@ -1,13 +1,16 @@
 """Several ranks, against one."""
 
 import os
+from pathlib import Path
 
 import pytest
 import torch
 
 from megadistill.fitting import solver
+from megadistill.fitting.calibration import Calibration, TeacherRows
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import Ranks, is_first_process, outside_launcher
+from megadistill.fitting.rounds import Round
 from tests.convert.conftest import read_all
 from tests.fitting.models import fine_tuned, fit, small_model, two_teachers
 from tests.megatron.worlds import run_world
@@ -42,6 +45,23 @@ def test_two_ranks_give_the_model_of_one(tmp_path):
         assert two[case][1] == pytest.approx(one[case][1], rel=1e-3)
         found, expected = (read_all(tmp_path / name / case) for name in ("two", "one"))
         torch.testing.assert_close(found, expected, atol=2e-5, rtol=0)
+
+
+def test_only_the_first_rank_looks_for_unfinished_work(tmp_path, monkeypatch):
+    """On NFS, a rank that has found a file missing may not see it once rank 0 has written it."""
+    base = small_model("qwen2_tied", tmp_path)
+    teachers = tuple(TeacherRows(path=t.path, rows=t.rows) for t in two_teachers(base, base, 2))
+    calibration = Calibration(teachers=teachers, tokens=1, answer_tokens=1, seed=0)
+    paths = {"target": tmp_path / "fit", "work": tmp_path / "work"}
+    one = Round(calibration=calibration, previous=None, general_weight=1.0, **paths)
+    monkeypatch.setattr("megadistill.fitting.rounds.drop_saved_blocks", lambda work: None)
+    one.run(Ranks())
+    # Alone, the second rank is told that nothing exists, and then reads the first one's blocks.
+    probed = []
+    exists = Path.exists
+    monkeypatch.setattr(Path, "exists", lambda path: probed.append(path) or exists(path))
+    one.run(Ranks(rank=1))
+    assert [path for path in probed if path.is_relative_to(one.work)] == []
 
 
 def test_the_engines_do_not_see_the_launchers_variables(monkeypatch):
