@@ -208,7 +208,7 @@ def specialize(  # noqa: PLR0913 - each is an option
         Literal["auto", "fit", "raft", "sft"] | None,
         Option(
             help="fit trains with SFT, and then fits that model and BASE. raft and sft only train. "
-            "auto, the default, makes all three models."
+            "auto, the default, makes all three models and returns the best."
         ),
     ] = None,
     seed: Seed = None,
@@ -220,9 +220,10 @@ def specialize(  # noqa: PLR0913 - each is an option
 ) -> int:
     """Fine-tune a model on your data while keeping its general ability.
 
-    This trains with SFT, fits the result with the base model, and also trains with RAFT. It writes
-    the best model to DIR/model, with a report in DIR/report.html. It runs on this machine unless
-    you pass --nodes or --cluster. If it is interrupted, run it again to resume.
+    By default, this trains with SFT, merges the result with BASE by a closed-form fit, and also
+    trains with RAFT. It writes the best model to DIR/model, with a report in DIR/report.html. It
+    runs on this machine unless you pass --nodes or --cluster. If it is interrupted, run it again to
+    resume.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
     if an input is invalid or a stage fails.

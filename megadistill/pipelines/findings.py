@@ -61,9 +61,9 @@ class Findings:
     tested: Mapping[str, Tested]
     """The tested models, in the order of the table.
 
-    The keys are `base`, `specialist`, `average` and `recovered` for `recover`, and `base`, `sft`
-    and `raft` for `specialize`. `average` is missing if the weights cannot be averaged, and
-    `recovered`, the best fitted or trained model, is missing if there is none.
+    The keys are `base`, `specialist`, `average` and `recovered` for `recover`, and `base`, `sft`,
+    `fit` and `raft` for `specialize`. `recovered` is the best fitted or trained model. A key is
+    missing if no such model was made.
     """
     returned: str | None
     """The key in `tested` of the model that is handed back, or None if no model qualifies."""

@@ -28,8 +28,10 @@ from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Fin
 from megadistill.pipelines.fits import Fits, summary_of
 from megadistill.pipelines.machine import Machine, Probe, probe
 from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS, Refit
 from megadistill.pipelines.recover_inputs import general_rows
 from megadistill.pipelines.recover_texts import overrun, validation_lines
+from megadistill.pipelines.recovery import Model
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import MIN_KL
 from megadistill.pipelines.specialize_plan import (
@@ -75,8 +77,6 @@ COMMENTS: Mapping[Method, str] = {
     "raft": "RAFT: SFT plus distillation from the base model, which sees the answer.",
     "sft": "Plain SFT on the original answers.",
 }
-LOWER_WEIGHTS = (0.3, 0.1)
-"""The general weights that are tried, in order, while no fit keeps enough of SFT's gain."""
 
 
 def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
@@ -90,7 +90,7 @@ def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase,
         yield from work.train("sft")
         yield from work.validate_runs("validate", "raft", "sft")
         return (yield from work.test())
-    # SFT and its fit come first, so that a slow machine takes its time from RAFT.
+    # SFT and its fit come first, so that any delay in them shortens RAFT.
     if "sft" in plan.fits:
         yield from work.train("sft")
         yield from work.validate_runs("validate sft", "sft")
@@ -108,22 +108,6 @@ class RunLength:
     """The steps of a run, which are stored because they may depend on timings."""
 
     steps: int
-
-
-@dataclass(frozen=True, slots=True)
-class HasTime:
-    """Whether the budget had room for another fit, which is stored as it depends on timings."""
-
-    has_time: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Model:
-    """A model that is about to be validated."""
-
-    label: str
-    kind: CandidateKind
-    path: str
 
 
 @dataclass(slots=True, kw_only=True)
@@ -252,7 +236,8 @@ class Specialization:
     ) -> Generator[Phase, None, None]:
         """Fit the same rows with less weight on general ability, until the domain is kept."""
         for weight in LOWER_WEIGHTS:
-            kept = max(gain_share(self._criteria.base, sft, one) for one in self._of_kind("fit"))
+            qualifying = (one for one in self._of_kind("fit") if one.rejection is None)
+            kept = max((gain_share(self._criteria.base, sft, one) for one in qualifying), default=0)
             stage = fits.round_stage(f"fit-weight-{weight:g}", rows, general_weight=weight)
             if kept >= WANTED_GAIN_SHARE or not self._has_time(stage, fits.round_s(1)):
                 return
@@ -271,8 +256,8 @@ class Specialization:
             stepping_s = self._fewest_steps("raft") * self.plan.fits["raft"].step_s
             reserved_s += self.comparison.machine.run_start_s + stepping_s
         spare_s = self.timeline.spare_s(reserved_s)
-        decision = HasTime(spare_s is None or fit_s <= spare_s)
-        return self.workspace.decided(stage.name, HasTime, lambda: decision).has_time
+        decision = Refit(spare_s is None or fit_s <= spare_s)
+        return self.workspace.decided(stage.name, Refit, lambda: decision).has_time
 
     def _fitted(self, stage: ShardedStage, label: str) -> dict[str, Model]:
         summary = self._summaries[stage.name] = summary_of(stage)

@@ -19,7 +19,7 @@ MIN_GAIN_SHARE = 0.5
 less.
 """
 WANTED_GAIN_SHARE = 0.9
-"""While no fit has this share of SFT's gain, another is made with a lower general weight."""
+"""Until a qualifying fit has this share of SFT's gain, the general weight is lowered."""
 MIN_ENDED = 0.5
 ENDED_SHARE = 0.8
 """A model must end at least half of its answers, and this share of as many as the base model."""
@@ -139,8 +139,8 @@ def verdict(
         reasons = " ".join(f"{METHOD_TITLES[key]}: {one.rejection}" for key, one in made.items())
         return (
             "No model is returned, because none improved on the base model on the validation "
-            f"rows. {reasons} Check the sample answers and --metric, or allow more time with "
-            "--minutes."
+            f"rows. {reasons} Check the sample answers and --metric. To train for longer, choose "
+            "another --output and raise --minutes."
         )
     chosen = made.pop(returned)
     name = "fit of the SFT model" if returned == "fit" else f"{METHOD_TITLES[returned]} model"

@@ -291,6 +291,21 @@ def test_a_fit_that_loses_the_domain_is_repeated_with_a_lower_general_weight(ben
     assert findings.tested["fit"].path == str(bench.fits["fit-weight-0.3"].target)
 
 
+def test_a_fit_that_does_not_qualify_is_repeated_whatever_its_domain_score(bench, monkeypatch):
+    def without_endings(stage, models):
+        results = measure(stage, models)
+        for name in results.keys() & {"fit-1", "fit-2"}:
+            endless = tuple(replace(answer, ended=False) for answer in results[name].domain)
+            results[name] = replace(results[name], domain=endless)
+        return results
+
+    measure = specialize.measurements
+    monkeypatch.setattr(specialize, "measurements", without_endings)
+    findings = bench.run(method="fit")
+    assert findings.returned == "fit"
+    assert findings.tested["fit"].path == str(bench.fits["fit-weight-0.3"].target)
+
+
 def test_adapters_are_trained_and_fitted_if_nothing_else_fits_in_memory(bench):
     bench.use_shape(LARGE)
     bench.gpu = replace(GPUS["h100"], memory=28e9)
