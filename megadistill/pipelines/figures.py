@@ -283,10 +283,14 @@ def shortfalls(findings: Findings, domain: Metric, kept: Headline | None) -> Ite
     if score / full >= limit - 1e-9:
         return
     pattern = ".1%" if limit - score / full > 0.001 else ".2%"
+    path = findings.tested[findings.returned].path
+    validated = next(one.domain_score for one in findings.candidates if one.path == path)
+    # A model that is below the limit qualifies if the validation rows cannot resolve that.
+    before = "met" if validated >= findings.min_domain_score - 1e-9 else "also missed"
     warning = (
         f"On the test rows, the returned model keeps {score / full:{pattern}} of the specialist's "
-        f"domain score. That falls short of the limit of {limit:{pattern}}, which it met on the "
-        "validation rows."
+        f"domain score. That falls short of the limit of {limit:{pattern}}, which it {before} on "
+        "the validation rows."
     )
     if kept is not None and kept.figure.high is not None:
         interval = f"The 95% interval, {kept.figure.interval_text},"

@@ -16,7 +16,7 @@ from megadistill.resolve import split_adapter_name
 
 METHODS = {
     "average": "A weight average of a specialist and its base model",
-    "recovered": "A specialist that regained general ability by learning to act like its base "
+    "recovered": "A specialist whose general ability was recovered, so that it acts like its base "
     "model on general prompts, and like itself on its domain",
     "specialist": "The unchanged specialist",
     "base": "The unchanged base model",

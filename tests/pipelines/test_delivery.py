@@ -85,6 +85,21 @@ def test_a_shortfall_on_the_test_rows_is_stated_before_the_table(tmp_path):
     assert card.data["base_model_relation"] == "merge"
 
 
+@pytest.mark.parametrize(("validated", "met"), [(0.873, True), (0.86, False)])
+def test_a_shortfall_says_whether_the_limit_was_met_on_the_validation_rows(
+    tmp_path, validated, met
+):
+    findings = recovery(tmp_path)
+    *others, returned = findings.candidates
+    candidates = (*others, replace(returned, domain_score=validated, full_fraction=0.7654))
+    tested = {**findings.tested, "recovered": on_test_rows(tmp_path, "recovered", (0.6, 0.1))}
+    findings = replace(findings, tested=tested, candidates=candidates)
+    outcome = deliver(workspace_in(tmp_path), findings)
+    (warning,) = outcome.warnings
+    assert ("it met" in warning) == met
+    assert "76.5%" in outcome.report.read_text().partition('id="candidates"')[2]
+
+
 def test_an_earlier_model_is_removed_when_nothing_qualifies(tmp_path):
     workspace = workspace_in(tmp_path)
     diverged = candidate(tmp_path, "trial", "trial", 0.0, math.nan)
