@@ -42,7 +42,7 @@ nav:
       - Methods: methods.md
       - Teachers: teachers.md
       - Task rewards: rewards.md
-      - RAFT: raft.md
+      - Specialize and RAFT: raft.md
       - Data: data.md
       - Chat templates: chat-templates.md
       - Models: models.md
