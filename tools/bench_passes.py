@@ -1,7 +1,8 @@
 """Measure how the number of student forward passes affects scoring and training time.
 
-`python tools/bench_passes.py` uses one thread, the quickstart's models and 24 synthetic responses
-of 48 tokens. With the argument `prefixes`, it measures `batch.share_prefixes` instead.
+`python tools/bench_passes.py` uses one thread, the specialist of configs/embedded/sft_medical.yaml
+and 24 synthetic responses of 48 tokens. With the argument `prefixes`, it measures
+`batch.share_prefixes` instead.
 """
 
 import sys

@@ -1,6 +1,7 @@
 """Benchmark a training step against TRL's trainer and a lower bound, and ablate optimizations.
 
-    python tools/bench_step.py             # on an idle machine, after tools/quickstart.sh
+    megadistill download && megadistill train configs/embedded/sft_medical.yaml
+    python tools/bench_step.py             # on an idle machine
     python tools/bench_step.py --gpus 2    # fills the GPU column (not yet run)
 
 The workload is vanilla MOPD with one teacher, and all sides use the same prompts. Results update

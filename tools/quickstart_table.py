@@ -147,6 +147,13 @@ def is_label(answer: Answer) -> bool:
     return not answer.is_truncated and len(answer.text.split()) <= LABEL_WORDS
 
 
+def repeats_itself(answer: Answer) -> bool:
+    """Return whether an answer has the same three words in a row twice."""
+    words = answer.text.lower().split()
+    triples = list(zip(words, words[1:], words[2:], strict=False))
+    return len(set(triples)) < len(triples)
+
+
 def scores(result: Result, medical: Sequence[Prompt]) -> list[tuple[float, float, float]]:
     """Compute the value and the 95% confidence interval of each column in `HEADINGS`."""
     pairs = zip(result.medical, medical, strict=True)
@@ -172,10 +179,10 @@ def score_table(rows: Mapping[str, Sequence[tuple[float, float, float]]]) -> Tab
 
 
 def examples(
-    pool: str, prompts: Sequence[Prompt], answers: Mapping[str, Sequence[Answer]]
+    pool: str, prompts: Mapping[int, Prompt], answers: Mapping[str, Sequence[Answer]]
 ) -> Iterator[RenderableType]:
-    """Render each prompt, followed by every model's answer."""
-    for index, prompt in enumerate(prompts):
+    """Render each prompt, followed by every model's answer with the prompt's index."""
+    for index, prompt in prompts.items():
         yield plain_text(f"\n[{pool}] {prompt.messages[-1]['content']}", "bold")
         grid = Table.grid(padding=(0, 2), pad_edge=True)
         grid.add_column(no_wrap=True)
@@ -224,12 +231,16 @@ def main(arguments: Sequence[str] | None = None) -> None:
     console.print(
         f"Measured on {len(medical)} medical and {len(general)} general held-out prompts, with 95% "
         f"confidence intervals. A label is a whole answer of at most {LABEL_WORDS} words. These are "
-        "the greedy answers to the first prompts:"
+        "the greedy answers to the first prompts on which the original model does not repeat itself:"
     )
     general_answers = {name: result.general for name, result in results.items()}
     medical_answers = {name: result.medical for name, result in results.items()}
-    console.print(*examples("general", general[:SHOWN_GENERAL], general_answers), sep="\n")
-    console.print(*examples("medical", medical[:SHOWN_MEDICAL], medical_answers), sep="\n")
+    for pool, prompts, answers, count in (
+        ("general", general, general_answers, SHOWN_GENERAL),
+        ("medical", medical, medical_answers, SHOWN_MEDICAL),
+    ):
+        usable = [n for n, answer in enumerate(answers[ORIGINAL]) if not repeats_itself(answer)]
+        console.print(*examples(pool, {n: prompts[n] for n in usable[:count]}, answers), sep="\n")
     if options.plot is not None:
         draw(rows, options.plot)
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/run.json
-# The run of tools/quickstart.sh: camopd_medical.yaml, arranged to fit in 10 GB of memory on two cores.
+# camopd_medical.yaml, arranged to fit in 10 GB of memory on two cores.
 include: camopd_medical.yaml
 name: quickstart
 # Activations take about 1.2 MB per token of a micro-batch on each rank. The system prompt that all

@@ -160,7 +160,7 @@ def _cancel_stages(directory: str) -> int:
     app,
     example=[
         "report runs/camopd_medical",
-        "report runs/quickstart --answers 2",
+        "report runs/quickstart_camopd --answers 2",
         "report runs/camopd_medical runs/mopd_medical --page compared.html",
     ],
 )
