@@ -97,6 +97,10 @@ class RecoverConfig(PipelineConfig):
     selects that method. 1 is the specialist itself. By default, it is chosen by validation.
     """
 
+    @property
+    def fits_first(self) -> bool:
+        return self.method in ("auto", "fit") and self.start is None
+
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
         if self.method == "camopd" and self.start not in (None, 1):

@@ -22,7 +22,7 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Row, take_tokens
 from megadistill.fitting.solver import CHUNK_TOKENS, compute_dtype
 
-WRONG_KL = 0.3
+WRONG_KL = 0.05
 """The KL(teacher || model) at one token, in nats, above which the model gets a row wrong."""
 ADDED_SHARE = 0.4
 """The most tokens that a round adds to a teacher's rows, as a fraction of the first round's."""

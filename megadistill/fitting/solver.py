@@ -32,6 +32,7 @@ from megadistill.convert.weight_files import open_weights
 from megadistill.fitting.block_fit import Batch, BlockFit
 from megadistill.fitting.blockwise import BlockwiseModel
 from megadistill.fitting.chunks import make_chunks
+from megadistill.fitting.embeddings import fit_embeddings
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher
@@ -80,7 +81,7 @@ def solve_model(
         if ranks.is_first and not solver.saved.is_written_to(target):
             notes = {"Fallbacks": fallback_sentences(fallbacks)} if fallbacks else {}
             origin = replace(origin, notes={**origin.notes, **notes})
-            write_merged(solver.readers, target, origin, solver.mean, solver.saved.read)
+            write_merged(solver.readers, target, origin, solver.mean, solver.fitted)
         ranks.of_first(0)
     return fallbacks
 
@@ -157,6 +158,7 @@ class _Solver:
             for reader, t in zip(self.readers, teachers, strict=True)
         ]
         self.saved = _SavedParts(work / f"blocks-{content_hash([inputs, ranks.device.type])}")
+        self._embeddings_VH = fit_embeddings(teachers, self.readers)
         self._ranks = ranks
         self._spec = read_spec(self.readers[0].directory)
         build = partial(BlockwiseModel, device=ranks.device, dtype=compute_dtype(ranks.device))
@@ -193,10 +195,14 @@ class _Solver:
         if not self._spec.tied_embeddings:
             self._fit_head()
 
+    def fitted(self, name: str) -> Tensor | None:
+        """Return a tensor if it has been fitted."""
+        return self._embeddings_VH if name == EMBEDDING else self.saved.read(name)
+
     def _read(self, name: str) -> Tensor:
         """Return a tensor of the fitted model, which is the average until it has been fitted."""
-        saved = self.saved.read(name)
-        return merge_tensor(self.readers, name, self.mean) if saved is None else saved
+        fitted = self.fitted(name)
+        return merge_tensor(self.readers, name, self.mean) if fitted is None else fitted
 
     def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[Batch]:
         chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FRACTIONS = (0.1, 0.15, 0.2, 0.25, 0.3, 0.35, 0.4)
-"""The default held-out fraction is the first of these that gives `WANTED_ROWS`."""
+"""The default held-out fraction is the first of these that gives the wanted rows."""
 WANTED_ROWS = 32
 MIN_ROWS = 4
 MAX_ROWS = 4000
@@ -84,6 +84,7 @@ def prepare_domain(
     *,
     enable_thinking: bool | None = None,
     expects_answers: bool = True,
+    wanted_rows: int = WANTED_ROWS,
 ) -> Domain:
     """Write `domain_train.jsonl`, `domain_validation.jsonl` and `domain_test.jsonl`.
 
@@ -95,7 +96,8 @@ def prepare_domain(
     if config.test is not None:
         test_source = with_fields_of(config.test, config.source, "domain.test")
         test = _Input(test_source, "domain.test", items)
-    split = _Split(source, test, config.heldout_fraction, has_answers=source.has_answers)
+    fraction = config.heldout_fraction
+    split = _Split(source, test, fraction, has_answers=source.has_answers, wanted_rows=wanted_rows)
     if expects_answers and not split.has_answers:
         log.warning(
             "%s: %d of %d rows have an answer, so answers are not used. If a field holds them, add "
@@ -179,8 +181,15 @@ class _Split:
     """Assigns the rows of a source to the three sets, and writes them."""
 
     def __init__(
-        self, source: _Input, test: _Input | None, fraction: float | None, *, has_answers: bool
+        self,
+        source: _Input,
+        test: _Input | None,
+        fraction: float | None,
+        *,
+        has_answers: bool,
+        wanted_rows: int = WANTED_ROWS,
     ) -> None:
+        self._wanted_rows = wanted_rows
         self.has_answers = has_answers
         self._source = source
         self._test = test
@@ -247,7 +256,7 @@ class _Split:
         keys = {key for key, is_answered in rows if is_answered or not self.has_answers}
         sides = [self._side(key, fraction) for key in keys]
         needed = ("validation",) if self._test else ("validation", "test")
-        return all(sides.count(side) >= WANTED_ROWS for side in needed)
+        return all(sides.count(side) >= self._wanted_rows for side in needed)
 
     def _training_rows(self) -> Iterator[Record]:
         for record, key, is_answered in self._source.rows():

@@ -36,6 +36,13 @@ TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
 
 
+@dataclass(frozen=True, slots=True)
+class Engines:
+    """How many engines share the answers. It is stored, since every fit's key depends on it."""
+
+    count: int
+
+
 class FitArguments(ShardArguments):
     """One round of a fit."""
 
@@ -105,12 +112,12 @@ class Fits:
 
     def answers_stage(self) -> ShardedStage:
         """Create the stage in which the models answer the calibration prompts."""
-        machine = self.comparison.machine
+        machine, workspace = self.comparison.machine, self.comparison.workspace
+        parts = workspace.decided("calibration", Engines, lambda: Engines(machine.workers))
         shards = answer_shards(
-            self._calibration, machine.engine, engines=machine.workers, gpu=machine.on_gpu
+            self._calibration, machine.engine, engines=parts.count, gpu=machine.on_gpu
         )
-        stage = self.comparison.workspace.stage
-        return stage("calibration", shards, concurrency=machine.workers)
+        return workspace.stage("calibration", shards, concurrency=machine.workers)
 
     def round_stage(
         self,

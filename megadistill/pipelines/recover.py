@@ -30,7 +30,7 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
         if config.method == "fit":
             raise ValueError(
                 f"method: found 'fit', but the two models cannot be fitted. {problem} Check "
-                "--base, or use --method auto, which then distills instead."
+                "--base, or use --method auto with another --output, which then distills instead."
             )
     training = recover_training.TrainingRecovery.planned(config, comparison, driver)
     criteria = yield from training.find_candidates()
@@ -58,7 +58,7 @@ def _fits_first(config: RecoverConfig, workspace: Workspace) -> bool:
         return True
     if workspace.has_decided(recover_training.PLAN):  # In version 0.3, `auto` only trained.
         return False
-    return config.method in ("auto", "fit") and config.start is None
+    return config.fits_first
 
 
 def _size_problem(machine: Machine) -> str | None:

@@ -28,6 +28,9 @@ ROUNDS = 2
 SECOND_ROUND_EFFORT = 0.7
 TRAINING_EFFORT = 1.0
 """The least effort at which the plan has a second round of the fit, and a training run."""
+TOKEN_STEP = 1.1
+FILLED_SHARE = 0.9
+"""A plan with one round gets more tokens, in these steps, until it fills this much of a budget."""
 STEPS = {False: 24, True: 120}
 """The steps of the run without a budget, by whether the pipeline has GPUs."""
 MIN_STEPS = 12
@@ -89,7 +92,10 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         seconds = _seconds(config, replace(comparison, sizes=sizes), plan, effort)
         return replace(plan, seconds=seconds)
 
-    plan = largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes - spent_s)
+    budget_s = None if config.minutes is None else 60 * config.minutes - spent_s
+    plan = largest_plan(plan_for, budget_s)
+    if budget_s is not None and not plan.seconds["fit 2"]:
+        plan = _with_larger_fit(config, comparison, plan, budget_s)
     if config.ifeval is None:
         return plan
     extra_s = replace(comparison, sizes=plan.sizes).benchmarks_s(TESTED_MODELS)
@@ -113,6 +119,19 @@ def distillation_tree(
     own = general["sources"] if comparison.general.train.count else []
     general["sources"] = [*own, {"kind": "file", "path": PACKAGED_PROMPTS, "ignore": ["kind"]}]
     return tree
+
+
+def _with_larger_fit(
+    config: RecoverConfig, comparison: Comparison, plan: FitPlan, budget_s: float
+) -> FitPlan:
+    """Spend the time that is too short for a second round on more tokens for the first."""
+    sized = replace(comparison, sizes=plan.sizes)
+    while True:
+        larger = replace(plan, tokens=math.ceil(TOKEN_STEP * plan.tokens))
+        larger = replace(larger, seconds=_seconds(config, sized, larger, effort=0.0))
+        if larger.budgeted_s > FILLED_SHARE * budget_s:
+            return plan
+        plan = larger
 
 
 def _seconds(

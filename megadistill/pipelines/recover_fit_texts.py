@@ -35,12 +35,12 @@ def untrained_choice(config: RecoverConfig, *, has_layout: bool) -> Choice:
     return Choice(setting="Distillation", value="None", reason=reason)
 
 
-def training_choice(batch: Batch, run: RunConfig, start: Candidate, *, helped: bool) -> Choice:
+def training_choice(batch: Batch, run: RunConfig, start: str, *, helped: bool) -> Choice:
     """Describe the run, and whether its model was kept."""
     value = (
         f"{run.steps} steps at a learning rate of {run.optimizer.lr:.1e}, on {batch.general} "
         f"general and {batch.domain} domain prompts each"
     )
     outcome = "improved on" if helped else "did not improve on"
-    reason = f"It started from: {start.label}. It {outcome} the fits on the validation rows."
+    reason = f"It started from: {start}. It {outcome} the fits on the validation rows."
     return Choice(setting="Distillation", value=value, reason=reason)

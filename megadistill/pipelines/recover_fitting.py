@@ -48,7 +48,7 @@ class Refit:
 class Training:
     """The shape of the run, which is stored because it depends on timings and on the limit."""
 
-    start: Candidate
+    start: Model
     steps: int
     """0 if there is no time for it."""
 
@@ -99,7 +99,8 @@ class FittingRecovery(Recovery):
             yield from self.lower_weight(criteria)
             yield from self.distill(criteria)
             best = self._best(criteria)
-            if best.rejection is not None and not criteria.keeps_domain(best):
+            may_blend = self.config.minutes is None or best.rejection is not None
+            if may_blend and not criteria.keeps_domain(best):
                 yield from self.blend(criteria, best)
         self._describe_fit(criteria)
         return criteria
@@ -116,10 +117,12 @@ class FittingRecovery(Recovery):
 
     def lower_weight(self, criteria: Criteria) -> Generator[Phase, None, None]:
         """Trade general ability for the domain, until a fit keeps enough of it."""
-        *_, previous = self._stages.values()
+        # A rerun with another limit may add a round, but must not repeat the finished refits.
+        made = [stage for stage in self._stages.values() if self._refit(stage).is_done]
+        previous = (made or list(self._stages.values()))[-1]
         fit_s = self.fits.round_s(1)
         for weight in LOWER_WEIGHTS:
-            stage = self.fits.round_stage(f"fit-weight-{weight:g}", previous, general_weight=weight)
+            stage = self._refit(previous, weight)
             # A fit that was made for a stricter limit remains a candidate.
             is_wanted = stage.is_done or not any(map(criteria.keeps_domain, self.of_kind("fit")))
             if not (is_wanted and self._is_due(stage, fit_s, criteria)):
@@ -142,7 +145,7 @@ class FittingRecovery(Recovery):
         machine = self.comparison.machine
         start = shape.start
         tree = distillation_tree(config, self.comparison, plan.batch)
-        tree |= self.run_settings("distill", start, shape.steps)
+        tree |= self.run_settings("distill", start.path, shape.steps)
         comment = f"Distillation that starts from: {start.label}."
         run = training_stage(self.workspace, tree, plan.layout, comment)
         run_s = machine.run_start_s + run.config.steps * plan.layout.step_s
@@ -152,24 +155,27 @@ class FittingRecovery(Recovery):
         yield from self._validate_one(criteria, "validate training", model)
         helped = self._best(criteria).name == "distilled"
         self.choices += [
-            recover_fit_texts.training_choice(plan.batch, run.config, start, helped=helped),
+            recover_fit_texts.training_choice(plan.batch, run.config, start.label, helped=helped),
             recover_texts.layout_choice(plan.layout),
         ]
 
-    def run_settings(self, name: str, start: Candidate, steps: int) -> dict[str, Any]:
+    def run_settings(self, name: str, start: str, steps: int) -> dict[str, Any]:
         """Return the name, length, student and optimizer of a run that starts from a fit."""
         assert self.plan.layout is not None
         rate = RATE_FACTOR * central_rate(self.comparison.machine, self.plan.layout)
         return {
             "name": name,
             "steps": steps,
-            "student": {"path": start.path},
+            "student": {"path": start},
             "optimizer": {
                 "lr": self.config.learning_rate or float(f"{rate:.1e}"),
                 "warmup_steps": min(WARMUP_STEPS, steps - 1),
                 "decay": "linear",
             },
         }
+
+    def _refit(self, rows: ShardedStage, weight: float = LOWER_WEIGHTS[0]) -> ShardedStage:
+        return self.fits.round_stage(f"fit-weight-{weight:g}", rows, general_weight=weight)
 
     def _training(self, criteria: Criteria) -> Training:
         plan, machine = self.plan, self.comparison.machine
@@ -179,7 +185,8 @@ class FittingRecovery(Recovery):
             steps = int((spare_s - machine.run_start_s) / plan.layout.step_s)
             steps = min(steps, MAX_STRETCH * max(plan.steps, STEPS[machine.on_gpu]))
             steps = steps if steps >= MIN_STEPS else 0
-        return Training(self._best(criteria), steps)
+        best = self._best(criteria)
+        return Training(Model(best.label, best.kind, best.path), steps)
 
     def _is_due(self, stage: ShardedStage, fit_s: float, criteria: Criteria) -> bool:
         """Decide whether to make another fit. Until a model qualifies, it may exceed the budget."""

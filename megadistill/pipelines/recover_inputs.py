@@ -15,7 +15,14 @@ from megadistill.evaluate.matching import choose_metric
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.comparison import sample_shard
-from megadistill.pipelines.domain import Domain, TokenCounts, prepare_domain, prepare_general
+from megadistill.pipelines.domain import (
+    FEW_ROWS,
+    WANTED_ROWS,
+    Domain,
+    TokenCounts,
+    prepare_domain,
+    prepare_general,
+)
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.measuring import Prompts, read_responses
 from megadistill.pipelines.recover_plan import CANDIDATES_PER_PROMPT, PROMPT_TOKENS, sampling_s
@@ -93,6 +100,8 @@ def domain_rows(
             workspace.data,
             enable_thinking=config.enable_thinking,
             expects_answers=config.domain is not None,
+            # A fit needs few training rows, so more are better spent on resolving the limit.
+            wanted_rows=FEW_ROWS if config.fits_first else WANTED_ROWS,
         ),
     )
     if not domain.has_answers:

@@ -199,7 +199,10 @@ def verdict(
     )
     if returned == "recovered":
         return f"The recovered model is returned. {figures}"
-    why = trained.rejection or f"It removes only {criteria.regained(trained):.0%}."
+    why = trained.rejection or (
+        f"It keeps {criteria.kept(trained):.1%} and removes {criteria.regained(trained):.0%}, and "
+        f"gives a full answer to {trained.full_fraction:.0%} of the general prompts."
+    )
     return (
         f"A weight average with {winner.share:.0%} of the specialist is returned, because it did "
         f"better than the other models. {figures} The best of those fell short: {why}"

@@ -23,6 +23,8 @@ START_GAIN = 0.6
 """The fractions of the specialist's domain score, and of its gain over the base model, that a
 starting point must have.
 """
+MAX_DOUBT = 2.0
+"""The multiple of the allowed loss beyond which a wide interval no longer excuses a model."""
 UNSEEN_ROWS = 3
 """With 95% confidence, what none of n rows shows happens in fewer than 3 / n of all rows."""
 
@@ -109,7 +111,8 @@ class Criteria:
             return "It is one of the inputs."
         if self.obstacle() is not None:
             return "No recovery could be validated."
-        has_doubt = self.uses_intervals and self.is_unresolved(candidate)
+        is_near = self.kept(candidate) >= 1 - MAX_DOUBT * self.max_domain_drop
+        has_doubt = self.uses_intervals and is_near and self.is_unresolved(candidate)
         if not self.keeps_domain(candidate) and not has_doubt:
             return (
                 f"It loses {1 - self.kept(candidate):.1%} of the specialist's domain score, and "

@@ -49,8 +49,22 @@ def record(model, rows):
     return inputs, outputs
 
 
+def fit_embeddings(fitted, teachers, models, prior_count):
+    """Solve the embeddings from one equation per token read, and a weak one for every row."""
+    tokens = [[token for row in t.rows for token in row.token_ids] for t in teachers]
+    prior = prior_count / max(map(len, tokens))
+    table = fitted.get_input_embeddings().weight
+    inputs, targets = [], []
+    for teacher, model, read in zip(teachers, models, tokens, strict=True):
+        for ids, weight in ((read, 1 / len(read)), (list(range(len(table))), prior)):
+            root = (teacher.weight * weight) ** 0.5
+            inputs.append(root * torch.eye(len(table), dtype=torch.float64)[ids])
+            targets.append(root * model.get_input_embeddings().weight[ids])
+    table.copy_(torch.linalg.lstsq(torch.cat(inputs), torch.cat(targets)).solution)
+
+
 @torch.no_grad()
-def dense_fit(teachers, *, ridge, first_token_weight, corrects_stream):
+def dense_fit(teachers, *, ridge, first_token_weight, prior_count, corrects_stream):
     """Return the fitted model. `corrects_stream` is false if norms follow the sublayers."""
     models = [AutoModelForCausalLM.from_pretrained(t.path, dtype=torch.float64) for t in teachers]
     fitted = copy.deepcopy(models[0])
@@ -58,6 +72,7 @@ def dense_fit(teachers, *, ridge, first_token_weight, corrects_stream):
     for name, parameter in fitted.named_parameters():
         parts = [t.weight * m.get_parameter(name) for t, m in zip(teachers, models, strict=True)]
         parameter.copy_(sum(parts) / total)
+    fit_embeddings(fitted, teachers, models, prior_count)
     wanted = [record(model, t.rows) for t, model in zip(teachers, models, strict=True)]
     weights = torch.cat(
         [t.weight * token_weights(t.rows, first_token_weight).flatten() for t in teachers]

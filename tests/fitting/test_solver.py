@@ -12,6 +12,7 @@ from transformers import Gemma3ForCausalLM, Gemma3ForConditionalGeneration
 from megadistill.convert.merging import merge_linear
 from megadistill.fitting import least_squares, solver
 from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
+from megadistill.fitting.embeddings import PRIOR_COUNT
 from megadistill.fitting.least_squares import RIDGE, Sums
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Row, Teacher
@@ -57,12 +58,13 @@ def test_the_weights_match_a_dense_float64_solve(
         teachers,
         ridge=RIDGE,
         first_token_weight=FIRST_TOKEN_WEIGHT,
+        prior_count=PRIOR_COUNT,
         corrects_stream=corrects_stream,
     ).state_dict()
     average = read_all(merge_linear(paths, tmp_path / "average", weights))
     for key, tensor in read_all(tmp_path / "fit").items():
         torch.testing.assert_close(tensor.double(), expected[key], atol=1e-5, rtol=0, msg=key)
-        if key.endswith(("proj.weight", "lm_head.weight")):
+        if key.endswith(("proj.weight", "lm_head.weight", "embed_tokens.weight")):
             assert (tensor - average[key]).abs().max() > 1e-3
 
 

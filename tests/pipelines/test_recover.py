@@ -1,6 +1,7 @@
 """The choices of `recover`'s default method, given results that each test dictates."""
 
 import json
+from dataclasses import replace
 
 import pytest
 from scipy import stats
@@ -10,7 +11,7 @@ from megadistill.data.sources import read_pool
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
-from megadistill.pipelines.selection import kept_interval
+from megadistill.pipelines.selection import Criteria, kept_interval
 from tests.pipelines.simulation import LARGE, SMALL, make_inputs, returned_path
 
 LOSSY = {"fit-1": (0.7, 0.1), "fit-2": (0.7, 0.08)}
@@ -118,13 +119,46 @@ def test_nothing_is_returned_if_every_model_is_clearly_below_the_limit(simulate)
 
 def test_a_model_within_the_noise_of_the_limit_is_returned_with_its_interval(simulate):
     # With 100 rows, a score is uncertain by at least three points.
-    names = ("fit-1", "fit-2", "fit-weight-0.3", "fit-weight-0.1", "distill")
+    names = (
+        "fit-1",
+        "fit-2",
+        "fit-weight-0.3",
+        "fit-weight-0.1",
+        "distill",
+        "blend-15",
+        "blend-40",
+    )
     simulation, findings = simulate(results=dict.fromkeys(names, (0.76, 0.1)))
     assert findings.returned == "recovered"
     assert len(simulation.fitted) == 4
     (caveat,) = (text for text in findings.caveats if "cannot resolve" in text)
     assert "95.0% of it" in caveat
     assert "from 91.2% to 98.8%" in caveat or "from 91.3% to 98.8%" in caveat
+
+
+def test_a_wide_interval_does_not_excuse_a_large_loss(simulate):
+    _, findings = simulate()
+    base, specialist = (one for one in findings.candidates if one.kind in ("base", "specialist"))
+    criteria = Criteria(base=base, specialist=specialist, max_domain_drop=0.03, uses_intervals=True)
+    noisy = replace(findings.candidates[-1], kept_interval=(0.7, 1.1))
+    assert criteria.judged(replace(noisy, domain_score=0.95 * 0.8)).rejection is None
+    assert "loses 7.0%" in criteria.judged(replace(noisy, domain_score=0.93 * 0.8)).rejection
+
+
+def test_a_small_file_gives_more_validation_rows_to_a_fit_than_to_training(simulate, tmp_path):
+    def validation_rows(method):
+        simulation, _ = simulate({"method": method, "output": str(tmp_path / method / "out")})
+        return simulation.measured[0].domain.count
+
+    assert validation_rows("fit") >= 100 > validation_rows("camopd")
+
+
+def test_a_stricter_limit_that_adds_a_round_keeps_the_finished_refits(simulate):
+    results = {"fit-1": (0.74, 0.1), "fit-weight-0.3": (0.78, 0.1), "fit-2": (0.7, 0.1)}
+    first, _ = simulate({"minutes": 1}, results=results)
+    (refit,) = (one for one in first.fitted if one.general_weight == 0.3)
+    second, _ = simulate({"minutes": 1, "max_domain_drop": 0.0}, results=results)
+    assert refit in second.fitted
 
 
 def test_a_model_that_meets_the_limit_beats_a_better_one_that_may_not(simulate):

@@ -27,7 +27,7 @@ def train_alternatives(
     assert start is not None
     assert plan.layout is not None
     for name in names:
-        tree = _tree(recovery, name) | recovery.run_settings(name, start, plan.steps)
+        tree = _tree(recovery, name) | recovery.run_settings(name, start.path, plan.steps)
         if name == "camopd":  # As in `--method camopd`, its noisier gradient gets a lower rate.
             tree["optimizer"]["lr"] /= 3
         run = training_stage(recovery.workspace, tree, plan.layout, f"{LABELS[name]}.")

@@ -1,0 +1,44 @@
+"""Fits the token embeddings, which are also the LM head if the two are tied.
+
+Least squares makes a token's row the mean of the teachers' rows, weighted by how often each teacher
+reads that token. A class label thus keeps the specialist's row, and with it the specialist's logit.
+
+Shape legend: M teachers, V vocabulary, S tokens that some teacher reads, H hidden size.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from megadistill.convert.merging import merge_tensor, weighted_mean
+from megadistill.convert.shapes import EMBEDDING
+from megadistill.convert.text_model import TextModelReader
+from megadistill.fitting.rows import Teacher
+
+PRIOR_COUNT = 0.25
+"""The count that every token starts with, so that a token that nobody reads keeps the average."""
+
+
+def fit_embeddings(teachers: Sequence[Teacher], readers: Sequence[TextModelReader]) -> Tensor:
+    """Return the `[V, H]` embeddings, in the first model's dtype."""
+    mean = weighted_mean([teacher.weight for teacher in teachers])
+    embeddings_VH = merge_tensor(readers, EMBEDDING, mean).clone()
+    counts_MV = torch.stack([_counts(teacher, len(embeddings_VH)) for teacher in teachers])
+    totals_M1 = counts_MV.sum(1, keepdim=True).clamp(min=1)
+    seen_S = counts_MV.sum(0).nonzero()[:, 0]
+    frequencies_MS = counts_MV[:, seen_S] / totals_M1 + PRIOR_COUNT / totals_M1.max()
+    weights_MS = frequencies_MS * torch.tensor([[teacher.weight] for teacher in teachers])
+    shares_MS = weights_MS / weights_MS.sum(0)
+    start_SH = embeddings_VH[seen_S].double()
+    change_SH = torch.zeros_like(start_SH)  # Equal models give exactly zero.
+    for shares_S, reader in zip(shares_MS, readers, strict=True):
+        change_SH += shares_S[:, None] * (reader.read(EMBEDDING)[seen_S].double() - start_SH)
+    embeddings_VH[seen_S] = (start_SH + change_SH).to(embeddings_VH.dtype)
+    return embeddings_VH
+
+
+def _counts(teacher: Teacher, vocab_size: int) -> Tensor:
+    """Count each token in a teacher's rows."""
+    token_ids = [token for row in teacher.rows for token in row.token_ids]
+    return torch.bincount(torch.tensor(token_ids, dtype=torch.long), minlength=vocab_size).double()
