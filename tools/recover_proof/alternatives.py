@@ -1,4 +1,4 @@
-"""The ways of training from the fit among which the default was chosen, on validation rows."""
+"""The other ways of training from the fit, with which the default was compared in validation."""
 
 from collections.abc import Generator, Sequence
 from typing import Any
@@ -12,7 +12,6 @@ from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 
 LABELS = {
-    "gkd": "Fit, then GKD on both branches",
     "references": "Fit, then GKD on general prompts and SFT on the domain's references",
     "camopd": "Fit, then CaMOPD",
 }
@@ -48,7 +47,6 @@ def _tree(recovery: FittingRecovery, name: str) -> dict[str, Any]:
         paper = recovery_tree(camopd, comparison, batch, comparison.general.train.path)
         return paper | {"data": tree["data"]}
     domain = tree["algorithm"]["branches"]["domain"]
-    domain.pop("fixed", None)
-    if name == "references":
-        domain["fixed"] = {"loss": {"kind": "cross_entropy"}}
+    del domain["teacher"], tree["teachers"]["domain"]
+    domain["fixed"] = {"loss": {"kind": "cross_entropy"}}
     return tree

@@ -20,6 +20,13 @@ SYSTEMS = {
     **{f"default-{seed}": "`recover`" for seed in SEEDS},
 }
 """The models of the test, and the row of each in the table."""
+STORED_SYSTEMS = {
+    "average-75": "Weight average, 75% specialist",
+    "camopd": "`--method camopd`",
+    **{f"from-average-{seed}": "`--method average`" for seed in SEEDS},
+}
+"""Models whose scores are stored, but which this version of the proof does not run."""
+ROWS = SYSTEMS | STORED_SYSTEMS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,7 +8,7 @@ import numpy as np
 
 from megadistill.evaluate.results import load_scores
 from megadistill.report.stats import Array, Interval, paired_difference, paired_ratio
-from tools.recover_proof.arms import SYSTEMS, Domain
+from tools.recover_proof.arms import ROWS, SYSTEMS, Domain
 from tools.recover_proof.testing import results_file
 from tools.recover_proof.training import CANDIDATES_FILE, candidates, cpu_minutes
 
@@ -34,7 +34,7 @@ def store(domain: Domain) -> None:
                     rows.setdefault(item, {"item": item})[system] = f"{value:.4g}"
         if not rows:
             continue
-        columns = [name for name in ("item", *SYSTEMS) if name in next(iter(rows.values()))]
+        columns = [name for name in ("item", *ROWS) if name in next(iter(rows.values()))]
         _write(_file(domain, benchmark), columns, rows.values())
 
 
@@ -88,7 +88,7 @@ def _read(domain: Domain, benchmark: str) -> dict[str, Array]:
     """Return each row's score on every item."""
     rows = _rows(domain, benchmark)
     seeds: dict[str, list[list[float]]] = {}
-    for system, label in SYSTEMS.items():
+    for system, label in ROWS.items():
         if system in rows[0]:
             seeds.setdefault(label, []).append([float(row[system]) for row in rows])
     return {label: np.mean(values, axis=0) for label, values in seeds.items()}
