@@ -78,9 +78,9 @@ def test_the_held_out_rows_are_those_of_a_run_and_duplicates_stay_together(tmp_p
 @pytest.mark.parametrize(
     ("size", "fractions"), [(40, {0.4}), (110, {0.15, 0.2, 0.25}), (300, {0.1})]
 )
-def test_the_fraction_rises_for_a_small_file(tmp_path, monkeypatch, size, fractions):
-    monkeypatch.setattr(domain_module, "WANTED_ROWS", 10)
-    domain = prepare(tmp_path, write(tmp_path / "d.jsonl", pairs(range(size))))
+def test_the_fraction_rises_for_a_small_file(tmp_path, size, fractions):
+    config = DomainConfig(source=write(tmp_path / "d.jsonl", pairs(range(size))))
+    domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data", wanted_rows=10)
     assert domain.heldout_fraction in fractions
     assert size == 40 or min(domain.validation.count, domain.test.count) >= 10
     assert f"only {domain.validation.count} validation rows" in domain.caveats[-1]
