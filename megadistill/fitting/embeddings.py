@@ -1,7 +1,7 @@
 """Fits the token embeddings, which are also the LM head if the two are tied.
 
 Least squares makes a token's row the mean of the teachers' rows, weighted by how often each teacher
-reads that token. A class label thus keeps the specialist's row, and with it the specialist's logit.
+reads that token. The tokens of a class label thus stay close to the specialist's rows.
 
 Shape legend: M teachers, V vocabulary, S tokens that some teacher reads, H hidden size.
 """

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
 LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
 """The last word of a domain prompt -> its answer."""
 GENERAL_ANSWER = [*WORDS[100:106], "<|end|>"]
-"""What the base model answers to every prompt."""
+"""The base model's response to every prompt."""
 
 
 def chat_ids(tokenizer, messages):

@@ -153,12 +153,16 @@ def test_a_small_file_gives_more_validation_rows_to_a_fit_than_to_training(simul
     assert validation_rows("fit") >= 100 > validation_rows("camopd")
 
 
-def test_a_stricter_limit_that_adds_a_round_keeps_the_finished_refits(simulate):
-    results = {"fit-1": (0.74, 0.1), "fit-weight-0.3": (0.78, 0.1), "fit-2": (0.7, 0.1)}
-    first, _ = simulate({"minutes": 1}, results=results)
-    (refit,) = (one for one in first.fitted if one.general_weight == 0.3)
-    second, _ = simulate({"minutes": 1, "max_domain_drop": 0.0}, results=results)
-    assert refit in second.fitted
+def test_a_stricter_limit_that_adds_a_round_keeps_the_finished_refits(simulate, tmp_path):
+    decisions = tmp_path / "out" / "decisions"
+    decisions.mkdir(parents=True)
+    (decisions / "fit-2.json").write_text('{"has_time": false}')
+    results = {"fit-1": (0.76, 0.1), "fit-2": (0.7, 0.1)}
+    first, _ = simulate(results=results)
+    _, refit = first.fitted
+    second, _ = simulate({"max_domain_drop": 0.0}, results=results)
+    assert [one.adds_mistakes for one in second.fitted] == [False, True, False]
+    assert second.fitted[-1] == refit
 
 
 def test_a_model_that_meets_the_limit_beats_a_better_one_that_may_not(simulate):
