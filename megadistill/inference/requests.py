@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NoReturn, Self
 
 from megadistill.config.rows import Message, Tool
-
-THOUGHT = "<think>"
+from megadistill.inference.thoughts import THOUGHT as THOUGHT
+from megadistill.inference.thoughts import open_thought as open_thought
+from megadistill.inference.thoughts import split_thought
 
 
 def _reject_constant(name: str) -> NoReturn:
@@ -124,9 +125,4 @@ def without_thinking(text: str) -> str:
 
     If the prompt opened the reasoning block, `text` must include that tag (see `open_thought`).
     """
-    return text.rpartition("</think>")[2].partition(THOUGHT)[0].strip()
-
-
-def open_thought(prompt: str, written: str) -> str:
-    """Prepend `<think>` to the generated text if the prompt ends with that tag."""
-    return f"{THOUGHT}{written}" if prompt.rstrip().endswith(THOUGHT) else written
+    return split_thought(text).answer

@@ -1,0 +1,201 @@
+"""Separates a model's thought from its answer, whichever way its family marks the thought."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from megadistill.data.controls import any_of, special_by_id
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+THOUGHT = "<think>"
+THOUGHT_END = "</think>"
+OPENING_TOKENS = 16
+"""Number of tokens at the end of a prompt that show whether it opens a thought."""
+
+
+@dataclass(frozen=True, slots=True)
+class SplitText:
+    """The two parts of a response, without their markers and surrounding whitespace."""
+
+    thought: str | None
+    """None if the response has no thought block. An empty block gives an empty string."""
+    answer: str
+    is_unfinished: bool
+    """Whether the response ends inside its thought, so that it has no answer."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Markers:
+    """The regular expressions for what a family writes before and after a thought."""
+
+    opening: str
+    closing: str
+
+    def as_tags(self, text: str) -> str:
+        return re.sub(self.closing, THOUGHT_END, re.sub(self.opening, THOUGHT, text))
+
+    def find(self, text: str) -> list[str]:
+        return re.findall(f"{self.opening}|{self.closing}", text)
+
+
+_NAME = r"(?:\w+[:|])?think(?:[:_]\w+)?"
+_MARKERS = (
+    _Markers(f"<{_NAME}>", f"</{_NAME}>"),  # Also <seed:think>, MiniMax's <mm:think> and others
+    _Markers(r"<\|channel>(?:thought\b)?", r"<channel\|>"),  # Gemma 4
+    _Markers(r"\[THINK\]", r"\[/THINK\]"),  # Magistral and Ministral
+    _Markers(r"<\|START_THINKING\|>", r"<\|END_THINKING\|>"),  # Command
+    _Markers(r"<\|inner_prefix\|>", r"<\|inner_suffix\|>"),  # Apertus
+    _Markers(r"<\|begin_of_thought\|>", r"<\|end_of_thought\|>"),  # OpenThinker and Sky-T1
+    _Markers(r"<\|plamo:begin_think:plamo\|>", r"<\|plamo:end_think:plamo\|>"),
+    _Markers("◁think▷", "◁/think▷"),  # Kimi-VL
+    _Markers(  # Kimi K3
+        r"<\|open\|>think<\|sep\|>", r"<\|close\|>think<\|sep\|>(?:<\|open\|>response<\|sep\|>)?"
+    ),
+)
+_GRANITE = _Markers("Here(?:'s| is) my thought process:", "Here(?:'s| is) my response:")
+_ORDINARY_MARKERS = (_GRANITE, _Markers("<thought>", "</thought>"))
+"""Those of Granite 3.2 and EXAONE Deep. Any model might write them, so they count only if its chat
+template has them.
+"""
+_WITHOUT_TEMPLATE = (_GRANITE, _Markers(r"\Aanalysis", "assistantfinal"))
+"""Ordinary text that marks a thought in any response that starts with one marker and has the other.
+The second pair is what remains of gpt-oss's headers if a server drops special tokens.
+"""
+_ANALYSIS = r"<\|channel\|>analysis<\|message\|>"
+_HEADER = re.compile(
+    r"(?:<\|end\|>)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*)"
+    r"(?:<\|constrain\|>|[^<\n])*(?:<\|message\|>|\Z)"
+)
+"""The header of a message in gpt-oss's Harmony format, which may be cut off, with its channel."""
+_MESSAGE_END = re.compile(r"<\|(?:end|return|call)\|>(?:<\|start\|>\w*)?\Z")
+_ANSWER_TAGS = (
+    ("<response>", "</response>"),  # Granite 3.3 and ERNIE 4.5
+    ("<|START_RESPONSE|>", "<|END_RESPONSE|>"),
+    ("<|begin_of_solution|>", "<|end_of_solution|>"),
+)
+"""What some families put around the answer that follows a thought."""
+_OPEN_END = re.compile(rf"({'|'.join(m.opening for m in _MARKERS)}|{_ANALYSIS})\s*\Z")
+
+THOUGHT_BLOCK = "|".join(rf"{m.opening}.*?(?:{m.closing}|\Z)" for m in _MARKERS)
+"""Regular expression for a thought between markers. One that is never closed takes the rest."""
+
+
+def split_thought(text: str) -> SplitText:
+    """Separate the thought from the answer in a response.
+
+    `text` comes from `response_text`, or has its family's own markers. The answer is what follows
+    the last finished thought. An unfinished thought is only recognized by its opening marker, so a
+    marker that ended the prompt must be included (see `open_thought`).
+    """
+    before, closing, after = _with_tags(text).rpartition(THOUGHT_END)
+    answer, opening, unfinished = after.partition(THOUGHT)
+    answer = answer.strip()
+    if not (closing or opening):
+        return SplitText(None, answer, is_unfinished=False)
+    is_unfinished = bool(opening) and not answer
+    for start, end in _ANSWER_TAGS:
+        if answer.startswith(start):
+            answer = answer.removeprefix(start).removesuffix(end).strip()
+    parts = re.split(f"{THOUGHT}|{THOUGHT_END}", f"{before}{THOUGHT}{unfinished}")
+    thought = "\n\n".join(filter(None, map(str.strip, parts)))
+    return SplitText(thought, answer, is_unfinished)
+
+
+def response_text(
+    tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int], response_ids: Sequence[int]
+) -> str:
+    """Decode a response without special tokens, but so that `split_thought` finds its thought.
+
+    Markers that are special tokens become `<think>` and `</think>`. If the prompt opened the
+    thought, the text starts with the opening marker.
+    """
+    opening = str(tokenizer.decode(list(prompt_ids[-OPENING_TOKENS:])))
+    written = open_thought(opening, str(tokenizer.decode(list(response_ids))))
+    if (text := _with_hidden_markers(tokenizer, written)) is None:
+        text = str(tokenizer.decode(list(response_ids), skip_special_tokens=True))
+        text = open_thought(opening, text)
+    return _with_ordinary_markers(tokenizer, opening, text)
+
+
+def open_thought(prompt: str, written: str) -> str:
+    """Prepend the marker that opens a thought to the generated text if the prompt ends with it."""
+    match = _OPEN_END.search(prompt.rstrip()[-100:])
+    if match is None:
+        return written
+    # Gemma 4's marker ends with a word, which must not run into the thought's first word.
+    return f"{match[1]}\n{written}" if match[1][-1].isalpha() else f"{match[1]}{written}"
+
+
+def _with_tags(text: str) -> str:
+    """Replace a family's markers with `<think>` tags, unless the text only mentions them."""
+    start = text.lstrip()
+    if start.startswith(THOUGHT):
+        return text
+    if _HEADER.match(start):
+        return _channels_as_tags(start)
+    for markers in _MARKERS:
+        if re.match(markers.opening, start):
+            return markers.as_tags(text)
+    if THOUGHT_END in text:
+        return text
+    for markers in _MARKERS:  # The prompt opened the thought.
+        if re.search(markers.closing, text) and not re.search(markers.opening, text):
+            return markers.as_tags(text)
+    for markers in _WITHOUT_TEMPLATE:
+        if re.match(markers.opening, start) and re.search(markers.closing, start):
+            return markers.as_tags(start)
+    return text
+
+
+def _channels_as_tags(text: str) -> str:
+    """Convert Harmony messages: the analysis channel is the thought, and the others the answer."""
+    continued, *parts = _HEADER.split(_MESSAGE_END.sub("", text))
+    thoughts = [continued] if continued.strip() else []
+    answers = []
+    for channel, content in zip(parts[::2], parts[1::2], strict=True):
+        if channel in ("final", "commentary"):
+            answers.append(content)
+        else:
+            thoughts.append(content)
+    thought = THOUGHT + "\n\n".join(thoughts) if thoughts else ""
+    return thought + (THOUGHT_END if thoughts and answers else "") + "\n".join(answers)
+
+
+def _with_hidden_markers(tokenizer: PreTrainedTokenizerBase, written: str) -> str | None:
+    """Drop the special tokens, except that those that mark a thought become `<think>` tags.
+
+    Returns None if no special token in `written` marks a thought.
+    """
+    special = _special_tokens(tokenizer)
+    if special.fullmatch("<|channel|>") and _HEADER.search(written):
+        return special.sub("", _channels_as_tags(written))
+    for markers in _MARKERS:
+        if any(map(special.search, markers.find(written))):
+            return special.sub(_tag_or_nothing, markers.as_tags(written))
+    return None
+
+
+def _tag_or_nothing(token: re.Match[str]) -> str:
+    return token[0] if token[0] in (THOUGHT, THOUGHT_END) else ""
+
+
+def _with_ordinary_markers(tokenizer: PreTrainedTokenizerBase, opening: str, text: str) -> str:
+    """Replace markers that are ordinary words with `<think>` tags, if they are this model's."""
+    for markers in _ORDINARY_MARKERS:
+        if re.search(rf"{markers.opening}\s*\Z", opening):
+            return THOUGHT + markers.as_tags(text)
+        is_own = re.search(markers.opening, str(tokenizer.chat_template))
+        if is_own and re.match(markers.opening, text.lstrip()):
+            return markers.as_tags(text)
+    return text
+
+
+@lru_cache(maxsize=8)
+def _special_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
+    return any_of(special_by_id(tokenizer).values())
