@@ -34,13 +34,15 @@ export HF_HUB_OFFLINE=1
 [[ -f $specialist/config.json ]] || megadistill train "$sft_config"
 
 say "3/6 Merging the specialist with the original model: a weight average, and the closed-form fit"
-[[ -f $average/config.json ]] || megadistill convert merge "$specialist" "$base" "$average"
+[[ -f $average/config.json ]] || megadistill convert merge "$specialist" "$base" "$average" &
+averaging=$!
 if [[ ! -f $fit/config.json ]]; then
   python tools/quickstart_rows.py "$sft_config" "$domain"
   # By default, the fit reads three times as many tokens, and fits twice.
   megadistill convert fit "$specialist" "$fit" --base "$base" --domain "$domain" \
     --tokens 5000 --answer-tokens 32 --rounds 1 --gpus 0
 fi
+wait "$averaging"
 
 say "4/6 Starting Slurm on this machine"
 slurm=

@@ -10,8 +10,11 @@ Shapes: B = prompts, T = tokens of an answer, V = vocabulary.
 """
 
 import argparse
+import os
+import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -33,7 +36,8 @@ from megadistill.types import Prompt
 
 ORIGINAL = "Original model"
 GENERAL_PROMPTS = 32
-GENERAL_TOKENS = 40
+KL_PROMPTS = 16
+GENERAL_TOKENS = 32
 MEDICAL_TOKENS = 10
 """Enough for the longest specialty and the end of the turn."""
 LABEL_WORDS = 4
@@ -65,45 +69,67 @@ class Result:
     medical: Sequence[Answer]
     general: Sequence[Answer]
     divergences: Sequence[float]
-    """KL(original || model) on each general answer of the original model, in nats per token."""
+    """KL(original || model) on the original model's first general answers, in nats per token."""
+
+
+class Runner:
+    """A model, with the KV cache of the system prompt that all prompts start with."""
+
+    def __init__(self, directory: Path, end: int, prompts: Sequence[Prompt]) -> None:
+        self._model: Any = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
+        self._end = end
+        rows = [list(prompt.token_ids[:-1]) for prompt in prompts]
+        self._prefix = list(os.path.commonprefix(rows))  # noqa: RUF071 - these are not paths
+        self._cache = self._model(torch.tensor([self._prefix]), logits_to_keep=1).past_key_values
+
+    def generate(self, prompts: Sequence[Prompt], max_tokens: int) -> list[list[int]]:
+        """Answer a batch greedily. Each answer includes the token that ends it, if there is one."""
+        rows = [list(prompt.token_ids[len(self._prefix) :]) for prompt in prompts]
+        width = max(map(len, rows))
+        # The padding follows the prefix, so that its cache is valid for every row.
+        ids_BT = [self._prefix + [self._end] * (width - len(row)) + row for row in rows]
+        mask_BT = [[1] * len(self._prefix) + [0] * (width - len(r)) + [1] * len(r) for r in rows]
+        cache = deepcopy(self._cache)
+        cache.batch_repeat_interleave(len(rows))
+        outputs_BT = self._model.generate(
+            torch.tensor(ids_BT),
+            attention_mask=torch.tensor(mask_BT),
+            past_key_values=cache,
+            max_new_tokens=max_tokens,
+            do_sample=False,
+            eos_token_id=self._end,
+            pad_token_id=self._end,
+        )
+        answers = outputs_BT[:, len(ids_BT[0]) :].tolist()
+        return [ids[: ids.index(self._end) + 1] if self._end in ids else ids for ids in answers]
+
+    def logprobs(self, prompt: Prompt, answer: Answer) -> torch.Tensor:
+        """Compute the [T, V] log-probs at the positions that predict the answer's tokens."""
+        token_ids = [*prompt.token_ids[len(self._prefix) :], *answer.token_ids[:-1]]
+        output = self._model(
+            torch.tensor([token_ids]),
+            past_key_values=deepcopy(self._cache),
+            logits_to_keep=len(answer.token_ids),
+        )
+        return torch.log_softmax(output.logits[0], dim=-1)
 
 
 def generate(
-    model: Any, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], max_tokens: int
+    runner: Runner, tokenizer: PreTrainedTokenizerBase, prompts: Sequence[Prompt], max_tokens: int
 ) -> list[Answer]:
     """Answer greedily, in batches of similar length. The answers are in the order of `prompts`."""
-    end = tokenizer.eos_token_id
     order = sorted(range(len(prompts)), key=lambda index: len(prompts[index].token_ids))
     answers = {}
     for start in range(0, len(order), BATCH_SIZE):
         indices = order[start : start + BATCH_SIZE]
-        rows = [list(prompts[index].token_ids) for index in indices]
-        width = max(map(len, rows))
-        outputs = model.generate(
-            torch.tensor([[end] * (width - len(row)) + row for row in rows]),
-            attention_mask=torch.tensor(
-                [[0] * (width - len(row)) + [1] * len(row) for row in rows]
-            ),
-            max_new_tokens=max_tokens,
-            do_sample=False,
-            eos_token_id=end,
-            pad_token_id=end,
-        )
-        for index, padded in zip(indices, outputs[:, width:].tolist(), strict=True):
-            token_ids = padded[: padded.index(end) + 1] if end in padded else padded
+        batch = runner.generate([prompts[index] for index in indices], max_tokens)
+        for index, token_ids in zip(indices, batch, strict=True):
             answers[index] = Answer(
                 token_ids=tuple(token_ids),
                 text=str(tokenizer.decode(token_ids, skip_special_tokens=True)).strip(),
-                is_truncated=end not in padded,
+                is_truncated=token_ids[-1] != tokenizer.eos_token_id,
             )
     return [answers[index] for index in range(len(prompts))]
-
-
-def answer_logprobs(model: Any, prompt: Prompt, answer: Answer) -> torch.Tensor:
-    """Compute the [T, V] log-probs at the positions that predict the answer's tokens."""
-    token_ids = torch.tensor([[*prompt.token_ids, *answer.token_ids[:-1]]])
-    output = model(token_ids, logits_to_keep=len(answer.token_ids), use_cache=False)
-    return torch.log_softmax(output.logits[0], dim=-1)
 
 
 @torch.inference_mode()
@@ -118,19 +144,19 @@ def measure(
     references: list[tuple[Prompt, Answer, torch.Tensor]] = []
     for name, directory in models.items():
         print(f"Measuring: {name}", file=sys.stderr)
-        model = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
-        answers = generate(model, tokenizer, general, GENERAL_TOKENS)
+        runner = Runner(directory, tokenizer.eos_token_id, [*medical, *general])
+        answers = generate(runner, tokenizer, general, GENERAL_TOKENS)
         if references:
             divergences = [
-                mean_kl(original_TV, answer_logprobs(model, prompt, answer))
+                mean_kl(original_TV, runner.logprobs(prompt, answer))
                 for prompt, answer, original_TV in references
             ]
         else:
-            pairs = zip(general, answers, strict=True)
-            references = [(*pair, answer_logprobs(model, *pair)) for pair in pairs]
-            divergences = [0.0] * len(general)
+            pairs = list(zip(general, answers, strict=True))[:KL_PROMPTS]
+            references = [(*pair, runner.logprobs(*pair)) for pair in pairs]
+            divergences = [0.0] * len(references)
         results[name] = Result(
-            medical=generate(model, tokenizer, medical, MEDICAL_TOKENS),
+            medical=generate(runner, tokenizer, medical, MEDICAL_TOKENS),
             general=answers,
             divergences=divergences,
         )
@@ -149,7 +175,7 @@ def is_label(answer: Answer) -> bool:
 
 def repeats_itself(answer: Answer) -> bool:
     """Return whether an answer has the same three words in a row twice."""
-    words = answer.text.lower().split()
+    words = re.findall(r"[\w']+", answer.text.lower())
     triples = list(zip(words, words[1:], words[2:], strict=False))
     return len(set(triples)) < len(triples)
 
@@ -230,8 +256,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     console.print(score_table(rows))
     console.print(
         f"Measured on {len(medical)} medical and {len(general)} general held-out prompts, with 95% "
-        f"confidence intervals. A label is a whole answer of at most {LABEL_WORDS} words. These are "
-        "the greedy answers to the first prompts on which the original model does not repeat itself:"
+        f"confidence intervals. The KL is on the first {KL_PROMPTS}. A label is a whole answer of at "
+        f"most {LABEL_WORDS} words. These are the greedy answers to the first prompts on which the "
+        "original model does not repeat itself:"
     )
     general_answers = {name: result.general for name, result in results.items()}
     medical_answers = {name: result.medical for name, result in results.items()}

@@ -11,12 +11,15 @@ DATE = "2026-12-26"
 SEEDS = (0, 1, 2)
 FIRST_RUN = "default-0"
 """The run whose weight average and best fit are tested by themselves."""
+TIMED_RUN = "minutes-15"
+"""The output of `megadistill recover --minutes 15 ifeval=0`, which is run by hand on idle cores."""
 SYSTEMS = {
     "base": "Base",
     "specialist": "Specialist",
     "average-50": "Weight average, 50% specialist",
     "replay": "SFT with replay",
     "fit": "The fit alone",
+    TIMED_RUN: "`recover --minutes 15`",
     **{f"default-{seed}": "`recover`" for seed in SEEDS},
 }
 """The models of the test, and the row of each in the table."""
@@ -65,7 +68,7 @@ DOMAINS = {
         train=DATA / "banking77_train.csv",
         test={"kind": "exact_match", "source": {"kind": "file", **BANKING_TEST}, "max_tokens": 26},
         replay_rates=(1e-4,),
-        replay_steps=60,
+        replay_steps=110,
     ),
     "medquad": Domain(
         name="medquad",
@@ -76,6 +79,6 @@ DOMAINS = {
             "max_tokens": 256,
         },
         replay_rates=(1e-4,),
-        replay_steps=60,
+        replay_steps=110,
     ),
 }

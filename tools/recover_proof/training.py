@@ -16,7 +16,7 @@ from megadistill.pipelines.recover_fitting import FittingRecovery
 from megadistill.pipelines.selection import Criteria
 from megadistill.pipelines.workspace import Workspace
 from tools.recover_proof.alternatives import train_alternatives
-from tools.recover_proof.arms import BASE, DATE, FIRST_RUN, Domain
+from tools.recover_proof.arms import BASE, DATE, FIRST_RUN, TIMED_RUN, Domain
 from tools.recover_proof.replay import train_with_replay
 
 CANDIDATES = TypeAdapter(list[Candidate])
@@ -62,6 +62,8 @@ def model_of(domain: Domain, system: str) -> str:
     """
     if system in ("base", "specialist"):
         return BASE if system == "base" else str(domain.specialist)
+    if system == TIMED_RUN:
+        return str(domain.root / system / "model")
     if system == "average-50":
         return _best(candidates(domain, FIRST_RUN), "average").path
     if system == "fit":
