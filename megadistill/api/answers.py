@@ -13,9 +13,9 @@ from megadistill.api.run import Run
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.data.tokenizer import load_tokenizer
-from megadistill.inference.call_format import verbatim
 from megadistill.inference.engine import start_batch_engine
-from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams, open_thought
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.thoughts import response_text
 from megadistill.preflight import used_pools
 from megadistill.report.answers import (
     Answer,
@@ -65,8 +65,7 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
     responses = dict(zip(models, _generate_apart(engines, token_ids, max_tokens), strict=True))
 
     def decode(prompt: Sequence[int], response: BatchResponse) -> Answer:
-        text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
-        text = open_thought(verbatim(prompt[-8:], tokenizer), text)
+        text = response_text(tokenizer, prompt, response.token_ids)
         return Answer(text=text.strip(), is_truncated=response.finish_reason == "length")
 
     answered = tuple(

@@ -101,7 +101,10 @@ def answer(  # noqa: PLR0913 - one per option
     count: Annotated[
         int | None, Option(min=1, metavar="N", help="Answer only the first N prompts.")
     ] = None,
-    max_tokens: Annotated[int, Option(min=1, metavar="N", help="Tokens per answer.")] = 1024,
+    max_tokens: Annotated[
+        int,
+        Option(min=1, metavar="N", help="Tokens per answer. With the default, thoughts get more."),
+    ] = 1024,
     temperature: Annotated[float, Option(min=0, metavar="T", help="0 is greedy.")] = 1.0,
     thinking: Annotated[
         bool | None, Option("--thinking/--no-thinking", help="Set the template's enable_thinking.")

@@ -91,6 +91,8 @@ def reusable_rows(output: Path) -> dict[int, Row]:
 
     call = ShardFolder(output.parent).read()
     arguments = load_entry(call["entry"])[1].model_validate(call["arguments"])
+    if getattr(arguments, "thinking_max_tokens", None):  # 0.1 gave thoughts no longer limit.
+        return {}
     return dict(_ROW_READERS[stage.name](arguments, _old_shards(stage)))
 
 

@@ -73,7 +73,8 @@ class BenchmarkConfig(MatchOptions):
     repetition_penalty: Annotated[float, Field(gt=0)] | None = None
     """Penalty on repeated tokens; 1 disables it."""
     max_tokens: PositiveInt | None = None
-    """Maximum tokens per answer."""
+    """Maximum tokens per answer, including any thought. If unset, the benchmark's own limit
+    applies, and `thinking_max_tokens` to answers that think."""
     judge: str | list[str] | None = None
     """Name in `models` of the judge or verifier. Benchmarks with right-or-wrong verdicts (d_acc,
     ms_bench, gpqa_diamond, hmmt25) also accept an odd number of judges, and take a majority
@@ -198,6 +199,9 @@ class EvaluateConfig(StagedConfig):
     sandbox, so it requires `sandbox: none`."""
     models: dict[str, ChatModelConfig] = Field(default_factory=dict)
     """Judges and verifiers by name."""
+    thinking_max_tokens: NaturalInt | None = added_setting(None)
+    """Maximum tokens of an answer or a judge's reply that thinks, wherever the usual limit is
+    lower. If unset, it is 16384, except for a benchmark whose `max_tokens` you have changed."""
     sandbox: Sandbox = "bubblewrap"
     """The sandbox for model-written programs. `none` runs them with your permissions, which is
     dangerous."""

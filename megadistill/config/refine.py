@@ -8,6 +8,7 @@ from pydantic import AfterValidator, Field
 from megadistill.config.fields import (
     Config,
     Fraction,
+    NaturalInt,
     PositiveInt,
     Temperature,
     added_setting,
@@ -47,7 +48,7 @@ class InputConfig(RowConfig):
     max_characters: PositiveInt = 100_000
     """Longer records keep their original answer and are not rewritten."""
     reasoning: Literal["skip", "keep", "drop"] = added_setting("skip")
-    """The handling of answers that have reasoning (`reasoning_content` or a `<think>` block).
+    """The handling of answers that have reasoning (`reasoning_content` or a thought in the text).
 
     `skip` leaves them unchanged. `keep` refines the answer and pairs it with the original
     reasoning, which no stage checks against it. `drop` refines the answer and leaves the reasoning
@@ -81,7 +82,7 @@ class RewriteConfig(Config):
     """Records with a longer prompt keep their original answer."""
     enable_thinking: bool | None = None
     """Passed to chat templates that support it. Defaults to the template's own behavior. Reasoning
-    tokens count toward `max_tokens`.
+    tokens count toward `max_tokens`, or toward `thinking_max_tokens` where that applies.
     """
     reject_phrases: list[str] = Field(default_factory=lambda: list(REJECTED_PHRASES))
     """Reject rewrites that contain one of these phrases, ignoring case."""
@@ -167,6 +168,11 @@ class RefineConfig(StagedConfig):
     diagnose: DiagnoseConfig | None = Field(default_factory=DiagnoseConfig)
     """Set to null to skip the diagnostics."""
     shards: RefineShardsConfig = Field(default_factory=RefineShardsConfig)
+    thinking_max_tokens: NaturalInt | None = added_setting(None)
+    """Maximum tokens of any model's response that thinks, wherever the usual limit is lower. If
+    unset, it is 16384, except where you have changed the usual limit, and the rewriter's context
+    holds 8192 tokens.
+    """
 
     def contradictions(self) -> Iterator[str]:
         if self.fusion is not None:

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from megadistill.config.evaluate import BenchmarkKind
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokenizer import UnreadableTextError, load_tokenizer
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
@@ -24,14 +25,14 @@ from megadistill.inference.chat import (
 )
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import (
-    BatchRequest,
-    ChatRequest,
-    SamplingParams,
-    ToolCall,
-    open_thought,
-)
+from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams, ToolCall
 from megadistill.inference.serving import open_models
+from megadistill.inference.thought_limits import (
+    THINKING_MAX_TOKENS,
+    generate_with_thoughts,
+    thinking_limit,
+)
+from megadistill.inference.thoughts import OPENING_TOKENS, THOUGHT, open_thought, response_text
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
@@ -80,6 +81,12 @@ class ItemsArguments(ShardArguments):
     limit: int | None
     block: int
     gpu: Runtime[bool]
+    thinking_max_tokens: int | None = added_setting(None)
+
+    @property
+    def judge_thinking_limit(self) -> int:
+        """The length limit of a judge's reply that thinks."""
+        return THINKING_MAX_TOKENS if self.thinking_max_tokens is None else self.thinking_max_tokens
 
     def read(self) -> list[Item]:
         """Read the items, up to `limit`."""
@@ -99,6 +106,12 @@ class GenerateArguments(ItemsArguments):
     seed: int
     part: int
     of: int
+
+    @property
+    def thinking_limit(self) -> int:
+        """The length limit of an answer that thinks."""
+        default = get_benchmark(self.kind).sampling.max_tokens
+        return thinking_limit(self.sampling.max_tokens, default, self.thinking_max_tokens)
 
     def draws(self) -> list[Draw]:
         """List the answers that this shard samples, in output order."""
@@ -136,14 +149,14 @@ def generate(directory: Path, arguments: GenerateArguments) -> None:
         assert arguments.director is not None
         models = {"actor": model, "director": arguments.director.config}
         with open_models(models, gpu=arguments.gpu, logs=directory) as chats, blocks:
-            play_all(multi_turn, list(chats.values()), arguments.sampling, draws, blocks)
+            play_all(multi_turn, list(chats.values()), arguments, draws, blocks)
     elif isinstance(model, ServedConfig) and not model.options:
         with blocks:
             write_all(arguments, model, draws, blocks)
     else:  # An endpoint, or a model with `options`, which are arguments of a vLLM server.
         name = arguments.model.name
         with open_models({name: model}, gpu=arguments.gpu, logs=directory) as chats, blocks:
-            ask_all(chats[name], arguments.sampling, draws, blocks, scores_calls=scores_calls)
+            ask_all(chats[name], arguments, draws, blocks, scores_calls=scores_calls)
 
 
 def write_all(
@@ -156,7 +169,6 @@ def write_all(
     path = resolve("model", model.path)
     tokenizer = load_tokenizer(path)
     parse = call_parser(tokenizer) if get_benchmark(arguments.kind).score_calls else None
-    prompts: dict[int, Sequence[int]] = {}
     engine = start_batch_engine(EngineSettings.of(model, gpu=arguments.gpu))
 
     def requests() -> Iterator[BatchRequest]:
@@ -169,24 +181,23 @@ def write_all(
                 log.warning("item %r: %s", draw.item.id, error)
                 problem = "unreadable"
             if problem is None:
-                prompts[position] = token_ids
                 yield BatchRequest(key=position, token_ids=token_ids, seed=draw.seed)
             else:
                 blocks.add(position, answer_row("", problem, 0))
 
     max_tokens = min(arguments.sampling.max_tokens, model.max_model_len)
     sampling = replace(arguments.sampling, max_tokens=max_tokens)
-    for response in engine.generate(requests(), sampling):
-        prompt = prompts.pop(response.key)
+    longest = min(arguments.thinking_limit, model.max_model_len)
+    for prompt, response in generate_with_thoughts(
+        engine, tokenizer, requests(), sampling, longest
+    ):
         answer = list(response.token_ids)
         calls = None if parse is None else parse(prompt, answer, draws[response.key].item.tools)
-        # The special tokens that mark a call are kept, to show what was parsed.
-        text = (
-            verbatim(answer, tokenizer)
-            if calls
-            else str(tokenizer.decode(answer, skip_special_tokens=True))
-        )
-        text = open_thought(verbatim(prompt[-8:], tokenizer), text)
+        if calls:  # The special tokens that mark a call are kept, to show what was parsed.
+            opening = verbatim(prompt[-OPENING_TOKENS:], tokenizer)
+            text = open_thought(opening, verbatim(answer, tokenizer))
+        else:
+            text = response_text(tokenizer, prompt, answer)
         row = answer_row(text, response.finish_reason, len(answer), calls)
         blocks.add(response.key, row)
     engine.close()
@@ -194,22 +205,29 @@ def write_all(
 
 def ask_all(
     chat: ChatModel,
-    sampling: SamplingParams,
+    arguments: GenerateArguments,
     draws: Sequence[Draw],
     blocks: Blocks,
     *,
     scores_calls: bool = False,
 ) -> None:
     """Generate through a chat server, up to its concurrency limit."""
+    longest = arguments.thinking_limit
 
     async def answer(draw: Draw, usage: Usage) -> Row:
         item = draw.item
         request = ChatRequest(
-            messages=item.messages, sampling=sampling, seed=draw.seed, **item.chat_inputs
+            messages=item.messages,
+            sampling=arguments.sampling,
+            seed=draw.seed,
+            thinking_max_tokens=longest,
+            **item.chat_inputs,
         )
         response = await chat.ask(request, usage)
         calls = (response.tool_calls or unparsed_calls(response.text)) if scores_calls else None
         text = with_calls(response.text, response.tool_calls)
+        if response.is_cut_in_thought and response.reasoning is not None:
+            text = THOUGHT + response.reasoning
         return answer_row(text, "length" if response.cut else "stop", calls=calls)
 
     fill(blocks, draws, answer, [chat])
@@ -218,22 +236,25 @@ def ask_all(
 def play_all(
     multi_turn: MultiTurn,
     models: Sequence[ChatModel],
-    sampling: SamplingParams,
+    arguments: GenerateArguments,
     draws: Sequence[Draw],
     blocks: Blocks,
 ) -> None:
     """Play multi-turn scenes between the system and the judge model.
 
-    `sampling` applies to the system only.
+    The sampling parameters apply to the system only.
     """
+    sampling = arguments.sampling
+    longest = arguments.thinking_limit
 
     def with_sampling(request: ChatRequest) -> ChatRequest:
         # Retries raise the temperature, which must not be undone here.
         temperature = max(sampling.temperature, request.sampling.temperature)
-        return replace(request, sampling=replace(sampling, temperature=temperature))
+        own = replace(sampling, temperature=temperature)
+        return replace(request, sampling=own, thinking_max_tokens=longest)
 
     async def answer(draw: Draw, usage: Usage) -> Row:
-        ask, direct = (
+        ask, ask_judge = (
             partial(
                 model.ask_until_parsed,
                 parse=lambda text: text or None,
@@ -248,6 +269,10 @@ def play_all(
             if line := await ask(map(with_sampling, requests)):
                 return line
             raise ChatError("no_line")
+
+        async def direct(requests: Iterable[ChatRequest]) -> str:
+            limit = arguments.judge_thinking_limit
+            return await ask_judge(replace(r, thinking_max_tokens=limit) for r in requests)
 
         return answer_row(await multi_turn(draw.item, act, direct), "stop")
 

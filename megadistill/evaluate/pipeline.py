@@ -13,6 +13,7 @@ from typing import Any
 
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkKind
+from megadistill.config.inference import ServedConfig
 from megadistill.evaluate import (
     compare,
     external,
@@ -31,6 +32,7 @@ from megadistill.evaluate.splits import with_begun_split
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
+from megadistill.inference.thought_limits import are_most, thinking_limit
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.refine.blocks import write_rows
@@ -103,6 +105,7 @@ class Evaluation:
             limit=settings.limit,
             block=self.config.shards.block,
             gpu=self.shard.gpu,
+            thinking_max_tokens=self.config.thinking_max_tokens,
         )
 
     def questions(self, name: str, items: ItemsArguments) -> ItemsArguments:
@@ -252,7 +255,43 @@ class Evaluation:
         baseline = self.config.baseline or next(iter(self.config.systems))
         order = sorted(directories, key=lambda name: name != baseline)
         systems = {name: [directories[name]] for name in order}
-        return compare.write_tables(systems, self.config.root / "report", self.rules)
+        table = compare.write_tables(systems, self.config.root / "report", self.rules)
+        self.check_thoughts(directories)
+        return table
+
+    def check_thoughts(self, directories: Mapping[str, Path]) -> None:
+        """Raise `ValueError` if most of a system's answers to a benchmark end inside a thought."""
+        problems = []
+        for system, directory in directories.items():
+            summary = json.loads((directory / results.SUMMARY).read_text())
+            for name in self.config.benchmarks:
+                num_cut = summary[name]["cut_in_thought"]
+                count = summary[name]["answers"]
+                if are_most(num_cut, count):
+                    problems.append(
+                        f"{system} has no score on {name}, because {num_cut} of {count} answers "
+                        f"were truncated inside their thought. Raise {self.limit(system, name)}."
+                    )
+        if problems:
+            advice = (
+                "Or turn thinking off with `extra_body.chat_template_kwargs.enable_thinking: "
+                f"false`. The other scores are in {self.config.root / 'report' / 'table.md'}."
+            )
+            raise ValueError("\n".join([*problems, advice]))
+
+    def limit(self, system: str, name: str) -> str:
+        """Name the settings that limit a system's thoughts on a benchmark, with their values."""
+        default = requirements.benchmark_of(self.config, name).sampling.max_tokens
+        max_tokens = self.sampling(name).max_tokens
+        limit = thinking_limit(max_tokens, default, self.config.thinking_max_tokens)
+        key = f"benchmarks.{name}.max_tokens" if limit == max_tokens else "thinking_max_tokens"
+        model = self.config.systems[system]
+        if not isinstance(model, ServedConfig):
+            return f"{key} ({limit}), and the endpoint's context if it is shorter"
+        context = f"systems.{system}.max_model_len ({model.max_model_len})"
+        if model.max_model_len <= limit:
+            return f"{context}, and {key} if you need more than {limit} tokens"
+        return f"{key} ({limit}), within {context}"
 
     def write_results(
         self, made: Mapping[Pair, Path], judged: Mapping[Pair, Path]
@@ -291,6 +330,8 @@ class Evaluation:
         for name, settings in self.config.benchmarks.items():
             judges = [self.models[judge].identity["model"] for judge in settings.judges]
             facts: dict[str, Any] = {"draw": asdict(self.sampling(name)), "judges": judges}
+            if self.config.thinking_max_tokens is not None:
+                facts["draw"]["thinking_max_tokens"] = self.config.thinking_max_tokens
             if (metric := settings.metric(name)) is not None:
                 facts["metric"] = metric.model_dump()
             benchmark = requirements.benchmark_of(self.config, name)

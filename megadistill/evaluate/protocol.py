@@ -194,7 +194,7 @@ class Benchmark:
     hint: str = ""
     """Instructions for obtaining the data, shown in error messages."""
     strip_thinking: bool = True
-    """Whether to remove everything up to the last `</think>` before scoring."""
+    """Whether to remove the model's thought before scoring."""
     draws: int | None = None
     """Size of a deterministic subsample of the items, or None to use all of them."""
     groups: Literal["none", "mean_of_means"] = "none"

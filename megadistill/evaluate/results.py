@@ -5,7 +5,7 @@
 
 A missing answer is not the same as a wrong one. Answers that were never generated or have no
 readable verdict (`holes` in the stored files) are counted and shown next to the score. If too many
-are missing, no score is reported.
+are missing, or if most answers were truncated inside their thought, no score is reported.
 
 Shape suffixes: S is the number of seeds and I the number of items.
 """
@@ -23,6 +23,8 @@ import numpy as np
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.evaluate.benchmarks import custom, get_benchmark
 from megadistill.evaluate.protocol import SHORTENED
+from megadistill.inference.thought_limits import are_most
+from megadistill.inference.thoughts import split_thought
 from megadistill.refine.blocks import Row, read_rows_of
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
@@ -50,6 +52,8 @@ class Scores:
     """Reason -> number of answers without a score."""
     faults: Mapping[str, int]
     """Counts of scored answers that were truncated, had no final answer, or were shortened."""
+    num_cut_thoughts: int = 0
+    """Number of answers that were truncated inside their thought."""
 
 
 def summarise(rows: Sequence[Row], groups: str) -> Scores:
@@ -91,7 +95,13 @@ def summarise(rows: Sequence[Row], groups: str) -> Scores:
         num_answers=len(rows),
         holes=holes,
         faults=+faults,
+        num_cut_thoughts=sum(map(_is_cut_in_thought, rows)),
     )
+
+
+def _is_cut_in_thought(row: Row) -> bool:
+    is_cut = row.get("finish_reason") == "length"
+    return is_cut and split_thought(row.get("written") or "").is_unfinished
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +134,9 @@ def estimate(seeds: Sequence[Scores], rules: Rules, *, is_share: bool) -> Estima
     )
     values_SI, weights_I = stack_seeds(seeds)
     interval = None
-    if holes.total() <= rules.most_holes * answers and weights_I.any():
+    if are_most(num_cut := sum(scores.num_cut_thoughts for scores in seeds), answers):
+        remark = f"no score, {num_cut} of {answers} answers were truncated inside their thought"
+    elif holes.total() <= rules.most_holes * answers and weights_I.any():
         interval = stats.interval(
             values_SI, weights_I, seed=SEED, confidence=rules.confidence, shares=is_share
         )
@@ -146,6 +158,7 @@ def describe(file: Path, kind: BenchmarkKind, rules: Rules) -> dict[str, Any]:
         "answers": scores.num_answers,
         "holes": dict(scores.holes),
         "cut": scores.faults.get("cut", 0),
+        "cut_in_thought": scores.num_cut_thoughts,
         "score": asdict(estimated.interval) if estimated.interval else None,
         "remark": estimated.remark,
         "details": dict(scores.details),

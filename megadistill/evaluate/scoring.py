@@ -28,8 +28,9 @@ from megadistill.inference.chat import (
     run_each,
 )
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import ChatRequest, ToolCall, without_thinking
+from megadistill.inference.requests import ChatRequest, ToolCall
 from megadistill.inference.serving import open_models
+from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 
@@ -121,7 +122,7 @@ def by_judges(
         return
     models = {model.name: model.config for model in arguments.judges}
     with open_models(models, gpu=arguments.gpu, logs=blocks.directory) as chats, blocks:
-        judges = [Judge(judged, model) for model in chats.values()]
+        judges = [Judge(judged, model, arguments.judge_thinking_limit) for model in chats.values()]
 
         async def judge(position: int) -> None:
             """Score one answer with all judges."""
@@ -214,10 +215,11 @@ def majority(scores: Sequence[Score]) -> Score:
 class Judge:
     """A judge model that caches its replies, so that identical requests are sent only once."""
 
-    def __init__(self, judged: Judged, model: ChatModel) -> None:
+    def __init__(self, judged: Judged, model: ChatModel, thinking_max_tokens: int) -> None:
         self.usage = Usage()
         self._judged = judged
         self._judge = model
+        self._thinking_max_tokens = thinking_max_tokens
         self._replies: dict[str, asyncio.Future[Reply]] = {}
 
     async def replies(self, item: Item, text: str) -> Sequence[Reply]:
@@ -254,6 +256,7 @@ class Judge:
 
         If the request fails, the reply's text is empty.
         """
+        request = replace(request, thinking_max_tokens=self._thinking_max_tokens)
         tries = [replace(request, seed=number) for number in range(2)]
         try:
             text = await self._judge.ask_until_parsed(tries, self._judged.parse, self.usage)
@@ -267,7 +270,7 @@ class Judge:
 
 def visible(benchmark: Benchmark, written: str) -> str:
     """Return the part of an answer that is scored."""
-    return without_thinking(written) if benchmark.strip_thinking else written
+    return split_thought(written).answer if benchmark.strip_thinking else written
 
 
 def to_row(item: Item, answer: Row, found: Score, replies: Sequence[str] = ()) -> Row:

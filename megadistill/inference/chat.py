@@ -9,7 +9,7 @@ import logging
 import os
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, NoReturn, TypeVar
 
 import httpx2
@@ -18,13 +18,8 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from megadistill.config.inference import EndpointConfig, ServedConfig
 from megadistill.inference.openai_format import openai_messages
-from megadistill.inference.requests import (
-    ChatRequest,
-    ChatResponse,
-    ToolCall,
-    open_thought,
-    without_thinking,
-)
+from megadistill.inference.requests import ChatRequest, ChatResponse, ToolCall
+from megadistill.inference.thoughts import open_thought, split_thought
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +42,13 @@ MAX_COROUTINES = 1024
 MAX_QUOTED = 200
 """Maximum number of characters of a reply that an error message quotes."""
 CONTEXT_EXCEEDED = "context_exceeded"
+ENDPOINT_REFUSED = "endpoint_refused"
+CUT_IN_THOUGHT = (
+    " (truncated inside its thought; raise `thinking_max_tokens` and the model's context length, "
+    "or turn its thinking off)"
+)
+BARE_CHANNEL = "thought\n"
+"""What remains of the start of Gemma 4's thought if a server drops special tokens."""
 NO_KEY = "none"
 """A placeholder, because the client requires a key even if the endpoint does not."""
 
@@ -68,6 +70,9 @@ class _Message:
     content: str | None = None
     """None if the model wrote only reasoning and the server returns that separately."""
     tool_calls: list[_Call] | None = None
+    reasoning: Any = None
+    reasoning_content: Any = None
+    """The name of `reasoning` in SGLang, llama.cpp, DeepSeek's API and older versions of vLLM."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,9 +87,15 @@ class _Choice:
 
 
 @dataclass(frozen=True, slots=True)
+class _CompletionCounts:
+    reasoning_tokens: int | None = 0
+
+
+@dataclass(frozen=True, slots=True)
 class _TokenCounts:
     prompt_tokens: int | None = 0
     completion_tokens: int | None = 0
+    completion_tokens_details: _CompletionCounts | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +203,12 @@ class ChatModel:
     """The text with which the chat template opens the assistant's turn, if it is known."""
     opening_with: Callable[[Mapping[str, Any]], str] | None = None
     """A request's template variables -> the opening that they lead to."""
+    decode: Callable[[str, str], str] | None = None
+    """(the opening, a reply with its special tokens) -> the reply's text.
+
+    It is set for a served model whose thought can only be found with the help of its tokenizer.
+    """
+    _has_warned: bool = field(init=False, default=False)
     _client: openai.AsyncOpenAI = field(init=False)
     _slots: asyncio.Semaphore = field(init=False)
     _unanswered: Streak = field(init=False)
@@ -215,6 +232,22 @@ class ChatModel:
         Raises `ChatError` if this request cannot be answered (`ContextError` if its prompt is too
         long), and `ValueError` if the endpoint cannot be used at all.
         """
+        reply = await self._ask_once(request, usage)
+        if not reply.cut or reply.out_of_context or not reply.is_thinking:
+            return reply
+        max_tokens = max(request.sampling.max_tokens, request.thinking_max_tokens)
+        sampling = replace(request.sampling, max_tokens=max_tokens)
+        longer = replace(request, sampling=sampling)
+        if self._body(longer) == self._body(request):  # Also if `extra_body` sets the limit.
+            return reply
+        try:
+            return await self._ask_once(longer, usage)
+        except ChatError as error:
+            if str(error) != ENDPOINT_REFUSED:  # Some APIs have a lower maximum for `max_tokens`.
+                raise
+            return reply
+
+    async def _ask_once(self, request: ChatRequest, usage: Usage) -> ChatResponse:
         body = self._body(request)
         max_tokens = body["max_tokens"]
         try:
@@ -239,15 +272,30 @@ class ChatModel:
             raise ChatError("endpoint_filtered")
         truncated = choice.finish_reason == "length"
         functions = [call.function for call in choice.message.tool_calls or ()]
-        opening = self.opening
-        if request.template_kwargs and self.opening_with is not None:
-            opening = self.opening_with(request.template_kwargs)
         return ChatResponse(
-            text=open_thought(opening, choice.message.content or ""),
+            text=self._text(request, choice.message.content or ""),
+            reasoning=_reasoning(choice, tokens),
             cut=truncated,
             out_of_context=truncated and num_written < min(max_tokens or num_prompt, num_prompt),
             tool_calls=tuple(ToolCall.of(f.name or "", f.arguments) for f in functions),
         )
+
+    def _text(self, request: ChatRequest, content: str) -> str:
+        """Return a reply's text in a form in which `split_thought` finds its thought."""
+        opening = self.opening
+        if request.template_kwargs and self.opening_with is not None:
+            opening = self.opening_with(request.template_kwargs)
+        if self.decode is not None:
+            return self.decode(opening, content)
+        if content.startswith(BARE_CHANNEL) and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "%s: a reply starts with a thought whose markers the server has dropped, so it "
+                "counts as part of the answer. Start the server with a reasoning parser, or add "
+                "`skip_special_tokens: false` to the model's `extra_body`.",
+                self.name,
+            )
+        return open_thought(opening, content)
 
     async def _post(self, body: Mapping[str, Any], usage: Usage) -> _Completion:
         """Send one request with the client's retries. Raises the same errors as `ask`."""
@@ -291,7 +339,7 @@ class ChatModel:
         text = excerpt = ""
         for request in requests:
             reply = await self.ask(request, usage)
-            text = without_thinking(reply.text)
+            text = split_thought(reply.text).answer
             is_parsed = parse(text) is not None
             if reply.out_of_context and (complete or not is_parsed):
                 raise ContextError(text)
@@ -299,7 +347,9 @@ class ChatModel:
                 self._unread.end()
                 return text
             usage.unparsable += 1
-            excerpt = repr(reply.text[-MAX_QUOTED:]) + (" (truncated)" if reply.cut else "")
+            excerpt = repr(reply.text[-MAX_QUOTED:])
+            if reply.cut:
+                excerpt += CUT_IN_THOUGHT if reply.is_cut_in_thought else " (truncated)"
         if give_up:
             sort = "replies in a row could not be parsed"
             self._unread.go_on(sort, excerpt, self.config.give_up_alike)
@@ -330,6 +380,8 @@ class ChatModel:
             body["top_k"] = sampling.top_k
         if sampling.repetition_penalty != 1.0:
             body["repetition_penalty"] = sampling.repetition_penalty
+        if self.decode is not None:
+            body |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
         return body
 
     def _give_up(self, error: openai.APIError) -> NoReturn:
@@ -342,7 +394,7 @@ class ChatModel:
                 log.warning("%s: request rejected: %s", self.name, body)
                 sort = f"requests in a row were rejected with status {status}"
                 self._unanswered.go_on(sort, body, self.config.give_up_alike)
-                raise ChatError("endpoint_refused") from error
+                raise ChatError(ENDPOINT_REFUSED) from error
             if status not in RETRIED and status < 500:
                 raise ValueError(
                     f"models.{self.name}: the endpoint answered {status} ({body}); check "
@@ -355,6 +407,18 @@ class ChatModel:
     async def close(self) -> None:
         """Close the connections. Call this on the event loop that used the model."""
         await self._client.close()
+
+
+def _reasoning(choice: _Choice, tokens: _TokenCounts) -> str | None:
+    """Return the thought that a server separated from the reply, or None if there was none."""
+    message = choice.message
+    for text in (message.reasoning, message.reasoning_content):
+        if isinstance(text, str) and text.strip():
+            return text
+    details = tokens.completion_tokens_details or _CompletionCounts()
+    # A reply that used up its tokens without any visible text has spent them on a thought.
+    is_spent = choice.finish_reason == "length" and not (message.content or message.tool_calls)
+    return "" if details.reasoning_tokens or is_spent else None
 
 
 def _exceeds_context(error: openai.APIError) -> bool:

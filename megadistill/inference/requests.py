@@ -80,6 +80,8 @@ class ChatRequest:
     tools: Sequence[Tool] = ()
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """Variables for the server's chat template. They override those in the model's config."""
+    thinking_max_tokens: int = 0
+    """If a reply that thinks is truncated by a lower limit, the request is repeated with this."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +95,18 @@ class ChatResponse:
     """Whether it was truncated below its cap because the prompt took most of the context."""
     tool_calls: tuple[ToolCall, ...] = ()
     """The calls that the server parsed out of the text."""
+    reasoning: str | None = None
+    """The thought that the server took out of the text. It is empty if the server withholds it."""
+
+    @property
+    def is_thinking(self) -> bool:
+        return self.reasoning is not None or split_thought(self.text).is_thinking
+
+    @property
+    def is_cut_in_thought(self) -> bool:
+        """Whether the reply was truncated before its answer began."""
+        has_answer = self.tool_calls or split_thought(self.text).answer
+        return self.cut and self.is_thinking and not has_answer
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,6 +137,6 @@ class BatchResponse:
 def without_thinking(text: str) -> str:
     """Strip the reasoning and surrounding whitespace. Unterminated reasoning leaves nothing.
 
-    If the prompt opened the reasoning block, `text` must include that tag (see `open_thought`).
+    If the prompt opened the reasoning block, `text` must include its marker (see `open_thought`).
     """
     return split_thought(text).answer

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,7 @@ from megadistill.convert.weight_checks import check_before_serving
 from megadistill.data.records import Record
 from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
+from megadistill.inference.thoughts import OPENING_TOKENS, needs_tokenizer, reply_text
 from megadistill.launch.runtime.node_context import free_port
 from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.runtime.roles import visible_gpus
@@ -60,8 +61,7 @@ def open_models(
             command = step_command(command, name, environment.get("CUDA_VISIBLE_DEVICES"))
             processes.start(name, command, environment, logs / f"serve-{file_name(name)}.log")
             url = f"http://{HOST}:{port}/v1"
-            openings = opening_of(config), _opening_with(config)
-            opened[name] = ChatModel(name, name, url, token, config, *openings)
+            opened[name] = served_model(name, url, token, config)
         for name, config in models.items():
             if isinstance(config, ServedConfig):
                 wait_until_up(processes, opened[name], config.start_timeout_s)
@@ -69,6 +69,16 @@ def open_models(
     finally:
         processes.end(GRACE_S)
         processes.close()
+
+
+def served_model(name: str, url: str, token: str, config: ServedConfig) -> ChatModel:
+    """Create the client of a served model, which knows how the model marks its thoughts."""
+    model = ChatModel(name, name, url, token, config, opening_of(config), _opening_with(config))
+    if model.opening:  # Otherwise the server separates the thought.
+        tokenizer = load_tokenizer(resolve("model", config.path))
+        if needs_tokenizer(tokenizer):
+            model.decode = partial(reply_text, tokenizer)
+    return model
 
 
 def opening_of(config: ServedConfig) -> str:
@@ -86,7 +96,7 @@ def _opening_with(config: ServedConfig) -> Callable[[Mapping[str, Any]], str]:
         tokenizer = load()
         record = Record(id="", prompt="?", template_kwargs=variables)
         prompt = generation_ids(record.messages, tokenizer, chat_options(record, config.thinking))
-        return str(tokenizer.decode(prompt[-8:]))
+        return str(tokenizer.decode(prompt[-OPENING_TOKENS:]))
 
     return opening
 

@@ -29,6 +29,11 @@ class SplitText:
     is_unfinished: bool
     """Whether the response ends inside its thought, so that it has no answer."""
 
+    @property
+    def is_thinking(self) -> bool:
+        """Whether the model thought. With thinking off, some models write an empty block."""
+        return self.is_unfinished or bool(self.thought)
+
 
 @dataclass(frozen=True, slots=True)
 class _Markers:
@@ -44,7 +49,7 @@ class _Markers:
         return re.findall(f"{self.opening}|{self.closing}", text)
 
 
-_NAME = r"(?:\w+[:|])?think(?:[:_]\w+)?"
+_NAME = r"(?:\w+[:|])?think(?::\w+|_fast(?:er)?)?"
 _MARKERS = (
     _Markers(f"<{_NAME}>", f"</{_NAME}>"),  # Also <seed:think>, MiniMax's <mm:think> and others
     _Markers(r"<\|channel>(?:thought\b)?", r"<channel\|>"),  # Gemma 4
@@ -80,9 +85,10 @@ _ANSWER_TAGS = (
     ("<|begin_of_solution|>", "<|end_of_solution|>"),
 )
 """What some families put around the answer that follows a thought."""
-_OPEN_END = re.compile(rf"({'|'.join(m.opening for m in _MARKERS)}|{_ANALYSIS})\s*\Z")
+_BLOCKS = (*_MARKERS, _Markers(_ANALYSIS, r"<\|end\|>"))
+_OPEN_END = re.compile(rf"({'|'.join(m.opening for m in _BLOCKS)})\Z")
 
-THOUGHT_BLOCK = "|".join(rf"{m.opening}.*?(?:{m.closing}|\Z)" for m in _MARKERS)
+THOUGHT_BLOCK = "|".join(rf"{m.opening}.*?(?:{m.closing}|\Z)" for m in _BLOCKS)
 """Regular expression for a thought between markers. One that is never closed takes the rest."""
 
 
@@ -121,6 +127,45 @@ def response_text(
         text = str(tokenizer.decode(list(response_ids), skip_special_tokens=True))
         text = open_thought(opening, text)
     return _with_ordinary_markers(tokenizer, opening, text)
+
+
+def reply_text(tokenizer: PreTrainedTokenizerBase, opening: str, written: str) -> str:
+    """Do what `response_text` does for a server's reply that still has its special tokens.
+
+    `opening` is the end of the prompt.
+    """
+    written = open_thought(opening, written)
+    if (text := _with_hidden_markers(tokenizer, written)) is None:
+        text = _special_tokens(tokenizer).sub("", written)
+    return _with_ordinary_markers(tokenizer, opening, text)
+
+
+def leading_thought(text: str) -> str:
+    """Return everything before the answer, markers included, or nothing if there is no thought."""
+    split = split_thought(text)
+    if not split.thought:
+        return ""
+    before = text[: text.rfind(split.answer)]
+    wrappers = "|".join(re.escape(start) for start, _ in _ANSWER_TAGS)
+    return re.sub(rf"(?:{wrappers})\s*\Z", "", before)
+
+
+def may_think(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None = None) -> bool:
+    """Return whether the chat template or the added tokens provide for a thought."""
+    template = str(tokenizer.chat_template)
+    if enable_thinking is False and "enable_thinking" in template:
+        return False
+    source = " ".join([template, *tokenizer.get_added_vocab()])
+    return any(m.find(source) for m in (*_MARKERS, *_ORDINARY_MARKERS)) or "<|channel|>" in source
+
+
+def needs_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Return whether `split_thought` would miss this model's thoughts in a server's plain reply."""
+    template = str(tokenizer.chat_template)
+    special = _special_tokens(tokenizer)
+    source = " ".join([template, *special_by_id(tokenizer).values()])
+    markers = ["<|channel|>", *(text for m in _MARKERS for text in m.find(source))]
+    return any(map(special.search, markers)) or any(m.find(template) for m in _ORDINARY_MARKERS)
 
 
 def open_thought(prompt: str, written: str) -> str:

@@ -13,10 +13,9 @@ from typing import Any
 
 from megadistill.config.rows import Tool
 from megadistill.inference.requests import STRICT_JSON, ToolCall
+from megadistill.inference.thoughts import THOUGHT_BLOCK
 
-_THOUGHT = r"<think>.*?(?:</think>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z)"
-"""A block of reasoning. One that is never closed takes the rest of the text."""
-_LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{_THOUGHT})\s*)*", re.DOTALL)
+_LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
 """The start of a reply that consists of calls in JSON, without a marker."""
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
@@ -73,7 +72,7 @@ class CallFormat:
         `text` must include special tokens, and the tag of a thought that the prompt opened.
         """
         cursor = _Cursor(_LEADING_THOUGHTS.sub("", text), 0, tools)
-        scanner = re.compile(f"(?P<thought>{_THOUGHT})|{self.opening}", re.DOTALL)
+        scanner = re.compile(f"(?P<thought>{THOUGHT_BLOCK})|{self.opening}", re.DOTALL)
         calls: list[ToolCall] = []
         while match := scanner.search(cursor.text, cursor.position):
             cursor.position = match.end()

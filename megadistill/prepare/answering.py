@@ -15,6 +15,7 @@ from megadistill.config.inference import EngineConfig
 from megadistill.data.records import Record
 from megadistill.data.sources import source_records
 from megadistill.data.split import split_column
+from megadistill.data.template import REASONING, template_of
 from megadistill.data.tokenizer import (
     UnreadableTextError,
     chat_options,
@@ -23,7 +24,20 @@ from megadistill.data.tokenizer import (
 )
 from megadistill.inference.call_format import verbatim
 from megadistill.inference.engine import start_batch_engine
-from megadistill.inference.requests import BatchRequest, SamplingParams, open_thought
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.thought_limits import (
+    are_most,
+    generate_with_thoughts,
+    thinking_limit,
+    with_thinking_context,
+)
+from megadistill.inference.thoughts import (
+    OPENING_TOKENS,
+    THOUGHT_END,
+    open_thought,
+    response_text,
+    split_thought,
+)
 from megadistill.resolve import resolve
 from megadistill.rollout.model_files import read_model_config
 from megadistill.rollout.seeds import seed_for
@@ -31,7 +45,10 @@ from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 from megadistill.support.user_files import set_aside
 
+MAX_TOKENS = 1024
+"""The default of `--max-tokens`, which an answer that thinks may exceed."""
 TRUNCATED = "the answer reached --max-tokens"
+CUT_IN_THOUGHT = "the thought reached the length limit"
 EMPTY = "the answer is empty"
 TOO_LONG = "the prompt leaves no room for --max-tokens in the model's context"
 TOOLS = "the row offers tools"
@@ -54,7 +71,8 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
     """Answer the first `count` prompts of a file on this machine, and return a summary.
 
     A truncated answer is left out, because training on it would teach a model to stop there.
-    Raises `ValueError` if `output` exists, or if no prompt gets an answer.
+    Raises `ValueError` if `output` exists, if no prompt gets an answer, or if most thoughts are
+    truncated.
     """
     if output.suffix != ".jsonl":
         raise ValueError(f"--output: found {output}, expected a .jsonl file")
@@ -70,25 +88,32 @@ def write_answers(  # noqa: PLR0913 - one per option of the command
         raise ValueError(f"{prompts}: found no prompt to answer.{_describe(dropped)}")
     output.parent.mkdir(parents=True, exist_ok=True)
     longest = max(map(len, token_ids.values())) + sampling.max_tokens
-    engine = start_batch_engine(
-        EngineSettings(
-            model=directory, precision="bf16", max_model_len=longest, gpu=gpu, limits=limits
-        )
+    settings = EngineSettings(
+        model=directory, precision="bf16", max_model_len=longest, gpu=gpu, limits=limits
     )
+    thinking_max_tokens = thinking_limit(sampling.max_tokens, MAX_TOKENS, None)
+    if thinking_max_tokens > sampling.max_tokens:
+        settings = with_thinking_context(settings, tokenizer, enable_thinking=thinking)
+    engine = start_batch_engine(settings)
     requests = (
         BatchRequest(key=key, token_ids=ids, seed=seed_for(seed, 0, records[key].id, key))
         for key, ids in token_ids.items()
     )
-    responses = sorted(engine.generate(requests, sampling), key=lambda response: response.key)
+    generated = generate_with_thoughts(engine, tokenizer, requests, sampling, thinking_max_tokens)
+    responses = sorted((response for _, response in generated), key=lambda response: response.key)
     engine.close()
     rows = []
     for response in responses:
-        text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
-        if response.finish_reason == "length" or not text.strip():
-            dropped[TRUNCATED if response.finish_reason == "length" else EMPTY] += 1
+        prompt = token_ids[response.key]
+        split = split_thought(response_text(tokenizer, prompt, response.token_ids))
+        if response.finish_reason == "length":
+            dropped[CUT_IN_THOUGHT if split.is_unfinished else TRUNCATED] += 1
+        elif not split.answer:
+            dropped[EMPTY] += 1
         else:
-            opening = verbatim(token_ids[response.key][-8:], tokenizer)
-            rows.append(_row(records[response.key], open_thought(opening, text), thinking))
+            turn = _answer_turn(tokenizer, prompt, response)
+            rows.append(_row(records[response.key], turn, thinking))
+    _check_thoughts(dropped[CUT_IN_THOUGHT], responses)
     if not rows:
         raise ValueError(f"{prompts}: no prompt got a complete answer.{_describe(dropped)}")
     set_aside(output)  # A file may have appeared there while the model was answering.
@@ -118,9 +143,37 @@ def _tokenize(
     return token_ids
 
 
-def _row(record: Record, answer: str, thinking: bool | None) -> dict[str, Any]:
+def _check_thoughts(num_cut: int, responses: Sequence[BatchResponse]) -> None:
+    """Raise `ValueError` if most thoughts were cut, which would leave only the easiest prompts."""
+    if are_most(num_cut, len(responses)):
+        limit = max(len(response.token_ids) for response in responses)
+        raise ValueError(
+            f"--max-tokens: {num_cut} of {len(responses)} answers were truncated inside their "
+            f"thought. Set it to more than {limit}, or pass --no-thinking."
+        )
+
+
+def _answer_turn(
+    tokenizer: PreTrainedTokenizerBase, prompt: Sequence[int], response: BatchResponse
+) -> dict[str, str]:
+    """Build the assistant's turn, with its thought in a form that the model's template reads."""
+    text = response_text(tokenizer, prompt, response.token_ids)
+    written = verbatim(response.token_ids, tokenizer)
+    if THOUGHT_END not in text or THOUGHT_END in written:  # The text has the model's own markers.
+        return {"role": "assistant", "content": text}
+    template = template_of(tokenizer)
+    if REASONING in template.ignored:
+        content = open_thought(verbatim(prompt[-OPENING_TOKENS:], tokenizer), written)
+        content = content.removesuffix(template.ending[0]).removesuffix(tokenizer.eos_token or "")
+        return {"role": "assistant", "content": content}
+    split = split_thought(text)
+    reasoning = {"reasoning_content": split.thought} if split.thought else {}
+    return {"role": "assistant", "content": split.answer, **reasoning}
+
+
+def _row(record: Record, answer: dict[str, str], thinking: bool | None) -> dict[str, Any]:
     """Build a row that renders as it was prompted, and is held out if the record is."""
-    turns = [*record.messages, {"role": "assistant", "content": answer}]
+    turns = [*record.messages, answer]
     row: dict[str, Any] = {"id": record.id, "messages": turns}
     if variables := chat_options(record, thinking).variables:
         row["chat_template_kwargs"] = dict(variables)

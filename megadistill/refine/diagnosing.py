@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pandas as pd
 
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
 from megadistill.data.records import Record
@@ -30,6 +31,8 @@ from megadistill.data.tokenizer import (
 )
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.thought_limits import generate_with_thoughts
+from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
@@ -38,8 +41,8 @@ from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import without_reasoning
 from megadistill.refine.records import TOOL_CALL, load_records
 from megadistill.refine.report import write_report
-from megadistill.refine.rewriting import visible_text
 from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, embed
+from megadistill.refine.thinking import limit_of, rewriter_engine
 from megadistill.report import stats
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
@@ -78,6 +81,7 @@ class DiagnoseArguments(RefinedArguments):
     seed: int
     engine: Runtime[EngineConfig]
     gpu: Runtime[bool]
+    thinking_max_tokens: int | None = added_setting(None)
 
 
 def diagnose(directory: Path, arguments: DiagnoseArguments) -> None:
@@ -127,14 +131,15 @@ def ask_model(
         name: [text_ids(row[name], tokenizer) for row in rows] for name in ("original", "refined")
     }
     context = settings.max_prompt_tokens + max(settings.max_tokens, max_tokens)
+    usual = EngineSettings(
+        model=path,
+        precision=settings.precision,
+        max_model_len=context,
+        gpu=arguments.gpu,
+        limits=arguments.engine,
+    )
     engine = start_batch_engine(
-        EngineSettings(
-            model=path,
-            precision=settings.precision,
-            max_model_len=context,
-            gpu=arguments.gpu,
-            limits=arguments.engine,
-        )
+        rewriter_engine(usual, tokenizer, settings, arguments.thinking_max_tokens)
     )
     requests = [
         BatchRequest(key=n, token_ids=ids, seed=seed_for(arguments.seed, 3, records[n].id))
@@ -144,10 +149,12 @@ def ask_model(
     sampling = SamplingParams(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=max_tokens
     )
-    base = {}
-    for response in engine.generate(requests, sampling):
-        text = str(tokenizer.decode(list(response.token_ids), skip_special_tokens=True))
-        base[response.key] = visible_text(text, tokenizer, options[response.key])
+    longest = limit_of(arguments.settings, "base_max_tokens", arguments.thinking_max_tokens)
+    responses = generate_with_thoughts(engine, tokenizer, requests, sampling, longest)
+    base = {
+        response.key: split_thought(response_text(tokenizer, prompt, response.token_ids)).answer
+        for prompt, response in responses
+    }
     nll = {}
     for name in texts:
         pairs = [

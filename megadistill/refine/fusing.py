@@ -12,19 +12,22 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from megadistill.config.fields import added_setting
 from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
 from megadistill.inference.chat import ChatError, ChatModel, Usage, run_each
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import ChatRequest, SamplingParams, without_thinking
+from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.serving import open_models
 from megadistill.inference.templates import Template, load_template
+from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
 from megadistill.launch.workflow.shards import Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
+from megadistill.refine.thinking import CutThoughts, is_cut_candidate, limit_of
 from megadistill.rollout.seeds import seed_for
 
 FUSE_FIELDS = ("question", "answer", "rewrite")
@@ -71,6 +74,7 @@ class FuseArguments(PartArguments):
     rewrites: Upstream
     similarities: Upstream
     seed: int
+    thinking_max_tokens: int | None = added_setting(None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +104,7 @@ class Fuser:
     judge_template: Template
     rules: Rules
     seed: int = 0
+    thinking_max_tokens: int | None = None
 
     async def fuse_record(self, record: Record, rewrite: str) -> Row:
         """Generate up to `rounds` candidates, stopping at the first one that is good enough.
@@ -145,16 +150,18 @@ class Fuser:
                 max_tokens=self.settings.max_tokens,
             ),
             seed=seed_for(self.seed, 1, record.id, number),
+            thinking_max_tokens=limit_of(self.settings, "max_tokens", self.thinking_max_tokens),
         )
         name = self.settings.model
         response = await self.models[name].ask(request, usage[name])
-        return without_thinking(response.text), response.cut
+        return split_thought(response.text).answer, response.cut
 
     async def _judge(
         self, record: Record, candidate: str, usage: Mapping[str, Usage]
     ) -> dict[str, float | None]:
         """Ask every judge to score a candidate."""
         values = _placeholders(record) | {"candidate": candidate}
+        longest = limit_of(self.settings, "judge_max_tokens", self.thinking_max_tokens)
         requests = [
             ChatRequest(
                 messages=self.judge_template.fill(values),
@@ -163,6 +170,7 @@ class Fuser:
                     max_tokens=self.settings.judge_max_tokens,
                 ),
                 seed=seed_for(self.seed, 2, record.id, number),
+                thinking_max_tokens=longest,
             )
             for number in range(self.settings.judge_tries)
         ]
@@ -188,7 +196,7 @@ def parse_score(text: str) -> float | None:
 
     Returns None if there is none or if the score is outside [0, 1].
     """
-    matches = _SCORE.findall(without_thinking(text))
+    matches = _SCORE.findall(split_thought(text).answer)
     if not matches:
         return None
     numerator, denominator = matches[-1]
@@ -232,11 +240,16 @@ def fuse(directory: Path, arguments: FuseArguments) -> None:
             judge_template=load_template(settings.judge_template, JUDGE_FIELDS),
             rules=arguments.rules,
             seed=arguments.seed,
+            thinking_max_tokens=arguments.thinking_max_tokens,
         )
+        thoughts = CutThoughts(settings, arguments.thinking_max_tokens)
 
         async def fuse_one(position: int) -> None:
             row = await fuser.fuse_record(*work[position])
             blocks.add(position, row, failed=row["reason"] in RETRYABLE_REASONS)
+            for candidate in row["candidates"]:
+                thoughts.add(is_cut=is_cut_candidate(candidate))
+            thoughts.check_early()
 
         # Keep enough records in flight to saturate the models.
         concurrency = 2 * max(model.config.concurrency for model in models.values())

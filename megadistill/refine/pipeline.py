@@ -40,6 +40,7 @@ from megadistill.refine.records import (
     stored_row,
     write_records,
 )
+from megadistill.refine.thinking import check_thoughts
 from megadistill.resolve import resolve
 from megadistill.support.hashing import content_hash, fingerprint
 
@@ -158,6 +159,7 @@ class Pipeline:
                 date=self.config.date,
                 seed=self.config.seed,
                 engine=engine,
+                thinking_max_tokens=self.config.thinking_max_tokens,
             )
             label = f"rewrite {part.part}"
             shards.append(self.shard(label, rewriting.rewrite, arguments, engine.tp))
@@ -210,6 +212,7 @@ class Pipeline:
                 rewrites=rewrites.upstream(part_of(rewrites.shards, part.part, num_shards)),
                 similarities=measured.upstream(part_of(measured.shards, part.part, num_shards)),
                 seed=self.config.seed,
+                thinking_max_tokens=self.config.thinking_max_tokens,
             )
             label = f"fusion {part.part}"
             gpus = sum(model.gpus for model in models.values())
@@ -232,6 +235,7 @@ class Pipeline:
             seed=self.config.seed,
             engine=self.config.engine,
             gpu=self.gpu,
+            thinking_max_tokens=self.config.thinking_max_tokens,
         )
         return [self.shard("diagnose 0", diagnosing.diagnose, arguments, self.config.engine.tp)]
 
@@ -245,6 +249,7 @@ class Pipeline:
         hashes = hashes_of(refined, data_stages)
         keep_reasoning = self.config.input.reasoning == "keep"
         result = assembly.assemble(refined, hashes, keep_reasoning=keep_reasoning)
+        check_thoughts(result.provenance, self.config)
         assembly.check_missing_fraction(result.provenance, self.config.most_holes)
         root = self.config.root
         assembly.write_result(root, result)

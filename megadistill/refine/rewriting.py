@@ -7,10 +7,12 @@ import json
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import RewriteConfig
 from megadistill.config.rows import Message
@@ -24,17 +26,15 @@ from megadistill.data.tokenizer import (
     special_tokens,
 )
 from megadistill.inference.engine import BatchEngine, start_batch_engine
-from megadistill.inference.requests import (
-    BatchRequest,
-    SamplingParams,
-    open_thought,
-    without_thinking,
-)
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.templates import Template, load_template
+from megadistill.inference.thought_limits import generate_with_thoughts
+from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import Runtime
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer
 from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
+from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine
 from megadistill.resolve import resolve
 from megadistill.rollout.seeds import seed_for
 from megadistill.rollout.vllm_arguments import EngineSettings
@@ -72,6 +72,7 @@ class RewriteArguments(PartArguments):
     """Date passed to the chat template."""
     seed: int
     engine: Runtime[EngineConfig]
+    thinking_max_tokens: int | None = added_setting(None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +84,7 @@ class Rewriter:
     tokenizer: PreTrainedTokenizerBase
     seed: int
     date: datetime.date | None
+    thinking_max_tokens: int | None = None
 
     def prompts(
         self, records: Sequence[Record], positions: Sequence[int], blocks: Blocks
@@ -109,28 +111,20 @@ class Rewriter:
             else:
                 blocks.add(position, row(reason=reason))
 
-    def finish(self, record: Record, token_ids: Sequence[int], finish_reason: str) -> Row:
+    def finish(self, record: Record, prompt: Sequence[int], response: BatchResponse) -> Row:
         """Decode and check a generated rewrite, and return its row."""
-        # `decode` is annotated to return a list for batched input, hence the `str`.
-        written = str(self.tokenizer.decode(list(token_ids), skip_special_tokens=True))
-        text = visible_text(written, self.tokenizer, self._options(record))
+        written = response_text(self.tokenizer, prompt, response.token_ids)
+        text = split_thought(written).answer
         if self.template.has_opening:
             text = f"{self.template.turns[-1]['content']} {text}"
         reason: str | None = "cut"
-        if finish_reason != "length":
+        if response.finish_reason != "length":
             reason = rejection_reason(text, record.raw_answer, rules_of(self.settings))
-        values = {"written": written, "num_tokens": len(token_ids)}
+        values = {"written": written, "num_tokens": len(response.token_ids)}
         return row(reason=reason, rewrite=None if reason else text, **values)
 
     def _options(self, record: Record) -> ChatOptions:
         return chat_options(record, self.settings.enable_thinking, self.date)
-
-
-def visible_text(written: str, tokenizer: PreTrainedTokenizerBase, options: ChatOptions) -> str:
-    """Remove the reasoning from generated text, also if the generation prompt opened it."""
-    chat = [{"role": "user", "content": "?"}]
-    prompt = generation_ids(chat, tokenizer, replace(options, tools=()))
-    return without_thinking(open_thought(str(tokenizer.decode(prompt[-8:])), written))
 
 
 def rules_of(settings: RewriteConfig) -> Rules:
@@ -185,22 +179,23 @@ def rewrite(directory: Path, arguments: RewriteArguments) -> None:
         tokenizer=load_tokenizer(model),
         seed=arguments.seed,
         date=arguments.date,
+        thinking_max_tokens=arguments.thinking_max_tokens,
+    )
+    usual = EngineSettings(
+        model=model,
+        precision=settings.precision,
+        max_model_len=settings.max_prompt_tokens + settings.max_tokens,
+        gpu=arguments.gpu,
+        limits=arguments.engine,
     )
     engine = start_batch_engine(
-        EngineSettings(
-            model=model,
-            precision=settings.precision,
-            max_model_len=settings.max_prompt_tokens + settings.max_tokens,
-            gpu=arguments.gpu,
-            limits=arguments.engine,
-        )
+        rewriter_engine(usual, rewriter.tokenizer, settings, arguments.thinking_max_tokens)
     )
     sampling = SamplingParams(
         temperature=settings.temperature, top_p=settings.top_p, max_tokens=settings.max_tokens
     )
-    with blocks:
+    with blocks, closing(engine):
         stats = rewrite_all(rewriter, records, positions, blocks, engine=engine, sampling=sampling)
-    engine.close()
     log.info("rewriting: %s", json.dumps(stats))
 
 
@@ -217,11 +212,15 @@ def rewrite_all(
     start = time.monotonic()
     num_tokens = 0
     requests = rewriter.prompts(records, positions, blocks)
-    for response in engine.generate(requests, sampling):
-        finished = rewriter.finish(
-            records[response.key], response.token_ids, response.finish_reason
-        )
+    longest = limit_of(rewriter.settings, "max_tokens", rewriter.thinking_max_tokens)
+    thoughts = CutThoughts(rewriter.settings, rewriter.thinking_max_tokens)
+    for prompt, response in generate_with_thoughts(
+        engine, rewriter.tokenizer, requests, sampling, longest
+    ):
+        finished = rewriter.finish(records[response.key], prompt, response)
         num_tokens += len(response.token_ids)
         blocks.add(response.key, finished)
+        thoughts.add(is_cut=is_cut_rewrite(finished))
+        thoughts.check_early()
     seconds = time.monotonic() - start
     return {"records": len(positions), "tokens": num_tokens, "seconds": seconds}

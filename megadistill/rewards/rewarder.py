@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TYPE_CHECKING
 
 from megadistill.algorithms.peers import Replicas
 from megadistill.config import RunConfig
-from megadistill.inference.requests import open_thought
+from megadistill.inference.thought_limits import are_most
+from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.rewards.functions import Outcome, Response
 from megadistill.rewards.pool import RewardPool
 from megadistill.types import Rollout
@@ -33,6 +34,9 @@ class _Tally:
     count: int = 0
     num_scored: int = 0
     num_failed: int = 0
+    num_cut_thoughts: int = 0
+    """Responses that were truncated inside their thought."""
+    is_first_step: bool = False
     first_error: str = ""
     metrics: dict[str, list[float]] = field(default_factory=dict)
 
@@ -55,6 +59,7 @@ class Rewarder:
         """Start the workers in the background."""
         self._tokenizer = tokenizer
         self._num_steps = config.steps
+        self._max_tokens = None if config.rollout is None else config.rollout.max_tokens
         self._pools = {
             (branch, name): RewardPool(reward, reward_key(branch, name))
             for branch, settings in config.algorithm.all_branches().items()
@@ -92,6 +97,8 @@ class Rewarder:
                 rewards.setdefault(index, {})[name] = outcome.value
                 tally = self._tallies.setdefault((branch, name), _Tally())
                 tally.add(outcome, rollouts[index].prompt.id)
+                tally.num_cut_thoughts += _is_cut_in_thought(responses[index])
+                tally.is_first_step = step == 0
             return rewards
 
         return wait
@@ -99,13 +106,18 @@ class Rewarder:
     def report(self, peers: Replicas, *, logs: bool) -> dict[str, float]:
         """Return the functions' own metrics since the last call, and warn of failures if `logs`.
 
-        Raises `ValueError` if a function failed on every response. Must be called on all ranks.
+        Raises `ValueError` if a function failed on every response, or if no response of a branch
+        finished its thought in the first step. Must be called on all ranks.
         """
         by_function: dict[tuple[str, str], list[_Tally]] = {}
         for part in peers.gather(self._tallies):
             for function, tally in part.items():
                 by_function.setdefault(function, []).append(tally)
         self._tallies = {}
+        # All functions of a branch see the same responses.
+        by_branch = {branch: tallies for (branch, _), tallies in by_function.items()}
+        for branch, tallies in by_branch.items():
+            self._check_thoughts(branch, tallies, logs=logs)
         metrics: dict[str, float] = {}
         for (branch, name), tallies in by_function.items():
             count = sum(tally.count for tally in tallies)
@@ -129,13 +141,26 @@ class Rewarder:
         for pool in self._pools.values():
             pool.close()
 
+    def _check_thoughts(self, branch: str, tallies: Sequence[_Tally], *, logs: bool) -> None:
+        """Warn if most thoughts were truncated. Rewards can teach brevity while some finish."""
+        count = sum(tally.count for tally in tallies)
+        num_cut = sum(tally.num_cut_thoughts for tally in tallies)
+        problem = (
+            f"rollout.max_tokens: found {self._max_tokens}, but {num_cut} of the {count} responses "
+            f"of the branch {branch!r} were truncated inside their thought, so they have no answer "
+            "to reward. Raise it, or set data.enable_thinking to false."
+        )
+        if num_cut == count and tallies[0].is_first_step:
+            raise ValueError(problem)
+        if are_most(num_cut, count) and logs:
+            log.warning("%s", problem)
+
     def _response(self, rollout: Rollout, step: int) -> Response:
         prompt = rollout.prompt
         token_ids = rollout.response_ids_R.tolist()
-        text = str(self._tokenizer.decode(token_ids, skip_special_tokens=True))
         return Response(
             messages=prompt.messages,
-            text=open_thought(str(self._tokenizer.decode(list(prompt.token_ids[-8:]))), text),
+            text=response_text(self._tokenizer, prompt.token_ids, token_ids),
             token_ids=token_ids,
             finish_reason=rollout.finish_reason,
             answer=prompt.answer,
@@ -143,6 +168,10 @@ class Rewarder:
             step=step,
             num_steps=self._num_steps,
         )
+
+
+def _is_cut_in_thought(response: Response) -> bool:
+    return response.finish_reason == "length" and split_thought(response.text).is_unfinished
 
 
 def reward_key(branch: str, name: str) -> str:

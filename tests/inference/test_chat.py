@@ -113,7 +113,8 @@ def test_a_thought_without_an_answer_is_an_empty_answer(serve: Serve, reason: st
     said["choices"][0]["message"] |= {"content": None, "reasoning_content": "It may be"}
     server, usage = serve(lambda *_: (200, json.dumps(said))), Usage()
     cut = reason == "length"
-    assert ask(server, usage) == [ChatResponse(text="", cut=cut, out_of_context=cut)]
+    expected = ChatResponse(text="", cut=cut, out_of_context=cut, reasoning="It may be")
+    assert ask(server, usage) == [expected]
     assert usage == Usage(requests=1, prompt_tokens=10, completion_tokens=5)
 
 

@@ -9,9 +9,12 @@ from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.targets import record_target
+from megadistill.data.tokenizer import chat_options, load_tokenizer
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
+from tests.inference.scripted import ScriptedEngine
+from tests.thinking_models import QUESTION, exchange, thinking_tokenizer, write_thinking_model
 from tests.tiny import write_model
 
 ROWS = [
@@ -94,3 +97,30 @@ def test_no_file_is_written_if_no_prompt_fits(answer, tmp_path):
     with pytest.raises(ValueError, match=r"5 because .*--max-tokens"):
         answer(tmp_path / "answers.jsonl", max_tokens=256)
     assert not (tmp_path / "answers.jsonl").exists()
+
+
+@pytest.mark.parametrize("name", ["deepseek_r1", "gemma4", "gpt_oss", "magistral"])
+def test_a_stored_thought_renders_as_the_model_wrote_it(name, tmp_path, monkeypatch):
+    model = write_thinking_model(tmp_path / "model", name)
+    tokenizer = thinking_tokenizer(name)
+    prompt, response = exchange(name, "dawn? " * 300 + "No.", "Noon.")
+    engine = ScriptedEngine(tokenizer, lambda _: response)
+    monkeypatch.setattr(answering, "start_batch_engine", lambda settings: engine)
+    prompts = tmp_path / "prompts.jsonl"
+    prompts.write_text(json.dumps({"messages": QUESTION}) + "\n")
+
+    def answer(max_tokens):
+        sampling = SamplingParams(max_tokens=max_tokens)
+        options = {"limits": EngineConfig(), "gpu": False}
+        answering.write_answers(str(model), str(prompts), tmp_path / "a.jsonl", sampling, **options)
+
+    with pytest.raises(ValueError, match=r"--max-tokens: 1 of 1 .* more than 50"):
+        answer(50)
+    answer(answering.MAX_TOKENS)
+    (record,) = read(tmp_path / "a.jsonl")
+    rendered = record_target(record, tokenizer, chat_options(record))
+    whole = tokenizer.decode([*rendered.token_ids, *rendered.target.token_ids])
+    # A thought that the prompt opened is stored without the line break after its marker.
+    assert whole.replace("<think>\n", "<think>") == (prompt + response).replace(
+        "<think>\n", "<think>"
+    )
