@@ -7,11 +7,13 @@ from typing import Any
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
 from megadistill.config.data import Source
 from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
+from megadistill.data.files import files_of
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.pipelines.domain_sources import with_fields
 from megadistill.pipelines.inputs import PathLike, file_source
 from megadistill.pipelines.inputs_base import absolute_model, with_adapter_base
+from megadistill.pipelines.reference_checks import check_references
 from megadistill.resolve import locate
 
 Paths = PathLike | Sequence[PathLike]
@@ -118,7 +120,10 @@ def run(config: FitConfig) -> FitSummary:
 
 
 def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:
-    """Name the fields of the files, and make the paths absolute. Raises `ValueError`."""
+    """Name the fields of the files, check their references, and make the paths absolute.
+
+    Raises `ValueError`.
+    """
     base = absolute_model(config.base)
     if not download:  # `with_adapter_base` would download a missing model.
         for key, path in config.models.items():
@@ -132,6 +137,9 @@ def with_inputs(config: FitConfig, *, download: bool = True) -> FitConfig:
         )
         for one in config.specialists
     ]
+    for one in specialists:
+        files_of(one.domain.location, key="domain", download=download)
+        check_references(one.domain, "domain", warn_of_fields=True)
     general = config.general and _absolute(with_fields(config.general, "general", answers=False))
     return config.model_copy(update={"base": base, "specialists": specialists, "general": general})
 

@@ -9,10 +9,10 @@ from pydantic_core import PydanticCustomError
 
 from megadistill.config.fields import Config, added_setting
 
-MatchKind = Literal["exact_match", "token_f1", "numeric", "regex", "json_fields"]
+MatchKind = Literal["exact_match", "token_f1", "numeric", "regex", "json_fields", "label_set"]
 MATCH_KINDS: tuple[MatchKind, ...] = get_args(MatchKind)
 _KINDS_OF_OPTION: dict[str, tuple[MatchKind, ...]] = {
-    "case_sensitive": ("exact_match", "regex", "json_fields"),
+    "case_sensitive": ("exact_match", "regex", "json_fields", "label_set"),
     "pattern": ("regex",),
     "tolerance": ("numeric",),
     "relative_tolerance": ("numeric",),
@@ -42,7 +42,7 @@ class MatchOptions(Config):
     """The options of all rules. Each applies to only some of them."""
 
     case_sensitive: bool = added_setting(False)
-    """For exact_match, regex and json_fields: whether case matters, as in `CO` and `Co`."""
+    """For exact_match, regex, json_fields and label_set: whether `CO` differs from `Co`."""
     pattern: Annotated[Text, AfterValidator(_valid_pattern)] | None = added_setting(None)
     """For regex: a Python regular expression. Its last match is compared, or that match's groups
     if it has any. A reference that it does not match is compared as a whole."""

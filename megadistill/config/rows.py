@@ -17,10 +17,12 @@ keys are present only if the data has them:
   ..., "arguments": {...}}}` with an optional `id`.
 - `tool_call_id`: the call that a tool result belongs to.
 - `weight`: an assistant turn's loss weight. A turn of weight 0 is masked and never trained on.
+- `accepted_answers`: the texts that count as correct for an assistant turn, if there are several.
 """
 Tool = Mapping[str, Any]
 """A tool definition: `{"type": "function", "function": {"name": ..., "parameters": {...}}}`."""
 RowFormat = Literal["auto", "messages", "pairs", "instruction", "choices", "medmcqa"]
+AnswerForm = Literal["json", "references"]
 
 
 class Location(NamedTuple):
@@ -40,6 +42,15 @@ class SidecarConfig(Config):
     """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
     ignore: tuple[str, ...] = added_setting(())
     """Fields that are neither read nor named in the warning about unused fields."""
+    answer_form: AnswerForm | None = added_setting(None)
+    """How a list or an object in the answer's field is read. With `json`, it is one answer, such as
+    a set of labels. With `references`, any of its members is correct, and the first is trained on.
+    By default, the field's name and layout decide.
+    """
+    unlabeled: tuple[str | int, ...] | None = added_setting(None)
+    """Values of the answer's field that mean that a row has no answer, such as `[-1, N/A]`. If it
+    is set, even to `[]`, the pipelines accept all other values as labels.
+    """
 
 
 class RowConfig(SidecarConfig):

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from megadistill.config.rows import SidecarConfig
 from megadistill.data.class_labels import ClassIndex
 from megadistill.data.files import BadRowError
 from megadistill.data.literals import parsed as parsed
@@ -18,15 +19,19 @@ _TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar", "pra
 _FALSE = ("false", "falsch", "faux", "falso", "onwaar", "fałsz", "ложь")
 _BOOLEANS = dict.fromkeys(_TRUE, True) | dict.fromkeys(_FALSE, False)
 """Excel writes booleans in the language of its user."""
+_DEFAULTS = SidecarConfig()
 
 
 class Cells:
     """The fields of one row. A name such as `extra_info.answer` refers to a nested field."""
 
-    __slots__ = ("is_padded", "notes", "used", "values")
+    __slots__ = ("is_padded", "notes", "settings", "used", "values")
 
-    def __init__(self, values: Values, *, is_padded: bool = False) -> None:
+    def __init__(
+        self, values: Values, *, is_padded: bool = False, settings: SidecarConfig = _DEFAULTS
+    ) -> None:
         self.values = values
+        self.settings = settings
         self.is_padded = is_padded
         """Whether a null in an object stands for a missing key, as in Parquet and Arrow."""
         self.used: set[str] = set()

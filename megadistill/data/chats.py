@@ -17,6 +17,7 @@ from megadistill.data.cells import (
 )
 from megadistill.data.files import BadRowError
 from megadistill.data.limits import check_turns
+from megadistill.data.records import ACCEPTED
 from megadistill.data.tool_calls import read_call_turn, read_calls
 from megadistill.data.unused import looks_meaningful
 
@@ -41,7 +42,8 @@ _KEYS = {
     "system": _COMMON_KEYS | {*_WEIGHTS},
     "user": _COMMON_KEYS | {*_WEIGHTS},
     "tool": _COMMON_KEYS | {*_WEIGHTS, "tool_call_id"},
-    "assistant": _COMMON_KEYS | {*_WEIGHTS, *REASONING, "tool_calls", "function_call", "refusal"},
+    "assistant": _COMMON_KEYS
+    | {*_WEIGHTS, *REASONING, "tool_calls", "function_call", "refusal", ACCEPTED},
 }
 """The keys that are read from a turn of each role."""
 _MEDIA = ("image", "audio", "video", "file", "document")
@@ -53,6 +55,15 @@ def is_chat(value: Any) -> bool:
     """Return whether a parsed value is a turn, or a list of turns."""
     turns = list(map(parsed, value)) if isinstance(value, list) else [value]
     return bool(turns) and all(has_keys(turn, "role") or has_keys(turn, "from") for turn in turns)
+
+
+def is_dialogue(value: Any) -> bool:
+    """Return whether a value is a chat, and not an object such as `{"from": "Hull", ...}`."""
+    if not is_chat(value):
+        return False
+    turns = list(map(parsed, value)) if isinstance(value, list) else [value]
+    roles = (str(turn.get("role") or turn.get("from")).strip().lower() for turn in turns)
+    return any(role in ROLES for role in roles) or has_keys(turns[0], "role", "content")
 
 
 def read_turns(value: Any, name: str, cells: Cells) -> list[Turn]:
@@ -166,6 +177,8 @@ def _add_answer_fields(turn: Turn, raw: Turn, name: str, *, is_padded: bool) -> 
         turn["content"] = raw["refusal"]
     if turn["content"] is None and len(turn) > 2:
         turn["content"] = ""
+    if isinstance(accepted := raw.get(ACCEPTED), list) and accepted:
+        turn[ACCEPTED] = [_text(text, name, ACCEPTED) for text in accepted]
     weights = {key: _weight(raw[key], key, name) for key in _WEIGHTS if key in raw}
     if weights:
         turn["weight"] = 0 if 0 in weights.values() else next(iter(weights.values()))

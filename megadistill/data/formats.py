@@ -63,7 +63,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
     """
     try:
         values = standard_values(row, fields)
-        cells = Cells(values, is_padded=_is_padded(row.source))
+        cells = Cells(values, is_padded=_is_padded(row.source), settings=fields)
         name = _record_name(cells, fields) or row.name
         draft = _read(cells, fields, prompt_only=prompt_only)
         split_key = row_key(values, draft.turns)
@@ -86,6 +86,7 @@ def to_record(  # noqa: PLR0913 - all but two are optional keywords
             options=options,
             answer=answer["content"] if answer else None,
             answer_fields={k: v for k, v in (answer or {}).items() if k not in ("role", "content")},
+            is_structured=draft.is_structured,
             part=part,
             tools=sidecars.read_row_tools(draft, cells, fields.tools),
             template_kwargs=sidecars.read_template_kwargs(cells),
@@ -196,7 +197,7 @@ def split_chat(value: Any, name: str, *, is_open: bool = False) -> tuple[Turns, 
 
 
 def _read_parts(kind: RowFormat, values: Values, fields: RowConfig) -> Parts:
-    cells = Cells(values)
+    cells = Cells(values, settings=fields)
     draft = read_format(cells, fields.model_copy(update={"format": kind}))
     sidecars.apply_preference(draft, cells)
     prompt, answer, _ = split_turns(draft.turns, draft.name, is_open=draft.is_open)

@@ -13,10 +13,18 @@ from typing import Any
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
 from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
-from megadistill.data.chats import ROLES, Turn, is_chat, join_turns, read_turns
+from megadistill.data.chats import ROLES, Turn, is_chat, is_dialogue, join_turns, read_turns
 from megadistill.data.choices import read_choice, read_options, read_question
 from megadistill.data.files import BadRowError
-from megadistill.data.records import Record
+from megadistill.data.records import ACCEPTED, Record
+from megadistill.data.structured_answers import (
+    ALIASES,
+    as_structure,
+    is_unlabeled,
+    json_text,
+    lists_references,
+    references_in,
+)
 
 SHAREGPT = "conversations"
 CHATS = ("messages", SHAREGPT, "conversation")
@@ -33,6 +41,8 @@ ANSWERS = (
 """The fields that hold an answer, in order of precedence."""
 TEXTS = ("text", "content")
 """The fields that are the answer next to ms-swift's `query`, and otherwise plain text."""
+POSITIONS = ("answer_idx", "answer_index", "label")
+"""Common names of the field with the correct option's position, if there is no answer."""
 _DEFAULTS = RowConfig(format="auto")
 _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
 
@@ -54,6 +64,8 @@ class Draft:
     num_context: int = 0
     """Number of leading turns that the format defines as context, which is not trained on."""
     is_bad: bool = False
+    is_structured: bool = False
+    """Whether the answer came from a list or an object."""
 
 
 def read_source(cells: Cells, source: RowsSource) -> Draft:
@@ -125,8 +137,8 @@ def _detect(cells: Cells, fields: RowConfig, *, prompt_only: bool) -> Draft:
         _set_answer(draft, cells, own)
         return draft
     _detect_answer(draft, cells, (own or fields.answer, fields.answer, *ANSWERS))
-    if own and draft.is_question and len(draft.turns) == 1:  # These two formats have an answer.
-        _require_answer(draft, cells, own)
+    if own and draft.is_question and len(draft.turns) == 1 and not draft.is_structured:
+        _require_answer(draft, cells, own)  # These two formats have an answer.
     return draft
 
 
@@ -186,10 +198,16 @@ def _read_prompt(cells: Cells, name: str) -> Draft:
 
 def _read_instruction(cells: Cells, fields: RowConfig) -> Draft:
     names = (fields.instruction, fields.instruction_input)
-    parts = [as_text(cells.take(name), name) for name in names if not is_blank(cells.peek(name))]
+    parts = [input_text(cells.take(name), name) for name in names if not is_blank(cells.peek(name))]
     if not parts:
         raise BadRowError("empty_question", f"has no text in {fields.instruction!r}")
     return _question(fields.instruction, "\n\n".join(parts))
+
+
+def input_text(value: Any, name: str) -> str:
+    """Return a part of a prompt as text. An object, such as a record to describe, becomes JSON."""
+    is_data = isinstance(value, dict | list) and not is_dialogue(value)
+    return json_text(value) if is_data else as_text(value, name)
 
 
 def _read_implicit_prompt(cells: Cells, name: str) -> Draft:
@@ -221,6 +239,9 @@ def _read_text(cells: Cells, expected: str = "prompt") -> Draft:
     """Read a row that has no prompt field, as in TRL's language modeling format."""
     name = cells.find(TEXTS)
     if name is None:
+        for empty in (expected, *PROMPTS, *TEXTS, *CHATS):
+            if empty in cells.values and empty not in cells.used:
+                raise BadRowError("empty_question", f"has no text in {empty!r}")
         error = missing(cells.values, expected)
         known = ", ".join(name for name in (*CHATS, *PROMPTS, *CHOSEN, *TEXTS) if "." not in name)
         why = (
@@ -252,6 +273,20 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
             if f"{name}_fields" in cells.values and cells.find((f"{name}_fields",)):
                 _set_answer(draft, cells, name)  # An answer that only calls tools has no text.
                 break
+        else:  # A text takes precedence over a list or an object in any of the fields.
+            if found := next((n for n in names if _is_structured_answer(cells, n)), None):
+                _set_answer(draft, cells, found)
+
+
+def _is_structured_answer(cells: Cells, name: str) -> bool:
+    value = cells.peek(name)
+    if name == STEPS or name in cells.used or not isinstance(value, list | dict):
+        return False
+    if is_dialogue(value):
+        return isinstance(value, dict) and _is_answer([value], name)
+    if name == "answers" and isinstance(value, list) and cells.find((*POSITIONS, "correct")):
+        return False  # These are the options of a multiple-choice question.
+    return bool(value) or name != "completion"
 
 
 def _is_answer(value: Any, name: str) -> bool:
@@ -265,7 +300,7 @@ def _is_answer(value: Any, name: str) -> bool:
 
 
 def _require_answer(draft: Draft, cells: Cells, name: str) -> None:
-    if not cells.find((f"{name}_fields",)) and not is_chat(cells.peek(name)):
+    if not cells.find((f"{name}_fields",)) and not isinstance(cells.peek(name), list | dict):
         cells.text(name, "empty_answer")
     _set_answer(draft, cells, name)
 
@@ -290,22 +325,55 @@ def _set_answer(draft: Draft, cells: Cells, name: str) -> None:
 
 
 def _read_answer(draft: Draft, cells: Cells, name: str) -> list[Turn]:
-    """Read an answer field: text, turns or steps. `NAME_fields` holds the turn's other keys."""
+    """Read an answer field in any form. `NAME_fields` holds the turn's other keys."""
     value = cells.take(name)
     structure = parsed(value)
     # An answer may be JSON text that happens to have a `role`, so text counts only in these fields.
-    if is_chat(structure if name in ("completion", *CHOSEN, *REJECTED) else value):
+    if is_dialogue(structure if name in ("completion", *CHOSEN, *REJECTED) else value):
         return read_turns(structure, name, cells)
     if name == STEPS and _is_answer(value, name):
         labels = parsed(cells.take("labels"))
         draft.is_bad = isinstance(labels, list) and not all(map(as_scalar, labels))
         value = "\n".join(structure)
-    text = "" if value is None else as_text(value, name)
+    texts = _read_references(draft, cells, name, value) or [""]
+    turn = _assistant(texts[0]) | ({ACCEPTED: texts} if len(texts) > 1 else {})
     others = parsed(cells.take(f"{name}_fields"))
     if isinstance(others, dict) and not all(map(is_blank, others.values())):
-        return read_turns([others | _assistant(text)], f"{name}_fields", cells)
+        return read_turns([others | turn], f"{name}_fields", cells)
     # An empty CSV cell counts as a missing answer.
-    return [] if is_blank(text) else [_assistant(text)]
+    return [] if is_blank(texts[0]) else [turn]
+
+
+def _read_references(draft: Draft, cells: Cells, name: str, value: Any) -> list[str]:
+    """Return the correct answers as texts, of which the first is trained on. There may be none."""
+    form = cells.settings.answer_form
+    if value is None:
+        return []
+    if is_unlabeled(value, cells.settings.unlabeled or ()):
+        cells.notes.append(f"Rows with {value!r:.40} in {name!r} are unlabeled and have no answer.")
+        return []
+    structure = as_structure(value, form)
+    draft.is_structured = structure is not None
+    if structure is None:
+        texts = [as_text(value, name)]
+    elif (references := references_in(structure, name, form)) is None:
+        return [json_text(structure)]
+    else:
+        texts = references
+        if not texts:
+            cells.notes.append(f"Rows without a reference in {name!r} have no answer.")
+    is_guess = form is None and isinstance(structure, list) and not lists_references(name)
+    if is_guess and len(texts) > 1:
+        cells.notes.append(
+            f"A list in {name!r} is read as several references, any of which is correct. If the "
+            "answer is the whole list, set `answer_form: json`."
+        )
+    if texts and not is_blank(texts[0]) and (alias := cells.find(ALIASES)):
+        aliases = parsed(cells.peek(alias))
+        if isinstance(aliases, list) and all(isinstance(text, str) for text in aliases):
+            cells.used.add(alias)
+            texts = list(dict.fromkeys([*texts, *(text for text in aliases if text.strip())]))
+    return texts
 
 
 def _question(name: str, text: str) -> Draft:

@@ -78,9 +78,11 @@ def _files_of_pool(fingerprints: Mapping[str, str], pool: str) -> list[str]:
 
 def _serialized(prompts: Sequence[Prompt], config: DataConfig) -> Iterator[bytes]:
     """Serialize prompts for hashing. A run that a release may have begun keeps the slower form."""
-    if config.split == "content" and isinstance(prompts, PromptTable):
+    if not isinstance(prompts, PromptTable):
+        return map(_prompt_bytes, prompts)
+    if config.split == "content":
         return prompts.contents()
-    return map(_prompt_bytes, prompts)
+    return map(_prompt_bytes, prompts.hashed_prompts())
 
 
 def _prompt_bytes(prompt: Prompt) -> bytes:

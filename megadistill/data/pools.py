@@ -162,8 +162,8 @@ class _PoolBuilder:
         self._is_supervised = is_supervised
         self._splitter = Splitter(settings.data, released.heldout if released else None)
         self._released_fingerprint = released.fingerprint if released else None
-        self._train = TableBuilder(name)
-        self._heldout = TableBuilder(name)
+        self._train = TableBuilder(name, needs_answers=settings.needs_answers)
+        self._heldout = TableBuilder(name, needs_answers=settings.needs_answers)
         self._dropped: Counter[str] = Counter()
         self._ignored: Counter[str] = Counter()
         self._num_records = 0

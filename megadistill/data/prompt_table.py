@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from megadistill.data.examples import Example
+from megadistill.data.records import hashed_answer
 from megadistill.data.targets import Span, target_of
 from megadistill.types import ChatOptions, Int32Array, Int64Array, Prompt
 
@@ -54,12 +55,17 @@ class PromptTable(Sequence[Prompt]):
     def contents(self) -> Iterator[bytes]:
         """Serialize what is trained on, for hashing. Stored manifests depend on these bytes."""
         for record, ids in zip(self._table["record"], self._table["token_ids"], strict=True):
-            values = json.loads(record.as_py())
+            values = _hashed_values(record.as_py())
             trained = [values[key] for key in ("id", "answer", "answer_fields", "spans")]
             if "columns" in values:
                 trained.append(values["columns"])
             yield json.dumps(trained, sort_keys=True).encode()
             yield ids.values.to_numpy().astype("<i4", copy=False).tobytes()
+
+    def hashed_prompts(self) -> Iterator[Prompt]:
+        """Yield the prompts with only those parts of their answers that enter a fingerprint."""
+        for record, ids in zip(self._table["record"], self._table["token_ids"], strict=True):
+            yield _prompt(self._pool, _hashed_values(record.as_py()), ids.values.to_numpy())
 
     def __len__(self) -> int:
         return len(self._table)
@@ -98,8 +104,9 @@ class PromptTable(Sequence[Prompt]):
 class TableBuilder:
     """Collects examples, and converts them to Arrow batch by batch."""
 
-    def __init__(self, pool: str) -> None:
+    def __init__(self, pool: str, *, needs_answers: bool = True) -> None:
         self._pool = pool
+        self._needs_answers = needs_answers
         self._batches: list[pa.RecordBatch] = []
         self._rows: list[tuple[str, Int32Array, int, int]] = []
 
@@ -108,7 +115,7 @@ class TableBuilder:
         record = example.record
         options = example.options
         spans = example.spans if with_target else ()
-        values = {
+        values: dict[str, Any] = {
             "id": record.id,
             "messages": record.messages,
             "answer": record.answer,
@@ -120,6 +127,8 @@ class TableBuilder:
         }
         if record.columns:
             values["columns"] = dict(record.columns)
+        if record.is_structured and not self._needs_answers:
+            values["omits_answer"] = True
         ids = example.answered_ids if spans else example.prompt_ids
         assert ids is not None
         num_trained = sum(span.end - span.start for span in example.spans)
@@ -138,6 +147,14 @@ class TableBuilder:
                 pa.record_batch(list(map(list, zip(*self._rows, strict=True))), SCHEMA)
             )
             self._rows = []
+
+
+def _hashed_values(record: str) -> dict[str, Any]:
+    values: dict[str, Any] = json.loads(record)
+    answer, fields = hashed_answer(
+        values["answer"], values["answer_fields"], is_omitted="omits_answer" in values
+    )
+    return values | {"answer": answer, "answer_fields": fields}
 
 
 def _prompt(pool: str, values: dict[str, Any], token_ids: Int32Array) -> Prompt:

@@ -9,6 +9,9 @@ from megadistill.config.rows import Message, Tool
 TURN = "::turn-"
 """Separator in a record ID between the conversation's ID and the answer's turn number."""
 
+ACCEPTED = "accepted_answers"
+"""The key of an assistant turn that lists all correct answers, if there are several."""
+
 MEDICAL_SYSTEM = (
     "You are a careful medical reasoning assistant. You give educational information, say what is "
     "uncertain, and recommend professional care when it is needed."
@@ -42,8 +45,11 @@ class Record:
     """Definitions of the tools that the assistant may call."""
     answer_fields: Mapping[str, Any] = field(default_factory=dict)
     """The answer turn's keys other than `role` and `content`, such as its `reasoning_content`,
-    `tool_calls` and a positive `weight`. An answer that only calls tools is the empty string.
+    `tool_calls`, `accepted_answers` and a positive `weight`. An answer that only calls tools is the
+    empty string.
     """
+    is_structured: bool = field(default=False, compare=False)
+    """Whether the answer came from a list or an object, which version 0.3 took for no answer."""
     template_kwargs: Mapping[str, Any] = field(default_factory=dict)
     """The row's own variables for the chat template, such as `enable_thinking`."""
     masked: bool = False
@@ -61,6 +67,11 @@ class Record:
         if self.answer is None:
             return None
         return {"role": "assistant", "content": self.answer, **self.answer_fields}
+
+    @property
+    def accepted_answers(self) -> list[str]:
+        """All correct answers if there are several, starting with `answer`, and otherwise none."""
+        return accepted_answers(self.answer, self.answer_fields)
 
     @property
     def conversation(self) -> tuple[Message, ...]:
@@ -123,6 +134,25 @@ class Record:
     def _lines(self) -> list[str]:
         assert isinstance(self.prompt, str)
         return [self.prompt, *(f"{key}. {text}" for key, text in (self.options or {}).items())]
+
+
+def accepted_answers(answer: str | None, fields: Mapping[str, Any]) -> list[str]:
+    """List an answer and the other correct ones in its turn's `fields`, if there are others."""
+    texts = list(dict.fromkeys([answer, *fields.get(ACCEPTED, ())])) if answer else []
+    return texts if len(texts) > 1 else []
+
+
+def hashed_answer(
+    answer: str | None, fields: Mapping[str, Any], *, is_omitted: bool
+) -> tuple[str | None, dict[str, Any]]:
+    """Return the parts of an answer that enter a fingerprint.
+
+    Version 0.3 read neither structured answers nor several references. Its runs that did not need
+    them must resume, so `is_omitted` leaves out the whole answer, and the references never count.
+    """
+    if is_omitted:
+        return None, {}
+    return answer, {key: value for key, value in fields.items() if key != ACCEPTED}
 
 
 def trainable_turns(conversation: Sequence[Message]) -> list[int]:

@@ -12,7 +12,7 @@ from megadistill.data.cells import Cells, as_scalar, as_text, is_blank, json_val
 from megadistill.data.chats import REASONING, Turn, is_chat, read_turns
 from megadistill.data.class_labels import ClassIndex
 from megadistill.data.files import BadRowError
-from megadistill.data.layouts import CHOSEN, REJECTED, Draft
+from megadistill.data.layouts import CHOSEN, REJECTED, Draft, input_text
 from megadistill.data.limits import check_turns
 from megadistill.data.tool_calls import read_tools
 from megadistill.data.unused import is_switch
@@ -29,7 +29,7 @@ def add_context(draft: Draft, cells: Cells, name: str) -> None:
     """Put the text of the field `name` before the last question."""
     value = cells.take(name)
     parts = value if isinstance(value, list) else [value]
-    texts = [as_text(part, name) for part in parts if not is_blank(part)]
+    texts = [input_text(part, name) for part in parts if not is_blank(part)]
     for turn in reversed(draft.turns):
         if turn["role"] == "user":
             turn["content"] = "\n\n".join([*texts, turn["content"]])

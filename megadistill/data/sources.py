@@ -168,13 +168,20 @@ def _read_reasoning_gym(source: ReasoningGymSource, *, columns: bool) -> Iterato
 
 
 def source_records(
-    source: RowsSource, key: str = "", *, medical: bool = False, columns: bool = False
+    source: RowsSource,
+    key: str = "",
+    *,
+    medical: bool = False,
+    columns: bool = False,
+    unused: UnusedFields | None = None,
 ) -> Iterator[Record]:
     """Yield a source's records. Given its `key`, warn of the fields that they do not use.
 
-    With `columns`, the records keep all fields but the prompt and those in `ignore`.
+    With `columns`, the records keep all fields but the prompt and those in `ignore`. `unused`
+    replaces the default collector of that warning.
     """
-    unused = UnusedFields(key, known=source.where) if key and not columns else None
+    if unused is None and key and not columns:
+        unused = UnusedFields(key, known=source.where)
     records = _to_records(source, unused, medical=medical, columns=columns)
     if isinstance(source, CustomSource):
         # The function is called again at every start, and must give the same rows.

@@ -34,6 +34,12 @@ _METADATA = re.compile(
     r"|decision|original|rewrite|filtered)s?|(num|n|is|has)_.*|_.*|unnamed.*"
 )
 """Names that describe a row. They include the columns that `prepare` and `refine` add."""
+_BOOKKEEPING = re.compile(
+    r"(.*_)?(u?u?id|idx|index|key|hash|source|dataset|license|licence|split|part|subset|url|link"
+    r"|path|file|filename|timestamp|at|version|model|generator|meta|metadata|lang|language|count"
+    r"|length|start|end|offset)s?|q?id|row|num_.*|_.*|unnamed.*|"
+)
+"""Names of the fields that cannot matter to a prompt or its answer."""
 _VERDICT = re.compile(r"correct|verified|valid$|passed|success", re.IGNORECASE)
 """Names under which a false value says that the answer is wrong."""
 _SWITCH_VALUES = ("on", "off", "low", "medium", "high", "true", "false")
@@ -47,9 +53,16 @@ class UnusedFields:
     Pass it to `to_record` as `unused`, and call `warn` after the last row.
     """
 
-    def __init__(self, source: str, known: Iterable[str] = ()) -> None:
-        """`source` starts the warning. `known` names the fields that the caller uses itself."""
+    def __init__(
+        self, source: str, known: Iterable[str] = (), *, advice: str = ADVICE, strict: bool = False
+    ) -> None:
+        """`source` starts the warning. `known` names the fields that the caller uses itself.
+
+        With `strict`, the warning names every field that may matter, such as a title or a number.
+        """
         self._source = source
+        self._advice = advice
+        self._matters = may_matter if strict else looks_meaningful
         self._known = set(known)
         self._fields: dict[str, None] = {}
         self._notes: dict[str, None] = {}
@@ -65,15 +78,15 @@ class UnusedFields:
             if name in cells.used or name in self._known or name in self._fields:
                 continue
             value = cells.peek(name)
-            if looks_meaningful(name.rpartition(".")[2], value) and value not in texts:
+            if self._matters(name.rpartition(".")[2], value) and value not in texts:
                 self._fields[name] = None
 
-    def warn(self, used: Container[str] = (), advice: str = ADVICE) -> None:
+    def warn(self, used: Container[str] = (), advice: str | None = None) -> None:
         """Log one warning, if anything was lost. `used` adds to the `known` fields."""
         sentences = list(self._notes)[:MAX_NAMED]
         if fields := [name for name in self._fields if name not in used]:
             names = ", ".join(map(repr, fields[:MAX_NAMED]))
-            sentences.insert(0, f"These fields are not used: {names}. {advice}")
+            sentences.insert(0, f"These fields are not used: {names}. {advice or self._advice}")
         if sentences:
             log.warning("%s: %s", self._source, " ".join(sentences))
 
@@ -102,6 +115,13 @@ def looks_meaningful(name: str, value: Any) -> bool:
     return any(isinstance(item, dict | list) or _is_prose(item) for item in items or [value])
 
 
+def may_matter(name: str, value: Any) -> bool:
+    """Return whether a field has a value that is more than an ID or a note on the row's origin."""
+    if looks_meaningful(name, value) or _is_prose(value):
+        return True
+    return not is_blank(value) and not any(map(_BOOKKEEPING.fullmatch, _spellings(name)))
+
+
 def is_switch(value: Any) -> bool:
     """Return whether a value sets a mode, as Nemotron's `reasoning: on` does."""
     return isinstance(value, str) and len(value) < 7 and value.lower() in _SWITCH_VALUES
@@ -117,11 +137,16 @@ def _is_prose(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _is_content(name: str) -> bool | None:
-    """Classify a name as content or as metadata. Return None if it is neither."""
+def _spellings(name: str) -> tuple[str, ...]:
     # Both spellings are tried, because `answerKey` has two words and `Long_CoT` has not three.
     spellings = (name, re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name))
-    names = [re.sub(r"[ .-]", "_", text).lower().rstrip("0123456789_") for text in spellings]
+    return tuple(re.sub(r"[ .-]", "_", text).lower().rstrip("0123456789_") for text in spellings)
+
+
+@lru_cache(maxsize=1024)
+def _is_content(name: str) -> bool | None:
+    """Classify a name as content or as metadata. Return None if it is neither."""
+    names = _spellings(name)
     if "parallel_tool_calls" not in names and any(map(_CONTENT.fullmatch, [name.lower(), *names])):
         return True
     if any(map(_METADATA.fullmatch, names)):

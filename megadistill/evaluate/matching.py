@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from megadistill.config.matching import MatchConfig, MatchKind
+from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL
+from megadistill.evaluate.answers import label_sets
 from megadistill.evaluate.answers.json_values import (
     find_json,
     flatten,
@@ -15,7 +17,10 @@ from megadistill.evaluate.answers.json_values import (
 )
 from megadistill.evaluate.answers.numbers import final_number, is_numeric, reference_number
 from megadistill.evaluate.answers.text import normalize, token_f1, tokenize
-from megadistill.inference.requests import without_thinking
+from megadistill.inference.thoughts import split_thought
+
+Reference = str | Sequence[str]
+"""The correct answer, or several answers of which any is correct."""
 
 TITLES: dict[MatchKind, str] = {
     "exact_match": "Exact match",
@@ -23,14 +28,16 @@ TITLES: dict[MatchKind, str] = {
     "numeric": "Numeric match",
     "regex": "Regex match",
     "json_fields": "JSON fields",
+    "label_set": "Label set F1",
 }
+WHOLE_KINDS: tuple[MatchKind, ...] = ("json_fields", "label_set")
+"""The rules that compare a list as a whole."""
 MIN_SHARE = 0.9
 """Share of the references that must have a form for `choose_metric` to pick that form's rule."""
 MAX_SHORT_TOKENS = 4
 """Length up to which an answer is expected verbatim."""
-MAX_LABEL_TOKENS = 20
-"""Length up to which a recurring answer is a label."""
-MIN_ROWS_PER_LABEL = 3
+MAX_SHOWN = 5
+"""Number of alternative references that a report shows."""
 MAX_INSPECTED = 5000
 """Approximate number of references that `choose_metric` reads."""
 
@@ -48,22 +55,42 @@ class Comparison:
 NO_ANSWER = Comparison(0.0, None)
 
 
-def score_answer(metric: MatchConfig, answer: str, reference: str) -> float:
+def score_answer(metric: MatchConfig, answer: str, reference: Reference) -> float:
     """Score an answer from 0 to 1, as `compare_answer` does."""
     return compare_answer(metric, answer, reference).value
 
 
-def compare_answer(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def compare_answer(metric: MatchConfig, answer: str, reference: Reference) -> Comparison:
     """Compare an answer with its reference, ignoring a thought in either.
 
     An empty answer scores 0. A reference that the rule cannot use (see `reference_problem`), such
-    as `unknown` among numbers, must be matched exactly.
+    as `unknown` among numbers, must be matched exactly. Of several references, the best counts.
     """
-    answer = without_thinking(answer)
+    answer = _answer_of(answer)
     if not answer:
         return NO_ANSWER
-    rule = _exact_match if reference_problem(metric, reference) else _RULES[metric.kind]
-    return rule(metric, answer, without_thinking(reference))
+    texts = _alternatives(reference)
+    if metric.kind == "label_set" and len(texts) > 1 and not label_sets.whole_array(texts[0]):
+        texts = [json.dumps(texts)]  # Under this rule, a list of plain texts is one set.
+    comparisons = (
+        (_exact_match if _problem(metric, text) else _RULES[metric.kind])(metric, answer, text)
+        for text in texts
+    )
+    return max(comparisons, key=lambda comparison: comparison.value)
+
+
+def reference_text(reference: Reference) -> str:
+    """Format a reference, or the first few of several, for a report."""
+    return reference if isinstance(reference, str) else " | ".join(reference[:MAX_SHOWN])
+
+
+def _alternatives(reference: Reference) -> list[str]:
+    """List the references without their thoughts."""
+    return list(map(_answer_of, [reference] if isinstance(reference, str) else reference)) or [""]
+
+
+def _answer_of(text: str) -> str:
+    return split_thought(text).answer
 
 
 def metric_title(metric: MatchConfig) -> str:
@@ -71,9 +98,13 @@ def metric_title(metric: MatchConfig) -> str:
     return TITLES[metric.kind]
 
 
-def reference_problem(metric: MatchConfig, reference: str) -> str | None:
-    """Say why the rule cannot use this reference, or return None if it can."""
-    reference = without_thinking(reference)
+def reference_problem(metric: MatchConfig, reference: Reference) -> str | None:
+    """Say why the rule cannot use this reference, or any of several. Return None if it can."""
+    problems = [_problem(metric, text) for text in _alternatives(reference)]
+    return problems[0] if all(problems) else None
+
+
+def _problem(metric: MatchConfig, reference: str) -> str | None:
     if not reference:
         return "the reference is empty, or has nothing after its thought"
     shown = repr(reference if len(reference) <= 60 else f"{reference[:25]} ... {reference[-30:]}")
@@ -88,29 +119,34 @@ def reference_problem(metric: MatchConfig, reference: str) -> str | None:
     return None
 
 
-def absent_fields(metric: MatchConfig, references: Sequence[str]) -> list[str]:
+def absent_fields(metric: MatchConfig, references: Sequence[Reference]) -> list[str]:
     """List the names in `metric.fields` that no reference has, which are probably misspelled."""
     if not metric.fields:
         return []
-    values = [reference_json(without_thinking(reference)) or {} for reference in references]
+    values = [reference_json(text) or {} for one in references for text in _alternatives(one)]
     return [name for name in metric.fields if not any(flatten(one, [name]) for one in values)]
 
 
-def choose_metric(references: Sequence[str]) -> MatchConfig:
+def choose_metric(references: Sequence[Reference]) -> MatchConfig:
     """Choose the rule that suits nearly all references. A few may have a `reference_problem`."""
     stride = max(1, len(references) // MAX_INSPECTED)
-    texts = [text for text in map(without_thinking, references[::stride]) if text]
+    texts = [text for one in references[::stride] if (text := _alternatives(one)[0])]
 
     def nearly_all(has_form: Callable[[str], bool]) -> bool:
         return bool(texts) and sum(map(has_form, texts)) >= MIN_SHARE * len(texts)
 
+    arrays = [array for text in texts if (array := label_sets.whole_array(text)) is not None]
+    if len(arrays) >= MIN_SHARE * len(texts) and label_sets.are_unordered(arrays, MIN_SHARE):
+        return MatchConfig(kind="label_set")
     if nearly_all(lambda text: whole_json(text) is not None):
         return MatchConfig(kind="json_fields")
     if nearly_all(is_numeric):
         return MatchConfig(kind="numeric")
+    if label_sets.are_separated_labels(texts):
+        return MatchConfig(kind="label_set")
     counts = Counter(map(normalize, texts))
     is_closed_set = len(counts) * MIN_ROWS_PER_LABEL <= len(texts)
-    max_tokens = MAX_LABEL_TOKENS if is_closed_set else MAX_SHORT_TOKENS
+    max_tokens = label_sets.MAX_LABEL_TOKENS if is_closed_set else MAX_SHORT_TOKENS
     if nearly_all(lambda text: len(tokenize(text)) <= max_tokens):
         return MatchConfig(kind="exact_match")
     return MatchConfig(kind="token_f1")
@@ -164,10 +200,22 @@ def _json_fields(metric: MatchConfig, answer: str, reference: str) -> Comparison
     return Comparison(num_equal / num_fields if num_fields else 1.0, json.dumps(actual_json))
 
 
+def _label_set(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+    """Compute the F1 of two sets of labels, in which neither order nor repetition matters."""
+    expected = label_sets.labels_of(reference, case_sensitive=metric.case_sensitive)
+    if not expected and label_sets.says_nothing(answer):
+        return Comparison(1.0, "[]")
+    actual = label_sets.labels_of(answer, expected, case_sensitive=metric.case_sensitive)
+    names = sorted(label for label in actual if isinstance(label, str))
+    shown = json.dumps(names, ensure_ascii=False) if len(names) == len(actual) else answer
+    return Comparison(label_sets.set_f1(actual, expected), shown)
+
+
 _RULES: dict[MatchKind, Callable[[MatchConfig, str, str], Comparison]] = {
     "exact_match": _exact_match,
     "token_f1": _token_f1,
     "numeric": _numeric,
     "regex": _regex,
     "json_fields": _json_fields,
+    "label_set": _label_set,
 }

@@ -14,6 +14,7 @@ from megadistill.data.records import Record, trainable_turns
 from megadistill.data.targets import answered_ids, record_target
 from megadistill.data.template import CALLS, template_of
 from megadistill.data.tokenizer import chat_options, generation_ids
+from megadistill.inference.thoughts import response_text, split_thought
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -72,8 +73,10 @@ class Items:
             return replace(record, prompt=history)
         # A model writes its tool calls as text, so they are compared as the template renders them.
         call = replace(record, answer_fields={"tool_calls": record.answer_fields["tool_calls"]})
-        text = str(self.tokenizer.decode(self.answer_ids(call), skip_special_tokens=True))
-        reference = text.rpartition("</think>")[2].strip()
+        options = chat_options(call, self.enable_thinking)
+        prompt, ids = answered_ids(record_target(call, self.tokenizer, options), self.tokenizer)
+        text = response_text(self.tokenizer, prompt.token_ids, ids)
+        reference = split_thought(text).answer
         return replace(record, prompt=history, answer=reference, answer_fields={})
 
     def prompt_ids(self, record: Record) -> list[int]:

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
 
@@ -10,57 +11,94 @@ from megadistill.data.cells import Cells, is_blank
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.formats import to_record
 from megadistill.data.headers import standard_values
-from megadistill.data.layouts import TEXTS, read_source
+from megadistill.data.layouts import ANSWERS, read_source
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.sources import read_pool, source_records, source_rows, unique_id
-from megadistill.planning.new_sources import INSPECTED_ROWS, choose_source
+from megadistill.data.structured_answers import is_unlabeled
+from megadistill.data.unused import UnusedFields
+from megadistill.planning.answer_forms import with_answer_form
+from megadistill.planning.new_sources import INPUTS, INSPECTED_ROWS, choose_fields
 
-INPUTS = (*TEXTS, "sentence", "utterance", "message", "review", "tweet", "comment")
-"""Common names of the field with the text to classify."""
-LABELS = ("label_text", "label_name", "label", "intent", "class", "sentiment")
-"""Common names of the field with a text's class, in order of precedence."""
-TOPICS = ("category", "topic")
-"""Names of a class next to one of `INPUTS`. Next to a prompt, they only describe it."""
+PAIRS = (
+    *(("premise", "hypothesis"), ("sentence1", "sentence2"), ("sentence_a", "sentence_b")),
+    *(("question1", "question2"), ("text1", "text2"), ("text_a", "text_b"), ("evidence", "claim")),
+)
+"""Common names of the two fields of a pair of texts to classify."""
+LABELS = (
+    *("label_text", "label_name", "label_names", "gold_label", "label", "labels"),
+    *("intent", "intents", "class", "classes", "sentiment"),
+)
+"""Common names of the field with a text's class or classes, in order of precedence."""
+REFERENCES = (
+    *("golden_answers", "gold_answers", "correct_answers", "answers_spans", "references"),
+    *("ground_truths", "reference", "ground_truth", "correct_answer", "final_answer"),
+)
+"""Names of an answer that a pool reads only if its settings name them."""
+TOPICS = ("category", "topic", "categories", "topics", "tags", "entities")
+"""Names of an answer next to one of `INPUTS`. Next to a prompt, they only describe it."""
 SELECTION = ("path", "where", "limit")
 """The settings of a file source that say which rows to read, and not how."""
+HIDDEN_LABELS = "Published test sets often hide their labels, so use the validation split instead."
+READING = ("ignore", "answer_form", "unlabeled")
+"""The settings of a file source that say how to read its fields, and not where they are."""
 
 
 def with_fields(source: Source, key: str, *, answers: bool = True) -> Source:
-    """Name the fields of a file, unless its settings already do. Raises `ValueError`.
+    """Name the fields of a file that its settings leave open. Raises `ValueError`.
 
     `key` is the source's place in the config. With `answers`, a class label counts as an answer.
+    A source that names its prompt gets no other field.
     """
-    if not isinstance(source, FileSource) or names_fields(source):
+    if not isinstance(source, FileSource) or source.row is not None:
         return source
-    rows = list(islice(source_rows(source), INSPECTED_ROWS))
-    if not rows:
-        raise ValueError(f"{source.path}: has no rows")
-    if answers and (labeled := _as_classification(source, rows)):
-        return labeled
+    rows = _first_rows(source)
+    if source.prompt != "prompt" or source.options is not None:
+        return with_answer_form(source, rows)
     try:
-        to_record(rows[0], source)
+        chosen = choose_fields(_with_prompt(source, rows), rows)
+        if answers and (label := _label_of(chosen, rows)):
+            labeled = source.model_copy(update={"answer": label})
+            return choose_fields(_with_prompt(labeled, rows), rows)
     except BadRowError as error:
+        if error.reason not in ("missing_fields", "not_text", "bad_messages"):
+            raise
         raise ValueError(
             f"{error}. To name the fields, add {_override(key, answers)} to the command."
         ) from None
-    chosen = choose_source(key, source.path)
-    if {chosen.prompt, chosen.answer, chosen.context, chosen.options} & set(source.ignore):
-        return source
-    selection = {name: getattr(source, name) for name in SELECTION}
-    return chosen.model_copy(update=selection | {"ignore": (*chosen.ignore, *source.ignore)})
+    return chosen
 
 
 def with_fields_of(source: Source, other: Source, key: str) -> Source:
-    """Read a file with the fields that the user named for `other`, or else detect them."""
-    are_files = isinstance(source, FileSource) and isinstance(other, FileSource)
-    if are_files and names_fields(other) and not names_fields(source):
-        return other.model_copy(update={name: getattr(source, name) for name in SELECTION})
-    return with_fields(source, key)
+    """Read a test file as `other` is read, if its fields were named or both have the same ones.
+
+    Raises `ValueError`, also if the test file's labels are hidden.
+    """
+    if not isinstance(source, FileSource) or not isinstance(other, FileSource):
+        return with_fields(source, key)
+    own = source.model_dump(include=set(READING))
+    inherited = {"unlabeled": other.unlabeled} | own
+    if not names_fields(source):
+        model = other if names_fields(other) else None
+        with suppress(ValueError):  # The problems of `other` are reported under its own key.
+            detected = with_fields(other, key)
+            if isinstance(detected, FileSource) and (model or _is_model_for(detected, source)):
+                model = detected
+        if model is not None:
+            selection = {name: getattr(source, name) for name in SELECTION}
+            ignore = tuple(dict.fromkeys((*model.ignore, *source.ignore)))
+            named = model.model_copy(update=selection | inherited | {"ignore": ignore})
+            if _is_unlabeled(named) and not _is_unlabeled(model):
+                raise ValueError(
+                    f"{named.path}: its rows are unlabeled, with no class in {named.answer!r}. "
+                    f"{HIDDEN_LABELS}"
+                )
+            return named
+    return with_fields(source.model_copy(update=inherited), key)
 
 
 def names_fields(source: Source) -> bool:
     """Return whether a source has any setting that says where a row's parts are."""
-    return bool(source.model_dump(exclude_defaults=True).keys() - {*SELECTION, "ignore"})
+    return bool(source.model_dump(exclude_defaults=True).keys() - {*SELECTION, *READING})
 
 
 def name_of(source: Source) -> str:
@@ -68,13 +106,35 @@ def name_of(source: Source) -> str:
     return source.location.name if source.location else f"the {source.kind} source"
 
 
+def describe_fields(source: FileSource) -> str:
+    """Say where the prompts and the answers are, for a source that names its answers."""
+    row = _first_rows(source)[0]
+    cells = Cells(standard_values(row, source), settings=source)
+    prompt = read_source(cells, source).name
+    inputs = ["input"] if prompt == "instruction" and "input" in cells.used else []
+    names = [source.context, prompt, *inputs, source.options]
+    forms = {"json": " (each read whole)", "references": " (any member is correct)", None: ""}
+    return (
+        f"{source.path}: the prompts are in {' and '.join(map(repr, filter(None, names)))}, the "
+        f"answers in {source.answer!r}{forms[source.answer_form]}."
+    )
+
+
 def read_records(source: Source, key: str, *, warn: bool = True) -> Iterator[Record]:
-    """Yield a source's records with the IDs and messages that a run gives them."""
+    """Yield a source's records with the IDs and messages that a run gives them.
+
+    With `warn`, one warning names every unused field that may matter.
+    """
     if not isinstance(source, RowsSource):
         yield from read_pool(PoolConfig(sources=[source]), key)
         return
+    advice = (
+        f"To put one in the prompt, add {key}.context=FIELD to the command. If it holds the "
+        f"answers, add {key}.answer=FIELD, and if it does not matter, '{key}.ignore=[FIELD]'."
+    )
+    unused = UnusedFields(key, source.where, advice=advice, strict=True) if warn else None
     counts: Counter[str] = Counter()
-    for record in source_records(source, key if warn else ""):
+    for record in source_records(source, unused=unused):
         yield replace(record, id=unique_id(record.id, counts), prompt=record.messages, options=None)
 
 
@@ -82,27 +142,64 @@ def _override(key: str, answers: bool) -> str:
     return f"{key}.prompt=FIELD" + (f" {key}.answer=FIELD" if answers else "")
 
 
-def _as_classification(source: FileSource, rows: Sequence[Row]) -> FileSource | None:
-    """Return the source that reads a text and its class, if the rows have no other answer."""
-    names = {
+def _first_rows(source: FileSource) -> list[Row]:
+    rows = list(islice(source_rows(source), INSPECTED_ROWS))
+    if not rows:
+        raise ValueError(f"{source.path}: has no rows")
+    return rows
+
+
+def _filled_fields(source: FileSource, rows: Sequence[Row]) -> dict[str, str]:
+    """Map the lowercase name of each field that has a value in any row to its own spelling."""
+    return {
         str(name).strip().casefold(): str(name)
         for row in rows
-        for name, value in row.values.items()
-        if not is_blank(value) and name not in source.ignore
+        for name, value in standard_values(row, source).items()
+        if not is_blank(value)
     }
-    try:
-        prompt = read_source(Cells(standard_values(rows[0], source)), source).name
-        if any(_is_answered(to_record(row, source)) for row in rows):
-            return None
-    except BadRowError:
-        prompt = next((name for name in INPUTS if name in names), "")
-    known = (*LABELS, *TOPICS) if prompt in INPUTS else LABELS
-    label = next((names[name] for name in known if name in names), None)
-    has_options = not names.keys().isdisjoint(("options", "choices", "opa"))
-    if prompt not in names or label is None or has_options:
+
+
+def _with_prompt(source: FileSource, rows: Sequence[Row]) -> FileSource:
+    """Name the text or the pair of texts to classify, if the rows have no other prompt."""
+    for row in rows:
+        with suppress(BadRowError):
+            read_source(Cells(standard_values(row, source), settings=source), source)
+            return source
+    names = _filled_fields(source, rows)
+    for first, second in PAIRS:
+        if first in names and second in names:
+            context = source.context or names[first]
+            return source.model_copy(update={"context": context, "prompt": names[second]})
+    prompt = next((names[name] for name in INPUTS if name in names), source.prompt)
+    return source.model_copy(update={"prompt": prompt})
+
+
+def _label_of(source: FileSource, rows: Sequence[Row]) -> str | None:
+    """Name the field with the answers, if the rows have none as the source reads them."""
+    if source.row is not None or source.answer is not None or _has_answers(source, rows):
         return None
-    return source.model_copy(update={"prompt": names[prompt], "answer": label})
+    cells = Cells(standard_values(rows[0], source), settings=source)
+    prompt = read_source(cells, source).name.strip().casefold()
+    is_text = prompt in (*INPUTS, *(second for _, second in PAIRS))
+    known = (*ANSWERS, *REFERENCES, *LABELS, *TOPICS) if is_text else (*REFERENCES, *LABELS)
+    names = _filled_fields(source, rows)
+    return next((names[name] for name in map(str.casefold, known) if name in names), None)
 
 
-def _is_answered(record: Record) -> bool:
-    return bool(trainable_turns(record.conversation))
+def _has_answers(source: FileSource, rows: Sequence[Row]) -> bool:
+
+    return any(trainable_turns(to_record(row, source).conversation) for row in rows)
+
+
+def _is_unlabeled(source: FileSource) -> bool:
+    """Return whether all of the first rows have a placeholder, such as -1, for their class."""
+    table = (Cells(standard_values(row, source)) for row in _first_rows(source))
+    values = (cells.peek(source.answer or "") for cells in table)
+    return all(is_unlabeled(value, source.unlabeled or ()) for value in values)
+
+
+def _is_model_for(detected: FileSource, source: FileSource) -> bool:
+    """Return whether the fields that were found in a file with answers apply to another file."""
+    tables = (_first_rows(detected), _first_rows(source))
+    first, second = ({name for row in rows for name in row.values} for rows in tables)
+    return first == second and (detected.row is not None or _has_answers(detected, tables[0]))

@@ -1,28 +1,32 @@
 """Chooses the source settings that `megadistill new` writes for a file of prompts."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from itertools import islice
 from typing import Any
 
 from megadistill.config.data import FileSource
-from megadistill.config.rows import RowConfig
+from megadistill.config.rows import RowConfig, SidecarConfig
 from megadistill.data.cells import Cells, as_scalar, is_blank, parsed
 from megadistill.data.choices import read_options
 from megadistill.data.files import BadRowError, Row, files_of, read_all
 from megadistill.data.formats import to_record
 from megadistill.data.headers import standard_values
-from megadistill.data.layouts import CHATS, read_source
+from megadistill.data.layouts import CHATS, POSITIONS, TEXTS, read_source
 from megadistill.data.raw_rows import match_fields
 from megadistill.data.records import Record
+from megadistill.planning.answer_forms import with_answer_form
 
 log = logging.getLogger(__name__)
 
-CONTEXTS = ("context", "contexts", "passage", "paragraph", "document", "article", "input")
+CONTEXTS = (
+    *("context", "contexts", "passage", "paragraph", "document", "article", "input"),
+    *("passages", "story", "premise", "sentence"),
+)
 """Common names of the field with the text that a question is about."""
+INPUTS = (*TEXTS, "sentence", "utterance", "message", "review", "tweet", "comment", "comment_text")
+"""Common names of the field with the text to classify."""
 OPTIONS = ("options", "choices")
-POSITIONS = ("answer_idx", "answer_index", "label")
-"""Common names of the field with the correct option's position, if there is no answer."""
 INSPECTED_ROWS = 1000
 """The number of rows to collect field names from, since a single row may lack some."""
 
@@ -35,35 +39,72 @@ def choose_source(key: str, path: str) -> FileSource:
     rows = list(islice(read_all(files_of(source.location, key=key)), INSPECTED_ROWS))
     if not rows:
         raise ValueError(f"{key}: {path} has no records")
-    names = (*CONTEXTS, *OPTIONS, *POSITIONS)
+    try:
+        return choose_fields(source, rows)
+    except BadRowError as error:
+        raise ValueError(f"{key}: {error}") from None
+
+
+def choose_fields(given: FileSource, rows: Sequence[Row]) -> FileSource:
+    """Complete the settings of a source from its first rows. Raises `BadRowError`."""
+    source = given = with_answer_form(given, rows)
+    names = (*CONTEXTS, *INPUTS, *OPTIONS, *POSITIONS)
     table = [match_fields(standard_values(row, source), names) for row in rows]
     has_chats = any(isinstance(parsed(row.get(name)), list) for row in table for name in CHATS)
     if has_chats and _first(table, ["prompt"]):  # As in UltraChat, where it is the first turn.
-        source = _changed(source, ignore=("prompt",))
-    try:
-        records = [to_record(row, source) for row in rows]
-    except BadRowError as error:
-        raise ValueError(f"{key}: {error}") from None
-    all_cells = [Cells(standard_values(row, source)) for row in rows]
+        source = _changed(source, ignore=("prompt", *source.ignore))
+    records = [to_record(row, source) for row in rows]
+    all_cells = [Cells(standard_values(row, source), settings=source) for row in rows]
     drafts = [read_source(cells, source) for cells in all_cells]
-    used = {name for cells in all_cells for name in cells.used}
+    used = {name.strip().casefold() for cells in all_cells for name in cells.used}
     prompt = drafts[0].name
     answer = next((draft.answer_name for draft in drafts if draft.answer_name), None)
     # Name the fields if that reads every row the same, so that the config shows what is used.
-    named = FileSource(path=path, prompt=prompt, answer=answer)
-    if len(rows) < INSPECTED_ROWS and _records(rows, named) == records:
+    named = _changed(given, prompt=prompt, answer=answer)
+    if (len(rows) < INSPECTED_ROWS or given.answer) and _records(rows, named) == records:
         source = named
-    context = _first(table, (name for name in CONTEXTS if name not in used))
-    if context == "context" and prompt == "instruction" and answer and "input" not in used:
+    context = None
+    if given.context is None and not has_chats:
+        context = _first(table, (name for name in CONTEXTS if name not in used))
+        context = context or (answer and _input_beside(table, records, used))
+    if context in ("context", *INPUTS) and prompt == "instruction" and "input" not in used:
         # As in Dolly, where the context is the instruction's input and follows it.
-        fields = RowConfig(format="instruction", instruction_input=context, output=answer)
-        if _records(rows, fields):
-            return FileSource(path=path, row=fields)
-    if context and not has_chats and _records(rows, _changed(source, context=context)):
+        fields = RowConfig(format="instruction", instruction_input=context, output=answer or "")
+        if answer and (with_row := _with_row(given, fields, rows)):
+            return with_row
+    if context and _has_texts(table, context) and _records(rows, _changed(source, context=context)):
         source = _changed(source, context=context)
     if not all(draft.is_question for draft in drafts):
         return source
     return _with_options(source, rows, table, prompt, answer)
+
+
+def _input_beside(
+    table: Sequence[dict[str, Any]], records: Sequence[Record], used: Container[str]
+) -> str | None:
+    """Name the field with the text that a recurring instruction or question refers to."""
+    questions = [record.question for record in records]
+    if 2 * len(set(questions)) > len(questions):
+        return None
+    name = _first(table, (name for name in INPUTS if name not in used))
+    # In Alpaca, `text` is the whole formatted example, with its answer.
+    pairs = zip(questions, table, strict=True)
+    return None if name is None or all(q in str(row.get(name)) for q, row in pairs) else name
+
+
+def _has_texts(table: Sequence[dict[str, Any]], name: str) -> bool:
+    """Return whether a field has no objects, whose other keys could give the answer away."""
+    values = [row.get(name) for row in table]
+    parts = (part for value in values for part in (value if isinstance(value, list) else [value]))
+    return not any(isinstance(part, dict | list) for part in parts)
+
+
+def _with_row(source: FileSource, fields: RowConfig, rows: Sequence[Row]) -> FileSource | None:
+    """Return the source with a row format in place of its field names, if that fits every row."""
+    shared = source.model_dump(include=set(SidecarConfig.model_fields))
+    if not _records(rows, fields.model_copy(update=shared)):
+        return None
+    return _changed(source, prompt="prompt", answer=None, row=fields)
 
 
 def _with_options(
@@ -74,12 +115,13 @@ def _with_options(
     answer: str | None,
 ) -> FileSource:
     """Add the rows' multiple-choice options to a source, if they can be read."""
-    plain = FileSource(path=source.path, context=source.context)
     if _first(table, ["opa"]) and _first(table, ["cop"]):
         has_four = any(as_scalar(row.get("cop")) == 4 for row in table)
         fields = RowConfig(format="medmcqa", question=prompt, letters_from=1 if has_four else 0)
-        return _changed(plain, row=fields) if _records(rows, fields) else source
+        return _with_row(source, fields, rows) or source
     options = _first(table, OPTIONS)
+    if options is None and answer != "answers" and _first(table, POSITIONS):
+        options = _first(table, ["answers"])
     if options is None or not _records(rows, _changed(source, options=options)):
         return source
     position = answer or _first(table, POSITIONS)
@@ -93,8 +135,8 @@ def _with_options(
             numbered=True,
             letters_from=1 if first else 0,
         )
-        if _records(rows, fields):
-            return _changed(plain, row=fields)
+        if with_row := _with_row(source, fields, rows):
+            return with_row
     return _changed(source, options=options)
 
 

@@ -132,20 +132,14 @@ def test_a_bad_chat_is_refused_with_its_place_and_a_reason(
     assert error.value.reason == reason
 
 
-NOT_ANSWERS = [(["a", "b"], "a list"), ({"text": "a"}, "a dict"), (b"a", "a bytes")]
-
-
-@pytest.mark.parametrize(("value", "kind"), NOT_ANSWERS)
 @pytest.mark.parametrize(
     "fields",
     [RowsSource(prompt="question", answer="answer"), RowConfig(format="pairs"), REFINE],
     ids=["pool", "prepare", "refine"],
 )
-def test_an_answer_that_is_no_text_is_refused(
-    value: Any, kind: str, fields: RowConfig | RowsSource
-) -> None:
-    with pytest.raises(BadRowError, match=f"row 7 has {kind} in 'answer', expected text") as error:
-        record_of({"question": "q", "answer": value}, fields)
+def test_a_binary_answer_is_refused(fields: RowConfig | RowsSource) -> None:
+    with pytest.raises(BadRowError, match="row 7 has a bytes in 'answer', expected text") as error:
+        record_of({"question": "q", "answer": b"a"}, fields)
     assert error.value.reason == "not_text"
 
 

@@ -425,7 +425,6 @@ def test_rows_are_counted_to_the_last_of_them(tmp_path: Path) -> None:
             "row 2 .*user turn",
         ),
         ({"prompt": "x", "a": 1, "o": 3}, "row 2 has the options 3, .* 10"),
-        ({"prompt": "x", "a": ["b"], "o": {}}, "row 2 .*list .*'a'.*text"),
         (["x"], "row 2 is a list"),
     ],
 )

@@ -289,7 +289,7 @@ POISON: list[Any] = [
     "[" * 100_000,
     "[1, 2]",
     {"id": "fields", "fruit": "fig"},
-    {"id": "typed", "question": "what is fig ?", "answer": ["fig"]},
+    {"id": "typed", "question": {"what": "fig"}, "answer": "fig"},
     {"id": "ok", "question": "what is fig ?", "answer": "fig is a plain thing"},
     {"id": "ok", "question": "what is jam ?", "answer": "jam is a plain thing"},
     {"id": 7, "question": "what is 7 ?", "answer": 7},

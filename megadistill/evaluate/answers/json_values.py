@@ -76,7 +76,7 @@ def flatten(
     if isinstance(value, list):
         value = {str(position): member for position, member in enumerate(value)}
     return {
-        path: _comparable(leaf, case_sensitive)
+        path: comparable(leaf, case_sensitive)
         for path, leaf in _leaves(value, ())
         if names is None or any(f"{'.'.join(path)}.".startswith(f"{name}.") for name in names)
     }
@@ -90,12 +90,12 @@ def _leaves(members: dict[str, Any], parent: FieldPath) -> Iterator[tuple[FieldP
             yield (*parent, key), member
 
 
-def _comparable(value: Any, case_sensitive: bool) -> Hashable:
+def comparable(value: Any, case_sensitive: bool) -> Hashable:
     """Convert a JSON value so that 1 equals 1.0, but neither `true` nor `"1"`."""
     if isinstance(value, dict):
-        return frozenset((key, _comparable(one, case_sensitive)) for key, one in value.items())
+        return frozenset((key, comparable(one, case_sensitive)) for key, one in value.items())
     if isinstance(value, list):
-        return tuple(_comparable(member, case_sensitive) for member in value)
+        return tuple(comparable(member, case_sensitive) for member in value)
     if isinstance(value, str):
         return normalize(value, case_sensitive=case_sensitive)
     return (bool, value) if isinstance(value, bool) else value

@@ -1,0 +1,85 @@
+"""Sets of labels and several references, checked against scikit-learn and SQuAD's scorer."""
+
+import itertools
+import json
+
+import pytest
+from sklearn.metrics import f1_score
+from sklearn.preprocessing import MultiLabelBinarizer
+from transformers.data.metrics.squad_metrics import compute_f1
+
+from megadistill.config.matching import MatchConfig
+from megadistill.evaluate.matching import choose_metric, reference_problem, score_answer
+
+LABEL_SET = MatchConfig(kind="label_set")
+LABELS = ["fog", "gale", "ice"]
+SETS = [list(one) for size in range(4) for one in itertools.combinations(LABELS, size)]
+
+
+def test_the_score_is_the_f1_of_each_sample():
+    binary = MultiLabelBinarizer(classes=LABELS).fit_transform
+    for expected, actual in itertools.product(SETS, SETS):
+        f1 = f1_score(binary([expected]), binary([actual]), average="samples", zero_division=1)
+        score = score_answer(LABEL_SET, json.dumps(actual[::-1]), json.dumps(expected))
+        assert score == pytest.approx(f1)
+
+
+@pytest.mark.parametrize(
+    ("answer", "reference"),
+    [
+        ("Gale, fog.", '["fog", "gale"]'),
+        ("['gale' 'fog']", "fog|gale"),
+        ("- gale\n- **fog**", "['fog', 'gale']"),
+        ('<think>["ice"]</think>Labels: ["gale", "fog", "fog"]', '["fog", "gale"]'),
+        ("大风\uff0c雾", '["雾", "大风"]'),
+        ("5, 3", "[3, 5]"),
+        ("fog, Wind, rain and hail", '["wind, rain and hail", "fog"]'),
+        ("None", "[]"),
+        ('[{"b": 2}, {"a": 1}]', '[{"a": 1}, {"b": 2}]'),
+        ("gale, fog", ["fog", "gale"]),
+    ],
+)
+def test_neither_order_nor_notation_matters(answer, reference):
+    assert score_answer(LABEL_SET, answer, reference) == 1
+
+
+@pytest.mark.parametrize("answer", ["no fog", "foggy", "[" * 5000 + "]" * 5000, "none", ""])
+def test_a_wrong_answer_scores_zero(answer):
+    assert score_answer(LABEL_SET, answer, '["fog"]') == 0
+
+
+@pytest.mark.parametrize("answer", ["Kingston upon Hull", "in Hull", "port of Kingston", "Oslo"])
+def test_the_best_of_several_references_counts(answer):
+    references = ["Hull", "Kingston upon Hull", "the port of Hull"]
+    expected = max(compute_f1(reference, answer) for reference in references)
+    assert score_answer(MatchConfig(kind="token_f1"), answer, references) == pytest.approx(expected)
+
+
+def test_one_usable_reference_is_enough():
+    numeric = MatchConfig(kind="numeric")
+    assert reference_problem(numeric, ["three", "3"]) is None
+    assert "'three'" in reference_problem(numeric, ["three", "drei"])
+    assert [score_answer(numeric, one, ["three", "3"]) for one in ("Three", "3.0", "4")] == [
+        1,
+        1,
+        0,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "references"),
+    [
+        ("label_set", list(map(json.dumps, SETS))),
+        ("label_set", list(map(str, SETS))),
+        ("label_set", [", ".join(one) for one in SETS[1:]]),
+        ("label_set", ["[0]", "[0, 2]", "[1, 2]"]),
+        ("label_set", ['[{"name": "Ann"}, {"name": "Bo"}]', '[{"name": "Cy"}]']),
+        ("json_fields", ["[0, 1, 0]", "[1, 1, 0]"]),
+        ("json_fields", ["[3, 7]", "[7, 9]", "[3, 9]"]),
+        ("json_fields", ['["O", "B-LOC", "O"]', '["O", "O"]']),
+        ("json_fields", list(map(json.dumps, itertools.permutations(LABELS)))),
+        ("exact_match", ["Hull, England", "York, England", "Oslo, Norway"]),
+    ],
+)
+def test_a_set_is_told_from_a_sequence_and_from_a_name(kind, references):
+    assert choose_metric(references * 5).kind == kind
