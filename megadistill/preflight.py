@@ -17,7 +17,8 @@ from megadistill.config.data import FileSource
 from megadistill.config.distillation import CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
-from megadistill.convert.families import ModelSpec, read_spec, vocabulary_size
+from megadistill.convert.embedding_rows import scoring_teacher
+from megadistill.convert.families import ModelSpec, read_spec, resized_rows, vocabulary_size
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
@@ -28,8 +29,8 @@ from megadistill.data.tokenizer_files import (
     check_same_end,
     end_token,
     read_vocabulary,
-    unused_tokens,
 )
+from megadistill.data.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rollout.long_tail_checks import draft_problems, option_problems
 from megadistill.rollout.model_files import eos_token_ids
@@ -93,6 +94,8 @@ def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
             elif directory != student:
                 teacher = config.teachers[key.removeprefix("teachers.")]
                 _check_teacher_tokenizer(teacher, directory, student)
+                if student is not None:
+                    specs[key] = read_spec(scoring_teacher(config, teacher))
         except ValueError as error:
             problems.append(f"{key}.path: {error}")
     for name, teacher in config.teachers.items():
@@ -113,7 +116,7 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
         if teacher.serve is not None:
             check_served_weights(directory)
         _check_teacher_tokenizer(teacher, directory, student)
-        size = vocabulary_size(teacher)
+        size = (student and resized_rows(config, teacher)) or vocabulary_size(teacher)
     except ValueError as error:
         return [f"{key}.path: {error}"]
     problems = []
@@ -155,10 +158,25 @@ def _check_teacher_tokenizer(teacher: TeacherConfig, directory: Path, student: P
         return
     if student is None or not vocabulary or not (expected := read_vocabulary(student)):
         return
-    check_same(vocabulary, expected, unused_tokens(student))
+    theirs = Vocabulary(directory=directory, ids=vocabulary)
+    check_teacher_ids(teacher, theirs, Vocabulary(directory=student, ids=expected))
     end, student_end = end_token(directory), end_token(student)
-    if end is not None and student_end is not None:
+    if end is None or student_end is None:
+        return
+    if not can_stop_at(directory, student_end, expected.get(student_end)):
         check_same_end(vocabulary.get(end), expected.get(student_end))
+
+
+def check_teacher_ids(teacher: TeacherConfig, theirs: Vocabulary, student: Vocabulary) -> None:
+    """Raise `ValueError` unless a teacher knows the student's tokens, except for added ones."""
+    optional = student.dispensable(theirs, markers=teacher.endpoint is None)
+    check_same(theirs.ids, student.ids, optional)
+    unknown = [token for token in student.new_tokens(theirs) if token in student.markers]
+    if unknown and not teacher.has_own_template:
+        raise ValueError(
+            f"it lacks {describe_tokens(unknown)}, which the student's chat template or end token "
+            "uses. Set its `chat_template: own`, so that it reads prompts in its own template."
+        )
 
 
 def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
@@ -469,13 +487,20 @@ def _replay_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[
 
 
 def _heldout_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
-    """Check that held-out teachers have the student's shape, so its engines can load them."""
+    """Check that held-out teachers have the student's shape, so its engines can load them.
+
+    `sampling_teacher` resizes a teacher's embedding and unties its LM head to that end.
+    """
     problems: list[str] = []
     for name, heldout in config.evaluate.heldout.items():
         if (teacher := specs.get(f"teachers.{heldout.teacher}")) is None:
             continue
         student = specs.get("student", teacher)
-        actual = asdict(replace(teacher, max_positions=0))
+        is_tied = teacher.tied_embeddings and student.tied_embeddings
+        loaded = replace(teacher, tied_embeddings=is_tied)
+        if config.teachers[heldout.teacher].tokenizer != "own":
+            loaded = replace(loaded, vocab_size=student.vocab_size)
+        actual = asdict(replace(loaded, max_positions=0))
         expected = asdict(replace(student, max_positions=0))
         if differing := [key for key, value in actual.items() if value != expected[key]]:
             numbers = [key for key in differing if key not in ("attention", "layers")]

@@ -2,7 +2,8 @@
 
 A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hub repository
 `org/name`. Hub repositories are stored in the Hugging Face cache ($HF_HOME), and
-`org/name@REVISION` pins a revision. `ADAPTER::BASE` names a PEFT adapter and its base model.
+`org/name@REVISION` pins a revision. `ADAPTER::BASE` names a PEFT adapter and its base model, and
+`MODEL::BASE` a model without a tokenizer and the one whose tokenizer it uses.
 """
 
 import hashlib
@@ -35,7 +36,7 @@ BASE_ADVICE = (
     "Name the unquantized base model with `megadistill convert adapter --base MODEL`, or write "
     f"ADAPTER{BASE_SEPARATOR}MODEL wherever a model is expected."
 )
-MERGE_VERSION = 2
+MERGE_VERSION = 3
 """Part of a merged adapter's cache key. Raise it when the merge or its checks change."""
 TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
 """The patterns of a model's config and tokenizer files."""
@@ -155,7 +156,8 @@ def resolve(
     """Return the local path of `name`, the value of the config key `key`. See `locate`.
 
     A PEFT adapter resolves to its base model with the adapter merged in. The merged model is
-    written to the cache on first use.
+    written to the cache on first use, and so is the standard form of a model that is in another
+    (see `convert.standard_form`).
     """
     path = locate(kind, name, key=key, revision=revision, files=files, download=download)
     if kind != "model":
@@ -163,12 +165,12 @@ def resolve(
     _, base = split_adapter_name(name)
     if (path / ADAPTER_CONFIG).is_file():
         return _merged_adapter(path, base, download=download)
+    from megadistill.convert.standard_form import standard_form  # noqa: PLC0415 - it imports this
+
     if base is not None:
-        raise ValueError(
-            f"{key or kind}: found {name!r}, but {path} has no {ADAPTER_CONFIG}. Only an adapter "
-            "takes a base model."
-        )
-    return path
+        lender = resolve(kind, base, key=key, files=files, download=download)
+        return standard_form(path, lender)
+    return standard_form(path)
 
 
 def teacher_directory(
@@ -181,7 +183,7 @@ def teacher_directory(
 
 
 def split_adapter_name(name: str) -> tuple[str, str | None]:
-    """Split `ADAPTER::BASE` into its two models. Any other name has no base."""
+    """Split `ADAPTER::BASE` or `MODEL::BASE` into its two models. Any other name has no base."""
     adapter, separator, base = name.partition(BASE_SEPARATOR)
     return (adapter, base) if separator and local("model", name) is None else (name, None)
 
@@ -219,6 +221,7 @@ def _merged_adapter(directory: Path, base: str | None, *, download: bool) -> Pat
     """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
     folders = (directory, base_of_adapter(directory, download=download, base=base))
     files = [file for folder in folders for file in sorted(folder.glob("*.*"))]
+    files += sorted(directory.resolve().parent.glob("tokenizer*"))  # A checkpoint may use these.
     file_stats = [(str(f.resolve()), f.stat().st_size, f.stat().st_mtime_ns) for f in files]
     identity = repr([__version__, MERGE_VERSION, file_stats])
     digest = hashlib.sha256(identity.encode()).hexdigest()[:16]

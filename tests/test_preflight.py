@@ -256,7 +256,7 @@ def test_tokenizers_are_compared_before_anything_is_loaded(models: Path) -> None
 def test_end_tokens_are_read_from_the_files_as_transformers_reads_them(
     models: Path, whose: str, file: str, changes: Tree, expected: str
 ) -> None:
-    write_model_config(models / whose, eos_token_id=1)
+    write_model_config(models / whose, eos_token_id=2)
     path = models / whose / file
     path.write_text(json.dumps((json.loads(path.read_text()) if path.exists() else {}) | changes))
     assert expected in problems(tree_on(models))[0]
@@ -400,13 +400,18 @@ def test_prompts_and_responses_must_fit_the_engines(models: Path) -> None:
     assert not problems(tree_on(models, rollout={"max_tokens": 16, "max_model_len": 80}))
 
 
-def test_heldout_divergences_need_vocabularies_of_one_size(models: Path) -> None:
-    write_model(models / "general", vocab_size=101)
-    assert not problems(tree_on(models))  # gaps on sampled tokens do not need them
+def test_a_heldout_teacher_may_differ_in_rows_but_not_have_a_head_that_the_student_lacks(
+    models: Path,
+) -> None:
     heldout = {name: {"pool": "general", "teacher": name} for name in ("general", "domain")}
-    (line,) = problems(tree_on(models, evaluate={"heldout": heldout}))
+    tree = tree_on(models, evaluate={"heldout": heldout})
+    write_model(models / "general", vocab_size=101, tie_word_embeddings=True)
+    assert not problems(tree)
+    write_model(models / "general", vocab_size=101)
+    write_model(models / "domain", tie_word_embeddings=True)
+    (line,) = problems(tree)
     assert line.startswith(
-        "evaluate.heldout.general.teacher: teachers.general has vocab_size 101 (100), expected"
+        "evaluate.heldout.general.teacher: teachers.general has tied_embeddings False (True), "
     )
 
 
@@ -573,8 +578,24 @@ def test_an_added_token_of_the_template_must_be_known_to_the_teacher(models: Pat
     student = with_added("<|call|>")
     student.chat_template = str(student.chat_template) + "{{ '<|call|>' }}"
     student.save_pretrained(models / "domain")
-    with pytest.raises(ConfigError, match=r"1 tokens .* '<\|call\|>' \(7, unknown\)"):
+    with pytest.raises(ConfigError, match=r"lacks '<\|call\|>'.*`chat_template: own`"):
         common_tokenizer(config)
+    tree = tree_on(models)
+    assert "`chat_template: own`" in problems(tree)[0]
+    tree["teachers"]["general"]["chat_template"] = "own"
+    assert not problems(tree)
+    assert common_tokenizer(make_config(tree)).get_vocab() == student.get_vocab()
+
+
+def test_a_student_whose_end_token_became_the_end_of_turn_is_accepted(models: Path) -> None:
+    """LLaMA-Factory does this to a model whose configs stop at both tokens."""
+    config = save_tokenizers(models, general="a b", domain="a b")
+    original = make_tokenizer(["a b"])
+    original.eos_token = "<|system|>"
+    original.save_pretrained(models / "general")
+    (models / "general" / "generation_config.json").write_text('{"eos_token_id": [2, 1]}')
+    assert not problems(tree_on(models))
+    assert common_tokenizer(config).eos_token == "<|end|>"
 
 
 def vocabulary_check(models: Path, logprobs_V: Sequence[float]) -> None:

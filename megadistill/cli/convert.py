@@ -166,7 +166,7 @@ def fapm(
 @command(convert, example="convert merge runs/a/export runs/b/export merged/ --model BASE")
 def merge(
     sources: Annotated[
-        list[str], Argument(metavar="SOURCE", help="Two or more models of the same shape.")
+        list[str], Argument(metavar="SOURCE", help="Two or more models of the same architecture.")
     ],
     target: Target,
     weight: Annotated[

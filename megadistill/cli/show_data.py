@@ -17,6 +17,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.targets import with_target
 from megadistill.data.tokenizer import read_tokenizer
+from megadistill.data.tokenizer_files import tokenizer_home
 from megadistill.preflight import used_pools
 from megadistill.prepare.files import TOKENIZER_FILES
 from megadistill.resolve import ADAPTER_CONFIG, locate, read_settings, split_adapter_name
@@ -64,9 +65,10 @@ def show_data(config: RunConfig, pool: str | None, count: int, *, full: bool) ->
 def _student_tokenizer(model: str) -> PreTrainedTokenizerBase:
     """Load the tokenizer that training uses. An adapter's own takes precedence over its base's."""
     directory = locate("model", model, key="student.path", files=TOKENIZER_FILES)
-    if (directory / ADAPTER_CONFIG).is_file() and (directory / "tokenizer_config.json").is_file():
-        return read_tokenizer(directory)
-    return read_tokenizer(_without_weights(model, "student.path"))
+    if home := tokenizer_home(directory):
+        return read_tokenizer(home)
+    _, base = split_adapter_name(model)
+    return read_tokenizer(_without_weights(base or model, "student.path"))
 
 
 def _without_weights(model: str, key: str) -> Path:

@@ -22,8 +22,9 @@ from megadistill.convert.positions import (
     read_attention,
 )
 from megadistill.convert.quantization import QuantizedModelError, declared_quantization
+from megadistill.data.vocabularies import Vocabulary
 from megadistill.resolve import read_settings, resolve, teacher_directory
-from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
+from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
 
 WHOLE = Positions()
 WINDOWS = Positions(windows=True)
@@ -239,7 +240,21 @@ def num_shared_ids(config: RunConfig) -> int:
     """Return the smallest vocabulary size of the student and the teachers with its tokenizer."""
     teachers = [teacher for teacher in config.teachers.values() if teacher.tokenizer != "own"]
     student = read_spec(resolve("model", config.student.path)).vocab_size
-    return min([student, *map(vocabulary_size, teachers)])
+    return min([student, *(resized_rows(config, t) or vocabulary_size(t) for t in teachers)])
+
+
+def resized_rows(config: RunConfig, teacher: TeacherConfig) -> int | None:
+    """Return the student's vocabulary size if a teacher must grow to it, and otherwise None.
+
+    It must if it has no rows for tokens that were added to the student, which could otherwise
+    neither read nor write them. The model of an endpoint cannot be changed.
+    """
+    if teacher.tokenizer == "own" or teacher.endpoint is not None:
+        return None
+    student = resolve("model", config.student.path)
+    rows = read_spec(student).vocab_size
+    size = vocabulary_size(teacher)
+    return rows if size < rows and size < Vocabulary.read(student).used_rows else None
 
 
 def vocabulary_size(teacher: TeacherConfig) -> int:
@@ -271,6 +286,23 @@ def read_spec(model_dir: str | Path) -> ModelSpec:
         raise ValueError(
             f"{file}: a setting has an invalid type or value ({error!r}). Download the file again."
         ) from error
+
+
+def is_supported(directory: Path) -> bool:
+    """Return whether `read_spec` accepts a model."""
+    try:
+        read_spec(directory)
+    except ValueError:
+        return False
+    return True
+
+
+def declares_tied(directory: Path) -> bool:
+    """Return whether the config of a model of any architecture ties its LM head."""
+    try:
+        return read_spec(directory).tied_embeddings
+    except ValueError:
+        return bool(text_config(read_settings(directory / "config.json")).get(TIED))
 
 
 def parse_spec(config: Json) -> ModelSpec:

@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import MappingProxyType
@@ -20,27 +20,30 @@ from megadistill.convert.weight_files import (
     open_weights,
     stored_tensors,
 )
+from megadistill.data.tokenizer_files import (
+    PROCESSOR_FILES,
+    TEMPLATE_FILES,
+    VOCABULARY_FILES,
+    eos_ids,
+    stop_ids,
+)
+from megadistill.data.vocabularies import missing_stop_ids
 from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
-from megadistill.support.text_config import TEXT_CONFIG, is_wrapper
+from megadistill.support.text_config import (
+    TEXT_CONFIG,
+    is_wrapper,
+    text_config,
+    with_text_settings,
+)
 
+GENERATION_FILE = "generation_config.json"
 _COPIED = (
-    *("generation_config.json", "*processor_config.json"),
+    *(GENERATION_FILE, *PROCESSOR_FILES),
     *("LICENSE*", "LICENCE*", "NOTICE*", "USE_POLICY*"),
 )
 """Files copied with a model besides its config and tokenizer, including its license terms."""
-_TOKENIZER = (
-    "tokenizer.json",
-    "tokenizer.model",
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "vocab.json",
-    "merges.txt",
-    "chat_template.json",
-    "*.jinja",
-    "additional_chat_templates/*.jinja",
-)
+_TOKENIZER = (*VOCABULARY_FILES, *TEMPLATE_FILES)
 
 
 class SafetensorsReader:
@@ -155,16 +158,23 @@ class SafetensorsWriter:
         written elements.
         """
         source = Path(source)
-        config = read_settings(source / "config.json") | dict(changed)
+        config = with_text_settings(read_settings(source / "config.json"), changed)
         config.pop("auto_map", None)  # It refers to Python files, which are not copied.
         for dtype, _ in self._dtypes.most_common(1):
             set_dtype(config, dtype)
             if is_wrapper(config):
-                config[TEXT_CONFIG] |= changed
                 set_dtype(config[TEXT_CONFIG], dtype)
         text = json.dumps(config, indent=2, ensure_ascii=False) + "\n"
         (self._directory / "config.json").write_text(text, encoding="utf-8")
         copy_auxiliary_files(source, self._directory, tokenizer)
+
+    def stop_like(self, models: Iterable[Path]) -> None:
+        """Apply the function `stop_like` to this model. Call it after `copy_metadata`."""
+        stop_like(self._directory, models)
+
+    def add_stop_ids(self, token_ids: Iterable[int]) -> None:
+        """Apply the function `add_stop_ids` to this model. Call it after `copy_metadata`."""
+        add_stop_ids(self._directory, token_ids)
 
     def write_card(self, origin: Origin) -> None:
         """Write the model card."""
@@ -272,3 +282,21 @@ def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = No
             copy = target / file.relative_to(directory)
             copy.parent.mkdir(exist_ok=True)
             shutil.copyfile(file, copy)
+
+
+def stop_like(directory: Path, models: Iterable[Path]) -> None:
+    """Make a newly written model stop at the end of the turns of the models that it comes from."""
+    stops = stop_ids(directory)
+    if missing := {token_id for model in models for token_id in missing_stop_ids(model, stops)}:
+        add_stop_ids(directory, stops | missing)
+
+
+def add_stop_ids(directory: Path, token_ids: Iterable[int]) -> None:
+    """Add EOS tokens to a newly written model's generation config, which transformers stops at."""
+    file = directory / GENERATION_FILE
+    settings = read_settings(file)
+    known = eos_ids(settings) or eos_ids(text_config(read_settings(directory / "config.json")))
+    if new := sorted({*token_ids} - {*known}):
+        settings.pop("_from_model_config", None)  # With it, transformers may prefer config.json.
+        settings["eos_token_id"] = [*known, *new]
+        file.write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")

@@ -6,14 +6,16 @@ total magnitude at each entry, and adds the scaled mean of the agreeing deltas t
 
 Tensors are read, merged and written one at a time, so only a few are in memory. Only the text
 models must match. The result has the first model's wrapper, and its encoders are merged with those
-of the others if all of them have encoders.
+of the others if all of them have encoders. `model_set` reconciles their embeddings and LM heads.
 
 Shape legend: M models, P tensor entries.
 """
 
+import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
+from itertools import combinations
 from pathlib import Path
 
 import torch
@@ -22,12 +24,16 @@ from torch import Tensor
 from megadistill.convert.families import text_family
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.model_card import Origin
+from megadistill.convert.model_set import ModelSet
 from megadistill.convert.positions import FULL, WINDOWED
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
-from megadistill.data.tokenizer_files import TOKENIZER, read_vocabulary
+from megadistill.data.tokenizer_files import TOKENIZER
+from megadistill.data.vocabularies import Vocabulary
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import text_config
+
+log = logging.getLogger(__name__)
 
 COMPUTATION = (
     "model_type",
@@ -50,19 +56,24 @@ Combine = Callable[[Tensor], Tensor]
 
 
 def merge_linear(
-    sources: Sequence[str | Path], target: str | Path, weights: Sequence[float] | None = None
+    sources: Sequence[str | Path],
+    target: str | Path,
+    weights: Sequence[float] | None = None,
+    *,
+    first_tokenizer: bool = False,
 ) -> Path:
     """Write the weighted mean of `sources` to the new directory `target`.
 
-    `weights` are normalized to sum to one. The config, tokenizer and dtypes come from the first
-    model. Raises `ValueError` if the weights are invalid, or if the models differ in tensor names,
-    shapes, computation or token IDs.
+    `weights` are normalized to sum to one. The config and dtypes come from the first model. So does
+    the tokenizer, unless another has added tokens and `first_tokenizer` is false. Raises
+    `ValueError` if the weights are invalid, or if the models differ in tensor names, shapes,
+    computation or token IDs.
     """
-    readers = open_compatible(sources)
-    weights = [1.0] * len(readers) if not weights else list(weights)
-    if len(weights) != len(readers):
+    models = open_compatible(sources)
+    weights = [1.0] * len(sources) if not weights else list(weights)
+    if len(weights) != len(sources):
         raise ValueError(
-            f"weight: found {len(weights)} weights for {len(readers)} models, expected one per "
+            f"weight: found {len(weights)} weights for {len(sources)} models, expected one per "
             "model"
         )
     if not all(weight > 0 for weight in weights) or not math.isfinite(sum(weights)):
@@ -74,7 +85,8 @@ def merge_linear(
         bases=dict(zip(roles, map(str, sources), strict=True)),
         relation="merge",
     )
-    return write_merged(readers, target, origin, weighted_mean(weights))
+    tokenizer = 0 if first_tokenizer else _choose_tokenizer(models)
+    return write_merged(models, target, origin, weighted_mean(weights), tokenizer=tokenizer)
 
 
 def weighted_mean(weights: Sequence[float]) -> Combine:
@@ -94,18 +106,19 @@ def merge_ties(
     """Write the TIES merge of `sources`, relative to `base`, to the new directory `target`.
 
     `keep` is the fraction of each model's delta that is kept, counted over all of its tensors, and
-    `scale` is the paper's lambda. The config, tokenizer and dtypes come from `base`. Each model is
-    read three times. Raises `ValueError` like `merge_linear`.
+    `scale` is the paper's lambda. The config and dtypes come from `base`, and so does the tokenizer
+    unless another has added tokens. Each model is read three times. Raises `ValueError` like
+    `merge_linear`.
     """
     if not 0 < keep <= 1:
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
     if not 0 < scale < math.inf:
         raise ValueError(f"scale: found {scale}, expected a positive number")
-    base_reader, *readers = open_compatible([base, *sources])
+    models = open_compatible([base, *sources])
 
     @cache  # Lazy, so that an existing target is reported before all models are read twice.
     def thresholds() -> Tensor:
-        return torch.tensor([_threshold(reader, base_reader, keep) for reader in readers])
+        return torch.tensor([_threshold(models, 1 + n, keep) for n in range(len(sources))])
 
     def merged(parts_MP: Tensor) -> Tensor:
         deltas_MP = parts_MP[1:] - parts_MP[0]
@@ -119,7 +132,7 @@ def merge_ties(
         bases={"base": str(base), **bases},
         relation="merge",
     )
-    return write_merged([base_reader, *readers], target, origin, merged)
+    return write_merged(models, target, origin, merged, tokenizer=_choose_tokenizer(models))
 
 
 def elected_mean(changes_MP: Tensor) -> Tensor:
@@ -130,16 +143,19 @@ def elected_mean(changes_MP: Tensor) -> Tensor:
     return (total_P / agreeing_MP.sum(0).clamp(min=1)).float()
 
 
-def open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
+def open_compatible(sources: Sequence[str | Path]) -> ModelSet:
     """Open the models, checking that their tensor names, shapes, settings and token IDs agree."""
-    if len(models) < 2:
-        raise ValueError(f"merge: found {len(models)} model, expected at least two")
-    first, *others = readers = [TextModelReader(model) for model in models]
+    if len(sources) < 2:
+        raise ValueError(f"merge: found {len(sources)} model, expected at least two")
+    models = ModelSet(sources)
+    first, *others = readers = models.readers
     for reader in readers:
         check_weights(reader.directory)
     settings = [_computation_settings(reader.directory) for reader in readers]
-    for other, other_settings in zip(others, settings[1:], strict=True):
-        for key, value in other_settings.items():
+    for earlier, later in combinations(models.vocabularies, 2):
+        _check_tokens(later, earlier)
+    for index, other in enumerate(others, 1):
+        for key, value in settings[index].items():
             expected = settings[0].get(key)
             if None not in (value, expected) and value != expected:
                 raise ValueError(
@@ -147,9 +163,8 @@ def open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
                     f"as in {first.directory}. Only models with the same architecture can be "
                     "merged."
                 )
-        _check_tokens(other.directory, first.directory)
-        for name in dict.fromkeys((*first.names, *other.names)):
-            shapes = [reader.shape(name) if name in reader else None for reader in (first, other)]
+        for name in dict.fromkeys((*models.names, *other.names)):
+            shapes = [models.shape(0, name), models.shape(index, name)]
             if shapes[0] != shapes[1]:
                 in_first, in_other = ("absent" if shape is None else shape for shape in shapes)
                 raise ValueError(
@@ -157,28 +172,31 @@ def open_compatible(models: Sequence[str | Path]) -> list[TextModelReader]:
                     f"{first.directory}. Only models with the same tensors and shapes can be "
                     "merged."
                 )
-    return readers
+    return models
 
 
-def _check_tokens(directory: Path, first: Path) -> None:
-    """Raise `ValueError` if the two tokenizers map the same ID to different tokens.
-
-    IDs that only one of them has are allowed. Models without a tokenizer are not checked.
-    """
-    if not all((model / TOKENIZER).exists() for model in (directory, first)):
-        return
-    tokens, expected = (
-        {token_id: token for token, token_id in read_vocabulary(model).items()}
-        for model in (directory, first)
-    )
-    differing = [n for n in sorted(tokens.keys() & expected) if tokens[n] != expected[n]]
-    if differing:
+def _check_tokens(found: Vocabulary, expected: Vocabulary) -> None:
+    """Raise `ValueError` if the two tokenizers give the same ID different meanings."""
+    if differing := found.conflicts(expected):
         token_id = differing[0]
         raise ValueError(
-            f"{directory}/{TOKENIZER}: {len(differing)} ids map to different tokens than in "
-            f"{first}. For example, {token_id} is {tokens[token_id]!r}, expected "
-            f"{expected[token_id]!r}. Embeddings with different vocabularies cannot be merged."
+            f"{found.directory}/{TOKENIZER}: {len(differing)} ids map to different tokens than in "
+            f"{expected.directory}. For example, {token_id} is {found.tokens[token_id]!r}, "
+            f"expected {expected.tokens[token_id]!r}. Embeddings with different vocabularies "
+            "cannot be merged."
         )
+
+
+def _choose_tokenizer(models: ModelSet) -> int:
+    """Return the index of the model with the most tokens, and say so unless it is the first."""
+    index = models.fullest_tokenizer()
+    if index:
+        log.warning(
+            "The result gets the tokenizer and chat template of %s, since %s lacks its tokens.",
+            models.readers[index].directory,
+            models.readers[0].directory,
+        )
+    return index
 
 
 def _computation_settings(directory: Path) -> dict[str, object]:
@@ -202,47 +220,56 @@ def _computation_settings(directory: Path) -> dict[str, object]:
     return {key: config.get(key) for key in COMPUTATION} | defaults | rope
 
 
-def merge_tensor(readers: Sequence[TextModelReader], name: str, merged: Combine) -> Tensor:
+def merge_tensor(models: ModelSet, name: str, merged: Combine) -> Tensor:
     """Merge one tensor of the text models, in the first model's dtype."""
-    return _merge_parts(readers, name, [reader.read(name) for reader in readers], merged)
+    parts = [models.read(index, name) for index in range(len(models.readers))]
+    return _merge_parts(models.readers, name, parts, merged, models.readers[0].dtype(name))
 
 
 def write_merged(
-    readers: Sequence[TextModelReader],
+    models: ModelSet,
     target: str | Path,
     origin: Origin,
     merged: Combine,
     replacement: Callable[[str], Tensor | None] = lambda name: None,
+    *,
+    tokenizer: int = 0,
 ) -> Path:
     """Write a model like the first, applying `merged` to `[M, P]` blocks of all models' tensors.
 
     A tensor of the text model for which `replacement` returns a value gets that value instead.
+    `tokenizer` is the index of the model whose tokenizer is copied.
     """
+    readers = models.readers
     first = readers[0]
 
     def text() -> Iterator[tuple[str, Tensor]]:
-        for name in first.names:
+        for name in models.names:
             tensor = replacement(name)
-            yield name, merge_tensor(readers, name, merged) if tensor is None else tensor
+            yield name, merge_tensor(models, name, merged) if tensor is None else tensor
 
     def untrained() -> Iterator[tuple[str, Tensor]]:
         for name, own in first.untrained():
             others = (reader.counterpart(name) for reader in readers)
             parts = [part for part in others if part is not None and part.shape == own.shape]
             is_copied = len(parts) < len(readers) or all(torch.equal(own, part) for part in parts)
-            yield name, own if is_copied else _merge_parts(readers, name, parts, merged)
+            yield name, own if is_copied else _merge_parts(readers, name, parts, merged, own.dtype)
 
     with writing_model(target) as writer:
         write_text_model(writer, text(), first.naming, untrained())
-        writer.copy_metadata(first.directory)
+        models.write_metadata(writer, tokenizer)
         writer.write_card(origin)
     return Path(target).absolute()
 
 
 def _merge_parts(
-    readers: Sequence[TextModelReader], name: str, parts: Sequence[Tensor], merged: Combine
+    readers: Sequence[TextModelReader],
+    name: str,
+    parts: Sequence[Tensor],
+    merged: Combine,
+    dtype: torch.dtype,
 ) -> Tensor:
-    result = parts[0].clone()
+    result = torch.empty(parts[0].shape, dtype=dtype)
     blocks = torch.split(result.view(-1), BLOCK)
     for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts), strict=True):
         block_P.copy_(merged(parts_MP))
@@ -267,7 +294,7 @@ def _blocks(
         yield parts_MP
 
 
-def _threshold(reader: TextModelReader, base: TextModelReader, keep: float) -> float:
+def _threshold(models: ModelSet, index: int, keep: float) -> float:
     """Find the exact smallest magnitude among the largest fraction `keep` of a model's deltas.
 
     Sorting all deltas would not fit in memory, so this is a two-pass radix selection. The first
@@ -275,11 +302,11 @@ def _threshold(reader: TextModelReader, base: TextModelReader, keep: float) -> f
     lower 16 bits.
     """
     upper = torch.zeros(1 << HALF_BITS, dtype=torch.int64)
-    for bits_P in _magnitude_bits(reader, base):
+    for bits_P in _magnitude_bits(models, index):
         upper += torch.bincount(bits_P >> HALF_BITS, minlength=len(upper))
     rank_in_bin, high_bits = _select_bin(upper, max(1, round(keep * int(upper.sum()))))
     lower = torch.zeros_like(upper)
-    for bits_P in _magnitude_bits(reader, base):
+    for bits_P in _magnitude_bits(models, index):
         inside_P = bits_P[bits_P >> HALF_BITS == high_bits]
         lower += torch.bincount(inside_P & ((1 << HALF_BITS) - 1), minlength=len(lower))
     _, low_bits = _select_bin(lower, rank_in_bin)
@@ -296,7 +323,10 @@ def _select_bin(counts: Tensor, rank: int) -> tuple[int, int]:
     return rank - int(cumulative[from_top] - counts[bin_index]), bin_index
 
 
-def _magnitude_bits(reader: TextModelReader, base: TextModelReader) -> Iterator[Tensor]:
-    for name in reader.names:
-        for tuned_P, base_P in _blocks([reader, base], name, [reader(name), base(name)]):
+def _magnitude_bits(models: ModelSet, index: int) -> Iterator[Tensor]:
+    """Yield the magnitudes of a model's deltas from the first model, as integers."""
+    readers = [models.readers[index], models.readers[0]]
+    for name in models.names:
+        parts = [models.read(index, name), models.read(0, name)]
+        for tuned_P, base_P in _blocks(readers, name, parts):
             yield (tuned_P - base_P).abs_().view(torch.int32).long()

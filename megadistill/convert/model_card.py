@@ -5,7 +5,7 @@ so that a published card does not reveal the machine's directory layout.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Literal
@@ -14,6 +14,7 @@ import jinja2
 import yaml
 from huggingface_hub import EvalResult, ModelCardData, metadata_load
 
+from megadistill.convert.adjusted import SOURCE_FILE
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     HUB_NAME,
@@ -63,6 +64,7 @@ class Origin:
 
 def model_card(origin: Origin) -> str:
     """Render the card. The license is that of the base models, or `other` if theirs differ."""
+    origin = replace(origin, bases=_originals(origin.bases), teachers=_originals(origin.teachers))
     models_by_role = {**origin.bases, **origin.teachers}
     licenses = {
         name: escaping.single_line(str(_card_of(name).get("license", "unknown")))
@@ -105,6 +107,15 @@ def model_card(origin: Origin) -> str:
     return f"---\n{front_matter}\n---\n\n{render(TEMPLATE, values)}"
 
 
+def _originals(models: Mapping[str, str]) -> dict[str, str]:
+    """Replace each resized copy by the model that the user named."""
+    files = {role: Path(name) / SOURCE_FILE for role, name in models.items()}
+    return {
+        role: file.read_text(encoding="utf-8") if file.is_file() else models[role]
+        for role, file in files.items()
+    }
+
+
 def render(template: Path, values: Mapping[str, Any]) -> str:
     """Render a Jinja template. Undefined variables raise an error.
 
@@ -132,7 +143,7 @@ def _as_markdown(value: object) -> str:
 
 def shown(name: str) -> str:
     """Shorten a path to its last two components, for publication."""
-    return "/".join(Path(name).parts[-2:])
+    return "/".join(Path(split_adapter_name(name)[0]).parts[-2:])
 
 
 def _card_of(name: str) -> Mapping[str, Any]:

@@ -35,7 +35,7 @@ _IGNORED_SETTINGS = {
     "runtime_config",
     "megatron_core",
     "qalora_group_size",
-    "ensure_weight_tying",
+    "unsloth_fixed",
 }
 """Settings that only matter during training and do not change how saved tensors are applied."""
 _SUPPORTED_SETTINGS = {
@@ -55,11 +55,21 @@ _SUPPORTED_SETTINGS = {
     "exclude_modules",
     "layers_to_transform",
     "layers_pattern",
+    "ensure_weight_tying",
+    "trainable_token_indices",
 }
 # Suffixes of the tensors that an adapter may store for one module, besides its parameters.
 DOWN = "lora_A.weight"
 UP = "lora_B.weight"
 MAGNITUDE = "lora_magnitude_vector"
+EMBEDDING_DOWN = "lora_embedding_A"
+EMBEDDING_UP = "lora_embedding_B"
+TOKEN_ROWS = "token_adapter.trainable_tokens_delta"
+# The parts that hold a whole parameter: the module's own, and the one under its wrapper.
+WHOLE = "weight"
+BASE_LAYER = "base_layer.weight"
+COPY = "modules_to_save.weight"
+"""A second copy of `WHOLE`, which peft saves after a resize and never loads."""
 _BASE_CHANGING_INITS = ("pissa", "olora", "corda", "loftq", "lora_ga")
 """Prefixes of the `init_lora_weights` methods that also modify the base model's weights."""
 _DEFAULT_RANK = 8
@@ -82,6 +92,12 @@ def checked_settings(file: Path) -> dict[str, Any]:
             problems.append(f"{key}: found {actual!r}, expected {expected!r}")
     if not isinstance(alpha := settings.get("lora_alpha"), int | float):
         problems.append(f"lora_alpha: found {alpha!r}, expected a number")
+    tokens = settings.get("trainable_token_indices") or []
+    problems += [
+        f"trainable_token_indices: found {indices!r}, expected a list of token IDs"
+        for indices in (tokens.values() if isinstance(tokens, dict) else [tokens])
+        if not isinstance(indices, list) or not all(type(n) is int and n >= 0 for n in indices)
+    ]
     for pattern in _patterns(settings):
         try:
             re.compile(pattern)
@@ -112,13 +128,38 @@ def module_setting(settings: Settings, key: str, module: str, default: Any) -> A
     return default
 
 
-def replacing_keys(name: str) -> tuple[str, str]:
-    """Return the keys under which an adapter may store a base parameter in full.
-
-    The second is used for a module that also has LoRA tensors, such as an adapted LM head.
-    """
+def replacing_keys(name: str) -> dict[str, str]:
+    """Map the keys under which an adapter may store a base parameter in full to their parts."""
     module, _, kind = name.rpartition(".")
-    return PEFT_PREFIX + name, f"{PEFT_PREFIX}{module}.base_layer.{kind}"
+    wrappers = dict.fromkeys(
+        ("base_layer", "original_module", "token_adapter.base_layer"), BASE_LAYER
+    )
+    wrappers["modules_to_save"] = COPY
+    keys = {f"{PEFT_PREFIX}{module}.{wrapper}.{kind}": part for wrapper, part in wrappers.items()}
+    return {PEFT_PREFIX + name: WHOLE} | keys
+
+
+def trained_tokens(settings: Settings, name: str, *, is_tied: bool = False) -> list[int]:
+    """Return the rows of a parameter that `trainable_token_indices` names.
+
+    With `is_tied`, an LM head that is not named gets those of the embedding.
+    """
+    tokens = settings.get("trainable_token_indices") or {}
+    by_module = tokens if isinstance(tokens, dict) else {"embed_tokens": tokens}
+    names = [name, EMBEDDING] if is_tied and plain_name(name) == HEAD else [name]
+    for module in (one.removesuffix(".weight") for one in names):
+        for ending, indices in by_module.items():
+            if f".{module}".endswith(f".{ending}"):
+                return list(indices)
+    return []
+
+
+def keeps_tied(settings: Settings, embedding: str) -> bool:
+    """Return whether `ensure_weight_tying` makes the LM head follow the adapted embedding."""
+    is_adapted = is_saved(settings, embedding) or _is_targeted(
+        settings, embedding.removesuffix(".weight")
+    )
+    return bool(settings.get("ensure_weight_tying")) and is_adapted
 
 
 def adapter_header(directory: Path) -> dict[str, StoredTensor]:
@@ -130,10 +171,13 @@ def adapter_header(directory: Path) -> dict[str, StoredTensor]:
     return read_header(directory / ADAPTER_WEIGHTS)
 
 
-def check_adapter(directory: Path, settings: Settings, base: Mapping[str, Shape]) -> None:
+def check_adapter(
+    directory: Path, settings: Settings, base: Mapping[str, Shape], *, is_tied: bool = False
+) -> None:
     """Raise `ValueError` unless the adapter has exactly the tensors that its settings call for.
 
-    `base` holds the shapes of the base model's tensors, under the names that the adapter uses.
+    `base` holds the shapes of the base model's tensors after any resize, under the names that the
+    adapter uses. `is_tied` says whether its LM head is tied to its embedding.
     """
     file = directory / ADAPTER_WEIGHTS
     tensors = adapter_header(directory)
@@ -141,15 +185,19 @@ def check_adapter(directory: Path, settings: Settings, base: Mapping[str, Shape]
         raise ValueError(f"{file}: found no tensors. {_SAVE_AGAIN}")
     if empty := [key for key, tensor in tensors.items() if tensor.is_empty]:
         raise ValueError(f"{file}: found {len(empty)} empty tensors {empty[:3]}. {_SAVE_AGAIN}")
-    required = _lora_shapes(settings, base)
-    required |= {PEFT_PREFIX + name: base[name] for name in base if _is_saved(settings, name)}
+    required = _lora_shapes(settings, base) | _token_shapes(settings, base)
+    required |= {PEFT_PREFIX + name: base[name] for name in base if is_saved(settings, name)}
     allowed = {key: shape for name, shape in base.items() for key in replacing_keys(name)}
+    if is_tied:
+        shared = _shared_head_shapes(settings, base)
+        allowed |= shared
+        required = {key: required[key] for key in required.keys() - shared}
     allowed |= required
     if unexpected := sorted(tensors.keys() - allowed):
         raise ValueError(
             f"{file}: found {unexpected[:3]}, which match no weight of the base model, or none "
             f"that {ADAPTER_CONFIG} adapts in this way. Check the base model, target_modules and "
-            "use_dora. Merge LoRA on embeddings with peft's `merge_and_unload`."
+            "use_dora. Merge DoRA on embeddings with peft's `merge_and_unload`."
         )
     if not any(".experts." in key for key in tensors):
         # transformers 5 fuses the experts, so that `target_modules` may not have matched them.
@@ -172,22 +220,25 @@ def _check_tensor(key: str, tensor: StoredTensor, expected: Shape) -> None:
     if shape != expected:
         raise ValueError(
             f"{tensor.file}: {key}: found the shape {tensor.shape}, expected {expected}. Check r, "
-            "rank_pattern and the base model, whose embedding must be resized first if the "
-            "adapter adds tokens."
+            "rank_pattern and the base model."
         )
     if tensor.dtype not in FLOATS:
         raise ValueError(f"{tensor.file}: {key}: found {tensor.dtype}, expected one of {FLOATS}")
 
 
 def _lora_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Shape]:
-    """Return the shapes of the LoRA tensors of all targeted linear layers, by key."""
+    """Return the shapes of the LoRA tensors of all targeted layers, by key."""
     shapes: dict[str, Shape] = {}
     for name, shape in base.items():
         module = name.removesuffix(".weight")
-        if len(shape) != 2 or not _is_targeted(settings, module) or _is_saved(settings, name):
+        if len(shape) != 2 or not _is_targeted(settings, module) or is_saved(settings, name):
             continue
         num_outputs, num_inputs = shape
         rank = module_setting(settings, "rank_pattern", module, settings.get("r", _DEFAULT_RANK))
+        if plain_name(name) == EMBEDDING:  # Its rows are its inputs.
+            shapes[f"{PEFT_PREFIX}{module}.{EMBEDDING_DOWN}"] = (rank, shape[0])
+            shapes[f"{PEFT_PREFIX}{module}.{EMBEDDING_UP}"] = (shape[1], rank)
+            continue
         shapes[f"{PEFT_PREFIX}{module}.{DOWN}"] = (rank, num_inputs)
         shapes[f"{PEFT_PREFIX}{module}.{UP}"] = (num_outputs, rank)
         if settings.get("use_dora"):
@@ -195,7 +246,33 @@ def _lora_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Sha
     return shapes
 
 
-def _is_saved(settings: Settings, name: str) -> bool:
+def _token_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Shape]:
+    """Return the shapes of the rows that `trainable_token_indices` calls for, by key."""
+    return {
+        f"{PEFT_PREFIX}{name.removesuffix('weight')}{TOKEN_ROWS}": (len(tokens), shape[1])
+        for name, shape in base.items()
+        if len(shape) == 2 and (tokens := trained_tokens(settings, name))
+    }
+
+
+def _shared_head_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[str, Shape]:
+    """Return the optional tensors of a tied LM head, which repeat those of the embedding."""
+    names = {plain_name(name): name for name in base}
+    embedding, head = names[EMBEDDING], names[HEAD]
+    module = PEFT_PREFIX + head.removesuffix(".weight")
+    rows, hidden = base[head]
+    shapes: dict[str, Shape] = {}
+    tokens = trained_tokens(settings, embedding)
+    if tokens and tokens == trained_tokens(settings, head, is_tied=True):
+        shapes[f"{module}.{TOKEN_ROWS}"] = (len(tokens), hidden)
+    if keeps_tied(settings, embedding):
+        default = settings.get("r", _DEFAULT_RANK)
+        rank = module_setting(settings, "rank_pattern", embedding.removesuffix(".weight"), default)
+        shapes |= {f"{module}.{DOWN}": (rank, hidden), f"{module}.{UP}": (rows, rank)}
+    return shapes
+
+
+def is_saved(settings: Settings, name: str) -> bool:
     """Return whether a parameter is inside a module whose name ends with a `modules_to_save`."""
     return any(f"{module}." in name for module in settings.get("modules_to_save") or ())
 

@@ -8,30 +8,39 @@ import json
 import logging
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
+import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
 from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import PEFT_PREFIX, merged
-from megadistill.convert.families import read_spec
-from megadistill.convert.hf_files import SafetensorsReader, writing_model
+from megadistill.convert.families import declares_tied, read_spec
+from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter, writing_model
 from megadistill.convert.model_card import Origin
 from megadistill.convert.peft_checks import (
+    BASE_LAYER,
     DOWN,
+    EMBEDDING_DOWN,
+    EMBEDDING_UP,
     MAGNITUDE,
+    TOKEN_ROWS,
     UP,
+    WHOLE,
     Settings,
     adapter_header,
     check_adapter,
     checked_settings,
+    keeps_tied,
     module_setting,
     replacing_keys,
+    trained_tokens,
 )
+from megadistill.convert.peft_embeddings import Parts, resized, tied_parts, with_trained_tokens
 from megadistill.convert.quantization import QuantizedModelError
-from megadistill.convert.shapes import EMBEDDING, HEAD, lora_modules
+from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, Shape, lora_modules
 from megadistill.convert.tensor_names import (
     PLAIN,
     WRAPPED,
@@ -44,6 +53,7 @@ from megadistill.convert.tensor_names import (
 )
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
+from megadistill.data.tokenizer_files import stop_ids, tokenizer_home
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -56,13 +66,16 @@ from megadistill.resolve import (
     split_adapter_name,
     split_hub_name,
 )
-from megadistill.support.text_config import is_wrapper
+from megadistill.support.text_config import TIED, is_wrapper, resized_settings
 
 log = logging.getLogger(__name__)
 
-WHOLE = "weight"
-BASE_LAYER = "base_layer.weight"
-"""Suffix of the full base weight, which peft saves for an adapted embedding or LM head."""
+_PARTS = (DOWN, UP, MAGNITUDE, EMBEDDING_DOWN, EMBEDDING_UP, TOKEN_ROWS)
+"""The suffixes of the tensors that adapt a module's weight."""
+_SUFFIX = re.compile(
+    rf"\.({'|'.join(_PARTS)}"
+    r"|((token_adapter\.)?base_layer\.|original_module\.|modules_to_save\.)?(weight|bias))$"
+)
 
 
 def write_adapter(
@@ -104,9 +117,9 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
     """Merge the adapter at a directory or Hub name into its base model, and write the result.
 
     `base`, or a source written as `ADAPTER::BASE`, replaces the base model that the adapter names.
-    Supports LoRA, rsLoRA, DoRA and fully trained modules (`modules_to_save`). Tensors are read,
-    merged and written one at a time. Raises `ValueError` if the adapter uses any other feature, is
-    incomplete, or does not fit the base model.
+    Supports LoRA, rsLoRA, DoRA, fully trained modules (`modules_to_save`), trained tokens and
+    resized embeddings. Tensors are read, merged and written one at a time. Raises `ValueError` if
+    the adapter uses any other feature, is incomplete, or does not fit the base model.
     """
     source, named_base = split_adapter_name(str(source))
     base = named_base if base is None else str(base)
@@ -116,43 +129,125 @@ def merge_adapter(source: str | Path, target: str | Path, base: str | Path | Non
             f"{directory}: found no {ADAPTER_CONFIG}. Pass an adapter saved by the peft library."
         )
     settings = checked_settings(directory / ADAPTER_CONFIG)
-    reader = _open_base(directory, base)
-    keys = set(adapter_header(directory))
-    naming = read_naming(reader.directory, reader.names)
-    names = _names_in_adapter(reader.names, naming, keys)
-    origins = {name: name for name in reader.names}
-    embedding, head = naming.stored(EMBEDDING), naming.stored(HEAD)
-    if embedding in origins:
-        names.setdefault(head, Naming(prefix=text_prefix([names[embedding]])).stored(HEAD))
-    shapes = {new: reader.shape(old if old in origins else embedding) for old, new in names.items()}
-    check_adapter(directory, settings, shapes)
-    adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
-    # peft changes only the named half of a tied embedding and LM head, so they must be untied.
-    halves = (names.get(name, name) for name in (embedding, head))
-    if unties := any(keys & _adapter_keys(name).keys() for name in halves):
-        origins.setdefault(head, embedding)
-    has_effect = False
+    merge = _Merge(directory, settings, _open_base(directory, base))
     with writing_model(target) as writer:
-        for stored, origin in origins.items():
-            name = names.get(stored, stored)
-            parts = {key: part for key, part in _adapter_keys(name).items() if key in keys}
-            tensors = {part: adapter.get_tensor(key) for key, part in parts.items()}
-            if not all(tensor.isfinite().all() for tensor in tensors.values()):
-                raise ValueError(
-                    f"{directory / ADAPTER_WEIGHTS}: {name}: found NaN or infinity. Use an earlier "
-                    "checkpoint of the adapter."
-                )
-            has_effect |= any(tensors[part].any() for part in tensors.keys() - {DOWN})
-            writer.write(stored, _apply_adapter(reader.read(origin), tensors, settings, name))
-        # Use the adapter's tokenizer if it has one. It often adds a chat template to the base.
-        changed = {"tie_word_embeddings": False} if unties else {}
-        writer.copy_metadata(reader.directory, tokenizer=directory, changed=changed)
+        merge.write(writer)
         bases = {"base": base or settings["base_model_name_or_path"], "adapter": source}
         method = "A LoRA adapter merged into its base model."
         writer.write_card(Origin(name=Path(target).name, method=method, bases=bases))
-    if not has_effect:
+    if not merge.has_effect:
         log.warning("%s: every lora_B is zero, so the result equals the base model", directory)
     return Path(target).absolute()
+
+
+class _Merge:
+    """An adapter that has been checked against its base model."""
+
+    def __init__(self, directory: Path, settings: Settings, base: SafetensorsReader) -> None:
+        self.has_effect = False
+        """Whether any tensor that was read changes the base model."""
+        self._directory = directory
+        self._settings = settings
+        self._base = base
+        self._header = adapter_header(directory)
+        naming = read_naming(base.directory, base.names)
+        self._names = _names_in_adapter(base.names, naming, self._header)
+        self._embedding = naming.stored(EMBEDDING)
+        self._head = naming.stored(HEAD)
+        self._is_tied = False
+        self._rows: dict[str, int] = {}
+        """The new number of rows of each stored tensor that was resized."""
+        if self._embedding in base.tensors:
+            own = Naming(prefix=text_prefix([self._names[self._embedding]]))
+            self._names.setdefault(self._head, own.stored(HEAD))
+            self._is_tied = self._head not in base.tensors or declares_tied(base.directory)
+            if (rows := self._vocabulary_size()) != base.shape(self._embedding)[0]:
+                self._rows = dict.fromkeys(map(naming.stored, PER_TOKEN), rows)
+        shapes = {name: self._shape(stored) for stored, name in self._names.items()}
+        check_adapter(directory, settings, shapes, is_tied=self._is_tied)
+        self._adapter = open_weights(directory / ADAPTER_WEIGHTS, "pt")
+
+    def write(self, writer: SafetensorsWriter) -> None:
+        """Write the merged tensors, the config and the tokenizer."""
+        unties = self._unties()
+        names = dict.fromkeys((*self._base.names, self._head) if unties else self._base.names)
+        for stored in names:
+            writer.write(stored, self._merged(stored))
+        changed: dict[str, object] = {TIED: False} if unties else {}
+        if self._rows:
+            config = read_settings(self._base.directory / "config.json")
+            changed |= resized_settings(config, self._rows[self._embedding])
+        # Use the adapter's tokenizer if it has one. It often adds a chat template to the base.
+        tokenizer = tokenizer_home(self._directory) or self._directory
+        writer.copy_metadata(self._base.directory, tokenizer=tokenizer, changed=changed)
+        writer.add_stop_ids(stop_ids(tokenizer))
+
+    def _vocabulary_size(self) -> int:
+        """Find the number of embedding rows with which the adapter was trained."""
+        needed = self._base.shape(self._embedding)[0]
+        for name in (self._names[self._embedding], self._names[self._head]):
+            for key, part in _adapter_keys(name).items():
+                shape = self._header[key].shape if key in self._header else ()
+                if len(shape) == 2 and part in (WHOLE, BASE_LAYER, UP, EMBEDDING_DOWN):
+                    return shape[part == EMBEDDING_DOWN]
+            needed = max([needed, *(1 + token for token in trained_tokens(self._settings, name))])
+        return needed
+
+    def _unties(self) -> bool:
+        """Return whether a tied LM head becomes a tensor of its own."""
+        parts = (
+            {*self._own_parts(self._embedding), *self._own_parts(self._head)}
+            if self._is_tied
+            else set()
+        )
+        if not parts:
+            return False
+        if not self._rows and parts.isdisjoint((TOKEN_ROWS, EMBEDDING_DOWN)):
+            return True  # Runs that began from such an adapter have an untied model.
+        return not torch.equal(self._merged(self._embedding), self._merged(self._head))
+
+    def _origin(self, stored: str) -> str:
+        return self._embedding if stored == self._head and self._is_tied else stored
+
+    def _shape(self, stored: str) -> Shape:
+        shape = self._base.shape(self._origin(stored))
+        return (self._rows[stored], *shape[1:]) if stored in self._rows else shape
+
+    def _merged(self, stored: str) -> Tensor:
+        """Return a tensor of the merged model, given its name in the base model's files."""
+        parts = self._own_parts(stored)
+        if self._is_tied and stored in (self._embedding, self._head):
+            halves = self._names[self._embedding], self._names[self._head]
+            if stored == self._head and keeps_tied(self._settings, halves[0]):
+                return self._merged(self._embedding)
+            own = self._own_parts(self._embedding), self._own_parts(self._head)
+            parts = tied_parts(self._settings, halves, own)[stored == self._head]
+        weight = parts.get(WHOLE, parts.get(BASE_LAYER))
+        if weight is None:
+            weight = self._base.read(self._origin(stored))
+            rows = self._rows.get(stored)
+            if rows is not None and rows > len(weight) and TOKEN_ROWS not in parts:
+                log.warning(
+                    "%s: does not store the new rows of %s, so they get the mean of the others, "
+                    "which may differ from their values in training",
+                    self._directory,
+                    stored,
+                )
+            weight = weight if rows is None else resized(weight, rows)
+        return _apply_adapter(weight, parts, self._settings, self._names.get(stored, stored))
+
+    def _own_parts(self, stored: str) -> Parts:
+        name = self._names.get(stored, stored)
+        keys = {key: part for key, part in _adapter_keys(name).items() if key in self._header}
+        parts = {part: self._adapter.get_tensor(key) for key, part in keys.items()}
+        if not all(tensor.isfinite().all() for tensor in parts.values()):
+            raise ValueError(
+                f"{self._directory / ADAPTER_WEIGHTS}: {name}: found NaN or infinity. Use an "
+                "earlier checkpoint of the adapter."
+            )
+        # Of each LoRA pair, these two start with random values and the others with zeros.
+        self.has_effect |= any(parts[part].any() for part in parts.keys() - {DOWN, EMBEDDING_UP})
+        return parts
 
 
 def _names_in_adapter(
@@ -163,8 +258,7 @@ def _names_in_adapter(
     That class may or may not have had the wrapper. Untrained tensors that the adapter does not
     change are left out.
     """
-    suffix = rf"\.({DOWN}|{UP}|{MAGNITUDE}|(base_layer\.)?(weight|bias))$"
-    modules = {re.sub(suffix, "", key.removeprefix(PEFT_PREFIX)) for key in keys}
+    modules = {_SUFFIX.sub("", key.removeprefix(PEFT_PREFIX)) for key in keys}
     encoders = {encoder_key(module): module for module in modules if is_encoder(module)}
     own = Naming(prefix=text_prefix(modules - {*encoders.values()}))
     untrained = set(naming.untrained)
@@ -199,18 +293,19 @@ def _open_base(adapter: Path, base: str | None) -> SafetensorsReader:
 
 def _adapter_keys(name: str) -> dict[str, str]:
     """Map the keys that an adapter may store for one parameter to the parts that they hold."""
-    keys = dict(zip(replacing_keys(name), (WHOLE, BASE_LAYER), strict=True))
+    keys = replacing_keys(name)
     module, _, kind = name.rpartition(".")
     if kind == "weight":
-        keys |= {f"{PEFT_PREFIX}{module}.{part}": part for part in (DOWN, UP, MAGNITUDE)}
+        keys |= {f"{PEFT_PREFIX}{module}.{part}": part for part in _PARTS}
     return keys
 
 
-def _apply_adapter(
-    weight_OI: Tensor, tensors: Mapping[str, Tensor], settings: Settings, name: str
-) -> Tensor:
-    """Apply an adapter's tensors to the parameter `name`."""
-    weight_OI = tensors.get(WHOLE, tensors.get(BASE_LAYER, weight_OI))
+def _apply_adapter(weight_OI: Tensor, tensors: Parts, settings: Settings, name: str) -> Tensor:
+    """Apply an adapter's trained tokens and LoRA tensors to the parameter `name`."""
+    if TOKEN_ROWS in tensors:
+        weight_OI = with_trained_tokens(weight_OI, tensors[TOKEN_ROWS], settings, name)
+    if EMBEDDING_DOWN in tensors:  # An embedding is the transpose of a linear layer.
+        tensors = {DOWN: tensors[EMBEDDING_UP].T, UP: tensors[EMBEDDING_DOWN].T}
     if DOWN not in tensors:
         return weight_OI
     rank = len(tensors[DOWN])

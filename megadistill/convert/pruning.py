@@ -17,7 +17,8 @@ from torch import Tensor
 
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.model_card import Origin
-from megadistill.convert.text_model import TextModelReader, write_text_model
+from megadistill.convert.model_set import ModelSet
+from megadistill.convert.text_model import write_text_model
 from megadistill.convert.weight_checks import check_weights
 
 TINY = 1e-12
@@ -32,20 +33,21 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
     """
     if not 0 < keep <= 1:
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
-    tuned_reader = TextModelReader(tuned)
-    base_reader = TextModelReader(base)
-    for reader in (tuned_reader, base_reader):
+    models = ModelSet([tuned, base])
+    tuned_reader, base_reader = models.readers
+    for reader in models.readers:
         check_weights(reader.directory)
-    if differing := sorted(set(tuned_reader.names) ^ set(base_reader.names)):
+    names = sorted({*tuned_reader.names, *base_reader.names})
+    if differing := [n for n in names if None in (models.shape(0, n), models.shape(1, n))]:
         raise ValueError(
             f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "
             f"such as {differing[0]}"
         )
 
     def tensors() -> Iterator[tuple[str, Tensor]]:
-        for name in tuned_reader.names:
-            weight = tuned_reader.read(name)
-            original = base_reader.read(name)
+        for name in models.names:
+            weight = models.read(0, name).to(tuned_reader.dtype(name))
+            original = models.read(1, name)
             if weight.shape != original.shape:
                 raise ValueError(
                     f"{name}: has shape {tuple(weight.shape)} in {tuned}, but "
@@ -58,7 +60,7 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
 
     with writing_model(target) as writer:
         write_text_model(writer, tensors(), tuned_reader.naming, tuned_reader.untrained())
-        writer.copy_metadata(tuned_reader.directory)
+        models.write_metadata(writer)
         method = (
             f"Pruned with FAPM (arXiv:2509.08255), keeping a fraction {keep:g} of the fine-tuned "
             "model's weight updates."

@@ -19,6 +19,8 @@ Shape = tuple[int, ...]
 
 EMBEDDING = "model.embed_tokens.weight"
 HEAD = "lm_head.weight"
+PER_TOKEN = (EMBEDDING, HEAD, "lm_head.bias", "model.embed_tokens_per_layer.weight")
+"""The tensors that have one row per token."""
 LAYER_SCALAR = "layer_scalar"
 """A stored constant of each Gemma 4 layer, which is not trained."""
 _BUFFERS = ("self_attn.bias", "self_attn.masked_bias", ".position_ids")

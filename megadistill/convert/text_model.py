@@ -9,7 +9,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from megadistill.convert.families import declares_tied
 from megadistill.convert.hf_files import SafetensorsReader, SafetensorsWriter
+from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.tensor_names import (
     EXPERT,
     Naming,
@@ -21,7 +23,10 @@ from megadistill.convert.tensor_names import (
 
 
 class TextModelReader:
-    """Reads a model's tensors by plain name. A returned tensor is a view of a mapped file."""
+    """Reads a model's tensors by plain name. A returned tensor is a view of a mapped file.
+
+    A tied LM head can be read, but is not among the `names`, even if the files have a copy of it.
+    """
 
     def __init__(self, model: str | Path) -> None:
         """Open a model, given its path or name as in a config. Raises `ValueError`."""
@@ -29,6 +34,9 @@ class TextModelReader:
         self.directory = self.files.directory
         self.naming = read_naming(self.directory, self.files.names)
         self._tensors = text_tensors(self.files.tensors, self.naming)
+        self.is_tied = EMBEDDING in self and (HEAD not in self or declares_tied(self.directory))
+        if self.is_tied:
+            self._tensors.pop(HEAD, None)
         self._untrained = {encoder_key(plain_name(name)): name for name in self.naming.untrained}
         self._stored = {plain_name(name): name for name in self.files.names}
 
@@ -48,7 +56,7 @@ class TextModelReader:
 
     def shape(self, name: str) -> tuple[int, ...]:
         """Return a tensor's shape without reading its data."""
-        return self._tensors[name].shape
+        return self._tensors[self._source(name)].shape
 
     def dtype(self, name: str) -> torch.dtype:
         """Return a tensor's dtype without reading its data."""
@@ -63,8 +71,12 @@ class TextModelReader:
         stored = self._untrained.get(encoder_key(plain_name(name)))
         return None if stored is None else self.files.read(stored)
 
+    def _source(self, name: str) -> str:
+        return EMBEDDING if name == HEAD and self.is_tied else name
+
     def _locate(self, name: str) -> tuple[str, tuple[int | slice, ...]]:
         """Return the stored tensor that holds `name`, and the index of that part."""
+        name = self._source(name)
         if name in self.files.tensors:
             return name, ()
         match = EXPERT.fullmatch(name)

@@ -10,7 +10,7 @@ from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
 
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import ModelSpec, is_supported, read_spec
 from megadistill.convert.quantization import (
     ADVICE,
     check_unquantized,
@@ -90,7 +90,7 @@ def check_served_weights(directory: Path) -> None:
             raise ValueError(
                 f"{directory}: {evidence}, but config.json has no quantization_config. {ADVICE}"
             )
-        if _is_trainable(directory):
+        if is_supported(directory):
             check_model_weights(directory)
             return
     check_weights(directory)
@@ -133,14 +133,6 @@ def _is_stray_safetensors(name: str) -> bool:
     return name.endswith(".safetensors") and not is_harmless
 
 
-def _is_trainable(directory: Path) -> bool:
-    try:
-        read_spec(directory)
-    except ValueError:
-        return False
-    return True
-
-
 def _dtypes(tensors: Tensors) -> dict[str, str]:
     return {name: copies[0].dtype for name, copies in tensors.items()}
 
@@ -157,7 +149,7 @@ def _check_head(
     """Check that the LM head agrees with `tie_word_embeddings`.
 
     If a tied model stores an LM head that differs from its embedding, transformers would use the
-    head but vLLM the embedding.
+    head but vLLM the embedding. `resolve` unties such a model, unless the shapes differ.
     """
     config = directory / "config.json"
     declared = text_config(read_settings(config)).get("tie_word_embeddings")

@@ -142,6 +142,19 @@ class ChatTemplate:
         )
 
     @cached_property
+    def content_tokens(self) -> dict[int, str]:
+        """The special tokens that are part of an answer if a model writes them, by ID.
+
+        They are those that neither this template nor the end of a sequence uses, such as the class
+        labels that a fine-tuning script added as special tokens.
+        """
+        return {
+            token_id: text
+            for token_id, text in self.controls.by_id.items()
+            if text not in self._source and self.controls.escape(text, by_model=True) == text
+        }
+
+    @cached_property
     def ignored(self) -> frozenset[str]:
         """The parts of a conversation that this template leaves out or cannot render."""
         adapt = self._adapt_calls or list

@@ -76,6 +76,18 @@ def text_ids(
     return ids
 
 
+def with_content_as_text(token_ids: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """Spell out a response's `content_tokens`, so that `skip_special_tokens` does not drop them."""
+    content = template_of(tokenizer).content_tokens
+    spelled = {
+        token_id: tokenizer.encode(
+            content[token_id], add_special_tokens=False, split_special_tokens=True
+        )
+        for token_id in content.keys() & token_ids
+    }
+    return [part for token_id in token_ids for part in spelled.get(token_id, [token_id])]
+
+
 def chat_options(
     record: Record, enable_thinking: bool | None = None, date: datetime.date | None = None
 ) -> ChatOptions:

@@ -1,6 +1,7 @@
 """Inspects and validates a model's tokenizer files without importing transformers."""
 
 import math
+import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,31 @@ DEFAULT = "default"
 """Name of the chat template that transformers uses when a model has several."""
 GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
 """The tokenizer classes without default special tokens."""
+VOCABULARY_FILES = (
+    *(TOKENIZER, "tokenizer.model", "vocab.json", "merges.txt"),
+    *("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
+)
+TEMPLATE_FILES = ("chat_template.json", "*.jinja", "additional_chat_templates/*.jinja")
+PROCESSOR_FILES = ("*processor_config.json",)
+"""The patterns of the files that `save_pretrained` writes for a tokenizer and a processor."""
+
+
+def has_tokenizer(directory: Path) -> bool:
+    """Return whether a directory has a vocabulary, in any format."""
+    return any((directory / name).exists() for name in (TOKENIZER, *OLDER))
+
+
+def trainer_output(directory: Path) -> Path | None:
+    """Return the output directory of transformers' Trainer, if this is one of its checkpoints."""
+    real = directory.resolve()
+    return real.parent if re.fullmatch(r"checkpoint-\d+", real.name) else None
+
+
+def tokenizer_home(directory: Path) -> Path | None:
+    """Return the directory with a model's tokenizer: its own, or that of its Trainer run."""
+    return next(
+        (one for one in (directory, trainer_output(directory)) if one and has_tokenizer(one)), None
+    )
 
 
 def check_ids(directory: Path, vocabulary: Mapping[str, int]) -> None:
@@ -62,9 +88,26 @@ def check_same_end(eos_token_id: object, expected: object) -> None:
     """Raise `ValueError` unless a teacher's tokenizer has the student's end token."""
     if eos_token_id != expected:
         raise ValueError(
-            f"its tokenizer's eos_token_id is {eos_token_id}, but the student's is {expected}. Use "
-            "a teacher with the same end token, or set its `tokenizer: own`."
+            f"its tokenizer's eos_token_id is {eos_token_id}, but the student's is {expected}, at "
+            "which it does not stop. Use an instruction-tuned teacher, add that ID to eos_token_id "
+            "in its generation_config.json, or set its `tokenizer: own`."
         )
+
+
+def stop_ids(directory: Path) -> set[int]:
+    """Collect the EOS token IDs from a model's config, generation config and tokenizer."""
+    configs = (read_settings(directory / n) for n in ("config.json", "generation_config.json"))
+    token_ids = {token_id for config in configs for token_id in eos_ids(text_config(config))}
+    if end := end_token(directory):
+        added = read_settings(directory / TOKENIZER).get("added_tokens", ())
+        token_ids |= {entry["id"] for entry in added if entry["content"] == end}
+    return token_ids
+
+
+def eos_ids(settings: Mapping[str, Any]) -> list[int]:
+    """Return the `eos_token_id` of a config, which may be a number, a list or missing."""
+    value = settings.get("eos_token_id")
+    return value if isinstance(value, list) else [] if value is None else [value]
 
 
 def end_token(directory: Path) -> str | None:
@@ -90,7 +133,7 @@ def unused_tokens(directory: Path, *, controls: bool = False) -> set[str]:
     added = {token["content"] for token in tokens if not controls or token["special"]}
     eos = read_settings(directory / "tokenizer_config.json").get("eos_token")
     uses = [eos["content"] if isinstance(eos, dict) else str(eos)]
-    uses += _templates(directory).values()
+    uses += chat_templates(directory).values()
     return {token for token in added if not any(token in text for text in uses)}
 
 
@@ -107,7 +150,8 @@ def read_vocabulary(directory: Path) -> dict[str, int]:
                 check_content(file, "a tokenizer")
             return {}
         raise ValueError(
-            f"{directory}: found no {TOKENIZER}. Add the model's tokenizer files to this directory."
+            f"{directory}: found no {TOKENIZER}. Add the model's tokenizer files to this "
+            "directory, or write MODEL::BASE to use those of the model that it was fine-tuned from."
         )
     contents = read_settings(file)
     pieces = contents.get("model", {}).get("vocab", {})
@@ -123,7 +167,7 @@ def read_vocabulary(directory: Path) -> dict[str, int]:
 
 def check_chat_template(directory: Path) -> None:
     """Raise `ValueError` if there is no default chat template, or a template has a syntax error."""
-    templates = _templates(directory)
+    templates = chat_templates(directory)
     if not templates.get(DEFAULT, "").strip():
         others = f" named {DEFAULT!r}, only {sorted(templates)}" if templates else ""
         raise ValueError(f"{directory} has no chat template{others}")
@@ -138,7 +182,7 @@ def check_chat_template(directory: Path) -> None:
                 ) from None
 
 
-def _templates(directory: Path) -> dict[str, str]:
+def chat_templates(directory: Path) -> dict[str, str]:
     """Return the chat templates by name. As in transformers, template files override the config."""
     files = {DEFAULT: directory / "chat_template.jinja"}
     files |= {file.stem: file for file in directory.glob("additional_chat_templates/*.jinja")}

@@ -1,19 +1,24 @@
 """The checks of a fit's inputs, which run before anything is written."""
 
+import logging
 import os
 import shutil
 from pathlib import Path
 
 from megadistill.config.fit import FitConfig
 from megadistill.convert.merging import open_compatible
+from megadistill.convert.standard_form import describe_borrowing
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.files import files_of
+from megadistill.data.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
 from megadistill.fitting.estimate import disk_bytes
 from megadistill.launch.allowed_paths import check_root
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import check_model
-from megadistill.resolve import resolve
+from megadistill.resolve import locate, resolve
 from megadistill.support.user_files import is_real_directory
+
+log = logging.getLogger(__name__)
 
 
 def check_inputs(config: FitConfig, *, download: bool = True) -> None:
@@ -30,7 +35,21 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
         except ValueError as error:
             raise ValueError(f"{key}: {error}") from None
         directories.append(directory)
-    open_compatible(directories)
+        if note := describe_borrowing(key, locate("model", path, download=False)):
+            log.warning("%s", note)
+    first, *others, base = open_compatible(directories).vocabularies
+    for number, other in enumerate(others, 1):
+        _check_no_other_tokens(f"specialists[{number}].path", other, first)
+    if note := describe_added_tokens(first, base):
+        log.warning("%s", note)
+
+
+def _check_no_other_tokens(key: str, specialist: Vocabulary, first: Vocabulary) -> None:
+    if tokens := specialist.new_tokens(first):
+        raise ValueError(
+            f"{key}: has tokens that the first specialist lacks ({describe_tokens(tokens)}), but "
+            "the result gets the first one's tokenizer. Name this specialist first."
+        )
 
 
 def check_target(target: Path) -> None:

@@ -1,7 +1,8 @@
 """Fits the token embeddings, which are also the LM head if the two are tied.
 
 Least squares makes a token's row the mean of the teachers' rows, weighted by how often each teacher
-reads that token. The tokens of a class label thus stay close to the specialist's rows.
+reads that token. The tokens of a class label thus stay close to the specialist's rows, and those
+that only the specialist has keep them.
 
 Shape legend: M teachers, V vocabulary, S tokens that some teacher reads, H hidden size.
 """
@@ -12,18 +13,18 @@ import torch
 from torch import Tensor
 
 from megadistill.convert.merging import merge_tensor, weighted_mean
+from megadistill.convert.model_set import ModelSet
 from megadistill.convert.shapes import EMBEDDING
-from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.rows import Teacher
 
 PRIOR_COUNT = 0.25
 """The count that every token starts with, so that a token that nobody reads keeps the average."""
 
 
-def fit_embeddings(teachers: Sequence[Teacher], readers: Sequence[TextModelReader]) -> Tensor:
+def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet) -> Tensor:
     """Return the `[V, H]` embeddings, in the first model's dtype."""
     mean = weighted_mean([teacher.weight for teacher in teachers])
-    embeddings_VH = merge_tensor(readers, EMBEDDING, mean).clone()
+    embeddings_VH = merge_tensor(models, EMBEDDING, mean)
     counts_MV = torch.stack([_counts(teacher, len(embeddings_VH)) for teacher in teachers])
     totals_M1 = counts_MV.sum(1, keepdim=True).clamp(min=1)
     seen_S = counts_MV.sum(0).nonzero()[:, 0]
@@ -32,8 +33,9 @@ def fit_embeddings(teachers: Sequence[Teacher], readers: Sequence[TextModelReade
     shares_MS = weights_MS / weights_MS.sum(0)
     start_SH = embeddings_VH[seen_S].double()
     change_SH = torch.zeros_like(start_SH)  # Equal models give exactly zero.
-    for shares_S, reader in zip(shares_MS, readers, strict=True):
-        change_SH += shares_S[:, None] * (reader.read(EMBEDDING)[seen_S].double() - start_SH)
+    for index, shares_S in enumerate(shares_MS):
+        rows_SH = models.read(index, EMBEDDING)[seen_S]
+        change_SH += shares_S[:, None] * (rows_SH.double() - start_SH)
     embeddings_VH[seen_S] = (start_SH + change_SH).to(embeddings_VH.dtype)
     return embeddings_VH
 

@@ -11,10 +11,11 @@ import torch
 from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
+from megadistill.convert.embedding_rows import with_common_rows
 from megadistill.convert.families import read_spec
 from megadistill.convert.merging import weighted_mean, write_merged
 from megadistill.convert.model_card import Origin
-from megadistill.convert.text_model import TextModelReader
+from megadistill.convert.model_set import ModelSet
 from megadistill.fitting.answers import answer_shards, with_answers
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.checks import check_inputs, check_space, check_target
@@ -46,6 +47,7 @@ def run_fit(config: FitConfig) -> FitSummary:
     check_inputs(config)
     if config.returns_specialist:
         return _copy_specialist(config)
+    config = _with_resized_models(config)
     work = Work.of(config)
     rounds = _Rounds(work, config.general_weight)
     if not is_first_process():
@@ -74,6 +76,16 @@ def run_fit(config: FitConfig) -> FitSummary:
     for warning in summary.warnings:
         log.warning("Warning: %s", warning)
     return summary
+
+
+def _with_resized_models(config: FitConfig) -> FitConfig:
+    """Give all models the same number of token IDs, since each reads the others' tokens."""
+    *paths, base = with_common_rows(list(config.models.values()))
+    specialists = [
+        one.model_copy(update={"path": path})
+        for one, path in zip(config.specialists, paths, strict=True)
+    ]
+    return config.model_copy(update={"specialists": specialists, "base": base})
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +170,7 @@ def _copy_specialist(config: FitConfig) -> FitSummary:
             bases={"specialist": path},
             relation="merge",
         )
-        write_merged([TextModelReader(path)], target, origin, weighted_mean([1.0]))
+        write_merged(ModelSet([path]), target, origin, weighted_mean([1.0]))
     teachers = tuple(
         TeacherSummary(path=model, rows=0, tokens=0, checked=0, wrong=0)
         for model in config.models.values()

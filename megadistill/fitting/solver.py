@@ -23,6 +23,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
+from megadistill.convert.embedding_rows import with_common_rows
 from megadistill.convert.families import read_spec
 from megadistill.convert.merging import merge_tensor, open_compatible, weighted_mean, write_merged
 from megadistill.convert.model_card import Origin
@@ -81,7 +82,7 @@ def solve_model(
         if ranks.is_first and not solver.saved.is_written_to(target):
             notes = {"Fallbacks": fallback_sentences(fallbacks)} if fallbacks else {}
             origin = replace(origin, notes={**origin.notes, **notes})
-            write_merged(solver.readers, target, origin, solver.mean, solver.fitted)
+            write_merged(solver.models, target, origin, solver.mean, solver.fitted)
         ranks.of_first(0)
     return fallbacks
 
@@ -147,7 +148,8 @@ class _Solver:
     """The models and activations of one rank."""
 
     def __init__(self, teachers: Sequence[Teacher], ranks: Ranks, work: Path) -> None:
-        self.readers = open_compatible([teacher.path for teacher in teachers])
+        self.models = open_compatible(with_common_rows([teacher.path for teacher in teachers]))
+        self.readers = self.models.readers
         self.mean = weighted_mean([teacher.weight for teacher in teachers])
         inputs = [
             (
@@ -158,9 +160,10 @@ class _Solver:
             for reader, t in zip(self.readers, teachers, strict=True)
         ]
         self.saved = _SavedParts(work / f"blocks-{content_hash([inputs, ranks.device.type])}")
-        self._embeddings_VH = fit_embeddings(teachers, self.readers)
+        self._embeddings_VH = fit_embeddings(teachers, self.models)
         self._ranks = ranks
-        self._spec = read_spec(self.readers[0].directory)
+        is_tied = HEAD not in self.models.names
+        self._spec = replace(read_spec(self.readers[0].directory), tied_embeddings=is_tied)
         build = partial(BlockwiseModel, device=ranks.device, dtype=compute_dtype(ranks.device))
         self._student = build(self.readers[0].directory, self._read)
         self._teachers = []
@@ -202,7 +205,7 @@ class _Solver:
     def _read(self, name: str) -> Tensor:
         """Return a tensor of the fitted model, which is the average until it has been fitted."""
         fitted = self.fitted(name)
-        return merge_tensor(self.readers, name, self.mean) if fitted is None else fitted
+        return merge_tensor(self.models, name, self.mean) if fitted is None else fitted
 
     def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[Batch]:
         chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])

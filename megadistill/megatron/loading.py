@@ -7,7 +7,8 @@ from pathlib import Path
 
 import torch
 
-from megadistill.config.schema import ModelConfig, Precision, RunConfig
+from megadistill.config.schema import ModelConfig, Precision, RunConfig, TeacherConfig
+from megadistill.convert.embedding_rows import scoring_teacher
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import FP8_MULTIPLE
 from megadistill.convert.shapes import check_lora
@@ -33,7 +34,7 @@ def precision_of(config: RunConfig, model: ModelConfig) -> Precision:
 
 def spec_of(config: RunConfig, model: ModelConfig) -> ModelSpec:
     """Return the model's architecture at this run's context length."""
-    return read_spec(resolve("model", model.path)).for_context(config.context)
+    return read_spec(_directory(config, model)).for_context(config.context)
 
 
 def checked_specs(config: RunConfig, device: torch.device) -> list[ModelSpec]:
@@ -92,14 +93,20 @@ def weights_gib(scorables: Iterable[Scorable]) -> tuple[float, float]:
     return shared_gib, unshared_gib
 
 
+def _directory(config: RunConfig, model: ModelConfig) -> Path:
+    if isinstance(model, TeacherConfig):
+        return scoring_teacher(config, model)
+    return resolve("model", model.path)
+
+
 def _identity(config: RunConfig, model: ModelConfig) -> tuple[Path, Precision]:
-    return resolve("model", model.path).resolve(), precision_of(config, model)
+    return _directory(config, model).resolve(), precision_of(config, model)
 
 
 def _load(
     config: RunConfig, model: ModelConfig, vocab_size: int, world: World
 ) -> tuple[Scorable, ModelSpec]:
-    directory = resolve("model", model.path)
+    directory = _directory(config, model)
     check_model_weights(directory, resuming=bool(RunDir.of(config).whole_checkpoints()))
     spec = spec_of(config, model)
     built = build_model(spec, config.parallel, precision_of(config, model), world)

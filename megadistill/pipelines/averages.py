@@ -26,8 +26,9 @@ def average(directory: Path, arguments: AverageArguments) -> None:
     if arguments.target.exists():  # It is written atomically.
         return
     models = [resolve("model", name) for name in (arguments.first, arguments.second)]
+    weights = [arguments.share, 1 - arguments.share]
     try:
-        merge_linear(models, arguments.target, [arguments.share, 1 - arguments.share])
+        merge_linear(models, arguments.target, weights, first_tokenizer=True)
     except ValueError as error:
         write_atomic(directory / PROBLEM, str(error))
 

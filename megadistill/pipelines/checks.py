@@ -13,16 +13,16 @@ from megadistill.convert.families import read_spec
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.files import files_of
 from megadistill.data.records import trainable_turns
-from megadistill.data.tokenizer_files import (
-    check_chat_template,
-    end_token,
-    read_vocabulary,
-    unused_tokens,
-)
+from megadistill.data.tokenizer_files import check_chat_template, end_token, read_vocabulary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.domain_sources import name_of, read_records, with_fields, with_fields_of
 from megadistill.pipelines.inputs_record import models_of, sources_of
+from megadistill.pipelines.tokenizer_checks import (
+    INSTRUCT_ADVICE,
+    tokenizer_notes,
+    tokenizer_problems,
+)
 from megadistill.planning.new_sources import INSPECTED_ROWS
 from megadistill.preflight import CHECKPOINT_BYTES, check_model
 from megadistill.resolve import resolve
@@ -45,7 +45,6 @@ SPECIALIZE_FLAGS = {
     "general": "--general",
 }
 """The argument that sets each config key."""
-INSTRUCT_ADVICE = "The base must be the instruction-tuned model, not the pretrained one."
 
 
 def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str]:
@@ -69,6 +68,8 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
     if "base" in directories:
         if "specialist" in directories:
             problems += _pair_problems(directories["base"], directories["specialist"])
+            for note in () if problems else tokenizer_notes(config):
+                say(note)
         problems += _disk_problems(directories.get("specialist", directories["base"]), config.root)
     return problems
 
@@ -118,6 +119,7 @@ def _check_model(key: str, directory: Path) -> None:
         check_model(directory)
         return
     check_model_weights(directory)
+    read_vocabulary(directory)  # Without a tokenizer, the chat template is missing too.
     try:
         check_chat_template(directory)
     except ValueError as error:
@@ -136,20 +138,7 @@ def _pair_problems(base: Path, specialist: Path) -> Iterator[str]:
             f"--base: {base} has the same weights as the specialist, so there is nothing to "
             "recover. Name the model that the specialist was fine-tuned from."
         )
-    theirs, ours = read_vocabulary(base), read_vocabulary(specialist)
-    optional = unused_tokens(specialist) - theirs.keys()
-    differing = [t for t, number in ours.items() if theirs.get(t) != number and t not in optional]
-    ends = end_token(base), end_token(specialist)
-    if theirs and differing:
-        yield (
-            f"--base: {base} does not share the specialist's tokenizer. {len(differing)} tokens, "
-            f"such as {min(differing)!r}, are missing or have other IDs."
-        )
-    elif None not in ends and ends[0] != ends[1]:
-        yield (
-            f"--base: the eos_token of {base} is {ends[0]!r}, but the specialist's is {ends[1]!r}. "
-            f"{INSTRUCT_ADVICE}"
-        )
+    yield from tokenizer_problems(base, specialist)
 
 
 def _have_same_weights(first: Path, second: Path) -> bool:

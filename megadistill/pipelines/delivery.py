@@ -1,6 +1,7 @@
 """The last step of a pipeline: writes the returned model, the report and `results.json`."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 
 from megadistill.convert.model_card import TEXT_ONLY, is_multimodal
 from megadistill.pipelines import figures
@@ -9,6 +10,7 @@ from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import MODEL_DIR, REPORT_FILE, RESULTS_FILE, Example, Outcome
 from megadistill.pipelines.results_card import results_card
 from megadistill.pipelines.results_page import results_page
+from megadistill.pipelines.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.workspace import Workspace
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
@@ -50,6 +52,10 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     else:
         headlines = figures.difference_headlines(series)
         warnings = figures.unconfirmed_gain(series["domain"], findings.returned)
+    caveats = list(findings.caveats)
+    with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
+        caveats += tokenizer_notes(workspace.config)
+    caveats += [TEXT_ONLY] if is_multimodal(workspace.config.base) else []
     return Outcome(
         command=findings.command,
         verdict=findings.verdict,
@@ -61,7 +67,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         metrics={name: one.metric for name, one in series.items()},
         headlines=headlines,
         warnings=(*warnings, *figures.regressions(series, findings.returned)),
-        caveats=(*findings.caveats, *([TEXT_ONLY] if is_multimodal(workspace.config.base) else [])),
+        caveats=tuple(caveats),
         choices=findings.choices,
         candidates=findings.candidates,
         min_domain_score=findings.min_domain_score,

@@ -16,12 +16,14 @@ from huggingface_hub import metadata_load
 from megadistill.config import cache_dir, read_tree
 from megadistill.convert.model_card import CARD_FILE, shown
 from megadistill.convert.weight_checks import check_model_weights
+from megadistill.data.tokenizer_files import has_tokenizer, tokenizer_home, trainer_output
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     BASE_SEPARATOR,
     local,
     locate,
     read_settings,
+    resolve,
     split_adapter_name,
     split_hub_name,
 )
@@ -53,6 +55,8 @@ def named_base(specialist: str) -> tuple[str, str]:
     directory = locate("model", specialist, key="SPECIALIST")
     if base := _base_of_adapter(directory):
         return base, f"the specialist's {ADAPTER_CONFIG}"
+    if not (directory / CARD_FILE).exists():  # Trainer writes its card beside its checkpoints.
+        directory = trainer_output(directory) or directory
     names = dict.fromkeys(_origins(directory, frozenset()))
     # Front matter has no revisions, so a model may be named both with and without one.
     bases = [name for name in names if not any(other.startswith(f"{name}@") for other in names)]
@@ -64,7 +68,10 @@ def named_base(specialist: str) -> tuple[str, str]:
 
 
 def with_adapter_base(specialist: str, base: str) -> str:
-    """Name the model that an adapter is merged into, which is `base` if its own is unusable."""
+    """Name the model that completes a specialist, if it is an adapter or has no tokenizer.
+
+    An adapter is merged into its own base, unless that is unusable.
+    """
     if split_adapter_name(specialist)[1] is not None:
         return specialist
     try:
@@ -72,17 +79,26 @@ def with_adapter_base(specialist: str, base: str) -> str:
     except ValueError:  # The checks report it, together with any other problems.
         return specialist
     if not (directory / ADAPTER_CONFIG).is_file():
-        return specialist
+        borrows = (directory / "config.json").is_file() and tokenizer_home(directory) is None
+        return f"{specialist}{BASE_SEPARATOR}{base}" if borrows and _lends(base) else specialist
     own = _base_of_adapter(directory) or base
     try:
         own_directory = locate("model", own)
         if not (own_directory / ADAPTER_CONFIG).is_file():
-            check_model_weights(own_directory)
+            check_model_weights(resolve("model", own))
     except ValueError as error:
         if own != base:
             log.warning("Merging the adapter into %s, as its own base is unusable: %s", base, error)
         own = base
     return f"{specialist}{BASE_SEPARATOR}{own}"
+
+
+def _lends(base: str) -> bool:
+    """Return whether a model has a tokenizer. The checks report why it has none."""
+    try:
+        return has_tokenizer(resolve("model", base))
+    except ValueError:
+        return False
 
 
 def _base_of_adapter(directory: Path) -> str | None:

@@ -9,6 +9,7 @@ This is the first step of Magpie (arXiv:2406.08464). Directory layout:
     RUN/prompts.jsonl, summary.json
 """
 
+import math
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,7 +19,8 @@ from typing import Any
 from megadistill.config.data import PoolConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.sources import pool_fingerprints
-from megadistill.data.tokenizer_files import check_same, read_vocabulary, unused_tokens
+from megadistill.data.tokenizer_files import check_same, read_vocabulary
+from megadistill.data.vocabularies import Vocabulary
 from megadistill.evaluate.benchmarks import locate_files
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
@@ -29,6 +31,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.prepare import candidates, choosing
 from megadistill.prepare.choosing import PROMPTS, SUMMARY, PromptSummary
 from megadistill.resolve import resolve
+from megadistill.rollout.model_files import read_model_config
 from megadistill.support.hashing import fingerprint
 from megadistill.support.json_files import read_as
 
@@ -74,10 +77,13 @@ def _check_token_ids(config: PromptsConfig) -> None:
     if config.against is None:
         return
     model, against = (resolve("model", m.path, key=f"{k}.path") for k, m in config.models.items())
-    vocabulary = read_vocabulary(against)
+    ours, theirs = (Vocabulary(directory=one, ids=read_vocabulary(one)) for one in (model, against))
+    rows = read_model_config(against).get("vocab_size", math.inf)
+    # Each model reads its own template, so it needs only rows for the other's turn markers.
+    has_rows = all(ours.added[token] < rows for token in ours.markers)
     try:
-        if vocabulary:  # That of a legacy tokenizer cannot be read.
-            check_same(vocabulary, read_vocabulary(model), unused_tokens(model))
+        if theirs.ids:  # That of a legacy tokenizer cannot be read.
+            check_same(theirs.ids, ours.ids, ours.dispensable(theirs, markers=has_rows))
     except ValueError:
         raise ValueError(
             f"against.path: the tokenizer of {config.against.path} has other token IDs than that "

@@ -4,8 +4,11 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from megadistill.config.schema import RunConfig
 from megadistill.convert.families import parse_spec
-from megadistill.resolve import read_settings
+from megadistill.data.tokenizer_files import stop_ids
+from megadistill.data.vocabularies import missing_stop_ids
+from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import is_wrapper, text_config
 
 SHAPE_KEYS = {"num_attention_heads", "num_hidden_layers", "hidden_size"}
@@ -25,18 +28,22 @@ def eos_token_ids(path: Path) -> list[int]:
 
     Raises `ValueError` if there are none, since every response would run to the length limit.
     """
-    token_ids = _eos_ids(read_model_config(path))
-    token_ids |= _eos_ids(read_settings(path / "generation_config.json"))
-    settings = read_settings(path / "tokenizer_config.json")
-    tokenizer = read_settings(path / "tokenizer.json")
-    eos_token = settings.get("eos_token")
-    text = eos_token["content"] if isinstance(eos_token, dict) else eos_token
-    token_ids |= {
-        entry["id"] for entry in tokenizer.get("added_tokens", []) if entry["content"] == text
-    }
-    if not token_ids:
+    read_model_config(path)  # It reports a missing config.
+    if not (token_ids := stop_ids(path)):
         raise ValueError(f"{path}: no eos_token_id in config.json or generation_config.json")
     return sorted(token_ids)
+
+
+def imitated_models(config: RunConfig) -> list[Path]:
+    """Return the other models whose token IDs the student learns to write."""
+    teachers = (t for t in config.teachers.values() if t.tokenizer != "own")
+    return [teacher_directory(t) for t in teachers if t.path != config.student.path]
+
+
+def student_stop_ids(config: RunConfig) -> list[int]:
+    """Return the student's EOS token IDs, and those of any teacher that ends turns otherwise."""
+    own = eos_token_ids(resolve("model", config.student.path))
+    return sorted({*own}.union(*(missing_stop_ids(one, own) for one in imitated_models(config))))
 
 
 def kv_bytes_per_token(model_config: dict[str, Any], bytes_per_value: int) -> int:
@@ -73,8 +80,3 @@ def has_multimodal_class(path: Path) -> bool:
     """Return whether vLLM imports multimodal code for a model, as it does for any Qwen3.5."""
     config = read_settings(path / "config.json")
     return is_wrapper(config) or (bool(config) and has_delta_net(path))
-
-
-def _eos_ids(settings: dict[str, Any]) -> set[int]:
-    value = settings.get("eos_token_id")
-    return set(value) if isinstance(value, list) else set() if value is None else {value}

@@ -16,6 +16,7 @@ from vllm.outputs import RequestOutput
 from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.config import RunConfig
+from megadistill.convert.embedding_rows import scoring_teacher
 from megadistill.resolve import teacher_directory
 from megadistill.rollout import wire
 from megadistill.rollout.teacher_limits import server_context
@@ -84,7 +85,7 @@ def teacher_arguments(config: RunConfig, name: str) -> dict[str, Any]:
     teacher = config.teachers[name]
     assert teacher.serve is not None
     settings = EngineSettings(
-        model=teacher_directory(teacher),
+        model=scoring_teacher(config, teacher),
         precision="fp32" if (teacher.precision or config.precision) == "fp32" else "bf16",
         max_model_len=server_context(config, name),
         gpu=config.on_gpu,

@@ -24,7 +24,7 @@ from megadistill.rollout import wire
 from megadistill.rollout.batches import Batches, Decode, Decoded
 from megadistill.rollout.generate import generate
 from megadistill.rollout.long_tail import loop_detection, with_long_tail
-from megadistill.rollout.model_files import eos_token_ids
+from megadistill.rollout.model_files import student_stop_ids
 from megadistill.rollout.serve import More
 from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rollout.vllm_worker import BACKEND, WorkerExtension
@@ -62,7 +62,7 @@ class VllmEngine:
         self._gpu = gpu
         self._colocated = config.rollout.placement == "colocated"
         settings = engine_settings(config, gpu=gpu)
-        self._stop_ids = eos_token_ids(settings.model)
+        self._stop_ids = student_stop_ids(config)
         loops = loop_detection(config.rollout)
         self._loops = RepetitionDetectionParams(**loops) if loops else None
         arguments = engine_arguments(config, settings)

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 TEXT_CONFIG = "text_config"
-_TIED = "tie_word_embeddings"
+TIED = "tie_word_embeddings"
 
 
 def is_wrapper(config: Mapping[str, Any]) -> bool:
@@ -22,8 +22,23 @@ def text_config(config: Mapping[str, Any]) -> dict[str, Any]:
     if not is_wrapper(config):
         return dict(config)
     text = dict(config[TEXT_CONFIG])
-    if ties := [part[_TIED] for part in (config, text) if part.get(_TIED) is not None]:
-        text[_TIED] = all(ties)
+    if ties := [part[TIED] for part in (config, text) if part.get(TIED) is not None]:
+        text[TIED] = all(ties)
     if config.get("eos_token_id") is not None:
         text["eos_token_id"] = config["eos_token_id"]
     return text
+
+
+def with_text_settings(config: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Change settings of the text model, and a wrapper's copies of them."""
+    if not is_wrapper(config):
+        return {**config, **changes}
+    outer = {key: value for key, value in changes.items() if key in config or key == TIED}
+    return {**config, **outer, TEXT_CONFIG: {**config[TEXT_CONFIG], **changes}}
+
+
+def resized_settings(config: Mapping[str, Any], rows: int) -> dict[str, int]:
+    """Return the settings of the text model that change when its embeddings get `rows` rows."""
+    per_layer = "vocab_size_per_layer_input"
+    has_per_layer = text_config(config).keys() & {per_layer, "hidden_size_per_layer_input"}
+    return dict.fromkeys(("vocab_size", per_layer) if has_per_layer else ("vocab_size",), rows)

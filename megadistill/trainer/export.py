@@ -3,13 +3,14 @@
 from pathlib import Path
 
 from megadistill.config import resolve_path
-from megadistill.convert.hf_files import copy_auxiliary_files, writing_model
+from megadistill.convert.hf_files import copy_auxiliary_files, stop_like, writing_model
 from megadistill.convert.model_card import CARD_FILE, model_card
 from megadistill.convert.peft_files import write_adapter
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
+from megadistill.rollout.model_files import imitated_models
 from megadistill.support.atomic import atomic_directory, remove_torn
 from megadistill.trainer.parts import Parts
 
@@ -70,6 +71,7 @@ def export(parts: Parts, target: Path) -> None:
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
             copy_auxiliary_files(resolve("model", student.path), directory)
+            stop_like(directory, imitated_models(parts.config))
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")
     else:
@@ -77,5 +79,6 @@ def export(parts: Parts, target: Path) -> None:
         with writing_model(target) as writer:
             write_text_model(writer, tensors, source.naming, source.untrained())
             writer.copy_metadata(source.directory)
+            writer.stop_like(imitated_models(parts.config))
             writer.write_card(origin_of(parts.run, parts.config))
     parts.run.record_export(target)

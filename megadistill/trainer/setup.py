@@ -14,6 +14,7 @@ from megadistill.algorithms import OnPolicy, Supervised, make_algorithm
 from megadistill.algorithms.peers import shared_errors
 from megadistill.config import RunConfig, resolve_path
 from megadistill.config.schema import scoring_chunk_tokens
+from megadistill.convert.embedding_rows import sampling_teacher
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool
 from megadistill.data.teacher_view import TeacherViews
@@ -22,7 +23,6 @@ from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
-from megadistill.resolve import resolve
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.client import EnginePool
 from megadistill.rollout.fetcher import Fetcher
@@ -242,7 +242,8 @@ def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool], views: Teacher
         rollouts: list[Rollout] = []
         if parts.sampler is not None:
             if parts.published != version:
-                parts.sampler.publish(version, published_at(resolve("model", path)))
+                weights = sampling_teacher(config, config.teachers[teacher])
+                parts.sampler.publish(version, published_at(weights))
             seeds = [seed_for(seed, version, prompt.id) for prompt in prompts]
             rollouts = parts.sampler.generate(prompts, seeds, max_tokens)
         parts.published = version

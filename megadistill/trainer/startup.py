@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
@@ -15,9 +15,10 @@ from megadistill.data.manifest import FILE, RELEASED, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.teacher_view import teacher_tokenizer
 from megadistill.data.tokenizer import answer_end, load_tokenizer
-from megadistill.data.tokenizer_files import check_same, check_same_end, unused_tokens
-from megadistill.preflight import check_heldout_sizes, model_problems
-from megadistill.resolve import resolve
+from megadistill.data.tokenizer_files import check_same_end
+from megadistill.data.vocabularies import Vocabulary, can_stop_at, describe_tokens
+from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
+from megadistill.resolve import resolve, teacher_directory
 from megadistill.rewards.checks import check_rewards
 from megadistill.rundir import RunDir, changed_values
 from megadistill.support.atomic import write_atomic
@@ -54,8 +55,7 @@ def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
     """Return the student's tokenizer, after checking the teachers that must share its token IDs.
 
     Distillation compares probabilities by token ID. Raises `ConfigError` if a teacher lacks a token
-    that can occur in prompts or responses, or gives it a different ID, or if the chat template or
-    end token is missing.
+    that it must know, or gives it a different ID, or if the chat template or end token is missing.
     """
     student = load_tokenizer(config.student.path)
     if not student.chat_template:
@@ -71,27 +71,34 @@ def common_tokenizer(config: RunConfig) -> PreTrainedTokenizerBase:
             student.decode([end]),
             student.decode([student.eos_token_id]),
         )
-    unused = unused_tokens(resolve("model", config.student.path))
     for name, model in config.teachers.items():
         if model.path != config.student.path and model.tokenizer != "own":
-            _check_ids(name, teacher_tokenizer(model), student, unused)
+            _check_ids(config, name, student)
     return student
 
 
-def _check_ids(
-    name: str,
-    teacher: PreTrainedTokenizerBase,
-    student: PreTrainedTokenizerBase,
-    unused: Collection[str],
-) -> None:
-    """Require equal IDs for every token that can occur, and log any other differences."""
+def _check_ids(config: RunConfig, name: str, student: PreTrainedTokenizerBase) -> None:
+    """Require equal IDs for the tokens that a teacher must know, and log any other differences."""
+    model = config.teachers[name]
+    teacher = teacher_tokenizer(model)
     teacher_vocab = teacher.get_vocab()
     student_vocab = student.get_vocab()
+    theirs = Vocabulary(directory=teacher_directory(model), ids=teacher_vocab)
+    ours = Vocabulary(directory=resolve("model", config.student.path), ids=student_vocab)
     try:
-        check_same(teacher_vocab, student_vocab, unused)
-        check_same_end(teacher.eos_token_id, student.eos_token_id)
+        check_teacher_ids(model, theirs, ours)
+        if not can_stop_at(theirs.directory, str(student.eos_token), student.eos_token_id):
+            check_same_end(teacher.eos_token_id, student.eos_token_id)
     except ValueError as error:
         raise ConfigError(f"teachers.{name}.path: {error}") from None
+    if added := ours.new_tokens(theirs):
+        shared = num_shared_ids(config)
+        effect = "It gives them almost no probability, so the student unlearns them on its prompts"
+        if any(student_vocab[token] >= shared for token in added):
+            effect = "An endpoint cannot be resized, so the student cannot write them in this run"
+        log.warning(
+            "teachers.%s: lacks the student's %s. %s.", name, describe_tokens(added), effect
+        )
     extra_tokens = {
         "student": student_vocab.keys() - teacher_vocab,
         "teacher": teacher_vocab.keys() - student_vocab,

@@ -125,7 +125,10 @@ def model(models: dict[str, Path], tmp_path: Path) -> Path:
         (renamed("model.Q4_K_M.gguf"), "Q4_K_M.gguf"),
         (weights(lm_head__weight=None), "tie_word_embeddings: found false, but .* no lm_head"),
         (
-            settings(tie_word_embeddings=True),
+            lambda model: (
+                settings(tie_word_embeddings=True)(model),
+                weights(lm_head__weight=torch.ones(0))(model),
+            ),
             "config.json: tie_word_embeddings: found true, but lm_head.weight in model.safetensors "
             ".*model.embed_tokens.weight",
         ),

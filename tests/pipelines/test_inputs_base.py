@@ -66,3 +66,9 @@ def test_an_adapter_is_merged_into_its_own_base_unless_that_is_unusable(tmp_path
     assert with_adapter_base("lora", "org/other") == f"lora::{tmp_path / 'own'}"
     config.write_text(json.dumps({"base_model_name_or_path": "/gone"}))
     assert with_adapter_base("lora", "org/other") == "lora::org/other"
+
+
+def test_a_trainer_checkpoint_has_the_base_in_the_card_of_its_run():
+    foreign("run", "org/instruct")
+    write_model_config(Path("run/checkpoint-500"))
+    assert named_base("run/checkpoint-500")[0] == "org/instruct"

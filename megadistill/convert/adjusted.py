@@ -1,0 +1,198 @@
+"""Writes adjusted copies of a model directory, in which the unchanged files are symbolic links.
+
+The model's own directory is never written to. This module does not import torch.
+
+Shape legend: V rows of a tensor with one row per token, H its columns.
+"""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from megadistill.config import cache_dir
+from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN
+from megadistill.convert.tensor_names import read_naming
+from megadistill.convert.weight_files import BLOCK_BYTES, INDEX_FILE, StoredTensor, stored_tensors
+from megadistill.resolve import read_settings
+from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.hashing import content_hash
+from megadistill.support.locks import held_lock
+from megadistill.support.text_config import TIED, resized_settings, with_text_settings
+
+SOURCE_FILE = ".source"
+"""The file in a copy that holds the name of the original."""
+VERSION = 1
+"""Part of a copy's name. Raise it when the contents of a copy change."""
+_DTYPES = {"BF16": np.uint16, "F16": np.float16, "F32": np.float32, "F64": np.float64}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Adjustment:
+    """The differences between a model and its copy."""
+
+    rows: int | None = None
+    """The vocabulary size. Rows are dropped at the end, or appended as the mean of all others."""
+    untie: bool = False
+    """Whether the LM head becomes a tensor of its own."""
+    head_as_embedding: bool = False
+    """Whether the LM head, which is the only stored half of a tied pair, becomes the embedding."""
+    borrowed: Mapping[str, Path] = field(default_factory=dict)
+    """Files of other directories, by their name in the copy."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Resized:
+    """A tensor of the copy."""
+
+    source: StoredTensor
+    shape: tuple[int, ...]
+
+    @property
+    def item_bytes(self) -> int:
+        return self.source.num_bytes // max(1, math.prod(self.source.shape))
+
+    @property
+    def num_bytes(self) -> int:
+        return self.item_bytes * math.prod(self.shape)
+
+
+def adjusted_model(
+    directory: Path, adjustment: Adjustment, *, name: str | None = None, parent: Path | None = None
+) -> Path:
+    """Return the adjusted copy, which is written to `parent` (by default the cache) on first use.
+
+    `name` is the model's name as in a config, by which model cards refer to the copy.
+    """
+    if adjustment == Adjustment():
+        return directory
+    found = [*directory.glob("*"), *directory.glob("additional_chat_templates/*")]
+    files = {str(file.relative_to(directory)): file for file in sorted(found) if file.is_file()}
+    files = {key: file.resolve() for key, file in (files | dict(adjustment.borrowed)).items()}
+    stamps = [(key, str(f), f.stat().st_size, f.stat().st_mtime_ns) for key, f in files.items()]
+    changes = [adjustment.rows, adjustment.untie, adjustment.head_as_embedding]
+    digest = content_hash([VERSION, name, changes, stamps])
+    copy = (parent or cache_dir() / "adjusted") / f"{Path(name or directory).name}-{digest}"
+    if copy.is_dir():
+        return copy
+    copy.parent.mkdir(parents=True, exist_ok=True)
+    # All ranks of a job get here at once.
+    with held_lock(copy.with_name(f".{copy.name}.lock"), best_effort=True):
+        if not copy.is_dir():
+            remove_torn(copy.parent, copy.name)
+            with atomic_directory(copy) as staging:
+                _write_changes(directory, adjustment, staging)
+                if name is not None:
+                    (staging / SOURCE_FILE).write_text(name, encoding="utf-8")
+                for key, file in files.items():
+                    if not (staging / key).exists():
+                        (staging / key).parent.mkdir(exist_ok=True)
+                        (staging / key).symlink_to(file)
+    return copy
+
+
+def _write_changes(directory: Path, adjustment: Adjustment, target: Path) -> None:
+    """Write the config, the index and the weight files, where they differ."""
+    config = read_settings(directory / "config.json")
+    changes: dict[str, Any] = {TIED: False} if adjustment.untie else {}
+    if adjustment.rows is not None:
+        changes |= resized_settings(config, adjustment.rows)
+    if changes:
+        _write_json(target / "config.json", with_text_settings(config, changes))
+    if not (changes or adjustment.head_as_embedding):
+        return
+    stored = {name: copies[0] for name, copies in stored_tensors(directory).items()}
+    tensors = _planned_tensors(directory, stored, adjustment)
+    changed = {
+        tensor.source.file
+        for name, tensor in tensors.items()
+        if name not in stored or tensor.shape != tensor.source.shape
+    }
+    for file in changed:
+        _write_weights(
+            target / file.name, {n: t for n, t in tensors.items() if t.source.file == file}
+        )
+    if changed and (directory / INDEX_FILE).exists():
+        files = {name: tensor.source.file.name for name, tensor in tensors.items()}
+        total = sum(tensor.num_bytes for tensor in tensors.values())
+        _write_json(target / INDEX_FILE, {"metadata": {"total_size": total}, "weight_map": files})
+
+
+def _planned_tensors(
+    directory: Path, stored: Mapping[str, StoredTensor], adjustment: Adjustment
+) -> dict[str, _Resized]:
+    naming = read_naming(directory, stored)
+    embedding = naming.stored(EMBEDDING)
+    head = naming.stored(HEAD)
+    sources = dict(stored)
+    if adjustment.head_as_embedding:
+        sources[embedding] = sources.pop(head)
+    if adjustment.untie:
+        sources.setdefault(head, sources[embedding])
+    tensors = {name: _Resized(source, source.shape) for name, source in sources.items()}
+    if adjustment.rows is not None:
+        for name in sources.keys() & map(naming.stored, PER_TOKEN):
+            tensors[name] = _Resized(sources[name], (adjustment.rows, *sources[name].shape[1:]))
+    return tensors
+
+
+def _write_json(file: Path, value: Mapping[str, Any]) -> None:
+    file.write_text(json.dumps(value, indent=2, ensure_ascii=False) + "\n", encoding="utf-8")
+
+
+def _write_weights(file: Path, tensors: Mapping[str, _Resized]) -> None:
+    """Write a safetensors file. The widest dtypes come first, which keeps every tensor aligned."""
+    ordered = sorted(tensors.items(), key=lambda item: -item[1].item_bytes)
+    header: dict[str, object] = {"__metadata__": {"format": "pt"}}
+    start = 0
+    for name, tensor in ordered:
+        offsets = [start, start + tensor.num_bytes]
+        header[name] = {
+            "dtype": tensor.source.dtype,
+            "shape": tensor.shape,
+            "data_offsets": offsets,
+        }
+        start += tensor.num_bytes
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    with file.open("wb") as stream:
+        stream.write(len(text).to_bytes(8, "little") + text)
+        for _, tensor in ordered:
+            stream.writelines(_blocks(tensor))
+
+
+def _blocks(tensor: _Resized) -> Iterator[bytes]:
+    source = tensor.source
+    num_kept = min(source.num_bytes, tensor.num_bytes)
+    with source.file.open("rb") as stream:
+        stream.seek(source.start)
+        for start in range(0, num_kept, BLOCK_BYTES):
+            yield stream.read(min(BLOCK_BYTES, num_kept - start))
+    if num_kept < tensor.num_bytes:
+        yield _mean_row(source).tobytes() * (tensor.shape[0] - source.shape[0])
+
+
+def _mean_row(tensor: StoredTensor) -> npt.NDArray[Any]:
+    """Average a tensor's rows, as transformers does to resize an embedding.
+
+    In an LM head, this row's logit is the mean logit, so its probability is at most 1 / V.
+    """
+    dtype = _DTYPES[tensor.dtype]
+    num_rows = tensor.shape[0]
+    shape = (num_rows, math.prod(tensor.shape[1:]))
+    values_VH = np.memmap(tensor.file, dtype, "r", tensor.start, shape)
+    total_H = np.zeros(shape[1])
+    for block_VH in np.array_split(values_VH, math.ceil(tensor.num_bytes / BLOCK_BYTES)):
+        # NumPy has no bf16, which is the upper half of an fp32 value.
+        is_bf16 = tensor.dtype == "BF16"
+        numbers_VH = (block_VH.astype(np.uint32) << 16).view(np.float32) if is_bf16 else block_VH
+        total_H += numbers_VH.sum(0, dtype=np.float64)
+    mean_H = total_H / num_rows
+    if tensor.dtype != "BF16":
+        return mean_H.astype(dtype)
+    return ((mean_H.astype(np.float32).view(np.uint32) + 0x8000) >> 16).astype(dtype)

@@ -1,0 +1,326 @@
+"""Reading and merging specialists as other tools save them, against transformers and peft."""
+
+import peft
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import (
+    AutoModelForCausalLM,
+    AutoTokenizer,
+    GenerationConfig,
+    Trainer,
+    TrainingArguments,
+)
+
+from megadistill.convert.embedding_rows import with_common_rows
+from megadistill.convert.families import read_spec
+from megadistill.convert.merging import merge_linear, merge_ties
+from megadistill.convert.peft_files import merge_adapter
+from megadistill.convert.pruning import prune_change
+from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.convert.weight_checks import check_model_weights
+from megadistill.data.tokenizer import load_tokenizer, with_content_as_text
+from megadistill.preflight import check_model
+from megadistill.resolve import resolve
+from megadistill.verify.hugging_face import read_model
+from tests.convert.conftest import read_all
+from tests.megatron import oracle
+from tests.specialists import (
+    CHATML,
+    TIED_FORMS,
+    add_labels,
+    add_pad,
+    contents,
+    edit_json,
+    remove_tokenizer,
+    rename_token,
+    store_tied,
+    trim,
+    use_chatml,
+    weights_of,
+    write_base,
+    write_specialist,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")
+CASES = {case.name: case for case in oracle.CASES}
+
+
+def mean_of(first, second, share=0.5):
+    return (share * first.double() + (1 - share) * second.double()).to(first.dtype)
+
+
+@pytest.mark.parametrize("form", TIED_FORMS)
+def test_every_form_of_tied_weights_is_read_and_merged_as_transformers_loads_it(tmp_path, form):
+    base = write_base(tmp_path / "base")
+    specialist = store_tied(write_specialist(base, tmp_path / "specialist"), form)
+    before = contents(tmp_path)
+    ours, theirs = weights_of(specialist), weights_of(base)
+    is_tied = torch.equal(ours[HEAD], ours[EMBEDDING])
+    standard = resolve("model", str(specialist))
+    check_model(standard)
+    assert read_spec(standard).tied_embeddings == is_tied
+    assert EMBEDDING in read_all(standard)
+    torch.testing.assert_close(weights_of(standard), ours, atol=0, rtol=0)
+    for number, models in enumerate(([specialist, base], [base, specialist])):
+        merged = merge_linear(models, tmp_path / f"mean-{number}")
+        check_model(merged)
+        assert read_spec(merged).tied_embeddings == is_tied == (HEAD not in read_all(merged))
+        expected = {name: mean_of(ours[name], theirs[name]) for name in ours}
+        torch.testing.assert_close(weights_of(merged), expected, atol=0, rtol=0)
+    whole = merge_ties([specialist], base, tmp_path / "ties", keep=1.0)
+    for result in (whole, prune_change(specialist, base, tmp_path / "pruned", 1.0)):
+        torch.testing.assert_close(weights_of(result), ours)
+    assert before.items() <= contents(tmp_path).items()
+    assert contents(specialist).keys() <= before.keys()
+
+
+@pytest.mark.parametrize("form", ["only the head", "trained apart"])
+def test_the_tied_weights_of_a_wrapper_are_read_as_transformers_loads_them(tmp_path, form):
+    model = oracle.write_model(CASES["gemma3_wrapped"], tmp_path)
+    (embedding,) = (name for name in read_all(model) if "embed_tokens" in name)
+    store_tied(model, form, embedding, "language_model.lm_head.weight")
+    standard = resolve("model", str(model))
+    check_model_weights(standard)
+    assert read_spec(standard).tied_embeddings == (form == "only the head")
+    torch.testing.assert_close(read_model(standard).state_dict(), read_model(model).state_dict())
+
+
+@pytest.mark.parametrize("tied", [True, False])
+@pytest.mark.parametrize(
+    ("edit", "padding"), [(add_pad, 0), (trim, 9), (add_pad, 9), (add_labels, 0), (add_labels, 9)]
+)
+def test_shared_rows_are_merged_and_the_specialists_own_are_kept(tmp_path, edit, padding, tied):
+    base = write_base(tmp_path / "base", tied=tied, padding=padding)
+    specialist = write_specialist(base, tmp_path / "specialist", edit)
+    ours, theirs = weights_of(specialist), weights_of(base)
+    shared, known = (len(AutoTokenizer.from_pretrained(one)) for one in (base, specialist))
+    merged = merge_linear([specialist, base], tmp_path / "first", [0.75, 0.25])
+    reverse = merge_linear([base, specialist], tmp_path / "second", [0.25, 0.75])
+    assert read_spec(merged) == read_spec(specialist)
+    for result in (merged, reverse):
+        check_model(result)
+        found = weights_of(result)
+        for name in (EMBEDDING, HEAD):
+            expected = mean_of(ours[name][:shared], theirs[name][:shared], 0.75)
+            assert torch.equal(found[name][:shared], expected)
+            assert torch.equal(found[name][shared:known], ours[name][shared:known])
+        assert (edit is add_labels) == ("<yes>" in load_tokenizer(result).get_vocab())
+    ties = merge_ties([specialist], base, tmp_path / "ties", keep=0.1)
+    for result in (ties, prune_change(specialist, base, tmp_path / "pruned", 0.1)):
+        assert torch.equal(weights_of(result)[HEAD][shared:known], ours[HEAD][shared:known])
+
+
+def test_a_merge_stops_at_the_end_of_both_models_turns(tmp_path):
+    base = write_base(tmp_path / "base")
+    specialist = write_specialist(base, tmp_path / "specialist", use_chatml)
+    for number, models in enumerate(([specialist, base], [base, specialist])):
+        merged = merge_linear(models, tmp_path / str(number))
+        tokenizer = AutoTokenizer.from_pretrained(merged)
+        assert tokenizer.chat_template == CHATML
+        stops = GenerationConfig.from_pretrained(merged).eos_token_id
+        assert {"<|im_end|>", "<|end|>"} <= {*tokenizer.convert_ids_to_tokens(stops)}
+
+
+def test_a_renamed_reserved_token_keeps_its_row_and_a_renamed_marker_is_merged(tmp_path):
+    base = write_base(tmp_path / "base")
+    specialist = write_specialist(base, tmp_path / "specialist")
+    rename_token(specialist, "<|reserved_0|>", "<|verdict|>")
+    rename_token(specialist, "<|end|>", "<|im_end|>")
+    merged = merge_linear([base, specialist], tmp_path / "merged")
+    verdict, end = load_tokenizer(merged).convert_tokens_to_ids(["<|verdict|>", "<|im_end|>"])
+    found, ours, theirs = (weights_of(one)[EMBEDDING] for one in (merged, specialist, base))
+    assert torch.equal(found[verdict], ours[verdict])
+    assert torch.equal(found[end], mean_of(ours[end], theirs[end]))
+
+
+def test_two_specialists_that_added_different_tokens_at_one_id_are_not_merged(tmp_path):
+    base = write_base(tmp_path / "base")
+    first, second = (write_specialist(base, tmp_path / name, add_labels) for name in "ab")
+    rename_token(second, "<yes>", "<spam>")
+    with pytest.raises(ValueError, match=r"b/tokenizer\.json: 1 ids .*'<spam>'.*'<yes>'"):
+        merge_ties([first, second], base, tmp_path / "merged")
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize(("edit", "padding"), [(add_labels, 0), (trim, 9)])
+def test_a_resized_copy_has_the_rows_that_transformers_gives_it(tmp_path, edit, padding, dtype):
+    base = write_base(
+        tmp_path / "base", tied=False, padding=padding, dtype=dtype, max_shard_size="30KB"
+    )
+    specialist = write_specialist(base, tmp_path / "specialist", edit)
+    names = [str(specialist), str(base)]
+    same, copy = with_common_rows(names)
+    assert (same, with_common_rows(names)[1]) == (str(specialist), copy)
+    directory = resolve("model", copy)
+    check_model(directory)
+    assert {file.is_symlink() for file in directory.glob("*.safetensors")} == {True, False}
+    expected = AutoModelForCausalLM.from_pretrained(base)
+    expected.resize_token_embeddings(read_spec(specialist).vocab_size)
+    # transformers adds a little noise to the mean row.
+    torch.testing.assert_close(weights_of(copy), expected.state_dict(), atol=1e-4, rtol=0)
+    card = (merge_linear([same, copy], tmp_path / "merged") / "README.md").read_text()
+    assert directory.name not in card
+
+
+def test_gemma_4s_per_layer_embeddings_are_resized_and_merged_too(tmp_path):
+    base = oracle.write_model(CASES["gemma4_shared"], tmp_path)
+    model = read_model(base)
+    model.resize_token_embeddings(read_spec(base).vocab_size + 3, mean_resizing=False)
+    model.save_pretrained(tmp_path / "specialist")
+    merged = merge_linear([base, tmp_path / "specialist"], tmp_path / "merged")
+    torch.testing.assert_close(read_model(merged).state_dict(), model.state_dict())
+    _, copy = with_common_rows([str(tmp_path / "specialist"), str(base)])
+    check_model_weights(resolve("model", copy))
+    assert read_spec(copy) == read_spec(merged)
+
+
+def test_a_trainer_checkpoint_uses_the_tokenizer_of_its_run_or_of_the_named_base(tmp_path):
+    base = write_base(tmp_path / "base")
+    arguments = TrainingArguments(
+        tmp_path / "run", max_steps=1, use_cpu=True, report_to=[], disable_tqdm=True
+    )
+    rows = [{"input_ids": [1, 2, 3], "labels": [1, 2, 3]}]
+    Trainer(AutoModelForCausalLM.from_pretrained(base), arguments, train_dataset=rows).train()
+    checkpoint = tmp_path / "run" / "checkpoint-1"
+    before = contents(checkpoint)
+    with pytest.raises(ValueError, match=r"no tokenizer\.json.*MODEL::BASE"):
+        check_model(resolve("model", str(checkpoint)))
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    assert check_model(resolve("model", f"{checkpoint}::{base}")) == tokenizer.get_vocab()
+    assert check_model(merge_linear([checkpoint, base], tmp_path / "mean")) == tokenizer.get_vocab()
+    tokenizer.chat_template = CHATML
+    tokenizer.save_pretrained(tmp_path / "run")
+    assert load_tokenizer(checkpoint).chat_template == CHATML
+    assert contents(checkpoint) == before
+
+
+def test_the_bases_tokenizer_is_not_used_for_a_model_with_more_rows(tmp_path):
+    base = write_base(tmp_path / "base")
+    specialist = remove_tokenizer(write_specialist(base, tmp_path / "specialist", add_labels))
+    rows = read_spec(specialist).vocab_size
+    with pytest.raises(ValueError, match=rf"no tokenizer\.json.* {rows} rows"):
+        resolve("model", f"{specialist}::{base}")
+
+
+def test_labels_that_were_added_as_special_tokens_stay_in_a_decoded_answer(tmp_path):
+    def add_special_label(model, tokenizer):
+        tokenizer.add_tokens(["<spam>"], special_tokens=True)
+        add_pad(model, tokenizer)
+
+    base = write_base(tmp_path / "base")
+    tokenizer = load_tokenizer(write_specialist(base, tmp_path / "specialist", add_special_label))
+    token_ids = tokenizer.encode("<|assistant|>It is <spam>.<|end|>[PAD]<|endoftext|>")
+    spelled = with_content_as_text(token_ids, tokenizer)
+    texts = tokenizer.batch_decode([token_ids, spelled], skip_special_tokens=True)
+    assert texts == ["It is .", "It is <spam>."]
+
+
+NEW = "the IDs of the new tokens"
+ADAPTERS = {
+    "frozen": {},
+    "both saved": {"modules_to_save": ["embed_tokens", "lm_head"]},
+    "embedding saved": {"modules_to_save": ["embed_tokens"]},
+    "head saved": {"modules_to_save": ["lm_head"]},
+    "saved and tied": {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True},
+    "tokens": {"trainable_token_indices": NEW},
+    "tokens of both": {"trainable_token_indices": {"embed_tokens": NEW, "lm_head": NEW}},
+    "other tokens": {"trainable_token_indices": {"embed_tokens": NEW, "lm_head": [3, 4]}},
+    "head adapted": {"target_modules": ["q_proj", "lm_head"]},
+    "both adapted": {"target_modules": ["q_proj", "embed_tokens", "lm_head"]},
+    "adapted and tied": {"target_modules": ["q_proj", "embed_tokens"], "ensure_weight_tying": True},
+}
+STAY_TIED = ("frozen", "saved and tied", "tokens", "tokens of both", "adapted and tied")
+
+
+def write_adapter(base, directory, edit, settings, **saving):
+    """Train an adapter by adding noise, save it with its tokenizer, and return the peft model."""
+    torch.manual_seed(1)
+    model = AutoModelForCausalLM.from_pretrained(base)
+    tokenizer = AutoTokenizer.from_pretrained(base)
+    edit(model, tokenizer)
+    new = [len(tokenizer) - 2, len(tokenizer) - 1]
+    settings = {"r": 2, "lora_alpha": 4, "target_modules": ["q_proj"], **settings}
+    if tokens := settings.get("trainable_token_indices"):
+        by_module = {k: new if v == NEW else v for k, v in tokens.items()} if tokens != NEW else {}
+        settings["trainable_token_indices"] = by_module or new
+    adapted = peft.get_peft_model(model, peft.LoraConfig(**settings)).eval()
+    for parameter in adapted.parameters():
+        if parameter.requires_grad:
+            parameter.data += 0.1 * torch.randn_like(parameter)
+    adapted.save_pretrained(directory, **saving)
+    tokenizer.save_pretrained(directory)
+    return adapted
+
+
+@torch.no_grad()
+def logits(model, num_tokens):
+    return model(input_ids=torch.arange(num_tokens - 20, num_tokens)[None]).logits
+
+
+@pytest.mark.parametrize("tied", [True, False])
+@pytest.mark.parametrize("name", ADAPTERS)
+def test_an_adapter_with_added_tokens_computes_what_the_trained_model_did(tmp_path, name, tied):
+    base = write_base(tmp_path / "base", tied=tied)
+    # peft saves only the adapted half of an untied pair, so the other half's new rows are lost.
+    edit = trim if (name, tied) in (("head adapted", False), ("adapted and tied", False)) else None
+    if edit:
+        base = write_base(tmp_path / "padded", tied=tied, padding=9)
+    trained = write_adapter(base, tmp_path / "adapter", edit or add_labels, ADAPTERS[name])
+    merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
+    num_tokens = len(check_model(merged))
+    assert read_spec(merged).tied_embeddings == (tied and name in STAY_TIED)
+    found = logits(AutoModelForCausalLM.from_pretrained(merged), num_tokens)
+    torch.testing.assert_close(found, logits(trained, num_tokens), atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize(("edit", "padding"), [(use_chatml, 0), (add_labels, 9)])
+def test_trained_tokens_are_merged_without_the_rest_of_the_embedding(tmp_path, edit, padding):
+    base = write_base(tmp_path / "base", padding=padding)
+    directory = tmp_path / "run" / "checkpoint-5"
+    trained = write_adapter(base, directory, edit, ADAPTERS["tokens"], save_embedding_layers=False)
+    assert not any(
+        "base_layer" in key for key in load_file(directory / "adapter_model.safetensors")
+    )
+    tokenizer = AutoTokenizer.from_pretrained(directory)
+    tokenizer.save_pretrained(directory.parent)
+    merged = merge_adapter(remove_tokenizer(directory), tmp_path / "merged")
+    assert check_model(merged) == tokenizer.get_vocab()
+    model = AutoModelForCausalLM.from_pretrained(merged)
+    assert tokenizer.eos_token_id in model.generation_config.eos_token_id
+    torch.testing.assert_close(logits(model, len(tokenizer)), logits(trained, len(tokenizer)))
+
+
+def test_new_rows_that_peft_did_not_save_get_the_mean_with_a_warning(tmp_path, caplog):
+    base = write_base(tmp_path / "base", tied=False)
+    write_adapter(base, tmp_path / "adapter", add_labels, ADAPTERS["head adapted"])
+    merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
+    check_model(merged)
+    torch.testing.assert_close(
+        weights_of(merged)[EMBEDDING][-1], weights_of(base)[EMBEDDING].mean(0)
+    )
+    assert f"new rows of {EMBEDDING}" in caplog.text
+
+
+@pytest.mark.parametrize("indices", [[1, 10**6], [-1, 2], "all", [1]])
+def test_token_indices_that_do_not_fit_the_adapter_are_rejected(tmp_path, indices):
+    base = write_base(tmp_path / "base")
+    write_adapter(base, tmp_path / "adapter", add_labels, ADAPTERS["tokens"])
+    edit_json(tmp_path / "adapter" / "adapter_config.json", trainable_token_indices=indices)
+    with pytest.raises(ValueError, match=r"trainable_token(_indices|s_delta): found"):
+        merge_adapter(tmp_path / "adapter", tmp_path / "merged")
+    assert not (tmp_path / "merged").exists()
+
+
+def test_an_adapter_on_a_resized_wrapper_is_merged(tmp_path):
+    base = oracle.write_model(CASES["gemma3_wrapped"], tmp_path)
+    model = read_model(base)
+    rows = read_spec(base).vocab_size + 2
+    model.resize_token_embeddings(rows, mean_resizing=False)
+    settings = peft.LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["lm_head"])
+    adapted = peft.get_peft_model(model, settings).eval()
+    adapted.base_model.model.lm_head.modules_to_save["default"].weight.data *= 1.5
+    adapted.save_pretrained(tmp_path / "adapter", save_embedding_layers=True)
+    merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged", base)
+    check_model_weights(merged)
+    torch.testing.assert_close(logits(read_model(merged), rows), logits(adapted, rows))

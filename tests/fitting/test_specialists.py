@@ -1,0 +1,106 @@
+"""The fit of specialists with added tokens, resized embeddings and other forms of tied weights."""
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from megadistill.convert.families import read_spec
+from megadistill.convert.merging import merge_linear
+from megadistill.convert.shapes import EMBEDDING, HEAD
+from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
+from megadistill.fitting.embeddings import PRIOR_COUNT
+from megadistill.fitting.least_squares import RIDGE
+from megadistill.fitting.rows import Teacher
+from megadistill.preflight import check_model
+from tests.fitting.chat_models import OPTIONS, divergence, questions, write_rows
+from tests.fitting.dense import dense_fit
+from tests.fitting.models import fit
+from tests.fitting.test_solver import distinct_rows
+from tests.specialists import (
+    TIED_FORMS,
+    add_labels,
+    contents,
+    remove_tokenizer,
+    store_tied,
+    weights_of,
+    write_base,
+    write_specialist,
+)
+from tests.test_cli import run_cli
+
+
+@pytest.mark.parametrize("form", TIED_FORMS)
+def test_every_form_of_tied_weights_gives_the_dense_solution(tmp_path, form):
+    base = write_base(tmp_path / "base")
+    specialist = store_tied(write_specialist(base, tmp_path / "specialist"), form)
+    is_untied = form in ("trained apart", "untied")
+    references = [tmp_path / "specialist reference", tmp_path / "base reference"]
+    for source, target in zip((specialist, base), references, strict=True):
+        config = AutoModelForCausalLM.from_pretrained(source).config
+        config.tie_word_embeddings = not is_untied
+        model = AutoModelForCausalLM.from_config(config)
+        model.load_state_dict(weights_of(source))
+        model.save_pretrained(target)
+
+    def teachers(paths):
+        return [
+            Teacher(path=str(p), rows=distinct_rows(n), weight=1.0) for n, p in enumerate(paths)
+        ]
+
+    fit(teachers([specialist, base]), tmp_path / "fit")
+    check_model(tmp_path / "fit")
+    expected = dense_fit(
+        teachers(references),
+        ridge=RIDGE,
+        first_token_weight=FIRST_TOKEN_WEIGHT,
+        prior_count=PRIOR_COUNT,
+        corrects_stream=True,
+    )
+    found = weights_of(tmp_path / "fit")
+    torch.testing.assert_close(found, expected.float().state_dict(), atol=1e-4, rtol=0)
+    assert torch.equal(found[HEAD], found[EMBEDDING]) != is_untied
+
+
+def fit_command(chat, target, *specialists, domain=None):
+    domains = [word for _ in specialists for word in ("--domain", domain or chat.domain)]
+    words = [*specialists, target, "--base", chat.base, *domains, *OPTIONS]
+    return run_cli("convert", "fit", *map(str, words))
+
+
+@pytest.mark.usefixtures("asked")
+def test_added_labels_keep_their_rows_in_both_rounds_of_a_fit(chat, tmp_path, caplog):
+    specialist = write_specialist(chat.base, tmp_path / "specialist", add_labels)
+    rows = [row | {"prompt": f"{row['prompt']} <no>", "answer": "<yes>"} for row in questions(200)]
+    domain = write_rows(tmp_path / "domain.jsonl", rows)
+    before = contents(specialist) | contents(chat.base)
+    assert fit_command(chat, tmp_path / "fit", specialist, domain=domain) == 0
+    assert "'<yes>', '<no>'" in caplog.text
+    assert read_spec(tmp_path / "fit") == read_spec(specialist)
+    labels = AutoTokenizer.from_pretrained(tmp_path / "fit").convert_tokens_to_ids(
+        ["<yes>", "<no>"]
+    )
+    found, own = (weights_of(one)[EMBEDDING][labels] for one in (tmp_path / "fit", specialist))
+    assert torch.equal(found, own)
+    average = merge_linear([specialist, chat.base], tmp_path / "average")
+    errors = [divergence(specialist, one, rows[:20]) for one in (tmp_path / "fit", average)]
+    assert errors[0] < errors[1]
+    assert f"{chat.base.parent.name}/base |" in (tmp_path / "fit" / "README.md").read_text()
+    assert contents(specialist) | contents(chat.base) == before
+
+
+@pytest.mark.usefixtures("asked")
+def test_a_checkpoint_without_a_tokenizer_is_fitted_with_the_bases(chat, tmp_path, caplog):
+    checkpoint = remove_tokenizer(write_specialist(chat.base, tmp_path / "checkpoint-500"))
+    assert fit_command(chat, tmp_path / "fit", checkpoint) == 0
+    assert "tokenizer of the base model" in caplog.text
+    assert check_model(tmp_path / "fit") == check_model(chat.base)
+    assert not any(file.is_symlink() for file in (tmp_path / "fit").iterdir())
+
+
+@pytest.mark.usefixtures("asked")
+def test_the_specialist_with_added_tokens_must_come_first(chat, tmp_path, capsys):
+    second = write_specialist(chat.base, tmp_path / "second", add_labels)
+    assert fit_command(chat, tmp_path / "fit", chat.specialist, second) == 2
+    message = capsys.readouterr().err
+    assert "specialists[1].path" in message
+    assert "'<yes>'" in message

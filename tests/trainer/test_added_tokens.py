@@ -1,0 +1,108 @@
+"""Real steps of a student with added tokens and its base model as a teacher, against transformers."""
+
+import numpy as np
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+
+from megadistill.config import RunConfig, parse
+from megadistill.convert.embedding_rows import sampling_teacher
+from megadistill.convert.families import num_shared_ids, read_spec
+from megadistill.rollout.model_files import student_stop_ids
+from megadistill.rollout.teacher_engine import teacher_arguments
+from tests.specialists import (
+    add_labels,
+    add_pad,
+    store_tied,
+    use_chatml,
+    weights_of,
+    write_base,
+    write_specialist,
+)
+from tests.trainer import teacher_world
+from tests.trainer.teacher_world import distributions, logprobs, run_tree, train_here
+
+pytestmark = pytest.mark.megatron
+ANSWER = "the <yes> turn"
+LOSSES = {
+    "sampled": {},
+    "top_k": {"loss": {"kind": "top_k", "size": 8, "tail": True}},
+    "jsd": {"loss": {"kind": "jsd", "beta": 0.5}},
+}
+
+
+def with_labels_and_chatml(model, tokenizer):
+    tokenizer.add_tokens(["<yes>"])
+    use_chatml(model, tokenizer)
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+def test_the_base_scores_tokens_that_it_lacks_as_its_resized_form_does(
+    tmp_path, monkeypatch, caplog, loss
+):
+    monkeypatch.setattr(teacher_world, "ANSWERS", [ANSWER])
+    base = write_base(tmp_path / "base")
+    student = write_specialist(base, tmp_path / "student", with_labels_and_chatml)
+    store_tied(student, "trained apart")
+    tree = run_tree(tmp_path, {"path": str(base), "chat_template": "own"}, **LOSSES[loss])
+    (tmp_path / "prompts.jsonl").write_text("".join(f'{{"prompt": "ask {n}"}}\n' for n in range(3)))
+    result = train_here(monkeypatch, student, tree | {"steps": 1, "checkpoint": {"export": True}})
+    assert "lacks the student's '<yes>'" in caplog.text
+
+    tokenizer = AutoTokenizer.from_pretrained(student)
+    response = [*tokenizer.encode(ANSWER), tokenizer.eos_token_id]
+    models = [AutoModelForCausalLM.from_pretrained(one) for one in (student, base)]
+    models[1].resize_token_embeddings(len(tokenizer))
+    divergences, gaps = [], []
+    for number in range(3):
+        chat = [{"role": "user", "content": f"ask {number}"}]
+        texts = [
+            AutoTokenizer.from_pretrained(one).apply_chat_template(
+                chat, add_generation_prompt=True, return_dict=False
+            )
+            + response
+            for one in (student, base)
+        ]
+        pairs = list(zip(models, texts, strict=True))
+        ours, theirs = (logprobs(*pair)[-len(response) :] for pair in pairs)
+        gaps.append(theirs - ours)
+        both = torch.stack([distributions(*pair)[-len(response) :] for pair in pairs])
+        divergences.append((both.exp() * (both - both.exp().mean(0).log())).sum(-1).mean())
+    row = result.rows[1]
+    assert row["main/gap"] == pytest.approx(np.mean(gaps), abs=1e-4)
+    assert row["grad_norm"] > 0
+    if loss == "jsd":
+        assert row["loss"] == pytest.approx(np.mean(divergences), rel=1e-3)
+
+    assert not read_spec(result.run.export).tied_embeddings
+    assert weights_of(result.run.export).keys() == models[0].state_dict().keys()
+    stops = GenerationConfig.from_pretrained(result.run.export).eos_token_id
+    assert sorted(stops) == student_stop_ids(result.run.load_config())
+    assert {*tokenizer.convert_ids_to_tokens(stops)} == {"<|im_end|>", "<|end|>"}
+
+
+def config_with(tmp_path, student, **teacher):
+    tree = run_tree(tmp_path, teacher) | {"student": {"path": str(student)}}
+    return parse(RunConfig, tree)
+
+
+@pytest.mark.vllm
+def test_a_served_teacher_grows_for_added_tokens_but_not_for_a_pad_token(tmp_path):
+    base = write_base(tmp_path / "base")
+    for edit in (add_pad, add_labels):
+        student = write_specialist(base, tmp_path / edit.__name__, edit)
+        config = config_with(tmp_path, student, path=str(base), serve={})
+        rows = read_spec(student if edit is add_labels else base).vocab_size
+        assert read_spec(teacher_arguments(config, "big")["model"]).vocab_size == rows
+        assert num_shared_ids(config) == rows
+
+
+def test_the_students_engines_can_load_a_teacher_that_was_smaller_and_tied(tmp_path):
+    base = write_base(tmp_path / "base")
+    student = store_tied(write_specialist(base, tmp_path / "student", add_pad), "untied")
+    config = config_with(tmp_path, student, path=str(base))
+    sampled = sampling_teacher(config, config.teachers["big"])
+    assert read_spec(sampled) == read_spec(student)
+    expected = AutoModelForCausalLM.from_pretrained(base)
+    expected.resize_token_embeddings(read_spec(student).vocab_size)
+    torch.testing.assert_close(weights_of(sampled), expected.state_dict(), atol=1e-4, rtol=0)
