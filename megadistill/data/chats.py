@@ -18,6 +18,7 @@ from megadistill.data.cells import (
 from megadistill.data.files import BadRowError
 from megadistill.data.limits import check_turns
 from megadistill.data.records import ACCEPTED
+from megadistill.data.structured_answers import json_text
 from megadistill.data.tool_calls import read_call_turn, read_calls
 from megadistill.data.unused import looks_meaningful
 
@@ -47,6 +48,7 @@ _KEYS = {
 }
 """The keys that are read from a turn of each role."""
 _MEDIA = ("image", "audio", "video", "file", "document")
+_PART_KEYS = frozenset(("type", "text", "value", "refusal", "thinking"))
 _USER_KEYS = ("human", "user", "input")
 _ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
 
@@ -126,6 +128,8 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
         turn = read_call_turn(content, name, is_padded=is_padded)
     elif role == "tool":
         turn = {"role": role, "content": _result_text(content, name, is_padded=is_padded)}
+    elif role == "assistant" and _is_data(content):
+        turn = {"role": role, "content": json_text(content)}
     else:
         turn = {"role": role, "content": content}
         if isinstance(content, list):
@@ -138,6 +142,16 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
             turn[key] = str(raw[key])
     _note_other_keys(raw, _KEYS[turn["role"]], name, cells)
     return results if results and not turn["content"] else [*results, turn]
+
+
+def _is_data(content: Any) -> bool:
+    """Return whether a turn's content is an object or a list of them, and not content parts."""
+    if isinstance(content, dict):
+        return "text" not in content and content.get("type") != "text" and not _is_media(content)
+    objects = content if isinstance(content, list) else []
+    return bool(objects) and all(
+        isinstance(one, dict) and _PART_KEYS.isdisjoint(one) for one in objects
+    )
 
 
 def _read_pair(raw: Turn, name: str, cells: Cells) -> list[Turn]:

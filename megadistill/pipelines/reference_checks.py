@@ -12,6 +12,7 @@ from megadistill.data.records import trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL, label_key
 from megadistill.evaluate.answers.label_sets import are_separated_labels, labels_of, whole_array
+from megadistill.evaluate.answers.text import normalize
 from megadistill.evaluate.matching import MAX_INSPECTED
 from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.domain_sources import HIDDEN_LABELS, name_of, read_records
@@ -23,7 +24,7 @@ ARTIFACTS = frozenset(
         *("nan", "<na>", "nat", "null", "undefined", "n/a", "\\n", "?", "??", "???", "-", "--"),
         *("#n/a", "#ref!", "#value!", "#div/0!", "#name?", "#num!", "#null!", "[object object]"),
         *("[deleted]", "[removed]", "[redacted]", "<unk>", "todo", "tbd", "unlabeled"),
-        "unlabelled",
+        *("unlabelled", "inf", "-inf"),
     )
 )
 """What programs and annotators write for a missing value."""
@@ -139,7 +140,8 @@ class _References:
     def reject_placeholders(self) -> None:
         """Raise `ValueError` if the file has nothing but placeholders for its references."""
         answers = list(self.answers)
-        is_constant = len(answers) == 1 and (answers[0] in DOUBTFUL or _is_sentinel(answers[0]))
+        hidden = DOUBTFUL if self._role == "test" else ()
+        is_constant = len(answers) == 1 and (answers[0] in hidden or _is_sentinel(answers[0]))
         if self.is_reviewed or not answers or not (is_constant or ARTIFACTS.issuperset(answers)):
             return
         advice = (
@@ -209,7 +211,7 @@ class _References:
 def _short(text: str) -> str:
     """Normalize a reference. A long one becomes its start and a hash, to save memory."""
     if len(text) <= MAX_LABEL_CHARS:
-        return label_key(text)
+        return label_key(normalize(text))
     return f"{text[:MAX_LABEL_CHARS]}{stable_hash(text)}"
 
 
@@ -218,10 +220,13 @@ def _is_sentinel(label: str) -> bool:
 
 
 def _out_of_range(labels: Counter[str]) -> list[str]:
-    """List the numbers that lie outside the range of the other classes."""
+    """List the numbers outside the range of the other classes, and stray texts among numbers."""
     numbers = {int(label) for label in labels if _INTEGER.fullmatch(label)}
     names = [label for label in labels if not _INTEGER.fullmatch(label)]
-    if any(label not in DOUBTFUL | ARTIFACTS for label in names):
+    rare = max(1, RARE_SHARE * labels.total())
+    if names := [name for name in names if name not in DOUBTFUL | ARTIFACTS]:
+        if len(numbers) > 1 and sum(labels[name] for name in names) <= rare:
+            return names
         return [str(n) for n in numbers] if numbers <= SENTINELS else []
     end = 1 if 0 not in numbers else 0
     while end in numbers:
@@ -229,7 +234,6 @@ def _out_of_range(labels: Counter[str]) -> list[str]:
     outside = sorted(number for number in numbers if not 0 <= number < end)
     if len(numbers) - len(outside) < 2 or len(outside) > 2 or {-1, -2} <= numbers:
         return []
-    rare = max(1, RARE_SHARE * labels.total())
     return [str(n) for n in outside if n in SENTINELS or labels[str(n)] <= rare]
 
 

@@ -77,6 +77,12 @@ def test_an_unanswerable_question_has_no_answer(value):
     assert read({"answers": value}).answer is None
 
 
+@pytest.mark.parametrize("value", [{"type": "gale", "force": 9}, [{"port": "Hull"}]])
+def test_an_object_in_an_assistant_turn_is_read_whole(value):
+    turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": value}]
+    assert read({"question": None, "messages": turns}).answer == json.dumps(value)
+
+
 def test_the_form_of_the_answer_can_be_set():
     assert read({"answer": NAMES}, RowsSource(answer_form="json")).answer == json.dumps(NAMES)
     assert read({"output": str(NAMES)}, RowsSource(answer_form="json")).answer == json.dumps(NAMES)

@@ -159,7 +159,14 @@ def test_a_file_without_a_possible_reference_is_an_error(tmp_path, train, test, 
 
 @pytest.mark.parametrize(
     ("classes", "odd"),
-    [([0, 1, 2], -1), ([1, 2], 7), ([0, 1], "unknown"), (["a", "b"], "N/A"), (["a", "b"], "None")],
+    [
+        ([0, 1, 2], -1),
+        ([1, 2], 7),
+        ([0, 1], "1 or 0"),
+        ([0, 1], "unknown"),
+        (["a", "b"], "N/A"),
+        (["a", "b"], "None"),
+    ],
 )
 def test_a_placeholder_among_labels_is_reported_and_the_advice_removes_it(
     tmp_path, caplog, classes, odd
@@ -196,7 +203,7 @@ def test_rows_that_contradict_each_other_are_reported(tmp_path, caplog):
         ([-1, 1] * 20, [1, -1] * 6),
         ([-2, -1, 0, 1, 2] * 9, None),
         ([0, 4] * 20, ["0.0", "4.0"] * 6),
-        (["favor", "against", "none"] * 9, ["Favor", "none"] * 6),
+        (["favor", "against", "none"] * 9, ["Favor.", "none"] * 6),
         (list(range(-1, 60)), list(range(100, 120))),
         (["fog, ice", "ice", "gale, fog"] * 9, ["ice, gale", "fog"] * 6),
         ([{"n": n % 3} for n in range(30)], [{"n": 5}, {"n": 6}] * 6),
