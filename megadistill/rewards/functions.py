@@ -4,12 +4,9 @@ import asyncio
 import importlib
 import inspect
 import json
-import logging
 import math
-import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from decimal import Decimal
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any
@@ -20,10 +17,12 @@ from megadistill.config.rows import Message
 from megadistill.data.letters import option_named
 from megadistill.data.literals import parsed
 from megadistill.data.sources import OPTIONS, TASK
+from megadistill.evaluate.answers.numbers import tagged_answer
 from megadistill.evaluate.benchmarks import ifeval
 from megadistill.evaluate.benchmarks.letters import ANY, final_letter
 from megadistill.evaluate.matching import score_answer
-from megadistill.inference.requests import without_thinking
+from megadistill.inference.thoughts import split_thought
+from megadistill.rewards.math_answers import math_reward
 from megadistill.support.extensions import ExtensionError, import_object, wrong_object
 
 PACKAGES = {"math": ("math_verify", "eval"), "reasoning_gym": ("reasoning_gym", "cpu")}
@@ -40,8 +39,6 @@ STANDARD_ARGUMENTS = (
     "log_extra",
 )
 """The arguments that a custom function can take in addition to the row's columns."""
-
-_E_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?e[-+]?\d{1,3}", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -174,7 +171,8 @@ def _match(config: MatchReward, response: Response) -> float | None:
 def correct_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:
     """Return the option that a reference answer names, if any."""
     options = columns.get(OPTIONS) or ANY
-    reference = without_thinking(answer or "")
+    reference = split_thought(answer or "").answer
+    reference = tagged_answer(reference) or reference
     return final_letter(reference, options) or option_named(reference, options)
 
 
@@ -183,23 +181,18 @@ def _choice(response: Response) -> float | None:
     letter = correct_letter(response.answer, response.columns)
     if letter is None:
         return None
-    return float(final_letter(without_thinking(response.text), options) == letter)
+    text = split_thought(response.text).answer
+    return float((_tagged_letter(text, options) or final_letter(text, options)) == letter)
+
+
+def _tagged_letter(text: str, options: Mapping[str, str]) -> str | None:
+    tagged = tagged_answer(text)
+    return (final_letter(tagged, options) or option_named(tagged, options)) if tagged else None
 
 
 def _math(response: Response) -> float | None:
-    from math_verify import parse, verify  # noqa: PLC0415 - optional, slow to import
-
-    # Its own time limit would score a response as wrong, and it warns when that is turned off.
-    logging.getLogger("math_verify").setLevel(logging.ERROR)
-    reference = without_thinking(response.answer or "").rpartition("####")[2].strip()
-    if _E_NOTATION.fullmatch(reference):  # LaTeX would read the e as Euler's number.
-        reference = format(Decimal(reference), "f")
-    is_bare = "\\boxed" not in reference and "$" not in reference.replace("\\$", "")
-    truth = parse(f"\\boxed{{{reference}}}" if is_bare else reference, parsing_timeout=None)
-    if not reference or not truth:
-        return None
-    answer = parse(without_thinking(response.text), parsing_timeout=None)
-    return float(bool(answer) and verify(truth, answer, timeout_seconds=None))
+    reference = split_thought(response.answer or "").answer
+    return math_reward(split_thought(response.text).answer, reference)
 
 
 def _ifeval(response: Response) -> float | None:
@@ -207,7 +200,7 @@ def _ifeval(response: Response) -> float | None:
     if not row["instruction_id_list"]:
         return None
     item = ifeval.to_item({**row, "key": "", "prompt": response.messages[-1]["content"]})
-    return float(all(ifeval.check(item, without_thinking(response.text), "strict")))
+    return float(all(ifeval.check(item, split_thought(response.text).answer, "strict")))
 
 
 def _reasoning_gym(response: Response) -> float | None:
@@ -217,7 +210,7 @@ def _reasoning_gym(response: Response) -> float | None:
         return None
     task, settings, index = response.columns[TASK]
     dataset = _dataset(task, json.dumps(settings))
-    text = without_thinking(response.text)
+    text = split_thought(response.text).answer
     return float(dataset.score_answer(extract_answer(text) or text, _entry(dataset, index)))
 
 

@@ -5,20 +5,24 @@ import unicodedata
 from dataclasses import dataclass
 from fractions import Fraction
 
-from megadistill.evaluate.answers.text import standard_characters
+from megadistill.evaluate.answers.text import FULL_STOPS, spaced_commas, standard_characters
 from megadistill.evaluate.benchmarks.letters import MAX_CHARACTERS, unboxed
 
 ROUNDING_ERROR = Fraction(1, 10**12)
 """Relative tolerance of non-integers, so that a stored 0.30000000000000004 equals 0.3."""
 MAX_DIGITS = 400
 """Length above which a run of digits is a looping answer rather than a number."""
-_SCALES = {
+SCALES = {
     "%": Fraction(1, 100),
     "percent": Fraction(1, 100),
     "thousand": Fraction(10**3),
     "million": Fraction(10**6),
     "billion": Fraction(10**9),
     "trillion": Fraction(10**12),
+    "lakh": Fraction(10**5),
+    "crore": Fraction(10**7),
+    **dict.fromkeys("\u4e07\u842c\ub9cc", Fraction(10**4)),  # Chinese, Japanese and Korean
+    **dict.fromkeys("\u4ebf\u5104\uc5b5", Fraction(10**8)),
 }
 _CURRENCY = "[$\u00a2-\u00a5\u20a0-\u20bf]"
 _DIGITS = r"(?:\d+(?:[.,]\d+)*|(?<!\.)\.\d+)"
@@ -32,7 +36,7 @@ _NUMBER = re.compile(
       | (?:(?P<mantissa>{_DIGITS})[ ]?[x*\u00d7\u00b7][ ]?)?10\^[{{(]?(?P<power>[-+]?\d+)[}})]?
       | (?P<digits>{_DIGITS})(?:e(?P<exponent>[-+]?\d+))?
     )
-    (?:[ ]?(?P<scale>%|(?:percent|thousand|million|billion|trillion)\b))?
+    (?:[ ]?(?P<scale>{"|".join(SCALES)})s?(?<![a-z](?=[a-z])))?
     """,
     re.VERBOSE | re.IGNORECASE,
 )
@@ -62,13 +66,23 @@ _REWRITES = [
 _NUMBER_START = rf"[-+]?{_CURRENCY}{{0,2}}-?\.?\d"
 # `#### 2. Add the rest` is a Markdown heading.
 _HASHES = re.compile(rf"####[ \t]*(?={_NUMBER_START})(?!\d+[.):] +\w)")
+_ANSWER_TAG = re.compile("<answer>", re.IGNORECASE)
 _BOX = re.compile(r"(?=\\boxed\s*\{)")
+ANNOUNCEMENT = (
+    r"\banswer ?(?:is\b ?:?|:)"
+    r"|\u7b54[\u6848\u3048]? ?(?:[\u662f\u4e3a\u70ba\u306f] ?:?|:)"  # Chinese, Japanese
+    r"|\ub2f5 ?(?:\uc740|:)"  # Korean
+    r"|(?:\u043e\u0442\u0432\u0435\u0442|\u0909\u0924\u094d\u0924\u0930) ?:"  # Russian, Hindi
+    r"|\u0627\u0644(?:\u062c\u0648\u0627\u0628|\u0625\u062c\u0627\u0628\u0629) ?:"  # Arabic
+    r"|\u0e04\u0e33\u0e15\u0e2d\u0e1a ?(?:\u0e04\u0e37\u0e2d|:)"  # Thai
+)
+"""Regular expression for `answer is` and `Answer:`."""
 # The number must follow directly, because `Answer:` also introduces whole solutions.
 _ANNOUNCEMENT = re.compile(
-    rf"\banswer ?(?:is\b ?:?|:)(?!\s*\n *\d+[.)] )\s*(?:about |approximately )?(?={_NUMBER_START})",
+    rf"(?:{ANNOUNCEMENT})(?!\s*\n *\d+[.)] )\s*(?:about |approximately )?(?={_NUMBER_START})",
     re.IGNORECASE,
 )
-_SENTENCE_END = re.compile(r"[.!?]\s|[\n\u3002]")
+_SENTENCE_END = re.compile(rf"[.!?]\s|[\n{FULL_STOPS}]")
 # An accountant means a negative number by (3) or 3-, which others do not.
 _UNCLEAR_SIGN = re.compile(rf"{_CURRENCY}?(?:\({_CURRENCY}?[\d.,]+%?\)|[\d.,]+-)")
 _SYMBOLIC = re.compile(r"\\[A-Za-z]|[\u221a\u03c0]|\d\^")
@@ -126,11 +140,18 @@ def is_numeric(text: str) -> bool:
     return bool(is_bare or _marked_part(plain)) and reference_number(text) is not None
 
 
+def tagged_answer(text: str) -> str:
+    """Return what follows the last `<answer>` up to its closing tag, or else an empty string."""
+    _, *parts = _ANSWER_TAG.split(text)
+    return re.split("(?i)</answer>", parts[-1])[0].strip() if parts else ""
+
+
 def _plain(text: str) -> str:
-    """Rewrite LaTeX and Unicode notation in the forms that `_NUMBER` reads."""
+    """Take the content of an `<answer>` tag, and rewrite its notation as `_NUMBER` reads it."""
+    text = tagged_answer(text) or text
     text = _SUPERSCRIPT_RUN.sub(lambda run: "^" + unicodedata.normalize("NFKC", run[0]), text)
     text = _VULGAR_FRACTION.sub(lambda one: unicodedata.normalize("NFKC", one[0]) or " ", text)
-    text = standard_characters(text).replace("\u2044", "/")
+    text = standard_characters(spaced_commas(text)).replace("\u2044", "/")
     for pattern, replacement in _REWRITES:
         text = pattern.sub(replacement, text)
     return text
@@ -173,7 +194,7 @@ def _parse(match: re.Match[str]) -> Number | None:
         return None
     value = (value + int(match["whole"] or 0)) * Fraction(10) ** int(exponent)
     sign = -1 if match["minus"] or match["late_minus"] else 1
-    scale = _SCALES.get((match["scale"] or "").lower(), Fraction(1))
+    scale = SCALES.get((match["scale"] or "").lower(), Fraction(1))
     return Number(sign * value, scale, match[0])
 
 

@@ -1,0 +1,188 @@
+r"""Finds the result in a response or a reference, and has math-verify compare the two.
+
+math-verify reads LaTeX between delimiters, and numbers that follow a space. It takes any other word
+for a product of variables, so `\boxed{36 dollars}` is not 36. Results are therefore rewritten as
+plain LaTeX first, in the same way on both sides.
+"""
+
+import logging
+import re
+import unicodedata
+from decimal import Decimal
+from typing import Any
+
+from megadistill.evaluate.answers.numbers import ANNOUNCEMENT, SCALES, tagged_answer
+from megadistill.evaluate.answers.text import FULL_STOPS, spaced_commas, standard_characters
+
+MAX_CHARACTERS = 1000
+"""Length above which a text is not a bare result."""
+_SYMBOLS = str.maketrans(
+    {"\u03c0": r"\pi ", "\u221e": r"\infty ", "\u00d7": r"\times ", "\u00f7": r"\div "}
+    | {"\u00b7": r"\cdot ", "\u00b1": r"\pm ", "\u2264": r"\le ", "\u2265": r"\ge "}
+    | {"\u221a": r"\sqrt", "\u3001": ", ", "\u060c": ", "}
+)
+_UNICODE_ROOT = re.compile(r"\u221a\s*(\d+(?:\.\d+)?|[a-z])")
+_SUPERSCRIPTS = re.compile("[\u207b\u2070\u00b9\u00b2\u00b3\u2074-\u2079]+")
+_VULGAR_FRACTION = re.compile("[\u00bc-\u00be\u2150-\u215e]")
+_MIXED_NUMBER = re.compile(r"(-?\d+) (\d+)/(\d+)")
+_GROUPED_NUMBER = re.compile(r"-?[1-9]\d{0,2}(?:(?:[ \u00a0\u2009\u202f]|\\,)\d{3})+(?:\.\d+)?")
+_E_NOTATION = re.compile(r"[-+]?\d+(\.\d*)?e[-+]?\d{1,3}", re.IGNORECASE)
+_CURRENCY = re.compile(r"\\?\$|[\u00a2-\u00a5\u20a0-\u20bf]|\b(?:USD|EUR|GBP|Rs\.?)(?= ?\d)")
+
+_BOX = re.compile(r"\\boxed\s*\{((?:[^{}]|\{[^{}]*\})*)\}")
+_DELIMITED = re.compile(r"\\boxed|\\[(\[]|(?<![\\\d])\$[^$]+(?<!\\)\$(?!\d)")
+_WHOLE_FORMULA = re.compile(r"\$\$?([^$]+)\$\$?|\\[(\[]((?:(?!\\[(\[]).)+)\\[)\]]", re.DOTALL)
+_TEXT = re.compile(r"\\(?:text|textbf|mathrm|mbox)\s*\{([^{}]*)\}")
+_ANNOUNCED = re.compile(rf"(?:{ANNOUNCEMENT})[\s*]*", re.IGNORECASE)
+_HASHES = re.compile(r"####([^\n]+)\Z")
+_LOOSE_NUMBER = re.compile(r"(?<=[^\x00-\x7f])[:(]?(?=-?\$?\d)|(?<=\d)(?=[^\x00-\x7f])")
+
+_OTHER_LETTER = r"[^\W\d_A-Za-z\u0370-\u03ff]"
+"""A letter that is neither ASCII nor Greek."""
+_NAMES = (
+    r"(?:arc)?(?:sin|cos|tan|cot|sec|csc)h?|log|exp|sqrt|max|min|mod|gcd|lcm|det|lim|inf(?:inity)?"
+    r"|alpha|beta|gamma|delta|theta|lambda|sigma|omega|phi|abc[a-z]*|[b-df-hj-np-tv-z]+|and|or"
+)
+"""The runs of letters that belong in a formula: functions, variables, and the `and` of a list."""
+_LATIN_WORD = rf"(?!(?:{_NAMES})(?![a-z]))[A-Za-z]{{3}}"
+_WORD = re.compile(
+    rf"(?<![\\A-Za-z\d])(?<!begin{{)(?<!end{{)(?<!array}}{{){_LATIN_WORD}|{_OTHER_LETTER}"
+)
+_SHORT_UNITS = (
+    r"(?:[kcm]m|kg|m[lL]|k?Hz|k[JWN]|k?Wh|[KMGT]B|ft|oz|lbs?|[hy]rs?|pcs|mph|rpm|sq"
+    r"|(?<=\ )(?:mg|ms|nm|in))\b"  # Without a space, these are products, such as a weight.
+)
+_QUANTITY = re.compile(
+    rf"""
+    (?P<value>.*?(?:[\d}})%]|\\pi))
+    (?P<unit>
+        (?:\ +(?={_LATIN_WORD}|[mgsL]/) | \ *(?={_SHORT_UNITS}|[^\x00-\x7f\u0370-\u03ff]))
+        (?:[^\d\\=+*^<>(){{}},]|\^\{{?[23]\}}?)+
+    )
+    """,
+    re.VERBOSE,
+)
+_BRACKETED_UNIT = re.compile(rf"(?<=\d) +\( ?((?:{_LATIN_WORD}|{_SHORT_UNITS})[-A-Za-z /]*)\)\Z")
+_APPROXIMATELY = re.compile(r"\A(?:about|approximately|around|\u2248) *", re.IGNORECASE)
+_OPERATION = re.compile(
+    r"\b(?:or|and|pi|factorial|squared|cubed|root|dozen|hundred|half|halves"
+    r"|(?:third|fourth|fifth|sixth|seventh|eighth|ninth|tenth|hundredth)s?)\b"
+)
+"""The words after a number that change its value."""
+_SCALE = re.compile(
+    rf"(?<=\d) ?({'|'.join(name for name in SCALES if SCALES[name] > 1)})s?(?![a-z])"
+)
+
+
+def math_reward(response: str, reference: str) -> float | None:
+    """Return 1 if the results of two texts are equivalent, or None if the reference has none."""
+    from math_verify import verify  # noqa: PLC0415 - optional, slow to import
+
+    # Its own time limit would score a response as wrong, and it warns when that is turned off.
+    logging.getLogger("math_verify").setLevel(logging.ERROR)
+    truth = [value for text in _reference_readings(reference) for value in _parse(text)]
+    if not truth:
+        return None
+    answer = _parse(_response_reading(response))
+    return float(bool(answer) and verify(truth, answer, timeout_seconds=None))
+
+
+def _parse(text: str) -> list[Any]:  # math-verify's values are SymPy expressions and strings.
+    from math_verify import parse  # noqa: PLC0415 - optional, slow to import
+
+    values: list[Any] = parse(text, parsing_timeout=None)
+    return values
+
+
+def _response_reading(text: str) -> str:
+    """Rewrite a response so that math-verify finds its result."""
+    text = _standard(text)
+    if "\\boxed" in text:
+        return _with_plain_boxes(text)
+    marked = [match[1] for match in _HASHES.finditer(text)] + _ANNOUNCED.split(text)[1:][-1:]
+    for part in (*marked, text):
+        if formula := _formula(part):
+            return _boxed(formula)
+    return _LOOSE_NUMBER.sub(" ", text)
+
+
+def _reference_readings(text: str) -> list[str]:
+    """Rewrite a reference for math-verify. `2 million` has two readings, and `3 h 20 min` none."""
+    text = _standard(text)
+    if "\\boxed" in text:
+        return [_with_plain_boxes(text)]
+    text = text.rpartition("####")[2].strip()
+    result = _ANNOUNCED.split(text)[-1]
+    is_delimited = _DELIMITED.search(text)
+    is_prose = not is_delimited and re.search(r"\d", result) and not re.search(r"[\\^]", result)
+    for part in (result, _concluding_quantity(result)) if is_prose else (result,):
+        if formula := _formula(part):
+            # The question may have asked for millions.
+            unscaled = _formula(_SCALE.sub(" ", part)) or formula
+            return [_boxed(one) for one in dict.fromkeys((formula, unscaled))]
+    if is_delimited:
+        return [text]
+    return [_boxed(_trimmed(result))] if result and not is_prose else []
+
+
+def _standard(text: str) -> str:
+    """Take the content of an `<answer>` tag, and rewrite Unicode notation as LaTeX."""
+    text = spaced_commas(tagged_answer(text) or text)
+    text = _SUPERSCRIPTS.sub(lambda run: f"^{{{unicodedata.normalize('NFKC', run[0])}}}", text)
+    text = _VULGAR_FRACTION.sub(_as_fraction, text)
+    text = _UNICODE_ROOT.sub(r"\\sqrt{\1}", standard_characters(text))
+    return text.translate(_SYMBOLS).strip()
+
+
+def _as_fraction(character: re.Match[str]) -> str:
+    numerator, denominator = unicodedata.normalize("NFKC", character[0]).split("\u2044")
+    return rf"\frac{{{numerator}}}{{{denominator}}}"
+
+
+def _boxed(formula: str) -> str:
+    return rf"\boxed{{{formula}}}"
+
+
+def _with_plain_boxes(text: str) -> str:
+    return _BOX.sub(lambda box: _boxed(_formula(box[1]) or _trimmed(box[1])), text)
+
+
+def _trimmed(text: str) -> str:
+    """Remove a final period, and Markdown's emphasis around the text."""
+    text = text.strip().removeprefix("**").removesuffix("**").strip("` ")
+    if not text.endswith(("..", "\\right.")):
+        text = text.rstrip(f".{FULL_STOPS}")
+    return text.removesuffix("**").strip("` ")
+
+
+def _formula(text: str) -> str | None:
+    """Return a bare result as LaTeX without its unit, or None if the text has other words."""
+    text = _trimmed(text)
+    if whole := _WHOLE_FORMULA.fullmatch(text):
+        text = _trimmed(" ".join((whole[1] or whole[2]).split()))
+    if not 0 < len(text) <= MAX_CHARACTERS or "\n" in text or _DELIMITED.search(text):
+        return None
+    if (words := _TEXT.fullmatch(text)) and re.search(r"\d", words[1]):
+        text = _trimmed(words[1])
+    text = _SCALE.sub(lambda word: rf"\times {SCALES[word[1]]} ", _CURRENCY.sub("", text)).strip()
+    text = re.sub(r" ?\bper ?cent\b", "%", _APPROXIMATELY.sub("", text))
+    text = _BRACKETED_UNIT.sub(r" \1", text)
+    if (quantity := _QUANTITY.fullmatch(text)) and not _OPERATION.search(quantity["unit"]):
+        text = quantity["value"]
+    if _WORD.search(_TEXT.sub("", text)):
+        return None
+    if _E_NOTATION.fullmatch(text):  # LaTeX would read the e as Euler's number.
+        return format(Decimal(text), "f")
+    if _GROUPED_NUMBER.fullmatch(text):
+        return re.sub(r"[^-\d.]", "", text)
+    mixed = _MIXED_NUMBER.fullmatch(text)
+    return mixed.expand(r"\1\\frac{\2}{\3}") if mixed else text
+
+
+def _concluding_quantity(text: str) -> str:
+    """Return the last sentence that has a number, from that number on. Empty if it is not alone."""
+    sentences = re.split(rf"[.!?]\s|[\n{FULL_STOPS}]", text)
+    last = next(one for one in reversed(sentences) if re.search(r"\d", one)).rpartition("=")[2]
+    start = re.fullmatch(r"([^\d\\+*/^<>()]*?)(-?\$?\.?\d.*)", last)
+    # Before a number, a variable or a hyphen makes it part of something else, as in `x - 1`.
+    return start[2] if start and not re.search(r"[A-Za-z]$|- ?$", start[1]) else ""
