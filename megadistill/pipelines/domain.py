@@ -1,7 +1,7 @@
 """Splits a pipeline's prompts into training, validation and test rows.
 
 The held-out rows are those that a run with the same `heldout_fraction` holds out, so a specialist
-that megadistill trained on the file has never seen them.
+that megadistill trained on the file has never seen them. With a test file, they come from it.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ from megadistill.config.pipelines import DomainConfig
 from megadistill.data.controls import UnreadableTextError
 from megadistill.data.formats import extra_columns
 from megadistill.data.records import TURN, Record
-from megadistill.data.split import Splitter, is_heldout, split_column, stable_hash
+from megadistill.data.split import Splitter, is_heldout, record_key, split_column, stable_hash
 from megadistill.evaluate.matching import choose_metric, metric_title, reference_problem
 from megadistill.pipelines.domain_items import Items
 from megadistill.pipelines.domain_items import TokenCounts as TokenCounts
+from megadistill.pipelines.domain_leaks import separate
 from megadistill.pipelines.domain_sources import name_of, read_records, with_fields, with_fields_of
 from megadistill.support.atomic import atomic_file
 
@@ -43,6 +44,10 @@ FEW_ROWS = 100
 SAMPLE_ROWS = 500
 LONGEST_ROWS = 8
 """Token lengths are measured on a sample, and on the prompts and answers with the most text."""
+VALIDATION_SEEN = (
+    "The validation rows come from the domain file. If the specialist was trained on them, its "
+    "validation score is too high, which favors models that barely differ from it."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +78,14 @@ class Domain:
     """Length of the prefix that all prompts share, such as a system prompt."""
     caveats: tuple[str, ...]
     heldout_fraction: float
+    """The fraction of the source that is held out, which is 0 if a test file has all such rows."""
     num_unanswered: int
     """Number of training rows without an answer."""
+    is_validated_on_test: bool = False
+    """Whether the validation rows come from the test file, which they never did in version 0.3."""
 
 
-def prepare_domain(
+def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
     config: DomainConfig,
     tokenizer: PreTrainedTokenizerBase,
     directory: Path,
@@ -85,8 +93,12 @@ def prepare_domain(
     enable_thinking: bool | None = None,
     expects_answers: bool = True,
     wanted_rows: int = WANTED_ROWS,
+    is_source_seen: bool = True,
 ) -> Domain:
     """Write `domain_train.jsonl`, `domain_validation.jsonl` and `domain_test.jsonl`.
+
+    `is_source_seen` says that a model may have been trained on all of the source. A test file is
+    then divided into validation and test rows. Otherwise, all of its rows are test rows.
 
     Raises `ValueError` if the rows cannot be read or scored, or are too few.
     """
@@ -96,8 +108,14 @@ def prepare_domain(
     if config.test is not None:
         test_source = with_fields_of(config.test, config.source, "domain.test")
         test = _Input(test_source, "domain.test", items)
-    fraction = config.heldout_fraction
-    split = _Split(source, test, fraction, has_answers=source.has_answers, wanted_rows=wanted_rows)
+    split = _Split(
+        source,
+        test,
+        config.heldout_fraction,
+        has_answers=source.has_answers,
+        wanted_rows=wanted_rows,
+        is_source_seen=is_source_seen,
+    )
     if expects_answers and not split.has_answers:
         log.warning(
             "%s: %d of %d rows have an answer, so answers are not used. If a field holds them, add "
@@ -151,6 +169,11 @@ class _Input:
         enough = min(len(self.keys) / 2, 2 * WANTED_ROWS / FRACTIONS[-1])
         return self.num_answered >= max(1, enough)
 
+    def usable_keys(self, *, needs_answer: bool) -> set[str]:
+        """Return the different keys of the rows that can be held out."""
+        rows = zip(self.keys, self.answered, strict=True)
+        return {key for key, is_answered in rows if is_answered or not needs_answer}
+
     def rows(self) -> Iterator[tuple[Record, str, bool]]:
         """Yield each record with its split key, and whether it has an answer."""
         records = read_records(self._source, self._setting, warn=False)
@@ -188,20 +211,27 @@ class _Split:
         *,
         has_answers: bool,
         wanted_rows: int = WANTED_ROWS,
+        is_source_seen: bool = False,
     ) -> None:
         self._wanted_rows = wanted_rows
         self.has_answers = has_answers
         self._source = source
         self._test = test
         self._items = source.items
+        self._is_test_unseen = test is not None and is_source_seen
+        num_test_prompts = len(test.usable_keys(needs_answer=has_answers)) if test else 0
+        self._divides_test = self._is_test_unseen and num_test_prompts >= 2 * MIN_ROWS
         self._test_keys = set(test.keys if test else ())
-        self._fraction = fraction or next(filter(self._is_enough, FRACTIONS), FRACTIONS[-1])
-        self._held_out = {"validation": _Top(MAX_ROWS), "test": _Top(MAX_ROWS)}
+        self._fraction = fraction or self._default_fraction()
+        num_test = 2 * MAX_ROWS if self._divides_test else MAX_ROWS
+        self._held_out = {"validation": _Top(MAX_ROWS), "test": _Top(num_test)}
         self._sample = _Top(SAMPLE_ROWS)
         self._longest_prompts = _Top(LONGEST_ROWS)
         self._longest_answers = _Top(LONGEST_ROWS)
-        self._num_unanswered = {"train": 0, "validation": 0, "test": 0}
+        self._num_unanswered = 0
+        self._unanswered_training_rows: set[int] = set()
         self._caveats: list[str] = []
+        self._leak_note = ""
 
     def write(
         self, directory: Path, name: str, metric: MatchConfig | None, *, warn_if_few: bool
@@ -211,7 +241,7 @@ class _Split:
         train = _write(directory / f"{name}_train.jsonl", self._training_rows())
         self._add_test_rows()
         try:
-            sets = {side: self._as_items(rows) for side, rows in self._held_out.items()}
+            train, sets = self._without_leaks(train, name)
             sample = self._sample.records()
             self._check_sizes(train.count, sets)
             prompt_tokens, prefix = self._items.prompt_lengths(
@@ -221,9 +251,7 @@ class _Split:
                 sample if self.has_answers else [], self._longest_answers.records()
             )
             if self.has_answers:
-                metric = metric or choose_metric(
-                    [r.raw_answer for r in self._as_items(self._sample)]
-                )
+                metric = metric or choose_metric([r.raw_answer for r in self._as_items(sample)])
                 sets = {side: self._scorable(rows, side, metric) for side, rows in sets.items()}
                 self._check_sizes(train.count, sets)
         except UnreadableTextError as error:
@@ -240,29 +268,39 @@ class _Split:
             prefix_tokens=prefix,
             caveats=tuple(self._caveats),
             heldout_fraction=self._fraction,
-            num_unanswered=self._num_unanswered["train"],
+            num_unanswered=len(self._unanswered_training_rows),
+            is_validated_on_test=self._divides_test,
         )
 
     def _side(self, key: str, fraction: float) -> str | None:
-        """Name the set of the source's rows with this key, or None if the test file has it."""
+        """Name the set of the source's rows with this key, or None if they are in no set."""
         if key in self._test_keys:
-            return None
+            # Leaving a row out of training helps only if no model has been trained on it yet.
+            return "train" if self._is_test_unseen else None
         if not is_heldout(key, fraction):
             return "train"
+        if self._divides_test:
+            return None
         return "validation" if self._test or stable_hash(f"side/{key}") % 2 else "test"
 
+    def _default_fraction(self) -> float:
+        return 0 if self._divides_test else next(filter(self._is_enough, FRACTIONS), FRACTIONS[-1])
+
     def _is_enough(self, fraction: float) -> bool:
-        rows = zip(self._source.keys, self._source.answered, strict=True)
-        keys = {key for key, is_answered in rows if is_answered or not self.has_answers}
+        keys = self._source.usable_keys(needs_answer=self.has_answers)
         sides = [self._side(key, fraction) for key in keys]
         needed = ("validation",) if self._test else ("validation", "test")
         return all(sides.count(side) >= self._wanted_rows for side in needed)
 
     def _training_rows(self) -> Iterator[Record]:
+        position = 0
         for record, key, is_answered in self._source.rows():
             if side := self._side(key, self._fraction):
                 self._add(record, key, side, is_answered=is_answered)
             if side == "train":
+                if not is_answered:
+                    self._unanswered_training_rows.add(position)
+                position += 1
                 yield record
 
     def _add_test_rows(self) -> None:
@@ -279,7 +317,7 @@ class _Split:
     def _add(self, record: Record, key: str, side: str, *, is_answered: bool) -> None:
         turn = self._items.last_turn(record)
         self._longest_prompts.add(turn, sum(len(message["content"]) for message in turn.messages))
-        self._num_unanswered[side] += not is_answered
+        self._num_unanswered += not is_answered and side != "train"
         if self.has_answers and not is_answered:
             return
         if self.has_answers:
@@ -289,8 +327,23 @@ class _Split:
         if side != "train":
             self._held_out[side].add_at_random(turn, key)
 
-    def _as_items(self, rows: _Top) -> list[Record]:
-        return [self._items.item(record, answered=self.has_answers) for record in rows.records()]
+    def _without_leaks(self, train: Rows, name: str) -> tuple[Rows, dict[str, list[Record]]]:
+        """Return the training rows, and the validation and test items that none of them leaks."""
+        held_out = {side: rows.records() for side, rows in self._held_out.items()}
+        wanted_rows = 0 if self._is_test_unseen else self._wanted_rows
+        separation = separate(held_out, train.path, train.count, wanted_rows)
+        caveats = separation.caveats(name)
+        for caveat in caveats:
+            log.warning("%s", caveat)
+        self._caveats += caveats
+        self._leak_note = "".join(f" {caveat}" for caveat in caveats)
+        self._unanswered_training_rows -= separation.removed
+        sets = _halves(separation.held_out["test"]) if self._divides_test else separation.held_out
+        items = {side: self._as_items(rows) for side, rows in sets.items()}
+        return Rows(train.path, train.count - len(separation.removed)), items
+
+    def _as_items(self, records: Iterable[Record]) -> list[Record]:
+        return [self._items.item(record, answered=self.has_answers) for record in records]
 
     def _scorable(self, rows: Sequence[Record], side: str, metric: MatchConfig) -> list[Record]:
         """Leave out the rows whose reference the metric cannot use."""
@@ -302,7 +355,8 @@ class _Split:
                 f"rows, such as {name!r} ({why})."
             )
             if 2 * len(problems) > len(rows):
-                source = self._test if self._test and side == "test" else self._source
+                is_of_test = side == "test" or self._divides_test
+                source = self._test if self._test and is_of_test else self._source
                 raise ValueError(f"{source.name}: {text} Choose another --metric.")
             log.warning("%s They are left out.", text)
             # Caveats go on the model card, so they must not quote a row.
@@ -315,10 +369,18 @@ class _Split:
             sizes = {"training": num_train, **sizes}
         if min(sizes.values()) >= MIN_ROWS:
             return
-        if self._test and sizes["test"] < MIN_ROWS:
+        sides = ("validation", "test") if self._divides_test else ("test",)
+        if self._test and min(sizes[side] for side in sides) < MIN_ROWS:
+            advice = "Add rows."
+            if self._leak_note and self._is_test_unseen:
+                advice = (
+                    f"Add rows that {self._source.name} lacks. If the specialist was not trained "
+                    "on the rows that both files have, remove them from that file."
+                )
             raise ValueError(
-                f"{self._test.name}: has {sizes['test']} usable prompts, expected at least "
-                f"{MIN_ROWS}. Add rows."
+                f"{self._test.name}: has {sum(sizes[side] for side in sides)} usable prompts, "
+                f"expected at least {MIN_ROWS} for {' and for '.join(sides)}.{self._leak_note} "
+                f"{advice}"
             )
         found = ", ".join(f"{count} for {side}" for side, count in sizes.items())
         shared = (
@@ -329,17 +391,22 @@ class _Split:
         raise ValueError(
             f"{self._source.name}: too few rows. With a held-out fraction of {self._fraction:g}, "
             f"its {len(self._source.keys)} rows ({len(set(self._source.keys))} different prompts) "
-            f"leave {found}, and each needs at least {MIN_ROWS}.{shared} Add rows; a few hundred "
-            "give useful results."
+            f"leave {found}, and each needs at least {MIN_ROWS}.{shared}{self._leak_note} Add "
+            "rows; a few hundred give useful results."
         )
 
     @property
     def _num_shared(self) -> int:
-        return sum(key in self._test_keys for key in self._source.keys)
+        """The number of the source's rows that are left out because the test file has them."""
+        is_shared = (key in self._test_keys for key in self._source.keys)
+        return 0 if self._is_test_unseen else sum(is_shared)
 
     def _add_caveats(self, num_validation: int, *, warn_if_few: bool) -> None:
-        unanswered = self._num_unanswered["validation"] + self._num_unanswered["test"]
-        if self.has_answers and unanswered:
+        if self._is_test_unseen and not self._divides_test:
+            why = f"The test file has fewer than {2 * MIN_ROWS} usable prompts, too few to divide."
+            log.warning("%s %s", why, VALIDATION_SEEN)
+            self._caveats += [why, VALIDATION_SEEN]
+        if self.has_answers and (unanswered := self._num_unanswered):
             self._caveats.append(f"{unanswered} held-out rows have no answer and are left out.")
         if self._num_shared:
             self._caveats.append(
@@ -354,6 +421,16 @@ class _Split:
                 f"There are only {num_validation} validation rows. One row changes the score by up "
                 f"to {100 / num_validation:.1f} points, so the choice of a model is noisy."
             )
+
+
+def _halves(records: Iterable[Record]) -> dict[str, list[Record]]:
+    """Divide shuffled rows evenly into validation and test rows. A split key is never divided."""
+    sets: dict[str, list[Record]] = {"test": [], "validation": []}
+    sides: dict[str, str] = {}
+    for record in records:
+        smaller = min(sets, key=lambda side: len(sets[side]))
+        sets[sides.setdefault(record_key(record).partition(TURN)[0], smaller)].append(record)
+    return sets
 
 
 def _write(file: Path, records: Iterable[Record]) -> Rows:

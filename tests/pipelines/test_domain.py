@@ -1,6 +1,7 @@
 """The split of a pipeline's rows, checked against the pools that a run builds from them."""
 
 import json
+import re
 
 import pytest
 
@@ -44,9 +45,10 @@ def chat(number, *, ends_with_call=False):
     return {"messages": turns[:5] if ends_with_call else turns, "tools": [TOOL]}
 
 
-def prepare(tmp_path, source, family="qwen3", **settings):
+def prepare(tmp_path, source, family="qwen3", is_source_seen=True, **settings):
     config = DomainConfig(source=source, **settings)
-    return prepare_domain(config, chat_tokenizer(family), tmp_path / "data")
+    tokenizer = chat_tokenizer(family)
+    return prepare_domain(config, tokenizer, tmp_path / "data", is_source_seen=is_source_seen)
 
 
 def records(rows):
@@ -91,13 +93,78 @@ def test_too_few_different_prompts_are_an_error(tmp_path):
         prepare(tmp_path, write(tmp_path / "d.jsonl", pairs(range(5)) * 10))
 
 
-def test_rows_that_the_test_file_has_are_neither_trained_on_nor_validated(tmp_path):
+def test_for_a_model_that_is_yet_to_be_trained_the_test_file_is_kept_whole(tmp_path):
     source = write(tmp_path / "d.jsonl", pairs(range(100)))
-    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(80, 120))))
+    test = write(tmp_path / "t.jsonl", pairs(range(80, 120)))
+    domain = prepare(tmp_path, source, test=test, is_source_seen=False)
     assert questions(domain.test) == {row["question"] for row in pairs(range(80, 120))}
     rest = questions(domain.train) | questions(domain.validation)
     assert rest == {row["question"] for row in pairs(range(80))}
     assert domain.caveats[0].startswith("20 rows")
+
+
+def test_a_specialist_is_validated_and_tested_on_the_test_rows_that_it_has_not_seen(tmp_path):
+    source = write(tmp_path / "d.jsonl", pairs(range(100)))
+    retyped = [row | {"question": row["question"].upper()[:-1]} for row in pairs(range(5))]
+    rows = [*retyped, *pairs(range(80, 140)), *pairs(range(100, 110))]
+    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", rows))
+    validation, test = questions(domain.validation), questions(domain.test)
+    assert validation | test == {row["question"] for row in pairs(range(100, 140))}
+    assert not validation & test
+    assert abs(domain.validation.count - domain.test.count) <= 10
+    assert (domain.train.count, domain.is_validated_on_test) == (100, True)
+    assert domain.caveats[0].startswith("25 of 75 held-out domain rows")
+
+
+def test_a_test_file_that_is_too_small_to_divide_leaves_a_caveat(tmp_path):
+    source = write(tmp_path / "d.jsonl", pairs(range(100)))
+    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(100, 107))))
+    assert (domain.test.count, domain.is_validated_on_test) == (7, False)
+    assert domain_module.VALIDATION_SEEN in domain.caveats
+    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(100, 108))))
+    assert (domain.validation.count, domain.test.count) == (4, 4)
+    assert domain_module.VALIDATION_SEEN not in domain.caveats
+
+
+@pytest.mark.parametrize("size", [5, 40])
+def test_a_test_file_that_only_repeats_the_domain_file_is_an_error(tmp_path, size):
+    source = write(tmp_path / "d.jsonl", pairs(range(100)))
+    with pytest.raises(ValueError, match=rf"t\.jsonl: has 0 usable.* {size} of .*d\.jsonl"):
+        prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(size))))
+
+
+def numbers_in(rows):
+    return [int(re.search(r"\d+", record.question)[0]) for record in records(rows)]
+
+
+def test_held_out_rows_with_a_twin_in_training_do_not_count(tmp_path, caplog):
+    retyped = [row | {"question": row["question"].lower()[:-1]} for row in pairs(range(100))]
+    source = write(tmp_path / "d.jsonl", pairs(range(400)) + retyped)
+    domain = prepare(tmp_path, source, heldout_fraction=0.3)
+    trained = set(numbers_in(domain.train))
+    heldout = pool_of(source.path, 0.3).heldout
+    numbers = [int(re.search(r"\d+", one.messages[0]["content"])[0]) for one in heldout]
+    unseen = sorted(number for number in numbers if number not in trained)
+    assert sorted(numbers_in(domain.validation) + numbers_in(domain.test)) == unseen
+    assert domain.train.count == 500 - len(numbers)
+    assert domain.caveats[0].startswith(f"{len(numbers) - len(unseen)} of {len(numbers)} held-out")
+    assert domain.caveats[0] in caplog.text
+
+
+def test_chats_with_one_row_per_turn_keep_held_out_rows_and_leak_none(tmp_path):
+    rows = []
+    for number in range(150):
+        turns = []
+        for topic in ("price", "color", "weight", "origin"):
+            turns.append({"role": "user", "content": f"The {topic} of item {number}?"})
+            turns.append({"role": "assistant", "content": f"It is {topic} {number}."})
+            rows.append({"messages": list(turns)})
+    domain = prepare(tmp_path, write(tmp_path / "d.jsonl", rows))
+    trained = numbers_in(domain.train)
+    assert set(trained).isdisjoint(numbers_in(domain.validation) + numbers_in(domain.test))
+    assert min(domain.validation.count, domain.test.count) >= 16
+    assert domain.train.count == len(trained) >= 200
+    assert any("left out of training" in caveat for caveat in domain.caveats)
 
 
 def test_chats_with_tools_are_trained_on_whole_and_measured_once(tmp_path):
@@ -177,4 +244,9 @@ def test_the_packaged_general_prompts_are_all_held_out_and_the_result_can_be_sto
     assert general.answer_tokens.longest == 0
     workspace = Workspace(type("Config", (), {"root": tmp_path}))
     workspace.decided("general", Domain, lambda: general)
+    assert workspace.decided("general", Domain, pytest.fail) == general
+    file = tmp_path / "decisions" / "general.json"
+    stored = json.loads(file.read_text())
+    del stored["is_validated_on_test"]  # Version 0.3 did not write it.
+    file.write_text(json.dumps(stored))
     assert workspace.decided("general", Domain, pytest.fail) == general

@@ -1,0 +1,124 @@
+"""Compares the wording of two texts in any script, apart from case, punctuation and spacing."""
+
+import re
+import string
+from collections.abc import Sequence
+from dataclasses import dataclass
+from difflib import SequenceMatcher
+from functools import lru_cache
+from itertools import compress, count
+from operator import ne
+
+from megadistill.evaluate.answers.text import UNSPACED, spaced_punctuation
+
+MAX_PLACES = 2
+"""Number of places in which a small edit may change a text."""
+MAX_WORDS = 2
+"""Size of the largest small edit, in words."""
+TYPO_WORDS = 0.5
+CHARACTER_WORDS = 0.5
+"""The sizes in words of a typo, and of one character of a script without spaces."""
+MAX_TOKENS = round(MAX_WORDS / CHARACTER_WORDS)
+MIN_TYPO_LETTERS = 5
+"""Below this length, changing a letter usually gives another word, as in `Iran` and `Iraq`."""
+
+_NUMBER = r"(?:(?<![a-z\d.])-?\.?)?\d+(?:[.,:]\d+)*"
+_TOKEN = re.compile(
+    rf"""
+    ( [^\s\d{UNSPACED}{re.escape(string.punctuation)}]+
+    | [{UNSPACED}]
+    | [%&#$()\[\]{{}}]
+    ) | ({_NUMBER} | [+*/^<>=|] | !=)
+    | ((?<=[\d)])[ ]?-(?=[ ]?[\d(]))  # A minus sign, which is not a hyphen.
+    """,
+    re.VERBOSE,
+)
+_ASIDE = re.compile(r"[(\[]([^\W\d]{2}[\w ,]*)[)\]]|\*\*(?=[^\W\d])|(?<=[^\W\d]{2})\*\*")
+"""Words in brackets, and Markdown's emphasis. Other brackets and asterisks may be a formula's."""
+_CHARACTER = re.compile(f"[{UNSPACED}]")
+
+
+@dataclass(frozen=True, slots=True)
+class Wording:
+    """The words, numbers and operators of a text."""
+
+    tokens: tuple[str, ...]
+    """In a script without spaces, each character is a token."""
+    numbers: tuple[str, ...]
+    """The tokens that are numbers or operators."""
+    key: int
+    """A hash that ignores the boundaries of words, but not those of numbers. It differs between
+    processes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Edit:
+    """A small difference between two texts."""
+
+    words: float
+    """Its size."""
+    adds_words: bool
+    """Whether one text has a word where the other has none."""
+    replaces_words: bool
+    """Whether the texts have different words in one place, other than by a typo."""
+
+
+@lru_cache(maxsize=1024)  # System prompts, labels and the earlier turns of a chat recur.
+def wording_of(text: str) -> Wording:
+    """Split a text into lowercase tokens."""
+    text = text.casefold() if text.isascii() else spaced_punctuation(text.casefold())
+    found = _TOKEN.findall(_ASIDE.sub(r" \1 ", text))
+    tokens = tuple([word or number or "-" for word, number, _ in found]) or (text.strip(),)
+    numbers = tuple([number or "-" for word, number, _ in found if not word])
+    return Wording(tokens, numbers, hash(("".join(tokens), numbers)))
+
+
+def size_in_words(tokens: Sequence[str]) -> float:
+    """Return the length of some tokens in words."""
+    return sum(CHARACTER_WORDS if _CHARACTER.match(token) else 1 for token in tokens)
+
+
+def small_edit(first: Sequence[str], second: Sequence[str]) -> Edit | None:
+    """Describe the difference between two texts' tokens, or return None if it is not small."""
+    first, second = _differing_parts(first, second)
+    if abs(len(first) - len(second)) > MAX_TOKENS:
+        return None
+    steps = SequenceMatcher(None, first, second, autojunk=False).get_opcodes()
+    places = [(first[a:b], second[c:d]) for step, a, b, c, d in steps if step != "equal"]
+    if len(places) > MAX_PLACES:
+        return None
+    places = [(old, new) for old, new in places if "".join(old) != "".join(new)]
+    changes = [(old, new) for old, new in places if not _is_typo(old, new)]
+    words = TYPO_WORDS * (len(places) - len(changes))
+    words += sum(max(size_in_words(old), size_in_words(new)) for old, new in changes)
+    if words > MAX_WORDS:
+        return None
+    return Edit(
+        words,
+        adds_words=any(not (old and new) for old, new in changes),
+        replaces_words=any(old and new for old, new in changes),
+    )
+
+
+def _differing_parts(
+    first: Sequence[str], second: Sequence[str]
+) -> tuple[Sequence[str], Sequence[str]]:
+    """Remove the common beginning and the common end of two sequences."""
+    for _ in range(2):
+        differences = compress(count(), map(ne, first, second))
+        length = next(differences, min(len(first), len(second)))
+        first = first[length:][::-1]
+        second = second[length:][::-1]
+    return first, second
+
+
+def _is_typo(old: Sequence[str], new: Sequence[str]) -> bool:
+    """Return whether one word has a wrong, extra or missing letter, or two swapped ones."""
+    if len(old) != 1 or len(new) != 1:
+        return False
+    (first,), (second,) = old, new
+    if max(len(first), len(second)) < MIN_TYPO_LETTERS or first[0] != second[0]:
+        return False
+    removed, added = _differing_parts(first, second)
+    is_swap = len(removed) == 2 and removed == added[::-1]
+    return is_swap or max(len(removed), len(added)) == 1
