@@ -5,6 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from megadistill.api.checks import Check, check_run, collect_problems, work_overrides
+from megadistill.api.inputs import load_run
 from megadistill.config import (
     KINDS,
     CampaignConfig,
@@ -23,6 +24,7 @@ from megadistill.config import (
 from megadistill.config.campaign import SiteConfig
 from megadistill.config.fields import Config
 from megadistill.config.inference import ChatModelConfig, ServedConfig
+from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.files import files_of
@@ -32,10 +34,13 @@ from megadistill.resolve import resolve
 from megadistill.support.extensions import extension_problems
 
 
-def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -> str | None:
+def problem_of(
+    path: str, overrides: Sequence[str] = (), *, with_models: bool, with_endpoints: bool = False
+) -> str | None:
     """Return a report of all of a config's problems, or None if it is valid.
 
-    With `with_models`, also check the models and data that it names.
+    With `with_models`, also check the models and data that it names. With `with_endpoints`, send a
+    request to each of its endpoints.
     """
     try:
         record = read_record(Path(path))
@@ -47,24 +52,62 @@ def problem_of(path: str, overrides: Sequence[str] = (), *, with_models: bool) -
         elif kind == "fit":
             _check_fit(path, overrides, with_models=with_models)
         elif kind == "run":
-            check_run(path, overrides, models=with_models, prompts=with_models)
+            _check_run(path, overrides, with_models=with_models, with_endpoints=with_endpoints)
         else:
             config = load(KINDS[kind], path, overrides)
-            problems = collect_problems(_stage_checks(config))
-            if isinstance(config, StudyConfig) and not problems:
-                from megadistill.study.work import check_trade
-
-                problems = collect_problems([partial(check_trade, config)])
-            if isinstance(config, EvaluateConfig) and (custom := extension_problems(config)):
-                problems += custom  # its inputs cannot be opened without these
-            elif with_models:
-                problems += collect_problems(_input_checks(config))
-            if problems:
+            if problems := _work_problems(config, with_models, with_endpoints):
                 raise ConfigError.listing(path, [*dict.fromkeys(problems)])
     except ValueError as error:
         text = str(error)
         return text if text.startswith(path) else f"{path}: {text}"
     return None
+
+
+def _check_run(
+    path: str, overrides: Sequence[str], *, with_models: bool, with_endpoints: bool
+) -> None:
+    """Run the preflight checks, and then try what `submit` leaves to the job itself."""
+    config, run = load_run(path, overrides)
+    check = partial(check_run, path, overrides, models=with_models, prompts=with_models)
+    problems = collect_problems([check])
+    if not run.has_done(config):
+        if config.algorithm.rewarded_pools and not problems:
+            from megadistill.rewards.trial import trial_problems
+
+            problems += trial_problems(config, needs_packages=with_models)
+        problems += _endpoint_problems(config) if with_endpoints else []
+    if problems:
+        raise ConfigError.listing(path, problems)
+
+
+def _work_problems(config: Config, with_models: bool, with_endpoints: bool) -> list[str]:
+    """Return the problems of a campaign, study, evaluation, refinement or preparation."""
+    problems = collect_problems(_stage_checks(config, with_endpoints))
+    if isinstance(config, StudyConfig) and not problems:
+        from megadistill.study.work import check_trade
+
+        problems = collect_problems([partial(check_trade, config)])
+    if isinstance(config, EvaluateConfig):
+        problems += [*_unknown_benchmarks(config), *extension_problems(config)]
+    # An evaluation's inputs cannot be opened without its benchmarks.
+    if with_models and not (isinstance(config, EvaluateConfig) and problems):
+        problems += collect_problems(_input_checks(config))
+    return problems + (_endpoint_problems(config) if with_endpoints else [])
+
+
+def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
+    from megadistill.evaluate.benchmarks import BENCHMARKS, MEASURED
+
+    for name, settings in config.benchmarks.items():
+        kind = settings.resolved_kind(name)
+        if isinstance(kind, str) and kind not in BENCHMARKS | MEASURED:
+            yield unknown_kind(f"benchmarks.{name}", kind, [*BENCHMARKS, "custom"])
+
+
+def _endpoint_problems(config: Config) -> list[str]:
+    from megadistill.api.endpoints import endpoint_checks
+
+    return collect_problems(endpoint_checks(config))
 
 
 def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_models: bool) -> None:
@@ -113,7 +156,7 @@ def _input_checks(config: Config) -> Iterator[Check]:
             yield partial(_check_prompts, config)
 
 
-def _stage_checks(config: Config) -> Iterator[Check]:
+def _stage_checks(config: Config, with_endpoints: bool) -> Iterator[Check]:
     """Yield checks of the configs of a campaign's stages, or of a study's runs.
 
     Only the first task of an array is checked, and only the first seed of a study.
@@ -125,11 +168,12 @@ def _stage_checks(config: Config) -> Iterator[Check]:
     if isinstance(config, CampaignConfig):
         for name, stage in config.stages.items():
             if stage.config is not None:
-                yield partial(_check_stage, name, stage.config, work_overrides(stage))
+                overrides = work_overrides(stage)
+                yield partial(_check_stage, name, stage.config, overrides, with_endpoints)
 
 
-def _check_stage(name: str, file: str, overrides: Sequence[str]) -> None:
-    if problem := problem_of(file, overrides, with_models=False):
+def _check_stage(name: str, file: str, overrides: Sequence[str], with_endpoints: bool) -> None:
+    if problem := problem_of(file, overrides, with_models=False, with_endpoints=with_endpoints):
         raise ValueError(f"stages.{name}: {problem}")
 
 

@@ -43,10 +43,13 @@ def check(
     models: Annotated[
         bool, Option("--models", help="Also check the models, data and disk space.")
     ] = False,
+    endpoints: Annotated[
+        bool, Option("--endpoints", help="Also send a small request to each endpoint.")
+    ] = False,
 ) -> int:
     """Validate configs and list all of their problems.
 
-    The exit code is 1 if any config is invalid.
+    Each reward function is called once. The exit code is 1 if any config is invalid.
     """
     from megadistill.cli.check import problem_of
 
@@ -54,7 +57,9 @@ def check(
     files = [word for word in words if word not in overrides]
     if not files:
         raise ValueError(f"CONFIG: found only {' '.join(overrides)}, expected a file to check")
-    reports = (problem_of(file, overrides, with_models=models) for file in files)
+    reports = (
+        problem_of(file, overrides, with_models=models, with_endpoints=endpoints) for file in files
+    )
     problems = [report for report in reports if report]
     for problem in problems:
         echo(problem, file=sys.stderr)

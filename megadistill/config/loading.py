@@ -3,7 +3,8 @@
 import datetime
 import json
 import os
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
@@ -146,6 +147,26 @@ def first_day(file: Path, *keys: str) -> datetime.date | None:
     return None if value is None else datetime.date.fromisoformat(value)
 
 
+def unknown_kind(key: str, found: str, kinds: Sequence[str]) -> str:
+    """Describe the invalid `kind` of the section at `key`, and suggest a valid one."""
+    valid = ", ".join(map(repr, kinds))
+    return f"{key}: found kind {found!r}, expected one of {valid}{closest_hint(found, kinds)}"
+
+
+def closest_hint(found: object, valid: Iterable[str]) -> str:
+    """Return the end of a message that suggests the value that `found` may be a misspelling of."""
+    names = {_letters(name): name for name in valid}
+    word = _letters(found) if isinstance(found, str) else ""
+    similar = get_close_matches(word, names, 1, cutoff=0.55)
+    # A part of a name, such as `f1`, is too short to be similar to it.
+    similar = similar or [name for name in names if len(word) > 1 and word in name]
+    return f"; did you mean {names[similar[0]]}?" if similar else ""
+
+
+def _letters(name: str) -> str:
+    return "".join(filter(str.isalnum, name.casefold()))
+
+
 def _without_required_keys(schema: Any) -> Any:
     """Copy a JSON schema so that it requires no key, not even a union's discriminator."""
     if isinstance(schema, dict):
@@ -256,7 +277,12 @@ def _describe(problem: Any, tree: Any) -> list[str]:
         return [
             ".".join([*map(str, keys), line]) for line in str(problem["ctx"]["error"]).split("\n")
         ]
+    if kind == "union_tag_invalid":
+        tags = _quoted_words(problem["ctx"]["expected_tags"])
+        return [unknown_kind(key, problem["ctx"]["tag"], tags)]
     message: str = problem["msg"].replace("Input should be", "expected", 1)
+    if kind == "literal_error":
+        message += closest_hint(found, _quoted_words(problem["ctx"]["expected"]))
     if kind == "extra_forbidden":
         message = f"but there is no such setting{_suggestion(keys, tree)}"
     if kind == "missing" and isinstance(keys[-1], int):
@@ -270,6 +296,11 @@ def _describe(problem: Any, tree: Any) -> list[str]:
     if isinstance(found, dict | list) or kind == "missing":
         return [f"{key}: {message.removeprefix('but ')}"]
     return [f"{key}: found {json.dumps(found, default=str)}, {message}"]
+
+
+def _quoted_words(text: str) -> list[str]:
+    """List the valid values in a pydantic message, such as `'a', 'b' or 'c'`."""
+    return re.findall("'([^']*)'", text)
 
 
 def _mention_alias(problem: str) -> str:

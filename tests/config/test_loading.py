@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from megadistill.config import (
+    KINDS,
     CampaignConfig,
     ConfigError,
     EvaluateConfig,
@@ -153,6 +154,40 @@ def test_an_unknown_kind_lists_the_known_ones() -> None:
     (line,) = error_lines(camopd_tree(algorithm={"kind": "dpo", "pool": "medical"}))
     assert line.startswith("  algorithm:")
     assert "'sft', 'mopd', 'camopd'" in line
+
+
+def sections_with_a_kind(tree, key=""):
+    if isinstance(tree, dict) and isinstance(tree.get("kind"), str):
+        yield key[1:], tree
+    if isinstance(tree, dict | list):
+        for name, child in tree.items() if isinstance(tree, dict) else enumerate(tree):
+            yield from sections_with_a_kind(child, f"{key}.{name}")
+
+
+def test_every_misspelled_kind_in_the_shipped_configs_is_corrected():
+    seen = set()
+    for path in sorted(CONFIGS.rglob("[!_]*.yaml")):
+        tree = read_tree(path)
+        for key, section in sections_with_a_kind(tree):
+            kind = section["kind"]
+            place = (key.rpartition(".")[2], kind)
+            # The config does not know the benchmarks, whose kinds `config check` checks.
+            if place in seen or re.fullmatch(r"benchmarks\.\w+", key):
+                continue
+            seen.add(place)
+            section["kind"] = kind.upper() + kind[-1]
+            with pytest.raises(ConfigError, match=rf"{key}\b.*'{kind}'.*did you mean {kind}\?"):
+                parse(KINDS[kind_of(path)], tree)
+            section["kind"] = kind
+    assert len(seen) > 20
+
+
+@pytest.mark.parametrize(("found", "meant"), [("f1", "token_f1"), ("maths", "math"), (7, None)])
+def test_a_rewards_unknown_kind_gets_a_suggestion_if_one_is_close(found, meant):
+    branches = {"task": {"pool": "general", "rewards": {"r": {"kind": found}}}}
+    (line,) = error_lines(camopd_tree(algorithm={"kind": "mopd", "branches": branches}))
+    assert re.search(rf"task\.rewards\.r: .*{found}.*'numeric'.*'custom'", line)
+    assert re.findall(r"did you mean (\w+)", line) == ([meant] if meant else [])
 
 
 def test_on_policy_runs_need_rollout_engines() -> None:
