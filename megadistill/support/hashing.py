@@ -3,6 +3,8 @@
 import hashlib
 import json
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +12,17 @@ NUM_BLOCKS = 64
 """Number of evenly spaced blocks that are sampled to hash a large file."""
 BLOCK_BYTES = 2**16
 WHOLE_BYTES = 1 << 26
-"""`fingerprint` hashes files up to this size in full, and samples larger ones."""
+"""`fingerprint` hashes files up to this size in full. Of larger ones, it samples all but data."""
+DATA_SUFFIXES = frozenset(
+    (
+        *(".jsonl", ".json", ".ndjson", ".csv", ".tsv", ".txt", ".xml", ".xlsx", ".xlsm"),
+        *(".parquet", ".arrow", ".feather", ".db", ".sqlite"),
+        *(".gz", ".zst", ".zstd", ".bz2", ".xz", ".zip", ".tar"),
+    )
+)
+"""Training changes every part of a weight file, but an edit to a data file can be a single byte."""
+
+_SAMPLES_DATA = ContextVar("samples_data", default=False)
 
 
 def hash_of(parts: Iterable[bytes]) -> str:
@@ -36,9 +48,21 @@ def fingerprint(path: Path) -> str:
         files = (file for file in path.rglob("*") if file.is_file())
         visible = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
         return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in visible])
-    if (size := path.stat().st_size) > WHOLE_BYTES:
+    is_whole = path.suffix.lower() in DATA_SUFFIXES and not _SAMPLES_DATA.get()
+    if (size := path.stat().st_size) > WHOLE_BYTES and not is_whole:
         return f"{size}-{hash_of(_blocks(path))}"
-    return hash_of([path.read_bytes()])
+    with path.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest()[:16]
+
+
+@contextmanager
+def sampled_fingerprints() -> Iterator[None]:
+    """Make `fingerprint` sample large data files too, to recognize what 0.2 and 0.3 stored."""
+    token = _SAMPLES_DATA.set(True)
+    try:
+        yield
+    finally:
+        _SAMPLES_DATA.reset(token)
 
 
 def _is_hidden(relative_path: Path) -> bool:

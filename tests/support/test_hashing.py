@@ -1,11 +1,13 @@
 """Marks of files: of the content, not of the place or the time."""
 
+import hashlib
 import os
 import shutil
 from pathlib import Path
 
 import pytest
 
+from megadistill.data.paths import COMPRESSED, SUFFIXES
 from megadistill.support import hashing
 from megadistill.support.hashing import fingerprint
 
@@ -38,3 +40,21 @@ def test_a_model_that_is_downloaded_again_is_the_same(tmp_path: Path) -> None:
     (tmp_path / "more").mkdir()
     (tmp_path / "more/file").touch()
     assert fingerprint(tmp_path) != before
+
+
+@pytest.mark.parametrize("suffix", [*SUFFIXES, *(f".jsonl{one}" for one in COMPRESSED), ".CSV"])
+def test_one_changed_byte_of_a_large_data_file_is_noticed(tmp_path, monkeypatch, suffix):
+    monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(hashing, "BLOCK_BYTES", 4)
+    data, weights = tmp_path / f"rows{suffix}", tmp_path / "model.safetensors"
+    results = []
+    for content in (b"A" * 6400, b"A" * 50 + b"B" + b"A" * 6349):  # The B is between two blocks.
+        data.write_bytes(content)
+        weights.write_bytes(content)
+        assert fingerprint(data) == hashlib.sha256(content).hexdigest()[:16]
+        with hashing.sampled_fingerprints():
+            assert fingerprint(data) == fingerprint(weights)
+        results.append((fingerprint(weights), fingerprint(tmp_path)))
+    (old_weights, old_directory), (new_weights, new_directory) = results
+    assert old_weights == new_weights
+    assert old_directory != new_directory
