@@ -53,7 +53,7 @@ from megadistill.convert.tensor_names import (
 )
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
-from megadistill.data.tokenizer_files import stop_ids, tokenizer_home
+from megadistill.data.tokenizer_files import has_tokenizer, stop_ids, tokenizer_home
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -179,6 +179,14 @@ class _Merge:
             changed |= resized_settings(config, self._rows[self._embedding])
         # Use the adapter's tokenizer if it has one. It often adds a chat template to the base.
         tokenizer = tokenizer_home(self._directory) or self._directory
+        rows = self._rows.get(self._embedding)
+        has_grown = rows is not None and rows > self._base.shape(self._embedding)[0]
+        if has_grown and not has_tokenizer(tokenizer):
+            log.warning(
+                "%s: has more embedding rows than its base but no tokenizer, so the result gets "
+                "the base's, without any added tokens. Save its tokenizer beside the adapter.",
+                self._directory,
+            )
         writer.copy_metadata(self._base.directory, tokenizer=tokenizer, changed=changed)
         writer.add_stop_ids(stop_ids(tokenizer))
 

@@ -21,7 +21,7 @@ from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.tokenizer import load_tokenizer, with_content_as_text
 from megadistill.preflight import check_model
-from megadistill.resolve import resolve
+from megadistill.resolve import read_settings, resolve
 from megadistill.verify.hugging_face import read_model
 from tests.convert.conftest import read_all
 from tests.megatron import oracle
@@ -73,6 +73,21 @@ def test_every_form_of_tied_weights_is_read_and_merged_as_transformers_loads_it(
         torch.testing.assert_close(weights_of(result), ours)
     assert before.items() <= contents(tmp_path).items()
     assert contents(specialist).keys() <= before.keys()
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_an_index_may_list_an_lm_head_that_is_not_stored_only_if_it_is_tied(tmp_path, tied):
+    base = write_base(tmp_path / "base", max_shard_size="30KB")
+    index = base / "model.safetensors.index.json"
+    files = read_settings(index)["weight_map"]
+    edit_json(index, weight_map=files | {HEAD: files[EMBEDDING]})
+    if tied:
+        merged = merge_linear([base, base], tmp_path / "merged")
+        torch.testing.assert_close(weights_of(merged), weights_of(base))
+    else:
+        edit_json(base / "config.json", tie_word_embeddings=False)
+        with pytest.raises(ValueError, match=f"tie_word_embeddings: found false, but .* no {HEAD}"):
+            merge_linear([base, base], tmp_path / "merged")
 
 
 @pytest.mark.parametrize("form", ["only the head", "trained apart"])
@@ -291,15 +306,17 @@ def test_trained_tokens_are_merged_without_the_rest_of_the_embedding(tmp_path, e
     torch.testing.assert_close(logits(model, len(tokenizer)), logits(trained, len(tokenizer)))
 
 
-def test_new_rows_that_peft_did_not_save_get_the_mean_with_a_warning(tmp_path, caplog):
+def test_new_rows_and_tokens_that_were_not_saved_get_a_warning(tmp_path, caplog):
     base = write_base(tmp_path / "base", tied=False)
     write_adapter(base, tmp_path / "adapter", add_labels, ADAPTERS["head adapted"])
+    remove_tokenizer(tmp_path / "adapter")
     merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
     check_model(merged)
     torch.testing.assert_close(
         weights_of(merged)[EMBEDDING][-1], weights_of(base)[EMBEDDING].mean(0)
     )
     assert f"new rows of {EMBEDDING}" in caplog.text
+    assert "no tokenizer" in caplog.text
 
 
 @pytest.mark.parametrize("indices", [[1, 10**6], [-1, 2], "all", [1]])
