@@ -25,9 +25,10 @@ import torch
 from transformers import AutoModel
 
 from megadistill.convert.model_card import Origin
+from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Row, Teacher
-from megadistill.fitting.solver import CHUNK_TOKENS, compute_dtype, solve_model
+from megadistill.fitting.solver import compute_dtype, solve_model
 from megadistill.verify.small_run import make_model
 
 SMOLLM2_BLOCKS = 30

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Literal
 from megadistill.config.loading import Overrides
 from megadistill.config.matching import MatchKind
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.inputs import PathLike, Placement, Request, file_source, pipeline_config
 from megadistill.pipelines.outcome import Outcome as Outcome
 from megadistill.pipelines.running import run_pipeline
@@ -39,6 +40,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     cluster: PathLike | None = None,
     local: bool = False,
     wait: bool = False,
+    dry_run: bool = False,
     overrides: Overrides = (),
 ) -> Outcome | None:
     """Give a fine-tuned model its general ability back, like `megadistill recover`.
@@ -69,6 +71,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         cluster: A site profile. It implies Slurm.
         local: Run on this machine, even if the settings ask for Slurm.
         wait: Wait for the Slurm jobs to end.
+        dry_run: Only print the plan, with its modeled time, memory and disk space, and return None.
         overrides: Other settings, as a dict of dotted keys or a list of `KEY=VALUE` strings and
             YAML files.
 
@@ -95,7 +98,14 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     request = Request(
         target=specialist, settings=settings, placement=placement, overrides=overrides
     )
-    return run_pipeline(pipeline_config(RecoverConfig, request), _recover_program, wait=wait)
+    config = pipeline_config(RecoverConfig, request)
+    if dry_run:
+        from megadistill.pipelines.preview import describe_recovery  # noqa: PLC0415 - as below
+
+        for line in describe_recovery(config):
+            say(line)
+        return None
+    return run_pipeline(config, _recover_program, wait=wait)
 
 
 def specialize(  # noqa: PLR0913 - each is an option of the command

@@ -37,8 +37,8 @@ Metric = Annotated[
     MatchKind | None,
     Option(
         metavar="RULE",
-        help="How answers are scored: exact_match, token_f1, numeric, regex or json_fields. By "
-        "default, it is chosen from the reference answers.",
+        help="How answers are scored: exact_match, token_f1, numeric, regex, json_fields or "
+        "label_set. By default, it is chosen from the reference answers.",
     ),
 ]
 Pattern = Annotated[
@@ -109,7 +109,6 @@ def recover(  # noqa: PLR0913 - each is an option
         float | None,
         Option(
             min=0,
-            max=1,
             metavar="FRACTION",
             help="The largest acceptable loss of domain score, as a fraction of the specialist's "
             "score. Defaults to 0.03.",
@@ -129,6 +128,10 @@ def recover(  # noqa: PLR0913 - each is an option
     cluster: Cluster = None,
     local: Local = False,
     wait: Wait = False,
+    dry_run: Annotated[
+        bool,
+        Option("--dry-run", help="Only print the plan, with its modeled time, memory and disk."),
+    ] = False,
 ) -> int:
     """Give a fine-tuned model its general ability back.
 
@@ -152,6 +155,7 @@ def recover(  # noqa: PLR0913 - each is an option
         metric=metric,
         pattern=pattern,
         max_domain_drop=max_domain_drop,
+        dry_run=dry_run,
         method=method,
         seed=seed,
         nodes=nodes,

@@ -20,7 +20,11 @@ def plan(
     overrides: Overrides = None,
     hardware: Annotated[
         HardwareName | None,
-        Option(help="The hardware to model. Defaults to h100 if the run has GPUs, otherwise cpu."),
+        Option(
+            metavar="NAME",
+            help="The hardware to model: h100, h200, a100, a100-40gb, l40s, a40, rtx4090, l4 or "
+            "cpu. By default, GPUs follow from cluster.gpu_type, or else are H100s.",
+        ),
     ] = None,
     prompt_tokens: Annotated[
         int | None,
@@ -104,7 +108,10 @@ def new(  # noqa: PLR0913 - each is an option
     gpus: Annotated[
         int, Option(min=0, max=64, metavar="N", help="GPUs per node, or 0 to train on CPU.")
     ] = 0,
-    hardware: Annotated[HardwareName | None, Option(help="The GPU type. Defaults to h100.")] = None,
+    hardware: Annotated[
+        HardwareName | None,
+        Option(metavar="NAME", help="The GPU type, as for `plan`. Defaults to h100."),
+    ] = None,
 ) -> None:
     """Generate a config for your own model, data and hardware.
 

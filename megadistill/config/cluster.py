@@ -102,6 +102,10 @@ class ClusterConfig(Config):
     """GPUs per node. 0 runs on CPUs."""
     gpu_type: str | None = None
     """GPU type, for sites that have several. `h100` requests `--gpus-per-node=h100:8`."""
+    gpu_memory_gb: Annotated[float, Field(gt=0, le=1000)] | None = None
+    """Memory of one GPU in GB, such as 40, for planning. By default, it is read from this machine's
+    GPUs, or follows from `gpu_type` under Slurm.
+    """
     gpu_option: Literal["gpus-per-node", "gres"] = "gpus-per-node"
     """The sbatch option that requests GPUs: `--gpus-per-node=h100:8`, or `--gres=gpu:h100:8`."""
     rollout_nodes: NaturalInt = 0

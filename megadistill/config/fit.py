@@ -17,6 +17,8 @@ class SpecialistConfig(Config):
     """The model or its LoRA adapter, written like a run's `student.path`."""
     domain: Source
     """Rows from its domain. Those without an answer get the specialist's."""
+    sample_answers: bool = False
+    """Let the specialist answer all rows. Set this if it thinks and the rows have no thoughts."""
 
 
 class FitConfig(Config):

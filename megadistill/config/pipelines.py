@@ -51,6 +51,14 @@ class PipelineConfig(Config):
     """Number of optimizer steps, not counting trials. By default, it follows from the budget."""
     max_tokens: PositiveInt | None = None
     """Maximum length of a sampled response. By default, it follows from the data and the budget."""
+    answer_tokens: PositiveInt | None = None
+    """Maximum length of a domain answer that is scored, not counting its thought. By default, it
+    follows from the references and from a few answers of the models.
+    """
+    thought_tokens: PositiveInt | None = None
+    """Maximum length of the thought before an answer that is scored. By default, it is twice the
+    longest of a few sampled thoughts, up to 1,024 tokens on CPUs and 16,384 on GPUs.
+    """
     ifeval: int | None = Field(default=None, ge=0, le=541)
     """Number of IF-Eval prompts in the final test. By default, it follows from the budget."""
     seed: Annotated[int, Field(ge=0, lt=2**31)] = 0
@@ -88,9 +96,9 @@ class RecoverConfig(PipelineConfig):
     """`auto` fits the two models, and then distills from the fit if there is time. `fit` only fits.
     `average` distills from a weight average, and `camopd` is the CaMOPD paper's method exactly.
     """
-    max_domain_drop: Annotated[float, Field(ge=0, le=1)] = 0.03
+    max_domain_drop: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.03
     """The largest acceptable loss of domain score on the validation rows, as a fraction of the
-    specialist's score.
+    specialist's score, from 0 to 1.
     """
     start: Annotated[float, Field(gt=0, le=1)] | None = None
     """The specialist's share of the weight average that method `average` starts from. Setting it
@@ -103,6 +111,9 @@ class RecoverConfig(PipelineConfig):
 
     def contradictions(self) -> Iterator[str]:
         yield from super().contradictions()
+        if (drop := self.max_domain_drop) > 1:
+            advice = f" For {drop:g}%, write {drop / 100:g}." if drop <= 100 else ""
+            yield f"max_domain_drop: found {drop:g}, expected a fraction from 0 to 1.{advice}"
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
         if self.method == "fit":

@@ -7,13 +7,14 @@ from pathlib import Path
 
 from megadistill.compat.format_2_pools import released_pool
 from megadistill.config import EvaluateConfig
-from megadistill.config.data import PoolConfig
+from megadistill.config.data import PoolConfig, RowsSource
 from megadistill.config.inference import ServedConfig
 from megadistill.data.formats import extra_columns
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter
 from megadistill.data.tokenizer import load_tokenizer
+from megadistill.evaluate.matching import WHOLE_KINDS
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.protocol import (
     LONGEST,
@@ -45,7 +46,11 @@ def records_file(config: EvaluateConfig, name: str, directory: Path) -> Path:
         return heldout_file(config, settings.pool, directory)
     assert settings.source is not None
     key = f"benchmarks.{name}"
-    records = list(read_pool(PoolConfig(sources=[settings.source]), key))
+    source = settings.source
+    metric = settings.metric(name)
+    if metric and metric.kind in WHOLE_KINDS and isinstance(source, RowsSource):
+        source = source.model_copy(update={"answer_form": source.answer_form or "json"})
+    records = list(read_pool(PoolConfig(sources=[source]), key))
     if not records:
         raise ValueError(f"{key}.source: found no rows; check its `path` and `where`")
     return _write_records(records, directory, "source")

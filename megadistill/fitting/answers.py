@@ -35,8 +35,13 @@ class AnswerArguments(ShardArguments):
     gpu: Runtime[bool]
 
 
-def answer_shards(file: Path, engine: EngineConfig, *, engines: int, gpu: bool) -> list[Shard[Any]]:
-    """Create the shards for the calibration in `file`, of which `engines` can run at once."""
+def answer_shards(
+    file: Path, engine: EngineConfig, *, engines: int, gpu: bool, bf16: bool | None = None
+) -> list[Shard[Any]]:
+    """Create the shards for the calibration in `file`, of which `engines` can run at once.
+
+    By default, they sample in bf16 on GPUs and in fp32 on CPUs.
+    """
     calibration = Calibration.read(file)
     known = KnownFile.of(file)
     make = ShardMaker(gpu=gpu, threads=engine.threads)
@@ -46,7 +51,7 @@ def answer_shards(file: Path, engine: EngineConfig, *, engines: int, gpu: bool) 
         longest = max(row.prompt_length for row in teacher.unanswered)
         served = ServedConfig(
             path=teacher.path,
-            precision="bf16" if gpu else "fp32",
+            precision="bf16" if (gpu if bf16 is None else bf16) else "fp32",
             max_model_len=longest + calibration.answer_tokens + 1,
             engine=engine,
         )

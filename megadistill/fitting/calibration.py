@@ -15,7 +15,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
-from megadistill.config.fit import FitConfig
+from megadistill.config.fit import FitConfig, SpecialistConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.data.examples import Example, Settings, read_examples
 from megadistill.data.records import Record
@@ -102,7 +102,7 @@ def choose_rows(config: FitConfig) -> Calibration:
         for number, specialist in enumerate(config.specialists)
     ]
     teachers = [
-        chooser.domain(specialist.path, records, specialist.domain)
+        chooser.domain(specialist, records)
         for specialist, records in zip(config.specialists, domains, strict=True)
     ]
     if config.general_weight > 0:
@@ -137,10 +137,13 @@ class _Chooser:
         )
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
 
-    def domain(self, path: str, records: Sequence[Record], source: Source) -> TeacherRows:
+    def domain(self, specialist: SpecialistConfig, records: Sequence[Record]) -> TeacherRows:
         """Fill the budget with rows of a domain."""
+        path, source = specialist.path, specialist.domain
         dropped: Counter[str] = Counter()
         examples = self._examples(records, dropped)
+        if specialist.sample_answers:
+            examples = (replace(example, answered_ids=None) for example in examples)
         # The specialist's answers may be single labels, so the budget counts them as short.
         expected = self.answer_tokens // 4
         rows, unanswered = self._with_answers(examples, self.tokens, expected)

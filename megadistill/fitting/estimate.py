@@ -12,9 +12,21 @@ from megadistill.convert.shapes import projections
 from megadistill.planning.estimate import ENGINE_BYTES, GIB, forward_flops
 from megadistill.planning.hardware import CPU_SHARES, Hardware
 
+CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
+"""The tokens that a block reads at a time, by type of device."""
 BLOCK_PASSES = 3.5
 """The cost of a round's tokens in forward passes: the teacher's, the fitted model's, and sums."""
-FLOAT64_SHARE = {"cpu": 0.5, "h100": 67 / 989, "h200": 67 / 989, "rtx4090": 1.3 / 165}
+FLOAT64_SHARE = {
+    "cpu": 0.5,
+    "h100": 67 / 989,
+    "h200": 67 / 989,
+    "a100": 19.5 / 312,
+    "a100-40gb": 19.5 / 312,
+    "l40s": 1.4 / 362,
+    "a40": 0.58 / 150,
+    "rtx4090": 1.3 / 165,
+    "l4": 0.47 / 121,
+}
 """The float64 matmul rate, relative to `Hardware.flops`. The GPUs' are nominal."""
 SOLVE_SHARE = 0.5
 """The assumed fraction of that rate which a Cholesky solve achieves."""

@@ -34,6 +34,7 @@ from megadistill.fitting.block_fit import Batch, BlockFit
 from megadistill.fitting.blockwise import BlockwiseModel
 from megadistill.fitting.chunks import make_chunks
 from megadistill.fitting.embeddings import fit_embeddings
+from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher
@@ -45,8 +46,6 @@ from megadistill.support.user_files import discard, is_real_directory
 
 log = logging.getLogger(__name__)
 
-CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
-"""The tokens that a block reads at a time, by type of device."""
 FALLBACKS = "fallbacks"
 """The key in the metadata of a saved block that counts its fallbacks."""
 PROGRESS_S = 10.0

@@ -3,13 +3,10 @@
 IF-Eval's prompts are in no order of instruction type, so its first N are a fair sample.
 """
 
-import json
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-
-from ruamel.yaml import YAML
 
 from megadistill.config import EvaluateConfig
 from megadistill.config.inference import ServedConfig
@@ -17,9 +14,8 @@ from megadistill.evaluate.pipeline import Evaluation
 from megadistill.inference.staging import uses_gpu
 from megadistill.launch.workflow.staged_work import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.config_edits import generated, revise
 from megadistill.pipelines.workspace import Workspace
-from megadistill.support.atomic import atomic_file, write_atomic
-from megadistill.support.json_files import read_json
 from megadistill.support.user_files import move, unused_path
 
 NAME = "benchmarks"
@@ -87,35 +83,6 @@ def _system_tree(system: ServedConfig, enable_thinking: bool | None) -> dict[str
 
 def _current_config(workspace: Workspace, tree: Mapping[str, Any]) -> EvaluateConfig:
     """Load the user's file, after applying what has changed in `tree` since the previous call."""
-    config = workspace.editable(EvaluateConfig, NAME, tree, COMMENT)
-    record = workspace.root / "decisions" / f"{NAME}-config.json"
-    previous = read_json(record)
-    if previous == tree:
-        return config
-    if previous is not None:
-        file = workspace.root / "configs" / f"{NAME}.yaml"
-        editor = YAML()  # The round-trip mode keeps comments.
-        editor.preserve_quotes = True
-        editor.width = 1 << 16
-        document = editor.load(file)
-        _apply_changes(document, previous, tree)
-        with atomic_file(file) as temporary:
-            editor.dump(document, temporary)
-    record.parent.mkdir(mode=0o700, exist_ok=True)
-    write_atomic(record, json.dumps(tree, indent=1))
+    workspace.editable(EvaluateConfig, NAME, tree, COMMENT)
+    revise(workspace, NAME, generated(workspace, NAME) or tree, tree)
     return workspace.editable(EvaluateConfig, NAME, tree, COMMENT)
-
-
-def _apply_changes(
-    document: MutableMapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any]
-) -> None:
-    """Change only those values of `document` that differ between `old` and `new`."""
-    for key in old.keys() - new.keys():
-        document.pop(key, None)
-    for key, value in new.items():
-        if key in old and old[key] == value:
-            continue
-        if all(isinstance(part, Mapping) for part in (document.get(key), old.get(key), value)):
-            _apply_changes(document[key], old[key], value)
-        else:
-            document[key] = value

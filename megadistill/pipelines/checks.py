@@ -9,14 +9,19 @@ from pathlib import Path
 
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.convert.families import read_spec
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.files import files_of
 from megadistill.data.records import trainable_turns
 from megadistill.data.tokenizer_files import check_chat_template, end_token, read_vocabulary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.domain_sources import name_of, read_records, with_fields, with_fields_of
+from megadistill.pipelines.domain_sources import (
+    describe_fields,
+    name_of,
+    read_records,
+    with_fields,
+    with_fields_of,
+)
 from megadistill.pipelines.inputs_record import models_of, sources_of
 from megadistill.pipelines.tokenizer_checks import (
     INSTRUCT_ADVICE,
@@ -24,11 +29,9 @@ from megadistill.pipelines.tokenizer_checks import (
     tokenizer_problems,
 )
 from megadistill.planning.new_sources import INSPECTED_ROWS
-from megadistill.preflight import CHECKPOINT_BYTES, check_model
+from megadistill.preflight import check_model
 from megadistill.resolve import resolve
 
-WEIGHT_COPIES = 12
-"""About how many copies of the weights a pipeline writes: averages, exports and weight sync."""
 IFEVAL_MODULES = ("eval_framework", "langdetect", "nltk", "punkt")
 RECOVER_FLAGS = {
     "specialist": "SPECIALIST",
@@ -48,7 +51,7 @@ SPECIALIZE_FLAGS = {
 
 
 def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str]:
-    """Check the models, the data and the disk space, and download what is on the Hub."""
+    """Check the models and the data, and download what is on the Hub."""
     flags = RECOVER_FLAGS if isinstance(config, RecoverConfig) else SPECIALIZE_FLAGS
     problems: list[str] = []
     for key, source in sources_of(config).items():
@@ -65,12 +68,10 @@ def input_problems(config: PipelineConfig, *, download: bool = True) -> list[str
             directories[key] = directory
         except ValueError as error:
             problems.append(_under(flags[key], error))
-    if "base" in directories:
-        if "specialist" in directories:
-            problems += _pair_problems(directories["base"], directories["specialist"])
-            for note in () if problems else tokenizer_notes(config):
-                say(note)
-        problems += _disk_problems(directories.get("specialist", directories["base"]), config.root)
+    if directories.keys() >= {"base", "specialist"}:
+        problems += _pair_problems(directories["base"], directories["specialist"])
+        for note in () if problems else tokenizer_notes(config):
+            say(note)
     return problems
 
 
@@ -105,7 +106,7 @@ def _check_rows(config: PipelineConfig, key: str, source: Source) -> None:
         named = with_fields(source, key, answers=key != "general")
     records = list(islice(read_records(named, key, warn=False), INSPECTED_ROWS))
     if key == "domain.source" and isinstance(named, FileSource) and named.answer:
-        say(f"{named.path}: the prompts are in {named.prompt!r}, the answers in {named.answer!r}.")
+        say(describe_fields(named))
     needs_answers = key != "general" and not isinstance(config, RecoverConfig)
     if needs_answers and not any(trainable_turns(record.conversation) for record in records):
         raise ValueError(
@@ -148,14 +149,3 @@ def _have_same_weights(first: Path, second: Path) -> bool:
         or filecmp.cmp(first / name, second / name, shallow=False)
         for name in names[0]
     )
-
-
-def _disk_problems(model: Path, root: Path) -> Iterator[str]:
-    needed = read_spec(model).num_parameters * (2 * WEIGHT_COPIES + CHECKPOINT_BYTES)
-    folder = next(folder for folder in (root, *root.parents) if folder.exists())
-    if (free := shutil.disk_usage(folder).free) < needed:
-        yield (
-            f"--output: {free / 2**30:.1f} GiB are free at {folder}, but about "
-            f"{needed / 2**30:.1f} GiB are needed for {WEIGHT_COPIES} copies of the weights and a "
-            "checkpoint. Free some space, or choose another directory."
-        )

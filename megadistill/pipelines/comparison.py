@@ -9,15 +9,17 @@ from typing import Any, Literal, Self
 from megadistill.config.inference import ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import measuring
 from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.domain import Domain
+from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
+from megadistill.pipelines.machine import shard_maker as shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
+from megadistill.pipelines.pruning import model_argument
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 
@@ -31,6 +33,7 @@ CPU_DOMAIN_TOKENS = 42_000
 """The size of the domain's validation set on CPUs. With fewer tokens, the standard error of a token
 F1 is larger than the default limit on its loss.
 """
+NO_LENGTHS = SampledLengths()
 SAMPLES = 6
 """The number of general prompts whose answers the report shows."""
 
@@ -41,44 +44,66 @@ class ComparisonSizes:
 
     domain_rows: dict[Split, int]
     answer_tokens: int
-    """The length limit of a domain answer."""
+    """The length limit of a domain answer. Like the other limits, it includes the thought."""
     general_rows: dict[Split, int]
     general_tokens: int
     prompt_tokens: int
     """The length limit of a prompt, also in training."""
     ifeval_prompts: int
     ifeval_tokens: int
+    domain_thought_tokens: int = 0
+    general_thought_tokens: int = 0
+    """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
 
     @classmethod
-    def of(cls, machine: Machine, domain: Domain, general: Domain, effort: float) -> Self:
+    def of(
+        cls,
+        machine: Machine,
+        domain: Domain,
+        general: Domain,
+        effort: float,
+        lengths: SampledLengths = NO_LENGTHS,
+    ) -> Self:
         """Choose the sizes. `effort` scales the work, and is 1 without a time budget."""
         gpu = machine.on_gpu
         scale = math.sqrt(effort)
         room = machine.max_context // 2
-        answer_tokens = min(round(1.5 * domain.answer_tokens.p95) + 8, room)
+        answer_tokens = max(round(1.5 * domain.answer_tokens.p95) + 8, lengths.answer_limit)
         if domain.metric is not None and domain.metric.kind == "token_f1":
             # The other metrics need the end of an answer. This one can rank models by its start.
             answer_tokens = min(answer_tokens, max(64, round((2048 if gpu else 96) * scale)))
-        row_tokens = domain.prompt_tokens.mean + min(domain.answer_tokens.mean, answer_tokens)
+        answer_tokens = min(machine.config.answer_tokens or answer_tokens, room)
+        response_tokens = max(min(domain.answer_tokens.mean, answer_tokens), lengths.response_mean)
+        row_tokens = domain.prompt_tokens.mean + response_tokens
         usual_rows = 1024 if gpu else min(max(96, CPU_DOMAIN_TOKENS / row_tokens), 512)
         domain_rows = max(32, round(min(scale, effort) * usual_rows))
         general_rows = max(16, round(scale * (256 if gpu else 32)))
         ifeval = min(IFEVAL_PROMPTS, round((IFEVAL_PROMPTS if gpu else 64) * effort**2))
         longest = max(domain.prompt_tokens.longest, general.prompt_tokens.longest, 256)
+        prompt_tokens = min(longest + 32, 8192 if gpu else 2048, room)
+        general_tokens = min(512 if gpu else 96, room)
+        ifeval_tokens = min(4096 if gpu else 256 if effort < 2 else 512, room)
+        # A thought matters more than a few very long prompts, which lose their start.
+        usual_prompt = max(domain.prompt_tokens.p95, general.prompt_tokens.p95) + 32
+        free = machine.max_context - min(prompt_tokens, usual_prompt) - 1
+        domain_thought = max(0, min(lengths.domain.limit, free - answer_tokens))
+        general_thought = max(0, min(lengths.general.limit, free - general_tokens))
         return cls(
             domain_rows={
                 "validation": min(domain_rows, domain.validation.count),
                 "test": min((2 if gpu else 1) * domain_rows, domain.test.count),
             },
-            answer_tokens=answer_tokens,
+            answer_tokens=domain_thought + answer_tokens,
             general_rows={
                 "validation": min(general_rows, general.validation.count),
                 "test": min(general_rows, general.test.count),
             },
-            general_tokens=min(512 if gpu else 96, room),
-            prompt_tokens=min(longest + 32, 8192 if gpu else 2048, room),
+            general_tokens=general_thought + general_tokens,
+            prompt_tokens=prompt_tokens,
             ifeval_prompts=ifeval if ifeval >= MIN_IFEVAL_PROMPTS else 0,
-            ifeval_tokens=min(4096 if gpu else 256 if effort < 2 else 512, room),
+            ifeval_tokens=max(ifeval_tokens, min(general_thought + ifeval_tokens, free - 512)),
+            domain_thought_tokens=domain_thought,
+            general_thought_tokens=general_thought,
         )
 
 
@@ -93,6 +118,21 @@ class Comparison:
     sizes: ComparisonSizes
     reference_model: str | None = None
     """The model whose sampled answers are the references, if the domain rows have none."""
+    lengths: SampledLengths = NO_LENGTHS
+
+    def sizes_at(self, effort: float) -> ComparisonSizes:
+        """Choose the sizes for an effort, which is 1 without a time budget."""
+        return ComparisonSizes.of(self.machine, self.domain, self.general, effort, self.lengths)
+
+    @property
+    def caveats(self) -> list[str]:
+        """Sentences about what the rows and the length limits cannot show."""
+        return [*self.domain.caveats, *self.general.caveats, *self.lengths.caveats]
+
+    @property
+    def response_tokens(self) -> float:
+        """The mean length of a response to a domain prompt, with its thought."""
+        return max(self.domain.answer_tokens.mean, self.lengths.response_mean)
 
     @property
     def metric(self) -> MatchConfig:
@@ -107,7 +147,13 @@ class Comparison:
     def served(self, path: str) -> ServedConfig:
         sizes = self.sizes
         answer_tokens = max(sizes.answer_tokens, sizes.general_tokens)
-        return self.machine.served(path, sizes.prompt_tokens + answer_tokens + 1)
+        machine = self.machine
+        if answer_tokens >= machine.max_context:
+            raise ValueError(
+                f"The models are compared on answers of up to {answer_tokens:,} tokens, but these "
+                f"GPUs have memory for only {machine.max_context:,}. Use more or larger GPUs."
+            )
+        return machine.served(path, sizes.prompt_tokens + answer_tokens + 1)
 
     def answers_stage(self) -> ShardedStage:
         """Create the stage that samples the answers which every measurement needs."""
@@ -122,7 +168,10 @@ class Comparison:
         base_answers, *references = (answers.upstream([shard]) for shard in answers.shards)
         shards = [
             self._measure(
-                ModelArgument.of(model, self.served(path)), split, base_answers, *references
+                model_argument(self.workspace, model, self.served(path)),
+                split,
+                base_answers,
+                *references,
             )
             for model, path in models.items()
         ]
@@ -160,8 +209,13 @@ class Comparison:
         work_s += machine.reading_s(
             self.sizes.general_rows[split], general.prompt + general.response
         )
-        opening = SHORT_SHARE * general.longest
-        openings = Lengths(prompt=general.prompt, response=opening, longest=opening)
+        room = self.sizes.general_thought_tokens
+        opening = SHORT_SHARE * (general.longest - room)
+        openings = Lengths(
+            prompt=general.prompt,
+            response=min(self.lengths.general.mean + opening, room + opening),
+            longest=room + opening,
+        )
         work_s += machine.generation_s(self.sizes.general_rows[split], openings)
         work_s += machine.generation_s(SAMPLES if split == "test" else 0, general)
         return machine.shards_s(num_models, work_s)
@@ -171,32 +225,39 @@ class Comparison:
         if not self.ifeval_prompts:
             return 0.0
         limit = self.sizes.ifeval_tokens
-        lengths = Lengths(
-            prompt=IFEVAL_PROMPT_TOKENS, response=min(0.7 * limit, 400), longest=limit
-        )
+        response = min(0.7 * limit, self.lengths.general.mean + 400)
+        lengths = Lengths(prompt=IFEVAL_PROMPT_TOKENS, response=response, longest=limit)
         work_s = self.machine.generation_s(self.ifeval_prompts, lengths)
         return self.machine.shards_s(num_models, work_s) + self.machine.shards_s(num_models, 0) / 2
 
     @property
     def _general_lengths(self) -> Lengths:
         limit = self.sizes.general_tokens
-        return Lengths(prompt=self.general.prompt_tokens.mean, response=0.8 * limit, longest=limit)
+        response = self.lengths.general.mean + 0.8 * (limit - self.sizes.general_thought_tokens)
+        prompt = self.general.prompt_tokens.mean
+        return Lengths(prompt=prompt, response=min(response, limit), longest=limit)
 
     @property
     def _domain_lengths(self) -> Lengths:
         limit = self.sizes.answer_tokens
-        response = min(self.domain.answer_tokens.mean, limit)
+        response = min(self.response_tokens, limit)
         return Lengths(prompt=self.domain.prompt_tokens.mean, response=response, longest=limit)
 
     def _general(self, split: Split) -> Prompts:
-        file = KnownFile.of(getattr(self.general, split).path)
-        sizes = self.sizes
-        return Prompts(file=file, count=sizes.general_rows[split], max_tokens=sizes.general_tokens)
+        return Prompts(
+            file=KnownFile.of(getattr(self.general, split).path),
+            count=self.sizes.general_rows[split],
+            max_tokens=self.sizes.general_tokens,
+            thought_tokens=self.sizes.general_thought_tokens,
+        )
 
     def _domain(self, split: Split) -> Prompts:
-        file = KnownFile.of(getattr(self.domain, split).path)
-        sizes = self.sizes
-        return Prompts(file=file, count=sizes.domain_rows[split], max_tokens=sizes.answer_tokens)
+        return Prompts(
+            file=KnownFile.of(getattr(self.domain, split).path),
+            count=self.sizes.domain_rows[split],
+            max_tokens=self.sizes.answer_tokens,
+            thought_tokens=self.sizes.domain_thought_tokens,
+        )
 
     def _answers(self, path: str, name: str, prompts: Callable[[Split], Prompts]) -> Shard[Any]:
         return sample_shard(
@@ -224,11 +285,6 @@ class Comparison:
         )
         make = shard_maker(self.machine)
         return make(f"measure {model.name}", measuring.measure, arguments, model.gpus)
-
-
-def shard_maker(machine: Machine) -> ShardMaker:
-    """Return the maker of shards that each have one engine's share of the machine."""
-    return ShardMaker(gpu=machine.on_gpu, threads=machine.engine.threads)
 
 
 def sample_shard(

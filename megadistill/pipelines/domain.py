@@ -10,7 +10,7 @@ import heapq
 import json
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,6 +26,7 @@ from megadistill.pipelines.domain_items import Items
 from megadistill.pipelines.domain_items import TokenCounts as TokenCounts
 from megadistill.pipelines.domain_leaks import separate
 from megadistill.pipelines.domain_sources import name_of, read_records, with_fields, with_fields_of
+from megadistill.pipelines.reference_checks import check_references
 from megadistill.support.atomic import atomic_file
 
 if TYPE_CHECKING:
@@ -103,11 +104,11 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
     Raises `ValueError` if the rows cannot be read or scored, or are too few.
     """
     items = Items(tokenizer, enable_thinking)
-    source = _Input(with_fields(config.source, "domain.source"), "domain.source", items)
-    test = None
-    if config.test is not None:
-        test_source = with_fields_of(config.test, config.source, "domain.test")
-        test = _Input(test_source, "domain.test", items)
+    named = with_fields(config.source, "domain.source")
+    named_test = config.test and with_fields_of(config.test, config.source, "domain.test")
+    source = _Input(named, "domain.source", items)
+    test = _Input(named_test, "domain.test", items) if named_test else None
+    doubts = check_references(named, "domain.source", named_test)
     split = _Split(
         source,
         test,
@@ -124,7 +125,8 @@ def prepare_domain(  # noqa: PLR0913 - all but three are optional keywords
             source.num_answered,
             len(source.keys),
         )
-    return split.write(directory, "domain", config.metric, warn_if_few=True)
+    domain = split.write(directory, "domain", config.metric, warn_if_few=True)
+    return replace(domain, caveats=(*domain.caveats, *doubts))
 
 
 def prepare_general(
@@ -347,7 +349,11 @@ class _Split:
 
     def _scorable(self, rows: Sequence[Record], side: str, metric: MatchConfig) -> list[Record]:
         """Leave out the rows whose reference the metric cannot use."""
-        problems = {r.id: why for r in rows if (why := reference_problem(metric, r.raw_answer))}
+        problems = {
+            r.id: why
+            for r in rows
+            if (why := reference_problem(metric, r.accepted_answers or r.raw_answer))
+        }
         if problems:
             name, why = next(iter(problems.items()))
             text = (

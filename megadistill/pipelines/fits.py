@@ -7,6 +7,7 @@ from pathlib import Path
 
 from megadistill.config.data import FileSource
 from megadistill.config.fit import FitConfig, SpecialistConfig
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.answers import answer_shards, with_answers
 from megadistill.fitting.calibration import (
     ANSWER_TOKENS,
@@ -38,9 +39,10 @@ TOKEN_FACTORS = (0.5, 4.0)
 
 @dataclass(frozen=True, slots=True)
 class Engines:
-    """How many engines share the answers. It is stored, since every fit's key depends on it."""
+    """The engines that share the answers. They are stored, since the fits' keys depend on them."""
 
     count: int
+    bf16: bool | None = None
 
 
 class FitArguments(ShardArguments):
@@ -113,9 +115,12 @@ class Fits:
     def answers_stage(self) -> ShardedStage:
         """Create the stage in which the models answer the calibration prompts."""
         machine, workspace = self.comparison.machine, self.comparison.workspace
-        parts = workspace.decided("calibration", Engines, lambda: Engines(machine.workers))
+        stored = workspace.decided(
+            "calibration", Engines, lambda: Engines(machine.workers, bf16=machine.on_gpu)
+        )
+        engine = self.comparison.served(self.specialist).engine
         shards = answer_shards(
-            self._calibration, machine.engine, engines=parts.count, gpu=machine.on_gpu
+            self._calibration, engine, engines=stored.count, gpu=machine.on_gpu, bf16=stored.bf16
         )
         return workspace.stage("calibration", shards, concurrency=machine.workers)
 
@@ -152,10 +157,11 @@ class Fits:
         """Estimate the duration of `answers_stage`."""
         machine = self.comparison.machine
         domain = self.comparison.domain
-        limit = ANSWER_TOKENS[machine.on_gpu]
+        limit = self._answer_tokens
         prompt = self.comparison.general.prompt_tokens.mean
         lengths = Lengths(prompt=prompt, response=SAMPLED_FILL * limit, longest=limit)
-        share = ANSWERED_SHARE + domain.num_unanswered / domain.train.count
+        unanswered = 1 if self._samples_answers else domain.num_unanswered / domain.train.count
+        share = ANSWERED_SHARE + unanswered
         count = math.ceil(share * self.tokens / lengths.response / machine.workers)
         return machine.shards_s(1, machine.generation_s(count, lengths))
 
@@ -165,6 +171,19 @@ class Fits:
         ranks = max(1, machine.config.cluster.gpus_per_node)
         seconds = fit_seconds(machine.student, 2 * self.tokens, machine.hardware, ranks)
         return START_S + seconds * (1.0 if number == 1 else SECOND_ROUND_COST)
+
+    @property
+    def _answer_tokens(self) -> int:
+        """The part of an answer that is read. It reaches beyond most thoughts."""
+        lengths, machine = self.comparison.lengths, self.comparison.machine
+        room = max(lengths.domain.usual, lengths.general.usual)
+        return min(ANSWER_TOKENS[machine.on_gpu] + room, machine.max_context // 2)
+
+    @property
+    def _samples_answers(self) -> bool:
+        """Whether the specialist thinks, and so writes other texts than the references."""
+        is_given = isinstance(self.comparison.workspace.config, RecoverConfig)
+        return is_given and self.comparison.lengths.response_mean > 0
 
     @cached_property
     def _hashes(self) -> tuple[str, str]:
@@ -180,12 +199,16 @@ class Fits:
         if not file.exists():
             domain = FileSource(path=str(comparison.domain.train.path))
             general = comparison.general.train
+            specialist = SpecialistConfig(
+                path=self.specialist, domain=domain, sample_answers=self._samples_answers
+            )
             settings = FitConfig(
-                specialists=[SpecialistConfig(path=self.specialist, domain=domain)],
+                specialists=[specialist],
                 base=config.base,
                 target=str(comparison.workspace.models),
                 general=FileSource(path=str(general.path)) if general.count else None,
                 tokens=self.tokens,
+                answer_tokens=self._answer_tokens,
                 rounds=self.rounds,
                 gpus=config.cluster.gpus_per_node,
                 seed=config.seed,

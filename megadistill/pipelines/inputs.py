@@ -23,7 +23,7 @@ Kind = TypeVar("Kind", bound=PipelineConfig)
 Tree = dict[str, Any]
 PathLike = str | os.PathLike[str]
 
-MACHINE_KEYS = frozenset(("gpus_per_node", "cpus_per_node"))
+MACHINE_KEYS = frozenset(("gpus_per_node", "gpu_memory_gb", "cpus_per_node"))
 """The `cluster` settings that also describe this machine. Any other one asks for Slurm."""
 _GENERIC_NAME = re.compile(r"exports?|model|final|merged|adapter|(checkpoint|step)[-_]\d+")
 """Directory names that say nothing about the model in them."""

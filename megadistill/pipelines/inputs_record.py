@@ -16,7 +16,7 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig, Speciali
 from megadistill.data.sources import pool_fingerprints
 from megadistill.resolve import locate, split_adapter_name
 from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, file_bytes, hash_of
+from megadistill.support.hashing import content_hash, file_bytes, hash_of, sampled_fingerprints
 from megadistill.support.json_files import read_as
 
 Command = Literal["recover", "specialize"]
@@ -57,10 +57,13 @@ class InputsRecord:
         names = models_of(config) | {
             key: s.location.name for key, s in sources_of(config).items() if s.location
         }
+        changed = [key for key, value in hashes.items() if value != self.hashes.get(key)]
+        if not lines and sources_of(config).keys() & changed:
+            with sampled_fingerprints():  # Version 0.3 hashed only parts of a large file.
+                sampled = input_hashes(config)[0]
+            changed = [key for key in changed if sampled.get(key, "") != self.hashes.get(key)]
         return lines or [
-            f"{key}: the contents of {names.get(key, 'the source')} have changed"
-            for key, value in hashes.items()
-            if value != self.hashes.get(key)
+            f"{key}: the contents of {names.get(key, 'the source')} have changed" for key in changed
         ]
 
 

@@ -10,11 +10,22 @@ from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.inference.staging import ShardMaker
 from megadistill.launch.layout import Layout, NodePlan
-from megadistill.planning.estimate import Job, Lengths, forward_flops, step_seconds
-from megadistill.planning.hardware import GPUS, Hardware, measured_cpu
+from megadistill.planning.estimate import (
+    ENGINE_BYTES,
+    GIB,
+    Job,
+    Lengths,
+    forward_flops,
+    step_seconds,
+    trainer_memory,
+)
+from megadistill.planning.gpus import Gpu, local_gpu, requested_gpu
+from megadistill.planning.hardware import Hardware, measured_cpu
 from megadistill.planning.plan import kept_fraction
 from megadistill.planning.suggest import problems, quickest
+from megadistill.preflight import engine_problems
 from megadistill.resolve import resolve
 from megadistill.support.processor import multiplies_bf16
 
@@ -25,9 +36,15 @@ RUN_START_S = {False: 60.0, True: 300.0}
 The CPU's values were measured with a 135M model. The GPU's are assumptions.
 """
 WEIGHTS_SHARE = 0.6
-"""The largest fraction of an engine's GPU memory that the weights may fill."""
+"""The largest fraction of an engine's GPU memory that the weights fill, given enough GPUs."""
+TIGHT_FRACTION = 0.95
+"""The fraction of a GPU's memory that an engine takes if the weights fill more than that."""
+CACHED_SEQUENCES = 4
+"""The number of sequences of the greatest length that an engine's KV cache holds on a CPU."""
 CPU_SEQUENCES = 64
-COLOCATED: dict[str, Any] = {"rollout.placement": "colocated", "rollout.memory_fraction": 0.3}
+COLOCATED: dict[str, Any] = {"rollout.placement": "colocated"}
+COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
+"""The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
 ADAPTERS: dict[str, Any] = {"student.lora": {"rank": 64, "alpha": 64}}
 ONE_PROCESS = Layout(trainer_world=1, nodes=(NodePlan(node=0),))
 
@@ -38,7 +55,7 @@ class Probe:
 
     hardware: Hardware
     bf16: bool
-    """Whether bf16 is faster than fp32."""
+    """Whether models are sampled and measured in bf16, which is so where it is faster than fp32."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,6 +66,8 @@ class Fit:
     """The layout's settings, by dotted key."""
     step_s: float
     """The modeled duration of a step."""
+    trainer_bytes: float = 0.0
+    """The modeled memory of a trainer rank."""
 
     @property
     def has_adapters(self) -> bool:
@@ -60,11 +79,16 @@ def spec_of(path: str) -> ModelSpec:
     return read_spec(resolve("model", path, files=["config.json"]))
 
 
+def gpu_of(config: PipelineConfig) -> Gpu:
+    """Return the GPU that the pipeline's stages get."""
+    return requested_gpu(config.cluster) if config.slurm else local_gpu(config.cluster)
+
+
 def probe(config: PipelineConfig, model: str) -> Probe:
-    """Measure this machine's CPUs, or look up the cluster's GPUs."""
+    """Measure this machine's CPUs, or look up the GPUs."""
     cluster = config.cluster
     if config.on_gpu:
-        return Probe(hardware=GPUS.get((cluster.gpu_type or "").lower(), GPUS["h100"]), bf16=True)
+        return Probe(hardware=gpu_of(config).hardware, bf16=True)
     bf16 = multiplies_bf16()
     hardware = measured_cpu(spec_of(model), "bf16" if bf16 else "fp32", 1024)
     if config.slurm and cluster.cpus_per_node:
@@ -101,8 +125,22 @@ class Machine:
         return "bf16" if self.bf16 else "fp32"
 
     @property
-    def max_context(self) -> int:
+    def training_precision(self) -> str:
+        """bf16 on GPUs, even if the models are still measured in fp32 as they were on CPUs."""
+        return "bf16" if self.on_gpu else self.precision
+
+    @property
+    def max_positions(self) -> int:
         return min(self.student.max_positions, self.base.max_positions)
+
+    @property
+    def max_context(self) -> int:
+        """The longest sequence that both models take, and that an engine has the memory for."""
+        if not self.on_gpu:
+            return self.max_positions
+        engine = self.engine
+        usable = engine.tp * (engine.memory_fraction * self.hardware.memory - ENGINE_BYTES)
+        return min(self.max_positions, int((usable - self.weight_bytes) // self._token_bytes))
 
     @property
     def run_start_s(self) -> float:
@@ -114,8 +152,13 @@ class Machine:
         if not self.on_gpu:
             threads = max(1, self.hardware.cores // self.workers)
             return EngineConfig(max_num_seqs=CPU_SEQUENCES, threads=threads)
-        gpus = self._weight_bytes / (WEIGHTS_SHARE * self.hardware.memory)
-        return EngineConfig(tp=1 << max(0, math.ceil(math.log2(gpus))))
+        powers = range(self.config.cluster.gpus_per_node.bit_length())
+        specs = (self.student, self.base)
+        sizes = [1 << n for n in powers if not any(engine_problems(s, 1 << n) for s in specs)]
+        for tp in sizes:
+            if self.weight_bytes <= WEIGHTS_SHARE * tp * self.hardware.memory:
+                return EngineConfig(tp=tp)
+        return EngineConfig(tp=sizes[-1], memory_fraction=TIGHT_FRACTION)
 
     @property
     def workers(self) -> int:
@@ -123,24 +166,38 @@ class Machine:
         cluster = self.config.cluster
         if self.on_gpu:
             return cluster.nodes * max(1, cluster.gpus_per_node // self.engine.tp)
-        engine_bytes = 2 * self._weight_bytes + 2 * self.hardware.process_bytes
+        engine_bytes = 2 * self.weight_bytes + 2 * self.hardware.process_bytes
         fitting = int(0.8 * self.hardware.memory // engine_bytes)
         return max(1, min(self.hardware.cores, fitting, 6))  # No phase has more than six models.
 
     @property
-    def _weight_bytes(self) -> int:
+    def weight_bytes(self) -> int:
+        """The size of the larger model in an engine."""
         parameters = max(self.student.num_parameters, self.base.num_parameters)
         return parameters * (2 if self.bf16 else 4)
+
+    @property
+    def _token_bytes(self) -> int:
+        """The size of one token in an engine's KV cache."""
+        tp = self.engine.tp
+        values = max(spec.cached_values(tp) for spec in (self.student, self.base))
+        return max(1, values) * (2 if self.bf16 else 4)
 
     def served(self, path: str, context: int) -> ServedConfig:
         """Describe a model for an engine with room for `context` tokens."""
         thinking = self.config.enable_thinking
         variables = {"chat_template_kwargs": {"enable_thinking": thinking}}
+        context = min(context, self.max_context)
+        engine = self.engine
+        if not self.on_gpu:
+            wanted = min(CACHED_SEQUENCES * context * self._token_bytes, self.hardware.memory / 16)
+            needed = max(wanted, context * self._token_bytes)
+            engine = engine.model_copy(update={"kv_cache_gib": math.ceil(needed / GIB)})
         return ServedConfig(
             path=path,
             precision="bf16" if self.bf16 else "fp32",
-            max_model_len=min(context, self.max_context),
-            engine=self.engine,
+            max_model_len=context,
+            engine=engine,
             extra_body={} if thinking is None else variables,
         )
 
@@ -184,27 +241,41 @@ class Machine:
         if hardware.cores:
             cores = hardware.cores // beside
             hardware = replace(hardware, cores=cores, memory=hardware.memory / beside)
-        for settings in self._alternatives("rollout" in tree, may_adapt=may_adapt):
-            job = self._job(parse(RunConfig, apply_overrides(tree, settings)), lengths, hardware)
-            if (best := quickest(job)) is not None:
-                step_s = sum(step_seconds(best).values())
-                return Fit(overrides=settings | _layout_settings(best.config), step_s=step_s)
+        for group in self._alternatives("rollout" in tree, may_adapt=may_adapt):
+            layouts = []
+            for settings in group:
+                config = parse(RunConfig, apply_overrides(tree, settings))
+                job = self._job(config, lengths, hardware)
+                if (best := quickest(job)) is not None:
+                    layout = Fit(
+                        overrides=settings | _layout_settings(best.config),
+                        step_s=sum(step_seconds(best).values()),
+                        trainer_bytes=sum(trainer_memory(best).values()),
+                    )
+                    layouts.append(layout)
+            if layouts:
+                return min(layouts, key=lambda layout: layout.step_s)
+        place = f"GPUs of {hardware.memory / 1e9:.0f} GB" if self.on_gpu else "this memory"
         raise ValueError(
-            f"Training does not fit in memory. {' '.join(problems(job))} Raise --gpus or --nodes."
+            f"Training does not fit in memory: no layout is small enough for {place}. "
+            f"{' '.join(problems(job))} Raise --gpus or --nodes."
         )
 
-    def _alternatives(self, has_engines: bool, *, may_adapt: bool) -> Iterator[dict[str, Any]]:
-        """Yield the settings to search a layout for, from the fastest to the most frugal."""
+    def _alternatives(
+        self, has_engines: bool, *, may_adapt: bool
+    ) -> Iterator[list[dict[str, Any]]]:
+        """Yield groups of settings to search for a layout, from the fastest to the most frugal."""
         cluster = self.config.cluster
         size = {
             "cluster.nodes": cluster.nodes,
             "cluster.gpus_per_node": cluster.gpus_per_node,
             "cluster.rollout_nodes": 0,
         }
-        placements = [{}, COLOCATED] if has_engines and self.on_gpu else [{}]
         for adapters in [{}, ADAPTERS] if may_adapt else [{}]:
-            for placement in placements:
-                yield size | adapters | placement
+            yield [size | adapters]
+            if has_engines and self.on_gpu:
+                shares = ({"rollout.memory_fraction": one} for one in COLOCATED_FRACTIONS)
+                yield [size | adapters | COLOCATED | share for share in shares]
 
     def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> Job:
         teachers = {
@@ -220,6 +291,11 @@ class Machine:
             layout=ONE_PROCESS,
             kept=kept_fraction(config),
         )
+
+
+def shard_maker(machine: Machine) -> ShardMaker:
+    """Return the maker of shards that each have one engine's share of the machine."""
+    return ShardMaker(gpu=machine.on_gpu, threads=machine.engine.threads)
 
 
 def _layout_settings(config: RunConfig) -> dict[str, Any]:

@@ -10,20 +10,21 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from pydantic import TypeAdapter
+from pydantic import Field, TypeAdapter
 
 from megadistill.config.data import FileSource
 from megadistill.config.matching import MatchConfig
 from megadistill.data.sources import source_records
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.evaluate.local_models import prompt_ids
-from megadistill.evaluate.matching import score_answer
+from megadistill.evaluate.matching import Reference, reference_text, score_answer
 from megadistill.evaluate.protocol import Item
-from megadistill.inference.call_format import verbatim
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import BatchRequest, SamplingParams, open_thought
+from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.inference.transcript import turn_text
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.pipelines.measurement import Answer, Measurement
@@ -32,9 +33,14 @@ from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
 RESULT = "result.json"
 SHORT_SHARE = 0.25
 """An answer is cut short if it ends within this share of the length of the base model's."""
+OPENING_TOKENS = 12
+"""The start of a response that shows whether the model thinks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,6 +50,17 @@ class Response:
     token_ids: tuple[int, ...]
     text: str
     ended: bool
+    thought_tokens: int = 0
+    """The number of its tokens that belong to a thought, with the markers around it."""
+
+    @property
+    def is_thinking(self) -> bool:
+        """Whether the length limit ended it before its answer began."""
+        return not self.ended and 0 < len(self.token_ids) == self.thought_tokens
+
+    @property
+    def answer_tokens(self) -> int:
+        return len(self.token_ids) - self.thought_tokens
 
 
 Responses = dict[str, list[Response]]
@@ -56,11 +73,17 @@ class Prompts(ShardArguments):
     file: KnownFile
     count: int
     max_tokens: int
+    # Leaving out a 0 keeps the keys of the shards that version 0.3 finished.
+    thought_tokens: int = Field(default=0, exclude_if=lambda tokens: not tokens)
+    """The part of `max_tokens` that is room for a thought."""
 
     def items(self) -> list[Item]:
         path = str(self.file.path)
         records = islice(source_records(FileSource(path=path), path), self.count)
-        return [Item.of(one, reference=turn_text(one.answer_turn or {})) for one in records]
+        return [
+            Item.of(one, reference=one.accepted_answers or turn_text(one.answer_turn or {}))
+            for one in records
+        ]
 
 
 class ModelArguments(ShardArguments):
@@ -75,6 +98,13 @@ class SampleArguments(ModelArguments):
     """Arguments of the shard that samples the answers against which other models are measured."""
 
     prompts: dict[str, Prompts]
+
+
+class ProbeArguments(SampleArguments):
+    """Arguments of the shard that shows how long a model's thoughts and answers are."""
+
+    whole: tuple[str, ...]
+    """The sets of prompts whose answers are wanted in full even if they have no thought."""
 
 
 class MeasureArguments(ModelArguments):
@@ -102,6 +132,8 @@ class _Model:
         self._engine = start_batch_engine(EngineSettings.of(self._served, gpu=arguments.gpu))
 
     def respond(self, items: Sequence[Item], max_tokens: int, temperature: float) -> list[Response]:
+        if not items:
+            return []
         prompts = [self._prompt(item, max_tokens) for item in items]
         requests = [
             BatchRequest(key=key, token_ids=prompt, seed=seed_for(0, 0, item.id))
@@ -110,11 +142,10 @@ class _Model:
         sampling = SamplingParams(temperature=temperature, max_tokens=max_tokens)
         responses = {}
         for response in self._engine.generate(requests, sampling):
-            token_ids = list(response.token_ids)
-            text = str(self._tokenizer.decode(token_ids, skip_special_tokens=True))
-            responses[response.key] = Response(
-                token_ids=tuple(token_ids),
-                text=open_thought(verbatim(prompts[response.key][-8:], self._tokenizer), text),
+            responses[response.key] = as_response(
+                self._tokenizer,
+                prompts[response.key],
+                response.token_ids,
                 ended=response.finish_reason == "stop",
             )
         return [responses[key] for key in range(len(items))]
@@ -133,6 +164,43 @@ class _Model:
         """Tokenize a prompt. An overlong one loses its start, so that every model has every row."""
         token_ids = prompt_ids(item, self._tokenizer, self._served.thinking, self._date)
         return token_ids[answer_tokens + 1 - self._served.max_model_len :]
+
+
+def as_response(
+    tokenizer: "PreTrainedTokenizerBase",
+    prompt: Sequence[int],
+    token_ids: Sequence[int],
+    *,
+    ended: bool,
+) -> Response:
+    """Decode a response, and count the tokens of its thought."""
+    text = response_text(tokenizer, prompt, token_ids)
+    parts = split_thought(text)
+    thought_tokens = 0
+    if parts.thought is not None:
+        answer_tokens = len(tokenizer.encode(parts.answer, add_special_tokens=False)) + ended
+        thought_tokens = max(1, len(token_ids) - answer_tokens)
+    return Response(
+        token_ids=tuple(token_ids), text=text, ended=ended, thought_tokens=thought_tokens
+    )
+
+
+def probe(directory: Path, arguments: ProbeArguments) -> None:
+    """Answer every prompt greedily, but only for as long as it shows a length (shard function)."""
+    model = _Model(arguments)
+    responses = {}
+    for name, prompts in arguments.prompts.items():
+        items = prompts.items()
+        answer_tokens = prompts.max_tokens - prompts.thought_tokens
+        first_tokens = answer_tokens if name in arguments.whole else OPENING_TOKENS
+        answers = model.respond(items, min(first_tokens, prompts.max_tokens), temperature=0.0)
+        thinking = [n for n, one in enumerate(answers) if one.thought_tokens and not one.ended]
+        longer = model.respond([items[n] for n in thinking], prompts.max_tokens, temperature=0.0)
+        for number, response in zip(thinking, longer, strict=True):
+            answers[number] = response
+        responses[name] = answers
+    model.close()
+    write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
 
 def sample(directory: Path, arguments: SampleArguments) -> None:
@@ -157,8 +225,10 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     answers = model.respond(domain, arguments.domain.max_tokens, temperature=0.0)
     base_answers = read_responses(arguments.base_answers)[arguments.split]
     nlls = model.mean_nll(general, base_answers)
-    opening_tokens = math.ceil(SHORT_SHARE * arguments.general.max_tokens)
-    openings = model.respond(general, opening_tokens, temperature=0.0)
+    room = arguments.general.thought_tokens
+    answer_tokens = arguments.general.max_tokens - room
+    opening_tokens = math.ceil(SHORT_SHARE * answer_tokens)
+    openings = model.respond(general, room + opening_tokens, temperature=0.0)
     shown = general[: arguments.samples]
     samples = model.respond(shown, arguments.general.max_tokens, temperature=0.0)
     model.close()
@@ -169,7 +239,7 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
         ),
         general_nll=tuple(nlls),
         general_full=tuple(
-            not own.ended or len(own.token_ids) > SHORT_SHARE * len(other.token_ids)
+            is_full(own, min(other.answer_tokens, answer_tokens))
             for own, other in zip(openings, base_answers, strict=True)
         ),
         samples=tuple(map(_answer, shown, samples)),
@@ -177,15 +247,22 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     write_atomic(directory / RESULT, TypeAdapter(Measurement).dump_json(measurement).decode())
 
 
+def is_full(response: Response, base_tokens: int) -> bool:
+    """Return whether a response has an answer that is not far shorter than `base_tokens`."""
+    if response.is_thinking:
+        return False
+    return not response.ended or response.answer_tokens > SHORT_SHARE * base_tokens
+
+
 def _answer(
-    item: Item, response: Response, reference: str | None = None, score: float | None = None
+    item: Item, response: Response, reference: Reference | None = None, score: float | None = None
 ) -> Answer:
     return Answer(
         id=item.id,
         prompt=item.text,
         text=response.text,
         ended=response.ended,
-        reference=reference,
+        reference=None if reference is None else reference_text(reference),
         score=score,
     )
 

@@ -11,7 +11,10 @@ from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.pipelines import recover_fitting, recover_inputs, recover_training
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.findings import Findings
-from megadistill.pipelines.machine import Machine, Probe, probe
+from megadistill.pipelines.lengths import stored_lengths
+from megadistill.pipelines.machine import Machine, probe
+from megadistill.pipelines.replanning import current_machine, needs_plan
+from megadistill.pipelines.resources import check_resources, recovery_needs
 from megadistill.pipelines.workspace import Workspace
 
 
@@ -38,17 +41,23 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
 
 
 def read_inputs(config: RecoverConfig, workspace: Workspace) -> Generator[Phase, None, Comparison]:
-    """Measure the machine, and split the rows."""
-    measured = workspace.decided("machine", Probe, lambda: probe(config, config.specialist))
-    machine = Machine.of(config, config.specialist, measured)
+    """Check the machine, split the rows, and find out how long the models' answers are."""
+    machine = current_machine(
+        workspace, config.specialist, lambda: probe(config, config.specialist)
+    )
     general = recover_inputs.general_rows(workspace)
+    if needs_plan(workspace):
+        fits = _fits_first(config, workspace) and _size_problem(machine) is None
+        check_resources(machine, recovery_needs(workspace, machine, general, fits=fits))
     domain = yield from recover_inputs.domain_rows(config, workspace, machine)
+    lengths = stored_lengths(workspace)
     return Comparison(
         workspace=workspace,
         machine=machine,
         domain=domain,
         general=general,
-        sizes=ComparisonSizes.of(machine, domain, general, 1.0),
+        sizes=ComparisonSizes.of(machine, domain, general, 1.0, lengths),
+        lengths=lengths,
         reference_model=None if domain.has_answers else config.specialist,
     )
 

@@ -22,6 +22,8 @@ from megadistill.pipelines.recover_plan import (
     step_lengths,
 )
 
+RUN = "distill"
+"""The name of the run, and of the decision on its length."""
 TESTED_MODELS = 4
 """The base model, the specialist, their average and the recovered model."""
 ROUNDS = 2
@@ -75,7 +77,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
             return None
 
     def plan_for(effort: float) -> FitPlan:
-        sizes = ComparisonSizes.of(machine, comparison.domain, comparison.general, effort)
+        sizes = comparison.sizes_at(effort)
         batch = choose_batch(config, comparison, effort)
         # Longer responses take their part of the effort.
         default = choose_batch(config, comparison, 1.0)
@@ -101,6 +103,23 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
     extra_s = replace(comparison, sizes=plan.sizes).benchmarks_s(TESTED_MODELS)
     seconds = plan.seconds | {"test": plan.seconds["test"] + extra_s}
     return replace(plan, seconds=seconds, extra_s=extra_s)
+
+
+def revised_plan(
+    config: RecoverConfig, comparison: Comparison, old: FitPlan, spent_s: float
+) -> FitPlan:
+    """Plan the run and the benchmarks for other hardware, and keep the fits' and tests' rows."""
+    workspace = comparison.workspace
+    new = make_plan(config, comparison, spent_s)
+    sizes = old.sizes
+    if not workspace.config_file("benchmarks").exists():
+        ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
+        sizes = replace(sizes, **ifeval)
+    if workspace.has_finished(RUN):
+        new = replace(new, batch=old.batch, layout=old.layout, steps=old.steps)
+    else:
+        workspace.forget(RUN)
+    return replace(new, sizes=sizes, tokens=old.tokens)
 
 
 def fits_of(config: RecoverConfig, comparison: Comparison, plan: FitPlan) -> Fits:

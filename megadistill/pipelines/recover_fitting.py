@@ -13,17 +13,21 @@ from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.findings import Candidate
 from megadistill.pipelines.fits import Fits, summary_of
+from megadistill.pipelines.pruning import is_deleted
 from megadistill.pipelines.recover_fit_plan import (
     MIN_STEPS,
     RATE_FACTOR,
+    RUN,
     STEPS,
     FitPlan,
     distillation_tree,
     fits_of,
     make_plan,
+    revised_plan,
 )
 from megadistill.pipelines.recover_plan import WARMUP_STEPS, central_rate
 from megadistill.pipelines.recovery import Model, Recovery
+from megadistill.pipelines.replanning import current_plan
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 
@@ -68,7 +72,13 @@ class FittingRecovery(Recovery):
         """Plan the work, unless a plan is stored."""
         workspace = comparison.workspace
         spent_s = driver.spent_s()
-        plan = workspace.decided(PLAN, FitPlan, lambda: make_plan(config, comparison, spent_s))
+        plan = current_plan(
+            workspace,
+            PLAN,
+            FitPlan,
+            lambda: make_plan(config, comparison, spent_s),
+            lambda old: revised_plan(config, comparison, old, spent_s),
+        )
         comparison = replace(comparison, sizes=plan.sizes)
         return cls(
             config=config,
@@ -91,7 +101,8 @@ class FittingRecovery(Recovery):
         """Make and validate every candidate, and return the criteria that choose among them."""
         first = self.fits.round_stage("fit-1")
         yield self.timeline.phase("fit 1", "Fitting the two models", [first])
-        say(f"  A first model, which is not validated yet, is in {summary_of(first).model}")
+        if not is_deleted(self.workspace, path := str(summary_of(first).model)):
+            say(f"  A first model, which is not validated yet, is in {path}")
         models = self._averages | self._model(first, "Fit, round 1")
         criteria = yield from self.measure_inputs("Validating the fit", models, uses_intervals=True)
         if criteria.obstacle() is None:
@@ -100,6 +111,7 @@ class FittingRecovery(Recovery):
             yield from self.distill(criteria)
             best = self._best(criteria)
             may_blend = self.config.minutes is None or best.rejection is not None
+            self.prune(criteria, best.path)
             if may_blend and not criteria.keeps_domain(best):
                 yield from self.blend(criteria, best)
         self._describe_fit(criteria)
@@ -114,6 +126,8 @@ class FittingRecovery(Recovery):
             yield self.timeline.phase("fit 2", title, [stage], modeled_s=fit_s)
             model = self._model(stage, "Fit, round 2")
             yield from self._validate_one(criteria, "validate fit 2", model)
+        else:  # A rerun with a stricter limit may still need it for the second round.
+            self.needed.add(str(summary_of(first).model))
 
     def lower_weight(self, criteria: Criteria) -> Generator[Phase, None, None]:
         """Trade general ability for the domain, until a fit keeps enough of it."""
@@ -138,14 +152,15 @@ class FittingRecovery(Recovery):
         if plan.layout is None:
             self.choices.append(recover_fit_texts.untrained_choice(config, has_layout=False))
             return
-        shape = self.workspace.decided("distill", Training, lambda: self._training(criteria))
+        shape = self.workspace.decided(RUN, Training, lambda: self._training(criteria))
         if not shape.steps:
             self.choices.append(recover_fit_texts.untrained_choice(config, has_layout=True))
             return
         machine = self.comparison.machine
         start = shape.start
+        self.prune(criteria, start.path)
         tree = distillation_tree(config, self.comparison, plan.batch)
-        tree |= self.run_settings("distill", start.path, shape.steps)
+        tree |= self.run_settings(RUN, start.path, shape.steps)
         comment = f"Distillation that starts from: {start.label}."
         run = training_stage(self.workspace, tree, plan.layout, comment)
         run_s = machine.run_start_s + run.config.steps * plan.layout.step_s
@@ -212,7 +227,8 @@ class FittingRecovery(Recovery):
         self.record(criteria, measured)
 
     def _best(self, criteria: Criteria) -> Candidate:
-        best = criteria.best(self.of_kind("fit", "checkpoint"))
+        # When the program is run again, a deleted fit may be the only candidate so far.
+        best = criteria.best(self.available("fit", "checkpoint") or self.of_kind("fit"))
         assert best is not None
         return best
 

@@ -8,24 +8,33 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import FileSource
-from megadistill.config.pipelines import DomainConfig, RecoverConfig
+from megadistill.config.pipelines import DomainConfig, PipelineConfig, RecoverConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric
+from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.comparison import sample_shard
 from megadistill.pipelines.domain import (
     FEW_ROWS,
+    VALIDATION_SEEN,
     WANTED_ROWS,
     Domain,
     TokenCounts,
     prepare_domain,
     prepare_general,
 )
+from megadistill.pipelines.lengths import sample_lengths, stored_lengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.recover_plan import CANDIDATES_PER_PROMPT, PROMPT_TOKENS, sampling_s
+from megadistill.pipelines.recover_plan import (
+    CANDIDATES_PER_PROMPT,
+    PROMPT_TOKENS,
+    RANKED_TOKENS,
+    sampling_s,
+)
+from megadistill.pipelines.replanning import has_moved_since
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 from megadistill.prepare.magpie import prompt_stages
@@ -50,7 +59,8 @@ NO_ANSWERS = (
 )
 MAYBE_SEEN = (
     "If the specialist was trained on the held-out domain rows, its score on them is too high, and "
-    "the other models seem to lose more than they do. Pass --domain-test to test on unseen rows."
+    "the other models seem to lose more than they do. Pass --domain-test to validate and test on "
+    "unseen rows."
 )
 
 
@@ -73,7 +83,7 @@ def domain_rows(
     config: RecoverConfig, workspace: Workspace, machine: Machine
 ) -> Generator[Phase, None, Domain]:
     """Split the domain prompts, and find out what answers to them are like."""
-    later_s = UNPLANNED_S if config.minutes is None else 60 * config.minutes
+    later_s = unplanned_s(config)
     settings = config.domain
     caveats = []
     if settings is None:
@@ -104,10 +114,18 @@ def domain_rows(
             wanted_rows=FEW_ROWS if config.fits_first else WANTED_ROWS,
         ),
     )
+    yield from sample_lengths(workspace, machine, domain, general_rows(workspace), later_s)
     if not domain.has_answers:
         domain = yield from _with_sampled_answers(config, workspace, machine, domain, later_s)
         caveats = [text for text in caveats if text != MAYBE_SEEN] + [NO_ANSWERS]
+    elif settings.test and not domain.is_validated_on_test:  # Version 0.3 may have split the rows.
+        caveats += [] if VALIDATION_SEEN in domain.caveats else [VALIDATION_SEEN]
     return replace(domain, caveats=(*caveats, *domain.caveats))
+
+
+def unplanned_s(config: PipelineConfig) -> float:
+    """Return the assumed duration of a pipeline's work, until it has been planned."""
+    return UNPLANNED_S if config.minutes is None else 60 * config.minutes
 
 
 def general_prompts_config(
@@ -116,9 +134,10 @@ def general_prompts_config(
     """Configure the base model to write prompts that are none of the held-out ones."""
     held_out = [{"kind": "file", "path": str(r.path)} for r in (general.validation, general.test)]
     models = (config.base, config.specialist)
-    return _prompts_config(
-        workspace, machine, "general_prompts", models, count, exclude=held_out, seed=config.seed
-    )
+    settings: dict[str, Any] = {"exclude": held_out, "seed": config.seed}
+    if thought_tokens := stored_lengths(workspace).general.usual:
+        settings["answer_tokens"] = thought_tokens + RANKED_TOKENS
+    return _prompts_config(workspace, machine, "general_prompts", models, count, **settings)
 
 
 def prompts_file(config: PromptsConfig) -> Path:
@@ -137,10 +156,10 @@ def _prompts_config(
     """Configure the first of `models` to write prompts, which are ranked against the second."""
     config = workspace.config
     max_tokens = min(PROMPT_TOKENS[machine.on_gpu], machine.max_context // 2)
-    model, against = (
-        machine.served(path, max_tokens + 512).model_dump(mode="json", exclude_defaults=True)
-        for path in models
-    )
+    served = [
+        machine.served(path, max_tokens + 512 + settings.get("answer_tokens", 0)) for path in models
+    ]
+    model, against = (one.model_dump(mode="json", exclude_defaults=True) for one in served)
     tree = {
         "name": name,
         "runs_dir": str(workspace.runs),
@@ -159,14 +178,24 @@ def _prompts_config(
         f"Prompts that a model writes. To sample others: megadistill data generate {name}.yaml"
     )
     stored = workspace.editable(PromptsConfig, name, tree, comment)
-    return stored.model_copy(update={"cluster": config.cluster if config.slurm else None})
+    placement: dict[str, Any] = {"cluster": config.cluster if config.slurm else None}
+    if has_moved_since(workspace, name):  # These settings are in no shard's key.
+        placement["device"] = tree["device"]
+        for key, one in stored.models.items():
+            placement[key] = one.model_copy(update={"engine": served[0].engine})
+    return stored.model_copy(update=placement)
 
 
 def _with_sampled_answers(
     config: RecoverConfig, workspace: Workspace, machine: Machine, domain: Domain, later_s: float
 ) -> Generator[Phase, None, Domain]:
     """Take the metric and the answer lengths from a few of the specialist's answers."""
-    limit = min(4096 if machine.on_gpu else 128, machine.max_context // 2)
+    thoughts = stored_lengths(workspace).domain
+    limit = config.answer_tokens or (4096 if machine.on_gpu else 128)
+    limit = min(limit, machine.max_context // 2)
+    limit = max(
+        limit, min(thoughts.limit + limit, machine.max_context - domain.prompt_tokens.p95 - 1)
+    )
     prompts = Prompts(file=KnownFile.of(domain.validation.path), count=PROBE_ROWS, max_tokens=limit)
     served = machine.served(config.specialist, domain.prompt_tokens.p95 + limit + 1)
     shard = sample_shard(machine, "specialist", served, {"probe": prompts})
@@ -174,9 +203,10 @@ def _with_sampled_answers(
     lengths = Lengths(prompt=domain.prompt_tokens.mean, response=limit / 2, longest=limit)
     seconds = machine.shards_s(1, machine.generation_s(PROBE_ROWS, lengths))
     yield Phase("Looking at the specialist's answers", [stage], seconds, later_s)
-    answers = read_responses(stage.upstream([shard]))["probe"]
+    sampled = read_responses(stage.upstream([shard]))["probe"]
+    answers = [one for one in sampled if not one.is_thinking] or sampled
     return replace(
         domain,
-        metric=domain.metric or choose_metric([answer.text for answer in answers]),
-        answer_tokens=TokenCounts.of([len(answer.token_ids) for answer in answers], []),
+        metric=domain.metric or choose_metric([split_thought(one.text).answer for one in answers]),
+        answer_tokens=TokenCounts.of([one.answer_tokens for one in answers], []),
     )

@@ -6,6 +6,7 @@ docs/recover.md gives the reasons for the defaults.
 import math
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,8 @@ PROMPT_TOKENS = {False: 96, True: 256}
 """The length limit of a sampled prompt, by whether the pipeline has GPUs."""
 CANDIDATES_PER_PROMPT = 1.6
 """The number of prompts that are sampled for each one that is kept."""
+RANKED_TOKENS = 16
+"""The start of an answer on which the models are compared, to rank a sampled prompt."""
 PROMPT_USES = 1.5
 """How often training draws each sampled prompt. It gets a new response every time."""
 MERGE_S = 15.0
@@ -86,6 +89,8 @@ class Plan:
     repair_fit: Fit
     seconds: dict[str, float]
     """The modeled duration of each phase, in order."""
+    rate_scale: float = 1.0
+    """The factor on the chosen rate, if `rates` were planned before LoRA was turned on or off."""
 
 
 def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> Plan:
@@ -101,7 +106,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         )
 
     def plan_for(effort: float) -> Plan:
-        sizes = ComparisonSizes.of(machine, comparison.domain, comparison.general, effort)
+        sizes = comparison.sizes_at(effort)
         batch = choose_batch(config, comparison, effort)
         rates = _rates(config, machine, fit(batch, 1), effort)
         trials_at_once = 1
@@ -136,6 +141,29 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         return replace(plan, seconds=_seconds(config, replace(comparison, sizes=sizes), plan))
 
     return largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes - spent_s)
+
+
+def revised_plan(config: RecoverConfig, comparison: Comparison, old: Plan, spent_s: float) -> Plan:
+    """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
+    workspace = comparison.workspace
+    rounds = [f"round-{number}" for number in range(1, len(old.round_steps) + 1)]
+    if workspace.has_finished(rounds[-1]):
+        return old
+    for name in filterfalse(workspace.has_finished, rounds):
+        workspace.forget(name)
+    new = make_plan(config, comparison, spent_s)
+    steps = sum(new.round_steps)
+    if len(new.round_steps) != len(rounds):
+        new = replace(new, round_steps=(max(MIN_STEPS, steps // len(rounds)),) * len(rounds))
+    new = replace(new, sizes=old.sizes, shares=old.shares)
+    if workspace.config_file("general_prompts").exists():
+        new = replace(new, prompts=old.prompts)
+    if workspace.config_file(rounds[0]).exists():  # The trials, if any, are finished.
+        new = replace(new, rates=old.rates, trial_steps=old.trial_steps)
+        if config.learning_rate is None:
+            scale = old.rate_scale * _adapter_scale(new) / _adapter_scale(old)
+            new = replace(new, rate_scale=scale)
+    return replace(new, seconds=_seconds(config, replace(comparison, sizes=new.sizes), new))
 
 
 def whole_steps(config: RecoverConfig, steps: float) -> int:
@@ -183,14 +211,17 @@ def recovery_tree(
     return tree
 
 
-def sampling_s(machine: Machine, prompts: int, prefix_tokens: int) -> float:
+def sampling_s(
+    machine: Machine, prompts: int, prefix_tokens: int, thought_tokens: float = 0
+) -> float:
     """Estimate the time to sample and rank enough candidates to keep `prompts` of them."""
     if not prompts:
         return 0.0
     count = math.ceil(CANDIDATES_PER_PROMPT * prompts / machine.workers)
     limit = PROMPT_TOKENS[machine.on_gpu]
     prompt = Lengths(prompt=prefix_tokens, response=0.4 * limit, longest=limit)
-    answer = Lengths(prompt=prefix_tokens + prompt.response, response=16, longest=16)
+    ranked = thought_tokens + RANKED_TOKENS
+    answer = Lengths(prompt=prefix_tokens + prompt.response, response=ranked, longest=ranked)
     writing_s = machine.generation_s(count, prompt) + machine.generation_s(count, answer)
     ranking_s = machine.reading_s(count, answer.prompt + answer.response)
     return machine.shards_s(1, writing_s) + machine.shards_s(1, ranking_s) + MERGE_S
@@ -204,10 +235,13 @@ def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -
     # A short answer must have room for its end token, or the student is never taught to stop.
     if domain.answer_tokens.p95 <= 2 * tokens:
         tokens = max(tokens, domain.answer_tokens.p95 + 4)
-    tokens = min(config.max_tokens or tokens, machine.max_context // 2)
+    thoughts = comparison.lengths
+    room = max(thoughts.domain.usual, thoughts.general.usual)
+    tokens = min(config.max_tokens or room + tokens, machine.max_positions // 2)
+    unused = min(max(room - thoughts.general.mean, 0), tokens / 2)
     general = 128 if machine.on_gpu else 6
-    general_cost = 0.3 * PROMPT_TOKENS[machine.on_gpu] + 0.9 * tokens
-    domain_cost = domain.prompt_tokens.mean + min(domain.answer_tokens.mean, tokens)
+    general_cost = 0.3 * PROMPT_TOKENS[machine.on_gpu] + 0.9 * (tokens - unused)
+    domain_cost = domain.prompt_tokens.mean + min(comparison.response_tokens, tokens)
     domain_cost -= 0 if machine.on_gpu else domain.prefix_tokens
     ratio = min(max(general_cost / max(domain_cost, 1), 0.5), 4)
     rows = min(round(ratio * general), domain.train.count)
@@ -225,8 +259,8 @@ def step_lengths(comparison: Comparison, batch: Batch) -> Lengths:
     general_prompt = comparison.general.prompt_tokens.mean
     return Lengths(
         prompt=share * general_prompt + (1 - share) * domain.prompt_tokens.mean,
-        response=share * min(0.9 * limit, 600)
-        + (1 - share) * min(domain.answer_tokens.mean, limit),
+        response=share * min(0.9 * limit, comparison.lengths.general.mean + 600)
+        + (1 - share) * min(comparison.response_tokens, limit),
         longest=limit,
         prefix=min(domain.prefix_tokens, comparison.general.prefix_tokens),
     )
@@ -242,6 +276,10 @@ def central_rate(machine: Machine, fit: Fit) -> float:
 def merge_s(machine: Machine) -> float:
     """Estimate the time to write one weight average."""
     return MERGE_S + 2 * machine.student.num_parameters / MERGE_BYTES_PER_S
+
+
+def _adapter_scale(plan: Plan) -> float:
+    return ADAPTER_RATE_FACTOR if plan.fit.has_adapters else 1
 
 
 def _rates(config: RecoverConfig, machine: Machine, fit: Fit, effort: float) -> tuple[float, ...]:
@@ -273,7 +311,12 @@ def _seconds(config: RecoverConfig, comparison: Comparison, plan: Plan) -> dict[
         "prepare": comparison.answers_s()
         + average_s * math.ceil(len(plan.shares) / machine.workers),
         "measure": comparison.measure_s(2 + len(plan.shares), "validation"),
-        "prompts": sampling_s(machine, plan.prompts, comparison.general.prefix_tokens),
+        "prompts": sampling_s(
+            machine,
+            plan.prompts,
+            comparison.general.prefix_tokens,
+            comparison.lengths.general.usual,
+        ),
     }
     if len(plan.rates) > 1:
         turns = 1 if config.slurm else math.ceil(len(plan.rates) / plan.trials_at_once)

@@ -2,24 +2,29 @@
 
 import logging
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from megadistill.config import RunConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.evaluate.matching import metric_title
+from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.findings import Candidate, Choice
 from megadistill.pipelines.machine import Fit
+from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.recover_plan import DOMAIN_SCALE, Plan
 from megadistill.pipelines.selection import START_GAIN, START_KEPT, Criteria
 
 log = logging.getLogger(__name__)
 
+CUT_SHARE = 0.1
+"""The share of unfinished thoughts above which the report mentions them."""
+
 
 def plan_caveats(comparison: Comparison, seconds: float) -> list[str]:
     """Return the limits of the rows, and warn if the plan, which takes `seconds`, is too long."""
-    caveats = [*comparison.domain.caveats, *comparison.general.caveats]
+    caveats = comparison.caveats
     if too_short := overrun(comparison.workspace.config, seconds):
         log.warning("%s", too_short)
         caveats.append(too_short)
@@ -75,6 +80,21 @@ def limit_caveats(criteria: Criteria, returned: Candidate, comparison: Compariso
     if not criteria.keeps_domain(returned):
         text += " It is returned because no model that recovered enough reached the limit."
     return [text]
+
+
+def thought_caveats(
+    results: Mapping[str, Measurement], models: Mapping[str, Candidate], comparison: Comparison
+) -> Iterator[str]:
+    """Name the tested models that lose much of their domain score to the limit on thoughts."""
+    for key, measurement in results.items():
+        answers = measurement.domain
+        count = sum(not one.ended and split_thought(one.text).is_unfinished for one in answers)
+        if count > CUT_SHARE * len(answers):
+            yield (
+                f"{models[key].label}: {count:,} of its {len(answers):,} test answers score 0, "
+                f"because it was still thinking after {comparison.sizes.answer_tokens:,} tokens. "
+                "The setting thought_tokens gives more room."
+            )
 
 
 def prompts_choice(kept: int, candidates: int) -> Choice:

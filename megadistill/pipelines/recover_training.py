@@ -28,9 +28,11 @@ from megadistill.pipelines.recover_plan import (
     Plan,
     make_plan,
     recovery_tree,
+    revised_plan,
     whole_steps,
 )
 from megadistill.pipelines.recovery import Model, Recovery
+from megadistill.pipelines.replanning import current_plan
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 from megadistill.prepare.magpie import prompt_stages, read_summary
@@ -64,7 +66,13 @@ class TrainingRecovery(Recovery):
         """Plan the work, unless a plan is stored."""
         workspace = comparison.workspace
         spent_s = driver.spent_s()
-        plan = workspace.decided(PLAN, Plan, lambda: make_plan(config, comparison, spent_s))
+        plan = current_plan(
+            workspace,
+            PLAN,
+            Plan,
+            lambda: make_plan(config, comparison, spent_s),
+            lambda old: revised_plan(config, comparison, old, spent_s),
+        )
         seconds = spent_s + sum(plan.seconds.values())
         return cls(
             config=config,
@@ -81,9 +89,13 @@ class TrainingRecovery(Recovery):
         if criteria.obstacle() is None:
             prompts = yield from self.general_prompts()
             start = self.choose_start(criteria)
+            self.prune(criteria, start.path)
             student, rate = yield from self.try_rates(criteria, start, prompts)
+            rate *= self.plan.rate_scale
             for number in range(1, len(self.plan.round_steps) + 1):
+                self.prune(criteria, student.path)
                 student = yield from self.train(number, criteria, student, rate, prompts)
+            self.prune(criteria, student.path)
             if self.config.method != "camopd" and not criteria.keeps_domain(student):
                 yield from self.blend(criteria, student)
         return criteria
@@ -117,7 +129,7 @@ class TrainingRecovery(Recovery):
     def choose_start(self, criteria: Criteria) -> Candidate:
         """Choose the model that training starts from."""
         config = self.config
-        options = self.of_kind("average")
+        options = self.available("average")
         if config.method == "camopd":
             start = criteria.specialist
         elif config.start is None:
@@ -150,7 +162,13 @@ class TrainingRecovery(Recovery):
             models[run.name] = Model(label, "trial", str(run.run.export))
         trials = yield from self.validate("validate trials", "Validating the trials", models)
         trials = self.record(criteria, trials)
-        best, run = max(zip(trials, runs, strict=True), key=lambda pair: criteria.progress(pair[0]))
+        # A deleted trial has lost before, and could only win if the winner has been trained again.
+        available = {one.name for one in self.available("trial")}
+        best, run = max(
+            zip(trials, runs, strict=True),
+            key=lambda pair: (pair[0].name in available, criteria.progress(pair[0])),
+        )
+        self.needed.add(best.path)
         rate = run.config.optimizer.lr
         if criteria.is_ruined(best, start):
             best, rate = start, min(plan.rates) / 2

@@ -4,6 +4,7 @@ import math
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import get_args
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.evaluate.matching import metric_title
@@ -13,10 +14,13 @@ from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import averages, recover_texts
 from megadistill.pipelines.budget import Timeline
-from megadistill.pipelines.comparison import Comparison, measurements, shard_maker
+from megadistill.pipelines.comparison import Comparison, measurements
 from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Findings, Tested
+from megadistill.pipelines.machine import shard_maker
 from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.pruning import delete_weights, is_deleted, note_models
 from megadistill.pipelines.recover_plan import BLEND_SHARES, merge_s
+from megadistill.pipelines.replanning import site_caveats
 from megadistill.pipelines.selection import Criteria, kept_interval
 from megadistill.pipelines.workspace import Workspace
 
@@ -42,6 +46,8 @@ class Recovery:
     caveats: list[str]
     choices: list[Choice] = field(default_factory=list)
     candidates: dict[str, Candidate] = field(default_factory=dict)
+    needed: set[str] = field(default_factory=set)
+    """The paths of the models that later work starts from, which are never deleted."""
     _inputs: dict[str, Measurement] = field(default_factory=dict)
     """The validation results of the base model and the specialist."""
 
@@ -105,11 +111,11 @@ class Recovery:
         finalists = {
             "base": criteria.base,
             "specialist": criteria.specialist,
-            "average": criteria.best(self.of_kind("average")),
-            "recovered": criteria.best(self.of_kind("fit", "trial", "checkpoint", "blend")),
+            "average": criteria.best(self.available("average")),
+            "recovered": criteria.best(self.available("fit", "trial", "checkpoint", "blend")),
         }
         tested = {key: one for key, one in finalists.items() if one is not None}
-        winner = criteria.best(list(self.candidates.values()))
+        winner = criteria.best(self.available(*get_args(CandidateKind)))
         returned = next(
             (key for key, one in tested.items() if one is winner and one.rejection is None), None
         )
@@ -118,7 +124,8 @@ class Recovery:
         benchmarks, benchmark_results = self.comparison.benchmark_stages(paths)
         yield self.timeline.phase("test", "Testing", [stage, *benchmarks])
         results = measurements(stage, paths)
-        caveats = list(self.caveats)
+        caveats = [*self.caveats, *site_caveats(self.workspace)]
+        caveats += recover_texts.thought_caveats(results, tested, self.comparison)
         if returned is not None:
             caveats += recover_texts.limit_caveats(criteria, tested[returned], self.comparison)
         title = metric_title(self.comparison.metric)
@@ -168,6 +175,7 @@ class Recovery:
         `name` is that of the stage, for a phase that can occur more than once.
         """
         paths = {model_name: model.path for model_name, model in models.items()}
+        note_models(self.workspace, paths.values())
         stage = self.comparison.measure_stage(name or key.replace(" ", "-"), paths, "validation")
         modeled_s = self.comparison.measure_s(len(models), "validation")
         yield self.timeline.phase(key, title, [stage], modeled_s=modeled_s)
@@ -199,6 +207,25 @@ class Recovery:
         metric, domain = self.comparison.metric, self.comparison.domain
         say(recover_texts.validation_lines(judged, metric, has_answers=domain.has_answers))
         return judged
+
+    def prune(self, criteria: Criteria, *needed: str) -> None:
+        """Delete the weights of the models that cannot win, whatever the limit on the domain."""
+        self.needed.update(needed)
+        rivals = self.available("average", "fit", "trial", "checkpoint")
+        kept = self.needed | {
+            best.path
+            for group in (self.available("average"), self.available("fit", "trial", "checkpoint"))
+            if (best := criteria.best(group))
+        }
+        for one in list(rivals):
+            others = (other for other in rivals if other is not one)
+            if one.path not in kept and any(criteria.beats(other, one) for other in others):
+                rivals.remove(one)
+                delete_weights(self.workspace, one)
+
+    def available(self, *kinds: CandidateKind) -> list[Candidate]:
+        """Return the candidates of these kinds whose weights have not been deleted."""
+        return [one for one in self.of_kind(*kinds) if not is_deleted(self.workspace, one.path)]
 
     def of_kind(self, *kinds: CandidateKind) -> list[Candidate]:
         return [one for one in self.candidates.values() if one.kind in kinds]

@@ -1,21 +1,39 @@
 """The settings that all training runs of a pipeline share, and the files that hold them."""
 
-from collections.abc import Mapping
+import shutil
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from megadistill.config import RunConfig
+from megadistill.config import RunConfig, read_tree
 from megadistill.config.core_yaml import write_yaml
 from megadistill.config.loading import apply_overrides
+from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.config_edits import generated, revise
 from megadistill.pipelines.machine import CPU_SEQUENCES, Fit, Machine
+from megadistill.pipelines.replanning import has_moved_since, note_site
 from megadistill.pipelines.workspace import Workspace
 from megadistill.rundir import drop_checkpoint
 from megadistill.support.atomic import write_atomic
+from megadistill.support.user_files import move, unused_path
 
 SITE = "_site.yaml"
 SITE_COMMENT = "# Rewritten from the pipeline's `cluster` settings whenever the pipeline runs.\n"
 CHECKPOINT_EVERY = 10
+LAYOUT_KEYS = (
+    "batch.micro_batch_tokens",
+    "cluster",
+    "parallel",
+    "rollout.engines",
+    "rollout.memory_fraction",
+    "rollout.placement",
+    "rollout.tp",
+)
+"""The settings of a layout, which may change while a run is in progress."""
+SIZE_KEYS = ("batch.size", "device", "precision", "rollout.max_tokens", "student.lora")
+"""The settings that a layout was chosen for, which may not."""
 
 
 def run_tree(
@@ -44,7 +62,7 @@ def run_tree(
         "seed": config.seed,
         "steps": 1,
         "device": "cuda" if machine.on_gpu else "cpu",
-        "precision": machine.precision,
+        "precision": machine.training_precision,
         "data": data,
         "batch": {"share_prefixes": not machine.on_gpu},
         "evaluate": {"every": 0},
@@ -60,7 +78,7 @@ def run_tree(
 
 
 def training_stage(workspace: Workspace, tree: Mapping[str, Any], fit: Fit, comment: str) -> Gang:
-    """Write a run's config unless it exists, and return the stage that runs the file."""
+    """Write a run's config or bring it up to date, and return the stage that runs the file."""
     cluster = workspace.config.cluster.model_dump(mode="json", exclude_defaults=True)
     site = workspace.root / "configs" / SITE
     site.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -68,7 +86,60 @@ def training_stage(workspace: Workspace, tree: Mapping[str, Any], fit: Fit, comm
     complete = {"include": SITE, **apply_overrides(tree, fit.overrides)}
     name = tree["name"]
     usage = f"To try other settings: megadistill train configs/{name}.yaml name=mine KEY=VALUE"
-    return workspace.training(workspace.editable(RunConfig, name, complete, f"{comment}\n{usage}"))
+    header = f"{comment}\n{usage}"
+    is_new = not workspace.config_file(name).exists()
+    stage = workspace.training(workspace.editable(RunConfig, name, complete, header))
+    if is_new:
+        revise(workspace, name, complete, complete)
+    elif stage.is_done or workspace.has_finished(name) or stage.may_be_queued():
+        return stage
+    else:
+        _update(workspace, stage, complete)
+        stage = workspace.training(workspace.editable(RunConfig, name, complete, header))
+    note_site(workspace, name)
+    return stage
+
+
+def _update(workspace: Workspace, stage: Gang, new: Mapping[str, Any]) -> None:
+    """Change the config of an unfinished run to what the pipeline would now write."""
+    name = stage.name
+    has_moved = has_moved_since(workspace, name)
+    has_begun = stage.run.metrics_file.exists()
+    old = generated(workspace, name)
+    if not has_moved and (has_begun or old is None):
+        return
+    if old is None:  # Version 0.3 kept no record, so the user's edits cannot be told from its own.
+        file = workspace.config_file(name)
+        old = read_tree(file)
+        shutil.copyfile(file, unused_path(file.with_name(f"{file.name}.earlier")))
+    if has_begun and _select(old, SIZE_KEYS) == _select(new, SIZE_KEYS):
+        new = apply_overrides(_without(old, LAYOUT_KEYS), _select(new, LAYOUT_KEYS))
+    elif has_begun:
+        earlier = unused_path(stage.run.path.with_name(f"{name}.earlier"))
+        move(stage.run.path, earlier)
+        say(
+            f"{name}: starts again, because this hardware needs other settings than the run began "
+            f"with. The unfinished run is moved to {earlier}."
+        )
+    revise(workspace, name, old, new)
+
+
+def _select(tree: Mapping[str, Any], keys: Sequence[str]) -> dict[str, Any]:
+    """Return the values of those dotted keys that `tree` has."""
+    values = {}
+    for key in keys:
+        section, _, name = key.rpartition(".")
+        if name in (node := tree.get(section) or {} if section else tree):
+            values[key] = node[name]
+    return values
+
+
+def _without(tree: Mapping[str, Any], keys: Sequence[str]) -> dict[str, Any]:
+    copy = deepcopy(dict(tree))
+    for key in _select(tree, keys):
+        section, _, name = key.rpartition(".")
+        del (copy[section] if section else copy)[name]
+    return copy
 
 
 def drop_checkpoints(stage: Gang) -> None:

@@ -104,10 +104,16 @@ def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
 
 
 def _has_results(root: Path) -> bool:
-    """Return whether any shard, checkpoint or phase has been completed."""
+    """Return whether any shard, checkpoint or phase has been completed.
+
+    The first few answers do not count, since they may show that a setting has to be changed.
+    """
     patterns = (RESULTS_FILE, "runs/*/checkpoints/*", "runs/*/export", "**/shards/*/done.json")
-    return any(phase.is_done for phase in PipelineRecord.read(root).phases) or any(
-        any(root.glob(pattern)) for pattern in patterns
+    first = root / "stages" / "lengths"
+    files = (file for pattern in patterns for file in root.glob(pattern))
+    phases = PipelineRecord.read(root).phases[first.exists() :]
+    return any(phase.is_done for phase in phases) or any(
+        not file.is_relative_to(first) for file in files
     )
 
 

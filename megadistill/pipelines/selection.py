@@ -160,6 +160,14 @@ class Criteria:
         full = candidate.full_fraction / (self.base.full_fraction or 1.0)
         return min(1.0, self.kept(candidate)) + self.regained(candidate) + min(1.0, full)
 
+    def beats(self, winner: Candidate, loser: Candidate) -> bool:
+        """Return whether `winner` is preferred to `loser` under every limit on the domain score."""
+        if not self.would_qualify_without_limit(winner) or winner.domain_score < loser.domain_score:
+            return False
+        if self.uses_intervals:
+            return self.merit(winner) >= self.merit(loser)
+        return winner.general_kl <= loser.general_kl
+
     def best(self, candidates: Sequence[Candidate]) -> Candidate | None:
         """Return the best qualifying candidate, or else the closest miss."""
         if qualifying := [one for one in candidates if one.rejection is None]:

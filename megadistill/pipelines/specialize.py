@@ -26,12 +26,16 @@ from megadistill.pipelines.domain import Domain, prepare_domain
 from megadistill.pipelines.domain_sources import name_of
 from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Findings, Tested
 from megadistill.pipelines.fits import Fits, summary_of
-from megadistill.pipelines.machine import Machine, Probe, probe
+from megadistill.pipelines.lengths import sample_lengths
+from megadistill.pipelines.machine import probe
 from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.pruning import delete_weights, is_deleted, note_models
 from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS, Refit
-from megadistill.pipelines.recover_inputs import general_rows
-from megadistill.pipelines.recover_texts import overrun, validation_lines
+from megadistill.pipelines.recover_inputs import general_rows, unplanned_s
+from megadistill.pipelines.recover_texts import overrun, thought_caveats, validation_lines
 from megadistill.pipelines.recovery import Model
+from megadistill.pipelines.replanning import current_machine, current_plan, needs_plan, site_caveats
+from megadistill.pipelines.resources import check_resources, specialization_needs
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import MIN_KL
 from megadistill.pipelines.specialize_plan import (
@@ -43,6 +47,7 @@ from megadistill.pipelines.specialize_plan import (
     fits_of,
     make_plan,
     method_tree,
+    revised_plan,
     schedule_tree,
 )
 from megadistill.pipelines.specialize_refining import (
@@ -67,7 +72,7 @@ from megadistill.pipelines.specialize_selection import (
 from megadistill.pipelines.workspace import Workspace
 from megadistill.rundir import step_of
 from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import fingerprint
+from megadistill.support.hashing import fingerprint, sampled_fingerprints
 from megadistill.support.json_files import read_json
 
 log = logging.getLogger(__name__)
@@ -81,7 +86,7 @@ COMMENTS: Mapping[Method, str] = {
 
 def specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     """Yield the phases of a specialization, and return what it found."""
-    work = _planned(workspace, driver)
+    work = yield from _planned(workspace, driver)
     plan = work.plan
     yield from work.measure_base()
     if plan.pairs_runs:  # Version 0.3 began this work.
@@ -174,6 +179,7 @@ class Specialization:
             for step, path in _exports(self._runs[method]).items()
         }
         yield from self._validate(key, key.replace(" ", "-"), "Validating the checkpoints", models)
+        self._prune()
 
     def fit(self) -> Generator[Phase, None, None]:
         """Fit the best SFT model and the base model, and validate each round."""
@@ -196,6 +202,7 @@ class Specialization:
             last = stage
         yield from self._validate("validate fit", "validate-fit", "Validating the fit", models)
         yield from self._lower_weight(fits, sft, last)
+        self._prune()
 
     def test(self) -> Generator[Phase, None, Findings]:
         """Measure the base model and each method's best model on rows that no choice has seen."""
@@ -224,6 +231,7 @@ class Specialization:
             choices=tuple(self._choices(finalists)),
             caveats=(
                 *self.caveats,
+                *thought_caveats(results, tested, self.comparison),
                 *(f"In the fit, {warning}" for warning in warnings),
                 *specialize_texts.comparison_caveats(configs, self.plan),
                 *specialize_texts.refinement_caveats(self._refined),
@@ -268,6 +276,7 @@ class Specialization:
     ) -> Generator[Phase, None, None]:
         """Measure and judge models, and add them to the candidates."""
         paths = {name: model.path for name, model in models.items()}
+        note_models(self.workspace, paths.values())
         stage = self.comparison.measure_stage(stage_name, paths, "validation")
         seconds = self.comparison.measure_s(len(models), "validation")
         yield self.timeline.phase(key, title, [stage], modeled_s=seconds)
@@ -293,6 +302,13 @@ class Specialization:
 
     def _of_kind(self, kind: CandidateKind) -> list[Candidate]:
         return [one for one in self._candidates if one.kind == kind]
+
+    def _prune(self) -> None:
+        """Delete the weights of all models but the best of each method."""
+        finalists = self._finalists().values()
+        for one in self._candidates:
+            if one not in finalists and not is_deleted(self.workspace, one.path):
+                delete_weights(self.workspace, one)
 
     def _finalists(self) -> dict[Finalist, Candidate]:
         """Return the best model of each method that has one, in the order of the table."""
@@ -360,7 +376,9 @@ class Specialization:
         """Raise `ValueError` if the refined answers have changed since RAFT began to train."""
         record = self.workspace.root / "decisions" / "refined.json"
         current = {"fingerprint": fingerprint(refined.file)}
-        if read_json(record) == current:
+        with sampled_fingerprints():  # This is what version 0.3 stored.
+            sampled = {"fingerprint": fingerprint(refined.file)}
+        if read_json(record) in (current, sampled):
             return
         if record.exists() and raft.run.metrics_file.exists():
             raise ValueError(
@@ -380,14 +398,13 @@ def _exports(run: Gang) -> dict[int, Path]:
     }
 
 
-def _planned(workspace: Workspace, driver: Driver) -> Specialization:
+def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Specialization]:
     """Read the inputs, and plan the work."""
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
     domain = workspace.decided("domain", Domain, lambda: _answered_rows(config, workspace.data))
     general = general_rows(workspace)
-    measured = workspace.decided("machine", Probe, lambda: probe(config, config.base))
-    machine = Machine.of(config, config.base, measured)
+    machine = current_machine(workspace, config.base, lambda: probe(config, config.base))
     comparison = Comparison(
         workspace=workspace,
         machine=machine,
@@ -399,7 +416,19 @@ def _planned(workspace: Workspace, driver: Driver) -> Specialization:
     rewriter = workspace.decided(
         "rewriter", Rewriter, lambda: choose_rewriter(config, comparison.metric, parameters)
     )
-    plan = workspace.decided("plan", Plan, lambda: make_plan(config, comparison, rewriter))
+    if needs_plan(workspace):
+        check_resources(machine, specialization_needs(comparison))
+    lengths = yield from sample_lengths(workspace, machine, domain, general, unplanned_s(config))
+    sizes = ComparisonSizes.of(machine, domain, general, 1.0, lengths)
+    comparison = replace(comparison, sizes=sizes, lengths=lengths)
+    spent_s = driver.spent_s()
+    plan = current_plan(
+        workspace,
+        "plan",
+        Plan,
+        lambda: make_plan(config, comparison, rewriter, spent_s),
+        lambda old: revised_plan(config, comparison, rewriter, old, spent_s),
+    )
     comparison = replace(comparison, sizes=plan.sizes)
     rows = dict.fromkeys(plan.fits, domain.train.path)
     refinement = None
@@ -413,7 +442,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Specialization:
     warnings = list(specialize_texts.length_caveats(comparison, plan))
     if "raft" in RUNS[config.method] and "raft" not in plan.fits:
         warnings.append(specialize_texts.NO_ROOM_FOR_RAFT)
-    if too_short := overrun(config, sum(plan.seconds.values())):
+    if too_short := overrun(config, spent_s + sum(plan.seconds.values())):
         warnings.append(too_short)
     for warning in warnings:
         log.warning("%s", warning)
@@ -426,7 +455,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Specialization:
         plan=plan,
         timeline=Timeline(driver, plan.seconds, config.minutes),
         rows=rows,
-        caveats=[*domain.caveats, *general.caveats, *warnings],
+        caveats=[*comparison.caveats, *warnings, *site_caveats(workspace)],
     )
 
 
@@ -434,7 +463,11 @@ def _answered_rows(config: SpecializeConfig, directory: Path) -> Domain:
     """Split the user's rows. Raises `ValueError` if too few of them have an answer."""
     tokenizer = load_tokenizer(config.base)
     domain = prepare_domain(
-        config.domain, tokenizer, directory, enable_thinking=config.enable_thinking
+        config.domain,
+        tokenizer,
+        directory,
+        enable_thinking=config.enable_thinking,
+        is_source_seen=False,
     )
     if not domain.has_answers or domain.num_unanswered == domain.train.count:
         raise ValueError(

@@ -134,7 +134,9 @@ def checkpoint_settings(steps: int, count: int) -> dict[str, int]:
     return {"every": next(divisors, interval), "export_every": interval, "keep": 1}
 
 
-def make_plan(config: SpecializeConfig, comparison: Comparison, rewriter: Rewriter) -> Plan:
+def make_plan(
+    config: SpecializeConfig, comparison: Comparison, rewriter: Rewriter, spent_s: float = 0.0
+) -> Plan:
     """Plan the most work that fits in the budget. Raises `ValueError` if training cannot fit."""
     machine = comparison.machine
     domain = comparison.domain
@@ -145,7 +147,7 @@ def make_plan(config: SpecializeConfig, comparison: Comparison, rewriter: Rewrit
     lengths = Lengths(
         prompt=domain.prompt_tokens.mean,
         # The responses start out as the base model's, which are longer than most references.
-        response=(min(domain.answer_tokens.mean, response_tokens) + response_tokens) / 2,
+        response=(min(comparison.response_tokens, response_tokens) + response_tokens) / 2,
         longest=response_tokens,
         answer=domain.answer_tokens.mean,
         prefix=domain.prefix_tokens,
@@ -197,7 +199,30 @@ def make_plan(config: SpecializeConfig, comparison: Comparison, rewriter: Rewrit
         sized = replace(comparison, sizes=plan.sizes)
         return replace(plan, seconds=_seconds(plan, sized, rewriter))
 
-    return largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes)
+    return largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes - spent_s)
+
+
+def revised_plan(
+    config: SpecializeConfig, comparison: Comparison, rewriter: Rewriter, old: Plan, spent_s: float
+) -> Plan:
+    """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
+    workspace = comparison.workspace
+    finished = {method: one for method, one in old.fits.items() if workspace.has_finished(method)}
+    if len(finished) == len(RUNS[config.method]):
+        return old
+    for method in set(RUNS[config.method]) - finished.keys():
+        workspace.forget(f"steps-{method}")
+    new = make_plan(config, comparison, rewriter, spent_s)
+    if old.pairs_runs:
+        return replace(old, fits=old.fits | new.fits | finished)
+    new = replace(new, sizes=old.sizes, fit_rounds=old.fit_rounds, fit_tokens=old.fit_tokens)
+    if "sft" in finished:
+        raft = new.size("raft")
+        new = replace(new, steps=old.steps, batch_size=old.batch_size, smaller_raft=raft)
+    if old.refined_rows and "raft" in new.fits:  # They have been drawn.
+        new = replace(new, refined_rows=old.refined_rows)
+    new = replace(new, fits=new.fits | finished)
+    return replace(new, seconds=_seconds(new, replace(comparison, sizes=new.sizes), rewriter))
 
 
 def fits_of(plan: Plan, comparison: Comparison, specialist: str) -> Fits:
@@ -271,7 +296,7 @@ def schedule_tree(plan: Plan, steps: int, rate: float) -> dict[str, Any]:
 
 def row_limit(machine: Machine, response_tokens: int) -> int:
     """Return the limit on a prompt plus its answer. RAFT's teacher reads both, and a response."""
-    return min(8192, machine.max_context - response_tokens - TEACHER_WORDS)
+    return min(8192, machine.max_positions - response_tokens - TEACHER_WORDS)
 
 
 def _whole_answer_tokens(comparison: Comparison) -> int:
@@ -283,13 +308,13 @@ def _whole_answer_tokens(comparison: Comparison) -> int:
 def _response_tokens(config: SpecializeConfig, comparison: Comparison) -> int:
     machine = comparison.machine
     if config.max_tokens is None:
-        limit = min(1024 if machine.on_gpu else 64, machine.max_context // 4)
-        return min(_whole_answer_tokens(comparison), limit)
-    room = machine.max_context - comparison.sizes.prompt_tokens - TEACHER_WORDS
+        answer_tokens = min(_whole_answer_tokens(comparison), 1024 if machine.on_gpu else 64)
+        return min(comparison.lengths.domain.usual + answer_tokens, machine.max_positions // 4)
+    room = machine.max_positions - comparison.sizes.prompt_tokens - TEACHER_WORDS
     if config.max_tokens > room:
         raise ValueError(
             f"max_tokens: found {config.max_tokens}, expected at most {room}, because the prompt "
-            f"and the answer must also fit in the model's context of {machine.max_context} tokens."
+            f"and the answer must also fit in the context of {machine.max_positions} tokens."
         )
     return config.max_tokens
 
@@ -297,9 +322,10 @@ def _response_tokens(config: SpecializeConfig, comparison: Comparison) -> int:
 def _sizes(comparison: Comparison, effort: float) -> ComparisonSizes:
     """Choose the comparison's sizes. If it is affordable, answers are generated to their end."""
     machine = comparison.machine
-    sizes = ComparisonSizes.of(machine, comparison.domain, comparison.general, effort)
+    sizes = comparison.sizes_at(effort)
     affordable = round(math.sqrt(effort) * (4096 if machine.on_gpu else 320))
-    if affordable < comparison.domain.answer_tokens.p95:
+    if machine.config.answer_tokens or affordable < comparison.domain.answer_tokens.p95:
         return sizes
-    whole = min(_whole_answer_tokens(comparison), affordable)
+    whole = sizes.domain_thought_tokens + min(_whole_answer_tokens(comparison), affordable)
+    whole = min(whole, machine.max_context - sizes.prompt_tokens)
     return replace(sizes, answer_tokens=max(sizes.answer_tokens, whole))

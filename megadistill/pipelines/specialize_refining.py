@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config import RefineConfig
+from megadistill.config.inference import EngineConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.config.refine import DEFAULT_ENCODER
@@ -21,6 +22,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.domain import Domain
 from megadistill.pipelines.machine import Machine, spec_of
+from megadistill.pipelines.replanning import has_moved_since
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import GIB, Lengths
 from megadistill.refine.pipeline import Pipeline
@@ -126,15 +128,19 @@ def plan_refinement(comparison: Comparison, rewriter: str, rows: Path, count: in
     workspace = comparison.workspace
     settings = workspace.config
     machine = _machine_for(comparison.machine, rewriter)
-    tree = _tree(workspace, machine, rewriter, comparison.domain, count)
+    thought_tokens = comparison.lengths.domain.limit
+    tree = _tree(workspace, machine, rewriter, comparison.domain, count, thought_tokens)
     config = workspace.editable(RefineConfig, NAME, tree | {"input": {"path": str(rows)}}, COMMENT)
     config = config.model_copy(update={"cluster": settings.cluster if settings.slurm else None})
+    if has_moved_since(workspace, NAME):  # These settings are in no shard's key.
+        engine = EngineConfig(**tree["engine"])
+        config = config.model_copy(update={"device": tree["device"], "engine": engine})
     try:
         resolve("model", config.filter.encoder, key="filter.encoder")
     except ValueError as error:
         raise ValueError(
             f"{error}\nRefinement checks its rewrites with this encoder. Download it, name another "
-            f"in {workspace.root / 'configs' / NAME}.yaml, or leave out --rewriter."
+            f"in {workspace.config_file(NAME)}, or leave out --rewriter."
         ) from None
     work, write_result = Pipeline(config.begun(), machine.on_gpu).plan()
     write_plan(work.root, work.stages)
@@ -158,7 +164,12 @@ def plan_refinement(comparison: Comparison, rewriter: str, rows: Path, count: in
 
 
 def _tree(
-    workspace: Workspace, machine: Machine, rewriter: str, domain: Domain, count: int
+    workspace: Workspace,
+    machine: Machine,
+    rewriter: str,
+    domain: Domain,
+    count: int,
+    thought_tokens: int,
 ) -> dict[str, Any]:
     settings = workspace.config
     spec = machine.student
@@ -168,7 +179,10 @@ def _tree(
     prompt_tokens = min(longest, 8192 if machine.on_gpu else 2048, spec.max_positions - max_tokens)
     engine = machine.engine.model_dump(exclude_defaults=True)
     if not machine.on_gpu:
-        tokens = max(prompt_tokens + max_tokens, CACHED_SEQUENCES * (lengths.prompt + max_tokens))
+        tokens = max(
+            prompt_tokens + thought_tokens + max_tokens,
+            CACHED_SEQUENCES * (lengths.prompt + max_tokens),
+        )
         values = spec.cached_values()
         engine["kv_cache_gib"] = math.ceil(tokens * values * (2 if machine.bf16 else 4) / GIB)
     shards = _num_shards(machine, count)
@@ -189,6 +203,8 @@ def _tree(
         "engine": engine,
         "shards": {"count": shards, "concurrency": shards},
     }
+    if thought_tokens:  # Some models think whatever their template is told.
+        tree["thinking_max_tokens"] = thought_tokens + max_tokens
     if settings.date is not None:
         tree["date"] = settings.date.isoformat()
     return tree

@@ -123,27 +123,46 @@ class Workspace:
         if not edits:
             return f"{run.path}: uses a model from a run that has changed since. Please {advice}."
         return (
-            f"{self.root / 'configs' / gang.name}.yaml: changed after the run was started "
+            f"{self.config_file(gang.name)}: changed after the run was started "
             f"({', '.join(edits[:5])}). Undo the edit, or {advice}."
         )
 
     def editable(self, kind: type[Kind], name: str, tree: Mapping[str, Any], comment: str) -> Kind:
         """Load `configs/NAME.yaml`, which is first written from `tree` if it does not exist."""
-        file = self.root / "configs" / f"{name}.yaml"
+        file = self.config_file(name)
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             header = "".join(f"# {line}\n" for line in comment.splitlines())
             write_atomic(file, header + write_yaml(tree))
         return load(kind, file)
 
+    def config_file(self, name: str) -> Path:
+        return self.root / "configs" / f"{name}.yaml"
+
     def decided(self, name: str, kind: type[Decision], decide: Callable[[], Decision]) -> Decision:
         """Return the stored dataclass of this name, or else store the one that `decide` returns."""
-        file = self._decision_file(name)
-        if (decision := read_as(kind, file)) is None:
+        if (decision := self.decision(name, kind)) is None:
             decision = decide()
-            file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_atomic(file, TypeAdapter(kind).dump_json(decision, indent=1).decode())
+            self.store(name, decision)
         return decision
+
+    def decision(self, name: str, kind: type[Decision]) -> Decision | None:
+        """Return the stored dataclass of this name, or None."""
+        return read_as(kind, self._decision_file(name))
+
+    def store(self, name: str, decision: object) -> None:
+        """Store a dataclass under this name, in place of any earlier one."""
+        file = self._decision_file(name)
+        file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomic(file, TypeAdapter(type(decision)).dump_json(decision, indent=1).decode())
+
+    def forget(self, name: str) -> None:
+        """Let `decided` decide again."""
+        self._decision_file(name).unlink(missing_ok=True)
+
+    def has_finished(self, run: str) -> bool:
+        """Return whether the training run of this name has written its final model."""
+        return RunDir(self.runs / run).export.exists()
 
     def has_decided(self, name: str) -> bool:
         """Return whether `decided` has stored a value under this name."""

@@ -12,7 +12,7 @@ from megadistill.config.schema import Precision
 from megadistill.convert.families import ModelSpec
 from megadistill.support.processor import multiplies_bf16
 
-HardwareName = Literal["h100", "h200", "rtx4090", "cpu"]
+HardwareName = Literal["h100", "h200", "a100", "a100-40gb", "l40s", "a40", "rtx4090", "l4", "cpu"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,14 +69,20 @@ H100 = Hardware(
     storage=2.4e9,
     process_bytes=6e9,
 )
+_A100 = replace(H100, name="a100", flops=312e12, bandwidth=2.04e12, node_link=300e9, network=25e9)
+_PCIE = replace(H100, node_link=25e9)
+"""A card without NVLink, whose GPUs communicate over PCIe 4.0."""
 GPUS: Mapping[str, Hardware] = {
     "h100": H100,
     # NVIDIA's data sheet: the same chip with 141 GB at 4.8 TB/s.
     "h200": replace(H100, name="h200", memory=141e9, bandwidth=4.8e12),
-    # Nominal rates of a 24 GB card. It has no NVLink, so its GPUs communicate over PCIe 4.0.
-    "rtx4090": replace(
-        H100, name="rtx4090", memory=24e9, flops=165e12, bandwidth=1.0e12, node_link=25e9
-    ),
+    # The other cards have the nominal rates of their data sheets, and the H100's efficiency.
+    "a100": _A100,
+    "a100-40gb": replace(_A100, name="a100-40gb", memory=40e9, bandwidth=1.555e12),
+    "l40s": replace(_PCIE, name="l40s", memory=48e9, flops=362e12, bandwidth=0.864e12),
+    "a40": replace(_PCIE, name="a40", memory=48e9, flops=150e12, bandwidth=0.696e12),
+    "rtx4090": replace(_PCIE, name="rtx4090", memory=24e9, flops=165e12, bandwidth=1.0e12),
+    "l4": replace(_PCIE, name="l4", memory=24e9, flops=121e12, bandwidth=0.3e12),
 }
 TRIES = 15
 MAX_OPERATIONS = 8e10

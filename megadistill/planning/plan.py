@@ -16,6 +16,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics
 from megadistill.planning.estimate import GIB, Job, Lengths, step_seconds, trainer_memory
+from megadistill.planning.gpus import requested_gpu
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
 from megadistill.planning.served import describe_scorers
@@ -45,8 +46,9 @@ def make_job(
 ) -> Job:
     """Collect everything that the estimates need.
 
-    `hardware` defaults to H100s if the run has GPUs. The mean lengths default to those of the data
-    and to an assumption based on `rollout.max_tokens`. Only the models' configs are downloaded.
+    `hardware` defaults to the GPUs that `cluster` describes, or else to H100s, if the run has GPUs.
+    The mean lengths default to those of the data and to an assumption based on
+    `rollout.max_tokens`. Only the models' configs are downloaded.
     Raises `ValueError` for an invalid model or layout.
     """
     specs = {
@@ -62,7 +64,7 @@ def make_job(
         )
     student = specs.pop("student")
     if gpus and hardware != "cpu":
-        machine = GPUS[hardware or "h100"]
+        machine = GPUS[hardware] if hardware else requested_gpu(config.cluster).hardware
     else:
         machine = measured_cpu(student, config.precision, config.batch.micro_batch_tokens)
     return Job(

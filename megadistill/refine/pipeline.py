@@ -42,7 +42,7 @@ from megadistill.refine.records import (
 )
 from megadistill.refine.thinking import check_thoughts
 from megadistill.resolve import resolve
-from megadistill.support.hashing import content_hash, fingerprint
+from megadistill.support.hashing import content_hash, fingerprint, sampled_fingerprints
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,8 @@ class Pipeline:
         An earlier release may have read less of the same files. Its records are then left alone,
         and the new ones get another key. So do the shards, which reuse only the unchanged rows.
         """
-        contents = [fingerprint(file) for file in input_files(self.config.input)]
+        with sampled_fingerprints():  # Stored keys stay valid, and all records are compared below.
+            contents = [fingerprint(file) for file in input_files(self.config.input)]
         key = content_hash([FORMAT, read_settings(self.config.input), *contents])
         records, rejected = read_records(self.config.input)
         file = self._input_file(key)

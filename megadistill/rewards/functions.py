@@ -52,6 +52,8 @@ class Response:
     finish_reason: str = "stop"
     answer: str | None = None
     """The prompt's reference answer."""
+    accepted_answers: Sequence[str] = ()
+    """All of its references, if it has several."""
     columns: Mapping[str, Any] = field(default_factory=dict)
     step: int = 0
     """Number of optimizer steps taken so far."""
@@ -165,7 +167,8 @@ def _only_value(result: Any) -> float | None:
 
 
 def _match(config: MatchReward, response: Response) -> float | None:
-    return score_answer(config, response.text, response.answer) if response.answer else None
+    reference = response.accepted_answers or response.answer
+    return score_answer(config, response.text, reference) if reference else None
 
 
 def correct_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:
@@ -191,8 +194,10 @@ def _tagged_letter(text: str, options: Mapping[str, str]) -> str | None:
 
 
 def _math(response: Response) -> float | None:
-    reference = split_thought(response.answer or "").answer
-    return math_reward(split_thought(response.text).answer, reference)
+    text = split_thought(response.text).answer
+    references = response.accepted_answers or [response.answer or ""]
+    values = (math_reward(text, split_thought(one).answer) for one in references)
+    return max((value for value in values if value is not None), default=None)
 
 
 def _ifeval(response: Response) -> float | None:

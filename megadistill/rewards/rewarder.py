@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from megadistill.algorithms.peers import Replicas
 from megadistill.config import RunConfig
+from megadistill.data.records import accepted_answers
 from megadistill.inference.thought_limits import are_most
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.rewards.functions import Outcome, Response
@@ -164,6 +165,7 @@ class Rewarder:
             token_ids=token_ids,
             finish_reason=rollout.finish_reason,
             answer=prompt.answer,
+            accepted_answers=accepted_answers(prompt.answer, prompt.answer_fields),
             columns=prompt.columns,
             step=step,
             num_steps=self._num_steps,

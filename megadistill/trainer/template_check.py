@@ -2,7 +2,6 @@
 
 import json
 import logging
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 
@@ -18,13 +17,11 @@ from megadistill.data.teacher_view import TeacherViews, teacher_tokenizer
 from megadistill.data.template import parts_in, template_of
 from megadistill.data.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokenizer import answer_end, generation_ids, text_ids
+from megadistill.inference.thoughts import open_thought
 from megadistill.rollout.teacher_limits import teacher_context
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)
-
-OPEN_THOUGHT = re.compile(r"(<(\w+:)?think>|\[THINK\])\s*$")
-"""Matches the end of a generation prompt after which the model is thinking."""
 
 
 def check_templates(
@@ -122,7 +119,7 @@ def _own_template_warnings(
 ) -> Iterator[str]:
     """Describe where the student's responses do not fit the teacher's own prompts."""
     for prompt in prompts:
-        opens = [bool(OPEN_THOUGHT.search(prompt_text(prompt, t))) for t in (student, teacher)]
+        opens = [bool(open_thought(prompt_text(prompt, t), "")) for t in (student, teacher)]
         if opens[0] != opens[1]:
             opener, other = ("student", "teacher") if opens[0] else ("teacher", "student")
             yield (

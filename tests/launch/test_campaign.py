@@ -24,6 +24,7 @@ from megadistill.launch.workflow.commands import with_resources
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.launch.workflow.stages import add_job
+from megadistill.support import hashing
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
 
@@ -500,3 +501,17 @@ def test_stages_that_nobody_can_read_are_one_line(
         assert run_cli("campaign", verb, str(tmp_path)) == 2
         (line,) = capsys.readouterr().err.splitlines()
         assert line.startswith(f"megadistill: {tmp_path}/stages.json: damaged")
+
+
+def test_a_stage_that_began_with_a_sampled_hash_keeps_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("{}")
+    stages = {"a": {"verb": "config", "args": ["schema"], "inputs": [str(rows)]}}
+    config = write_campaign(tmp_path, stages=stages)
+    with hashing.sampled_fingerprints():
+        old = Campaign.load(config).plans["a"]
+        (shard,) = old.shards()
+    assert Campaign.load(config).plans["a"].digest != old.digest
+    (old.root / "stages" / "a" / "shards" / shard.key).mkdir(parents=True)
+    assert Campaign.load(config).plans["a"].digest == old.digest

@@ -1,5 +1,8 @@
 """Fixtures for the tests that simulate `recover`."""
 
+import shutil
+
+import psutil
 import pytest
 
 from tests.pipelines.simulation import Simulation, make_inputs
@@ -26,3 +29,13 @@ def simulate_recover(recover_settings, tmp_path):
         return simulation, simulation.run()
 
     return simulate
+
+
+@pytest.fixture(autouse=True)
+def large_machine(monkeypatch):
+    """Let the models of these tests, which have no weights, fit on any disk and in any memory."""
+    monkeypatch.setattr("megadistill.planning.gpus.gpu_lines", lambda: ["H100, 76294 MiB, 0"] * 8)
+    usage = shutil.disk_usage(".")._replace(free=2**50)
+    memory = psutil.virtual_memory()._replace(total=2**40)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)

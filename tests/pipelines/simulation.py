@@ -3,7 +3,9 @@
 import json
 import shutil
 from dataclasses import asdict, dataclass, field, replace
+from itertools import cycle, islice
 from pathlib import Path
+from unittest import mock
 
 from pydantic import TypeAdapter
 
@@ -13,7 +15,7 @@ from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
-from megadistill.pipelines import averages, fits, measuring
+from megadistill.pipelines import averages, fits, measuring, recover
 from megadistill.pipelines.machine import Probe
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.recover import recover_program
@@ -96,6 +98,29 @@ def returned_path(findings):
     return findings.tested[findings.returned].path
 
 
+def write_probe(arguments, output, thoughts=(), answer_tokens=2):
+    """Write a probe's answers. `thoughts` maps a model's role to the lengths of its thoughts."""
+    lengths = dict(thoughts).get(arguments.model.name, [0])
+    responses = {}
+    for name, prompts in arguments.prompts.items():
+        limit = prompts.max_tokens
+        responses[name] = [
+            {
+                "token_ids": [7] * min(length + answer_tokens, limit),
+                "text": "label_1",
+                "ended": length + answer_tokens <= limit,
+                "thought_tokens": min(length, limit),
+            }
+            for length in islice(cycle(lengths), prompts.count)
+        ]
+    output.mkdir(parents=True, exist_ok=True)
+    (output / measuring.RESULT).write_text(json.dumps(responses))
+
+
+class StoppedError(Exception):
+    """The simulation has reached the stage in which it is to be interrupted."""
+
+
 @dataclass
 class Simulation:
     """Stands in for the driver. Every phase takes `slowdown` times its modeled duration."""
@@ -105,6 +130,14 @@ class Simulation:
     slowdown: float = 1.0
     merge_problem: str | None = None
     fallbacks: dict = field(default_factory=dict)
+    thoughts: dict = field(default_factory=dict)
+    answer_tokens: int = 2
+    stop: str | None = None
+    """The stage in whose middle the work is interrupted."""
+    on_stage: object = None
+    """Called with each stage before it runs."""
+    started: list = field(default_factory=list)
+    """The names of the stages that had work left."""
     titles: list = field(default_factory=list)
     runs: dict = field(default_factory=dict)
     fitted: list = field(default_factory=list)
@@ -117,9 +150,13 @@ class Simulation:
     def run(self):
         config = parse(RecoverConfig, {"date": "2026-01-01", "ifeval": 0} | self.settings)
         self.workspace = workspace = Workspace(config)
-        if not config.on_gpu:
-            workspace.decided("machine", Probe, lambda: Probe(hardware=TWO_CORES, bf16=False))
-        program = recover_program(workspace, self)
+        if config.on_gpu:
+            return self._drive(recover_program(workspace, self))
+        probe = Probe(hardware=TWO_CORES, bf16=False)
+        with mock.patch.object(recover, "probe", return_value=probe):
+            return self._drive(recover_program(workspace, self))
+
+    def _drive(self, program):
         while True:
             try:
                 phase = next(program)
@@ -127,14 +164,29 @@ class Simulation:
                 return end.value
             self.titles.append(phase.title)
             for stage in phase.stages:
-                if isinstance(stage, Gang):
-                    self._train(stage)
-                else:
-                    for shard, output in zip(stage.shards, stage.outputs, strict=True):
-                        output.mkdir(parents=True, exist_ok=True)
-                        self._shard(shard, output)
+                self._carry_out(stage)
             # Once a phase has finished, the estimates already include the slowdown.
             self.seconds += phase.seconds * (self.slowdown if len(self.titles) == 1 else 1)
+
+    def _carry_out(self, stage):
+        is_run = isinstance(stage, Gang)
+        if not all(path.exists() for path in ([stage.run.export] if is_run else stage.outputs)):
+            self.started.append(stage.name)
+            if self.on_stage:
+                self.on_stage(stage)
+        if stage.name == self.stop:
+            if is_run:
+                self.runs[stage.name] = stage.config
+                stage.begin()
+                stage.run.metrics_file.touch()
+            raise StoppedError
+        if is_run:
+            self._train(stage)
+            return
+        for shard, output in zip(stage.shards, stage.outputs, strict=True):
+            output.mkdir(parents=True, exist_ok=True)
+            self._shard(shard, output)
+            ShardFolder(output.parent).done_file.write_text("{}")
 
     def _train(self, stage):
         config = self.runs[stage.name] = stage.config
@@ -144,8 +196,9 @@ class Simulation:
             self._write_model(export)
 
     def _write_model(self, path):
-        shutil.copytree(self.settings["specialist"], path, dirs_exist_ok=True)
-        (path / "model.safetensors").write_text(str(path))
+        if not path.exists():
+            shutil.copytree(self.settings["specialist"], path)
+            (path / "model.safetensors").write_text(str(path))
 
     def _shard(self, shard, output):
         arguments = shard.arguments
@@ -158,6 +211,8 @@ class Simulation:
             answer = {"token_ids": [7, 8], "text": "label_1", "ended": True}
             sampled = {name: [answer] * one.count for name, one in arguments.prompts.items()}
             (output / measuring.RESULT).write_text(json.dumps(sampled))
+        elif shard.function is measuring.probe:
+            write_probe(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function is measuring.measure:
             self._measure(arguments, output)
         elif shard.function is fits.fit_round:
@@ -165,7 +220,8 @@ class Simulation:
         elif shard.function is fit_answers.answer:
             (output / fit_answers.RESULT).write_text("{}")
         elif "choos" in shard.entry:
-            self._write_prompts(output.parents[4])
+            for directory in (output, output.parents[4]):
+                self._write_prompts(directory)
 
     def _fit(self, arguments, output):
         self.fitted.append(arguments)
@@ -176,7 +232,6 @@ class Simulation:
             model=arguments.target, teachers=(teacher, teacher), fallbacks=self.fallbacks
         )
         (output / SUMMARY_FILE).write_bytes(TypeAdapter(FitSummary).dump_json(summary))
-        ShardFolder(output.parent).done_file.write_text("{}")
 
     def _measure(self, arguments, output):
         self.measured.append(arguments)

@@ -39,7 +39,7 @@ def test_the_default_fits_twice_and_distills_from_the_better_fit(simulate, capsy
     assert findings.tested["average"].path.endswith("average-50")
 
     # A usable model is named before anything has been measured.
-    assert simulation.titles.index("Fitting the two models") == 1
+    assert simulation.titles.index("Fitting the two models") == 2
     assert str(first.target) in "".join(capsys.readouterr())
     splits = [arguments.split for arguments in simulation.measured]
     assert splits == ["validation"] * 6 + ["test"] * 4

@@ -15,6 +15,7 @@ from megadistill.cli.check import problem_of
 from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
 from megadistill.pipelines import checks, delivery, inputs, running
+from megadistill.support import hashing
 from tests.pipelines.findings import recovery, specialization
 from tests.planted import assert_planted, plant
 from tests.tiny import make_tokenizer, set_today, write_model
@@ -134,6 +135,18 @@ def test_once_a_phase_is_done_a_change_is_an_error_that_names_it(cli, toy):
     code, text = cli(RECOVER)
     assert (code, "specialist: " in text, "domain.source: " in text) == (2, True, True)
     assert len(toy.calls) == 1
+
+
+def test_work_with_sampled_hashes_resumes_and_then_notices_any_edit(cli, toy, monkeypatch):
+    monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
+    monkeypatch.setattr(hashing, "BLOCK_BYTES", 1)
+    toy.fails_after = 1
+    with hashing.sampled_fingerprints():
+        cli(RECOVER)
+    assert "the toy failed" in cli(RECOVER)[1]
+    Path("d.csv").write_text(Path("d.csv").read_text().replace("t0,c", "t0,d"))
+    assert "domain.source: " in cli(RECOVER)[1]
+    assert len(toy.calls) == 2
 
 
 def test_before_anything_is_done_a_change_starts_over(cli, toy):
@@ -275,11 +288,9 @@ def test_bad_input_is_named_by_its_flag_before_anything_is_written(
     assert not Path("runs").exists()
 
 
-def test_missing_disk_space_and_a_missing_extra_are_reported_together(cli, monkeypatch):
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**6))
+def test_a_missing_extra_is_reported_unless_it_is_not_needed(cli, monkeypatch):
     monkeypatch.setattr(checks, "IFEVAL_MODULES", ("no_such_module",))
-    text = cli(RECOVER)[1]
-    assert ("--output: " in text, "ifeval=0" in text) == (True, True)
+    assert "ifeval=0" in cli(RECOVER)[1]
     assert "ifeval" not in cli(f"{RECOVER} ifeval=0")[1]
 
 

@@ -25,7 +25,7 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, GPUS, Hardware
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import measurement
-from tests.pipelines.simulation import LARGE, SMALL
+from tests.pipelines.simulation import LARGE, SMALL, write_probe
 from tests.refine.world import make_world
 from tests.tiny import write_model, write_model_config
 
@@ -52,6 +52,7 @@ class Bench:
         self.quality["fit"] = (0.8, 0.05)
         self.fallbacks = {}
         self.gpu = None
+        self.thoughts = {}
         self.test_quality = {}
         monkeypatch.setattr(specialize, "probe", self._probe)
         monkeypatch.setattr(specialize, "measurements", self._measurements)
@@ -113,12 +114,15 @@ class Bench:
             elif stage.name.startswith("refine"):
                 with shards_in_process([]):
                     stage.run_here()
+            elif stage.name == "lengths":
+                write_probe(stage.shards[0].arguments, stage.outputs[0], self.thoughts)
             elif stage.shards[0].function is fits.fit_round:
                 self._fit(stage)
 
     def _write_model(self, path):
-        shutil.copytree(self.base, path, dirs_exist_ok=True)
-        (path / "model.safetensors").write_text(str(path))
+        if not path.exists():
+            shutil.copytree(self.base, path)
+            (path / "model.safetensors").write_text(str(path))
 
     def _fit(self, stage):
         arguments = self.fits[stage.name] = stage.shards[0].arguments
@@ -214,11 +218,11 @@ def test_only_the_rows_that_training_sees_are_refined(bench, tmp_path, monkeypat
         bench.run(**settings)
 
 
-def test_a_rewriter_without_an_encoder_fails_before_any_work(bench, monkeypatch):
+def test_a_rewriter_without_an_encoder_fails_before_any_measurement(bench, monkeypatch):
     monkeypatch.setattr(specialize_refining, "DEFAULT_ENCODER", "/missing/encoder")
     with pytest.raises(ValueError, match=r"(?s)filter\.encoder.*/missing/encoder.*refine\.yaml"):
         bench.run(rewriter=str(bench.base))
-    assert not bench.phases
+    assert bench.stage_names() == ["lengths"]
 
 
 def test_by_default_the_best_sft_checkpoint_is_fitted_before_raft_trains(bench):
@@ -226,7 +230,7 @@ def test_by_default_the_best_sft_checkpoint_is_fitted_before_raft_trains(bench):
     bench.fallbacks = {"fit-1": {"singular sums": 3}, "fit-2": {"too few tokens": 7}}
     findings = bench.run(steps=4)
     assert bench.stage_names() == [
-        *("answers", "measure", "sft", "validate-sft", "calibration", "fit-1", "fit-2"),
+        *("lengths", "answers", "measure", "sft", "validate-sft", "calibration", "fit-1", "fit-2"),
         *("validate-fit", "raft", "validate-raft", "test"),
     ]
     first, second = bench.fits.values()
@@ -390,3 +394,35 @@ def test_rows_without_answers_fail_before_any_work(bench):
 def test_a_response_that_leaves_no_room_for_the_prompt_is_rejected(bench):
     with pytest.raises(ValueError, match="max_tokens: found 2000"):
         bench.run(max_tokens=2000)
+
+
+def test_a_thinking_base_model_has_room_when_it_is_measured_and_in_raft(bench):
+    bench.thoughts = {"base": [100, 140]}
+    bench.run()
+    stages = {stage.name: stage for phase in bench.phases for stage in phase.stages}
+    for name in ("measure", "test"):
+        arguments = stages[name].shards[0].arguments
+        assert min(arguments.domain.max_tokens, arguments.general.max_tokens) > 2 * 140 + 20
+    assert bench.config("raft").rollout.max_tokens > 2 * 120 + 20
+    check_run(bench.file("raft"))
+
+
+def test_only_the_best_model_of_each_method_keeps_its_weights(bench):
+    findings = bench.run()
+    tested = {one.path for one in findings.tested.values()}
+    kept = {one.path for one in findings.candidates if Path(one.path, "model.safetensors").exists()}
+    assert len(findings.candidates) > len(tested)
+    assert kept == tested
+    assert bench.run().tested == findings.tested
+
+
+def test_on_other_hardware_only_the_unfinished_run_is_planned_again(bench):
+    bench.use_shape(SMALL)
+    bench.run()
+    sft = bench.file("sft").read_text()
+    shutil.rmtree(bench.workspace.runs / "raft")
+    bench.run(cluster={"nodes": 4, "gpus_per_node": 8}, slurm=True)
+    assert bench.file("sft").read_text() == sft
+    raft = bench.config("raft")
+    assert (raft.device, raft.precision, raft.cluster.nodes) == ("cuda", "bf16", 4)
+    assert raft.batch.size >= 32

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.evaluate import BenchmarkKind
+from megadistill.config.loading import closest_hint
 from megadistill.evaluate.benchmarks import custom
 from megadistill.evaluate.protocol import Benchmark, Item, benchmark_paths, data_files, read_files
 
@@ -20,6 +21,7 @@ BENCHMARKS = {
     "numeric": "matching:NUMERIC",
     "regex": "matching:REGEX",
     "json_fields": "matching:JSON_FIELDS",
+    "label_set": "matching:LABEL_SET",
     "d_acc": "raft:D_ACC",
     "ms_bench": "raft:MS_BENCH",
     "tool_calls": "tool_calls:TOOL_CALLS",
@@ -53,7 +55,8 @@ def get_benchmark(name: BenchmarkKind) -> Benchmark:
         return custom.load_benchmark(name)
     known = BENCHMARKS | MEASURED
     if name not in known:
-        raise ValueError(f"unknown benchmark {name!r}, expected one of {', '.join(known)}")
+        hint = closest_hint(name, known)
+        raise ValueError(f"unknown benchmark {name!r}, expected one of {', '.join(known)}{hint}")
     module, _, constant = known[name].partition(":")
     benchmark: Benchmark = getattr(importlib.import_module(f"{__name__}.{module}"), constant)
     return benchmark

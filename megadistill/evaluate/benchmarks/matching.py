@@ -4,14 +4,14 @@ The registered benchmarks only read rows, which is all that generation needs. `w
 the rule, so changing one of its options scores the stored answers again.
 """
 
-import json
 from dataclasses import replace
 from functools import partial
 
 from megadistill.config.matching import MatchConfig, MatchKind
 from megadistill.data.files import BadRowError
+from megadistill.data.structured_answers import json_text
 from megadistill.evaluate.benchmarks.raft import D_ACC, d_acc_item
-from megadistill.evaluate.matching import TITLES, compare_answer, reference_problem
+from megadistill.evaluate.matching import TITLES, WHOLE_KINDS, compare_answer, reference_problem
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score
 from megadistill.inference.requests import SamplingParams
 
@@ -37,12 +37,14 @@ def _unscored(kind: MatchKind) -> Benchmark:
 
 
 def _item(kind: MatchKind, row: Fields) -> Item | None:
-    """Read a row as D-Acc does. For json_fields, `answer` may also be a JSON value."""
-    answer = row.get("answer")
-    if kind == "json_fields" and isinstance(row, dict) and isinstance(answer, dict | list):
-        row["answer"] = json.dumps(answer, ensure_ascii=False, default=str)
+    """Read a row as D-Acc does. The rules for lists never take one for several references."""
+    if kind in WHOLE_KINDS and isinstance(row, dict):
+        if kind == "label_set" and "answer" not in row and "labels" in row:
+            row["answer"] = row["labels"]
+        if isinstance(answer := row.get("answer"), dict | list):
+            row["answer"] = json_text(answer)
     try:
-        return d_acc_item(row)
+        return d_acc_item(row, all_references=True)
     except BadRowError as error:
         if error.reason != "no_answer":
             raise
@@ -76,3 +78,4 @@ TOKEN_F1 = _unscored("token_f1")
 NUMERIC = _unscored("numeric")
 REGEX = _unscored("regex")
 JSON_FIELDS = _unscored("json_fields")
+LABEL_SET = _unscored("label_set")

@@ -21,10 +21,11 @@ FOREIGN = ("moss", "human:", "user:", "assistant:")
 """Substrings that identify rows about another model, or with several turns in one message."""
 
 
-def d_acc_item(row: Fields) -> Item | None:
+def d_acc_item(row: Fields, *, all_references: bool = False) -> Item | None:
     """Convert a row in any format. Return None if its answer is masked or labeled as bad.
 
-    An `answer` field takes precedence over the last turn of `messages`.
+    An `answer` field takes precedence over the last turn of `messages`. With `all_references`, the
+    item's reference is a list if the row has several.
     """
     values = match_fields(dict(row), ("answer", "messages", "question"))
     present = {name for name, value in values.items() if not is_blank(value)}
@@ -39,7 +40,7 @@ def d_acc_item(row: Fields) -> Item | None:
     reference = turn_text(record.answer_turn or {})
     if is_blank(reference):
         raise BadRowError("no_answer", "has no answer, in its chat or in a field such as 'answer'")
-    return Item.of(record, reference=reference)
+    return Item.of(record, reference=(all_references and record.accepted_answers) or reference)
 
 
 def ms_bench_item(row: Fields) -> Item | None:

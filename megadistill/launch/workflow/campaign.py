@@ -41,10 +41,11 @@ from megadistill.launch.workflow.staged_work import (
     submit_stages,
     write_plan,
 )
-from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.launch.workflow.stages import BEGUN, ShardedStage
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
-from megadistill.support.hashing import content_hash, fingerprint
+from megadistill.support.hashing import content_hash, fingerprint, sampled_fingerprints
+from megadistill.support.json_files import read_json
 
 UNHASHED = (
     "cpu_jobs",
@@ -74,7 +75,24 @@ class StagePlan:
 
     @cached_property
     def digest(self) -> str:
-        """The hash of the stage and of everything that it depends on."""
+        """The hash of the stage and of everything that it depends on.
+
+        A stage that 0.2 or 0.3 began keeps its hash, for which large data files were only sampled.
+        """
+        with sampled_fingerprints():
+            sampled = self._current_digest()
+        if not self.config.inputs or self._was_begun_as(sampled):
+            return sampled
+        return self._current_digest()
+
+    def _was_begun_as(self, digest: str) -> bool:
+        folder = self.root / "stages" / self.name
+        if self.is_gang:
+            return bool(read_json(folder / BEGUN) == {"digest": digest})
+        shards = self._shards(digest)
+        return any((folder / "shards" / shard.key).exists() for shard in shards)
+
+    def _current_digest(self) -> str:
         return content_hash(
             {
                 "verb": self.config.verb,
@@ -162,9 +180,11 @@ class StagePlan:
 
     def shards(self) -> list[Shard[CommandArguments]]:
         """Return the shards of a stage that is not a single run. They read the stored config."""
-        return work_shards(
-            self.config, label=self.name, config=self.kept_config, depends=self.digest
-        )
+        return self._shards(self.digest)
+
+    def _shards(self, digest: str) -> list[Shard[CommandArguments]]:
+        config = self._config_copy(digest)
+        return work_shards(self.config, label=self.name, config=config, depends=digest)
 
     def commands(self) -> list[list[str]]:
         """Return the stage's command lines."""
@@ -174,7 +194,10 @@ class StagePlan:
 
     @property
     def kept_config(self) -> Path:
-        return self.root / "configs" / f"{self.name}-{self.digest}.yaml"
+        return self._config_copy(self.digest)
+
+    def _config_copy(self, digest: str) -> Path:
+        return self.root / "configs" / f"{self.name}-{digest}.yaml"
 
     def keep_config(self) -> None:
         if self.settings is not None and not self.is_gang:

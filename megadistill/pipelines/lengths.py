@@ -1,0 +1,229 @@
+"""Samples a few answers of a pipeline's models, to find out how much room their thoughts need.
+
+A model's files do not show whether it thinks, since it may have learned that as plain text.
+"""
+
+import statistics
+from collections.abc import Generator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.inference.model_argument import ModelArgument
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.shards import KnownFile, Shard
+from megadistill.pipelines import measuring
+from megadistill.pipelines.domain import Domain
+from megadistill.pipelines.machine import Machine, shard_maker
+from megadistill.pipelines.measuring import Prompts, Response
+from megadistill.pipelines.replanning import PLANS
+from megadistill.pipelines.workspace import Workspace
+from megadistill.planning.estimate import Lengths
+
+LENGTHS = "lengths"
+"""The name of the stage, and of its stored result."""
+TITLE = "Measuring the length of a few answers"
+ROWS = {False: 12, True: 32}
+THOUGHT_TOKENS = {False: 1024, True: 16_384}
+ANSWER_TOKENS = {False: 256, True: 4096}
+"""The prompts of each kind, and the most room that is given by default, by whether there are GPUs.
+"""
+THOUGHT_FACTOR = 2.0
+ANSWER_FACTOR = 1.5
+END_TOKENS = 8
+"""A limit is the longest sampled length times one of these factors, plus a few tokens."""
+LOOPING_SHARE = 0.25
+"""If at most this share of the samples never ends, they are taken for loops and get no room."""
+EXTRACTING_METRICS = ("numeric", "regex", "json_fields")
+"""The metrics under which a wordy answer can be right, so that the base model needs room too."""
+
+
+@dataclass(frozen=True, slots=True)
+class Thoughts:
+    """The lengths of the thoughts on one kind of prompts, in tokens, or 0 if no model thinks."""
+
+    mean: float = 0.0
+    limit: int = 0
+    """The room for a thought before an answer that is scored."""
+
+    @property
+    def usual(self) -> int:
+        """The room that most thoughts need. It is enough for a response that is only imitated."""
+        return min(self.limit, round(THOUGHT_FACTOR * self.mean))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampledLengths:
+    """What the sampled answers show. The defaults add nothing to any limit."""
+
+    domain: Thoughts = Thoughts()
+    general: Thoughts = Thoughts()
+    answer_limit: int = 0
+    """The room that the models' domain answers need after their thoughts."""
+    response_mean: float = 0.0
+    """The mean length of a domain response with its thought, if the model in question thinks.
+
+    That model is the specialist in `recover`, and the base model in `specialize`.
+    """
+    caveats: tuple[str, ...] = ()
+
+
+def stored_lengths(workspace: Workspace) -> SampledLengths:
+    """Return the result of `sample_lengths`."""
+    return workspace.decision(LENGTHS, SampledLengths) or SampledLengths()
+
+
+def sample_lengths(
+    workspace: Workspace, machine: Machine, domain: Domain, general: Domain, later_s: float
+) -> Generator[Phase, None, SampledLengths]:
+    """Let each model answer a few validation rows. Raises `ValueError` if most thoughts are cut."""
+    probe = _Probe(workspace, machine, domain, general)
+    if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
+        yield Phase(TITLE, [], probe.seconds, later_s)
+    elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
+        stage = workspace.stage(LENGTHS, list(probe.shards.values()), concurrency=machine.workers)
+        yield Phase(TITLE, [stage], probe.seconds, later_s)
+        responses = {
+            role: measuring.read_responses(stage.upstream([shard]))
+            for role, shard in probe.shards.items()
+        }
+        lengths = probe.lengths(responses)
+        workspace.store(LENGTHS, lengths)
+        for kind, thoughts in (("domain", lengths.domain), ("general", lengths.general)):
+            if thoughts.mean:
+                say(
+                    f"  Thoughts on {kind} prompts have about {thoughts.mean:,.0f} tokens, and get "
+                    f"room for {thoughts.limit:,}."
+                )
+    return stored_lengths(workspace)
+
+
+def assumed_lengths(workspace: Workspace, machine: Machine, domain: Domain) -> SampledLengths:
+    """Return lengths for an estimate: thoughts that use a quarter of `thought_tokens`, if set."""
+    limit = workspace.config.thought_tokens or 0
+    thoughts = Thoughts(limit / 4, min(limit, machine.max_context))
+    mean = thoughts.mean and thoughts.mean + domain.answer_tokens.mean
+    return SampledLengths(domain=thoughts, general=thoughts, response_mean=mean)
+
+
+class _Probe:
+    """The shards that sample the answers, and the limits that follow from them."""
+
+    def __init__(self, workspace: Workspace, machine: Machine, domain: Domain, general: Domain):
+        config = self._config = workspace.config
+        self._machine = machine
+        self._domain = domain
+        longest = max(domain.prompt_tokens.p95, general.prompt_tokens.p95)
+        self._prompt_tokens = min(longest + 32, machine.max_context // 2)
+        room = machine.max_context - self._prompt_tokens - 1
+        self._answer_cap = min(config.answer_tokens or ANSWER_TOKENS[machine.on_gpu], room // 4)
+        self._wanted_cap = config.thought_tokens or THOUGHT_TOKENS[machine.on_gpu]
+        self._thought_cap = min(self._wanted_cap, room - self._answer_cap)
+        # Token F1 can rank models by the start of their answers. The other metrics need the end.
+        kind = domain.metric.kind if domain.has_answers and domain.metric else "token_f1"
+        self._whole = {"specialist": kind != "token_f1", "base": kind in EXTRACTING_METRICS}
+        self.shards = {"base": self._shard("base", config.base, domain=domain, general=general)}
+        if isinstance(config, RecoverConfig):
+            self.shards["specialist"] = self._shard("specialist", config.specialist, domain=domain)
+
+    @property
+    def seconds(self) -> float:
+        """The modeled duration, if no model thinks."""
+        limit = self._answer_cap if self._whole["base"] else 2 * measuring.OPENING_TOKENS
+        lengths = Lengths(prompt=self._domain.prompt_tokens.mean, response=limit, longest=limit)
+        work_s = self._machine.generation_s(2 * ROWS[self._machine.on_gpu], lengths)
+        return self._machine.shards_s(len(self.shards), work_s)
+
+    def lengths(self, responses: Mapping[str, Mapping[str, Sequence[Response]]]) -> SampledLengths:
+        """Derive the limits from each model's responses to each kind of prompts."""
+        on_domain = {role: sets["domain"] for role, sets in responses.items()}
+        on_general = responses["base"]["general"]
+        main = "specialist" if "specialist" in responses else "base"
+        for role, kind in ((main, "domain"), ("base", "general")):
+            if (problem := self._cut_off(role, kind, responses[role][kind])) is not None:
+                raise ValueError(f"{problem} {self._advice()}")
+        caveat = self._cut_off("base", "domain", on_domain["base"])
+        thinks = 2 * sum(one.thought_tokens > END_TOKENS for one in on_domain[main])
+        mean = statistics.fmean(len(one.token_ids) for one in on_domain[main])
+        return SampledLengths(
+            domain=self._thoughts(list(on_domain.values())),
+            general=self._thoughts([on_general]),
+            answer_limit=max(
+                self._answer_limit(answers) * self._whole[role]
+                for role, answers in on_domain.items()
+            ),
+            response_mean=mean if thinks > len(on_domain[main]) else 0.0,
+            caveats=(f"{caveat} Its domain score is too low.",) if caveat else (),
+        )
+
+    def _shard(self, role: str, path: str, **sets: Domain) -> Shard[Any]:
+        prompts = {
+            name: Prompts(
+                file=KnownFile.of(rows.validation.path),
+                count=ROWS[self._machine.on_gpu],
+                max_tokens=self._thought_cap + self._answer_cap,
+                thought_tokens=self._thought_cap,
+            )
+            for name, rows in sets.items()
+        }
+        context = self._prompt_tokens + self._thought_cap + self._answer_cap + 1
+        served = self._machine.served(path, context)
+        model = ModelArgument.of(role, served)
+        arguments = measuring.ProbeArguments(
+            model=model,
+            date=self._config.date,
+            gpu=self._machine.on_gpu,
+            prompts=prompts,
+            whole=("domain",) if self._whole[role] else (),
+        )
+        make = shard_maker(self._machine)
+        return make(f"answers of {role}", measuring.probe, arguments, model.gpus)
+
+    def _is_cut(self, response: Response) -> bool:
+        return response.is_thinking or response.thought_tokens > self._thought_cap
+
+    def _thoughts(self, samples: Sequence[Sequence[Response]]) -> Thoughts:
+        """Give room to the thoughts of every model, each of which has one of the `samples`."""
+        thinking = [one for one in samples if any(r.thought_tokens for r in one)]
+        mean = limit = 0.0
+        for responses in thinking:
+            lengths = [one.thought_tokens for one in responses if not self._is_cut(one)]
+            mean = max(mean, statistics.fmean(one.thought_tokens for one in responses))
+            limit = max(limit, _limit(lengths, len(responses), THOUGHT_FACTOR, self._thought_cap))
+        return Thoughts(mean, self._thought_cap if self._config.thought_tokens else int(limit))
+
+    def _answer_limit(self, responses: Sequence[Response]) -> int:
+        answered = [one for one in responses if not self._is_cut(one)]
+        lengths = [one.answer_tokens for one in answered if one.ended]
+        return _limit(lengths, len(answered), ANSWER_FACTOR, self._answer_cap) if answered else 0
+
+    def _cut_off(self, role: str, kind: str, responses: Sequence[Response]) -> str | None:
+        """Describe a model whose thoughts mostly exceed the limit, or return None."""
+        count = sum(map(self._is_cut, responses))
+        if 2 * count <= len(responses):
+            return None
+        return (
+            f"The {'base model' if role == 'base' else role} was still thinking after "
+            f"{self._thought_cap:,} tokens on {count} of {len(responses)} {kind} prompts."
+        )
+
+    def _advice(self) -> str:
+        machine = self._machine
+        if self._thought_cap == self._wanted_cap:
+            more = f"Add thought_tokens={4 * self._thought_cap} to the command to give it more room"
+        elif machine.max_context < machine.max_positions:
+            more = "There is no GPU memory for more. Use more or larger GPUs"
+        else:
+            more = f"Its context of {machine.max_positions:,} tokens has no more room. Check it"
+        return (
+            f"Its answers cannot be scored. {more}, or add enable_thinking=false if its chat "
+            "template can turn thinking off."
+        )
+
+
+def _limit(lengths: Sequence[int], total: int, factor: float, cap: int) -> int:
+    """Return a length limit, given the `lengths` of those of `total` samples that ended."""
+    if len(lengths) < (1 - LOOPING_SHARE) * total:
+        return cap
+    return min(cap, round(factor * max(lengths)) + END_TOKENS)

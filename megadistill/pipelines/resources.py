@@ -1,0 +1,212 @@
+"""The memory and disk space that a pipeline needs, which are checked before its first job."""
+
+import logging
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import psutil
+
+from megadistill.config.lora import LoraConfig
+from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
+from megadistill.fitting import estimate
+from megadistill.fitting.calibration import default_tokens
+from megadistill.pipelines import recover_fit_plan, recover_plan, specialize_plan
+from megadistill.pipelines.comparison import Comparison, ComparisonSizes
+from megadistill.pipelines.domain import Domain
+from megadistill.pipelines.machine import Fit, Machine, gpu_of
+from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS
+from megadistill.pipelines.specialize_refining import Rewriter
+from megadistill.pipelines.workspace import Workspace
+from megadistill.planning.estimate import GIB
+from megadistill.preflight import CHECKPOINT_BYTES, WEIGHT_COPIES, num_trained
+from megadistill.resolve import resolve
+
+log = logging.getLogger(__name__)
+
+MIN_CONTEXT = 4096
+"""The fewest tokens that an engine's KV cache must hold, unless the models take fewer."""
+MAX_FITS = recover_fit_plan.ROUNDS + len(LOWER_WEIGHTS)
+FIT_TOKENS = 2.8
+"""The tokens of both models in the last round of a fit, relative to those of one in the first."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Needs:
+    """The modeled peaks of a pipeline, in bytes."""
+
+    disk: float
+    """The disk space if no model can be deleted early."""
+    fit_device: float = 0.0
+    fit_host: float = 0.0
+    """The memory of the closed-form fit on a GPU or CPU, and beside that on its node."""
+    disk_without_training: float | None = None
+    """The disk space with `--method fit`, if that is less."""
+
+
+def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, fits: bool) -> Needs:
+    """Estimate the needs of `recover`. Raises `ValueError` if its method cannot run.
+
+    The domain's rows may have to be sampled first, so the general ones stand in for them. Short
+    rows make it likeliest that all weights are trained, which needs the most disk space.
+    """
+    config = workspace.config
+    assert isinstance(config, RecoverConfig)
+    check_engine(machine)
+    stand_in = replace(general, train=replace(general.train, count=10_000))
+    sizes = ComparisonSizes.of(machine, stand_in, general, 1.0)
+    comparison = Comparison(
+        workspace=workspace, machine=machine, domain=stand_in, general=general, sizes=sizes
+    )
+    if fits:
+        layout = recover_fit_plan.make_plan(config, comparison, 0.0).layout
+        return fitting_needs(machine, None if workspace.has_finished("distill") else layout)
+    return training_needs(machine, recover_plan.make_plan(config, comparison, 0.0))
+
+
+def fitting_needs(machine: Machine, layout: Fit | None) -> Needs:
+    """Estimate the needs of the default method of `recover`, whose run has this layout."""
+    model = _model_bytes(machine)
+    models = (1 + MAX_FITS) * model  # The weight average and the fits.
+    untrained = models + len(recover_plan.BLEND_SHARES) * model
+    if layout is None:
+        return _with_fit(machine, Needs(disk=untrained))
+    disk = max(models + _run_bytes(machine, layout), untrained + model)
+    return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained))
+
+
+def training_needs(machine: Machine, plan: recover_plan.Plan) -> Needs:
+    """Estimate the needs of a method of `recover` that only trains."""
+    model = _model_bytes(machine)
+    trials = len(plan.rates) if len(plan.rates) > 1 else 0
+    at_once = trials if machine.config.slurm else min(trials, plan.trials_at_once)
+    # Trials keep their checkpoints until all have ended, and each has only one.
+    trial = (
+        _checkpoint_bytes(machine, plan.trial_fit) + (WEIGHT_COPIES if at_once > 1 else 1) * model
+    )
+    during_trials = max(0, trials - 1) * trial + _run_bytes(machine, plan.trial_fit)
+    exports = trials + 2  # CaMOPD's intermediate exports, or else the first round's.
+    during_rounds = exports * model + _run_bytes(machine, plan.fit)
+    return Needs(disk=len(plan.shares) * model + max(during_trials, during_rounds))
+
+
+def specialization_needs(comparison: Comparison) -> Needs:
+    """Estimate the needs of `specialize`. Raises `ValueError` if its method cannot run."""
+    machine, workspace = comparison.machine, comparison.workspace
+    config = workspace.config
+    assert isinstance(config, SpecializeConfig)
+    check_engine(machine)
+    model = _model_bytes(machine)
+    if all(map(workspace.has_finished, specialize_plan.RUNS[config.method])):
+        return Needs(disk=0.0)
+    plan = specialize_plan.make_plan(config, comparison, Rewriter(None, ""))
+    peaks = [(2 + MAX_FITS) * model] if plan.fit_rounds else []  # SFT's best, and saved blocks.
+    for method, layout in plan.fits.items():
+        finalists = 2 if method == "raft" and "sft" in plan.fits else 0
+        peaks.append((finalists + plan.checkpoints - 1) * model + _run_bytes(machine, layout))
+    needs = Needs(disk=max(peaks))
+    return _with_fit(machine, needs) if plan.fit_rounds else needs
+
+
+def check_engine(machine: Machine) -> None:
+    """Raise `ValueError` if the models cannot be sampled on this hardware."""
+    config = machine.config
+    weights_gib = machine.weight_bytes / GIB
+    if not machine.on_gpu:
+        needed = machine.weight_bytes + 2 * machine.hardware.process_bytes
+        if not config.slurm and needed > machine.hardware.memory:
+            raise ValueError(
+                f"The model's weights take {weights_gib:.0f} GiB in {machine.precision}, and do "
+                f"not fit in this machine's {machine.hardware.memory / GIB:.0f} GiB. Use GPUs."
+            )
+        return
+    gpu = gpu_of(config)
+    if not gpu.has_bf16:
+        raise ValueError(
+            f"--gpus: {gpu.name} has no bf16, which needs a GPU of the Ampere generation or a "
+            "later one. Use other GPUs, or pass --gpus 0."
+        )
+    if machine.max_context < min(MIN_CONTEXT, machine.max_positions):
+        raise ValueError(
+            f"--gpus: the model's {weights_gib:.0f} GiB of weights and a KV cache do not fit on "
+            f"{machine.engine.tp} x {gpu}. Use more or larger GPUs on each node. If the memory is "
+            "wrong, set cluster.gpu_memory_gb."
+        )
+
+
+def check_resources(machine: Machine, needs: Needs) -> None:
+    """Raise `ValueError` if the fit's memory or the disk space is too small."""
+    config = machine.config
+    if machine.on_gpu and (assumption := gpu_of(config).assumption):
+        log.warning("%s", assumption)
+    if problem := memory_problem(machine, needs):
+        raise ValueError(problem)
+    folder = next(folder for folder in (config.root, *config.root.parents) if folder.exists())
+    free = shutil.disk_usage(folder).free
+    needed = needs.disk - _used_bytes(config.root)
+    if free < needed:
+        advice = "Free some space, or choose another directory."
+        if needs.disk_without_training is not None:
+            advice += f" With --method fit, {needs.disk_without_training / GIB:.1f} GiB are enough."
+        raise ValueError(
+            f"--output: {free / GIB:.1f} GiB are free at {folder}, but the models and checkpoints "
+            f"need up to {needed / GIB:.1f} GiB. {advice}"
+        )
+
+
+def memory_problem(machine: Machine, needs: Needs) -> str | None:
+    """Return why the fit does not fit in memory, or None."""
+    config = machine.config
+    other = "average" if isinstance(config, RecoverConfig) else "sft"
+    if machine.on_gpu and needs.fit_device > machine.hardware.memory:
+        return (
+            f"--gpus: the fit needs {needs.fit_device / GIB:.0f} GiB on each GPU, which is more "
+            f"than {gpu_of(config)} has. Use larger GPUs, or --method {other}."
+        )
+    needed = needs.fit_host + (0.0 if machine.on_gpu else needs.fit_device)
+    memory_gib = config.cluster.memory_gib if config.slurm else psutil.virtual_memory().total / GIB
+    if memory_gib is not None and needed / GIB > memory_gib:
+        place = "cluster.memory_gib is" if config.slurm else "this machine has"
+        return (
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but {place} {memory_gib:.0f} "
+            f"GiB. Use more memory, or --method {other}."
+        )
+    return None
+
+
+def _with_fit(machine: Machine, needs: Needs) -> Needs:
+    spec = machine.student
+    chunk_tokens = estimate.CHUNK_TOKENS["cuda" if machine.on_gpu else "cpu"]
+    gpus = machine.config.cluster.gpus_per_node
+    return replace(
+        needs,
+        fit_device=estimate.device_bytes(spec, 2, chunk_tokens, gpu=machine.on_gpu),
+        fit_host=estimate.host_bytes(spec, FIT_TOKENS * default_tokens(spec), gpus),
+    )
+
+
+def _model_bytes(machine: Machine) -> float:
+    """Return the size of one more model, which may be wider than training's and have a wrapper."""
+    config = machine.config
+    name = config.specialist if isinstance(config, RecoverConfig) else config.base
+    files = resolve("model", name, files=["config.json"]).glob("*.safetensors")
+    return max(sum(file.stat().st_size for file in files), _weight_bytes(machine))
+
+
+def _weight_bytes(machine: Machine) -> float:
+    return machine.student.num_parameters * (2 if machine.training_precision == "bf16" else 4)
+
+
+def _checkpoint_bytes(machine: Machine, layout: Fit) -> float:
+    lora = LoraConfig(**layout.overrides["student.lora"]) if layout.has_adapters else None
+    return CHECKPOINT_BYTES * num_trained(machine.student, lora)
+
+
+def _run_bytes(machine: Machine, layout: Fit) -> float:
+    """Return the space that a run asks for: one checkpoint, the next, and copies of the weights."""
+    return 2 * _checkpoint_bytes(machine, layout) + WEIGHT_COPIES * _weight_bytes(machine)
+
+
+def _used_bytes(root: Path) -> int:
+    files = (file for name in ("models", "runs") for file in (root / name).rglob("*"))
+    return sum(file.stat().st_size for file in files if file.is_file())

@@ -1,0 +1,252 @@
+"""`recover` plans for the hardware that it has, also after a change, and minds its disk space."""
+
+import re
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from megadistill import preflight
+from megadistill.launch.layout import layout
+from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.machine import spec_of
+from megadistill.planning.plan import make_job
+from megadistill.planning.suggest import problems
+from tests.compat.support import run_cli
+from tests.pipelines.simulation import LARGE, StoppedError, make_inputs, returned_path
+
+WEIGHTS_8B = 2 * 8_030_261_248
+
+
+@pytest.fixture(scope="module")
+def large(tmp_path_factory, bpe_tokenizer):
+    return make_inputs(tmp_path_factory.mktemp("large"), bpe_tokenizer, LARGE)
+
+
+def on(nodes, gpus, gigabytes=80):
+    cluster = {"nodes": nodes, "gpus_per_node": gpus, "gpu_memory_gb": gigabytes}
+    return {"cluster": cluster, "slurm": True}
+
+
+def interrupt(simulate, settings, stop, **options):
+    with pytest.raises(StoppedError):
+        simulate(settings, stop=stop, **options)
+
+
+def has_weights(path):
+    return Path(path, "model.safetensors").exists()
+
+
+@pytest.mark.parametrize(("gpus", "gigabytes"), [(1, 24), (1, 40), (2, 48), (8, 24), (1, 80)])
+def test_engines_and_the_run_fit_on_the_card(simulate_recover, large, gpus, gigabytes):
+    simulation, findings = simulate_recover(large | on(1, gpus, gigabytes))
+    assert findings.returned == "recovered"
+    for arguments in simulation.measured:
+        served = arguments.model.served
+        cache = served.max_model_len * 32 * 2 * 8 * 128 * 2
+        assert served.engine.tp <= gpus
+        assert (
+            WEIGHTS_8B + cache < served.engine.tp * served.engine.memory_fraction * gigabytes * 1e9
+        )
+    assert bool(simulation.runs) == (gpus * gigabytes >= 80)
+    for run in simulation.runs.values():
+        job = make_job(run, prompt_tokens=50, response_tokens=300)
+        assert (job.hardware.memory, problems(job)) == (gigabytes * 1e9, [])
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        (on(4, 1, 16), r"15 GiB of weights .* 1 x GPU \(16 GB\)"),
+        (on(1, 1, 24) | {"method": "camopd"}, "Training does not fit .* 24 GB"),
+        ({"cluster": {"gpus_per_node": 8, "gpu_type": "v100"}, "slurm": True}, "v100 has no bf16"),
+        ({"cluster": on(1, 8)["cluster"] | {"memory_gib": 16}, "slurm": True}, "memory_gib is 16"),
+        ({}, "30 GiB in fp32"),
+    ],
+)
+def test_what_cannot_fit_is_rejected_before_the_first_job(
+    simulate_recover, large, settings, message
+):
+    started = []
+    without_domain = {"domain": None}  # Its prompts would be sampled first.
+    with pytest.raises(ValueError, match=message):
+        simulate_recover(large | without_domain | settings, on_stage=started.append)
+    assert started == []
+
+
+def test_an_assumed_memory_is_stated(simulate_recover, caplog):
+    simulate_recover({"cluster": {"gpus_per_node": 1, "gpu_type": "a100"}, "slurm": True})
+    assert "assumes 40 GB" in caplog.text
+
+
+@pytest.mark.parametrize("method", ["auto", "average"])
+def test_more_gpus_are_used_for_the_remaining_work(simulate_recover, large, method):
+    settings = large | {"method": method}
+    interrupt(simulate_recover, settings | on(1, 1), "measure")
+    simulation, findings = simulate_recover(settings | on(2, 8))
+    assert simulation.started[0] == "measure"
+    for run in simulation.runs.values():
+        assert run.student.lora is None
+        assert run.optimizer.lr < 1e-5
+        assert len(layout(run, 2, 8).nodes) == run.cluster.nodes == 2
+    assert any("and then on 2 nodes" in caveat for caveat in findings.caveats)
+
+
+def test_a_rate_that_was_chosen_for_adapters_is_lowered_for_all_weights(simulate_recover, large):
+    settings = large | {"method": "average"}
+    interrupt(simulate_recover, settings | on(1, 1), "round-1")
+    simulation, _ = simulate_recover(settings | on(2, 8))
+    trials = [run for name, run in simulation.runs.items() if name.startswith("trial")]
+    assert simulation.started[0] == "round-1"
+    assert all(run.student.lora is not None for run in trials)
+    for name in ("round-1", "round-2"):
+        assert simulation.runs[name].student.lora is None
+        assert simulation.runs[name].optimizer.lr <= max(run.optimizer.lr for run in trials) / 9
+
+
+@pytest.mark.parametrize(("stop", "precision"), [("fit-1", "bf16"), ("fit-2", "fp32")])
+def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, precision):
+    interrupt(simulate_recover, {}, stop)
+    simulation, _ = simulate_recover(on(1, 8))
+    run = simulation.runs["distill"]
+    assert (run.device, run.precision, run.cluster.gpus_per_node) == ("cuda", "bf16", 8)
+    assert (run.rollout.max_tokens, run.steps) == (1024, 120)
+    # Once models have been measured, later ones are measured alike, and nothing is repeated.
+    assert {one.model.served.precision for one in simulation.measured} == {precision}
+    assert simulation.started[0] == ("lengths" if precision == "bf16" else "fit-2")
+
+
+def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
+    simulate_recover, large, tmp_path
+):
+    interrupt(simulate_recover, large | on(1, 8), "distill")
+    file = tmp_path / "out" / "configs" / "distill.yaml"
+    file.write_text(file.read_text().replace("every: 10", "every: 5  # mine"))
+    simulation, _ = simulate_recover(large | on(4, 8))
+    run = simulation.runs["distill"]
+    assert (run.cluster.nodes, run.checkpoint.every) == (4, 5)
+    assert len(layout(run, 4, 8).nodes) == 4
+    assert "# mine" in file.read_text()
+    assert (tmp_path / "out" / "runs" / "distill" / "metrics.jsonl").exists()
+
+
+def test_a_begun_run_that_needs_other_settings_is_kept_and_starts_again(
+    simulate_recover, large, tmp_path
+):
+    interrupt(simulate_recover, large | on(1, 8), "distill")
+    simulation, _ = simulate_recover(large | on(1, 1))
+    assert simulation.runs["distill"].student.lora is not None
+    assert (tmp_path / "out" / "runs" / "distill.earlier-1" / "metrics.jsonl").exists()
+
+
+def test_finished_work_is_not_repeated_on_other_hardware(simulate_recover):
+    first, findings = simulate_recover(on(1, 8))
+    config = first.workspace.config_file("distill").read_text()
+    second, again = simulate_recover()
+    assert second.started == []
+    assert first.workspace.config_file("distill").read_text() == config
+    assert returned_path(again) == returned_path(findings)
+
+
+def test_a_trial_that_wins_when_it_is_redone_is_the_one_that_is_used(simulate_recover):
+    first, _ = simulate_recover({"method": "average"})
+    low, high = sorted((name for name in first.runs if "trial" in name), key=lambda n: float(n[6:]))
+    loser = high if low in first.runs["round-1"].student.path else low
+    for name in (loser, "round-1", "round-2"):
+        shutil.rmtree(first.workspace.runs / name)
+    second, _ = simulate_recover({"method": "average"}, results={loser: (0.78, 0.15)})
+    assert loser in second.runs["round-1"].student.path
+    assert second.runs["round-1"].optimizer.lr == second.runs[loser].optimizer.lr
+
+
+@pytest.mark.parametrize("method", ["auto", "average", "camopd"])
+def test_no_run_is_refused_with_the_disk_space_that_was_asked_for(
+    simulate_recover, large, tmp_path, monkeypatch, method
+):
+    root = tmp_path / "out"
+    disk = SimpleNamespace(size=0)
+
+    def usage(_):
+        models = len(list(root.rglob("model.safetensors")))
+        return SimpleNamespace(free=disk.size - models * WEIGHTS_8B)
+
+    def check(stage):
+        assert usage(root).free >= WEIGHTS_8B
+        if isinstance(stage, Gang):
+            specs = {"student": spec_of(large["base"])}
+            assert preflight._disk_problems(specs, stage.config) == []
+            spare.append(usage(root).free)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+    settings = large | on(1, 8) | {"method": method}
+    with pytest.raises(ValueError, match="--output") as error:
+        simulate_recover(settings)
+    disk.size = (float(re.search(r"up to ([\d.]+) GiB", str(error.value))[1]) + 0.1) * 2**30
+    spare = []
+    # Each fit keeps more of the domain and regains less than the last, so none can be deleted.
+    results = {"fit-1": (0.6, 0.01), "fit-2": (0.61, 0.1), "fit-weight-0.3": (0.62, 0.2)}
+    results["fit-weight-0.1"] = (0.8, 0.6)
+    simulate_recover(settings, results=results, on_stage=check)
+    if method == "auto":
+        assert spare == [pytest.approx((28 + 8) * WEIGHTS_8B / 2, rel=0.001)]
+
+
+def test_a_beaten_fit_is_deleted_and_a_rerun_measures_nothing_again(simulate_recover):
+    simulation, findings = simulate_recover()
+    first, second = (one.target for one in simulation.fitted)
+    assert (has_weights(first), has_weights(second)) == (False, True)
+    assert all(has_weights(one.path) for one in findings.tested.values())
+    for limit in (0.0, 0.5):
+        rerun, again = simulate_recover({"max_domain_drop": limit})
+        assert (rerun.started, again.tested) == ([], findings.tested)
+
+
+def test_a_model_that_wins_under_another_limit_is_kept(simulate_recover):
+    results = {"fit-1": (0.7, 0.001), "fit-2": (0.8, 0.3), "distill": (0.8, 0.25)}
+    simulate_recover(results=results)
+    _, findings = simulate_recover({"max_domain_drop": 0.2}, results=results)
+    assert "fit-1" in returned_path(findings)
+    assert has_weights(returned_path(findings))
+
+
+def test_beaten_averages_and_trials_are_deleted(simulate_recover):
+    simulation, findings = simulate_recover({"method": "average"})
+    kept = {one.name for one in findings.candidates if has_weights(one.path)}
+    starts = {run.student.path for run in simulation.runs.values()}
+    assert all(map(has_weights, [*starts, *(one.path for one in findings.tested.values())]))
+    assert sum(name.startswith("trial") for name in kept) == 1
+    assert not {"average-25", "average-50"} & kept
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "model-mine.safetensors", "notes.txt"])
+def test_nothing_that_the_user_put_into_a_beaten_model_is_deleted(simulate_recover, tmp_path, name):
+    def write(stage):
+        if stage.name == "fit-2":
+            (first,) = tmp_path.glob("out/models/fit-1-*")
+            (first / name).write_text("the user's")
+
+    simulation, _ = simulate_recover(on_stage=write)
+    assert (simulation.fitted[0].target / name).read_text() == "the user's"
+
+
+def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
+    command = (
+        f"recover {large['specialist']} --base {large['base']} --output {tmp_path / 'out'} "
+        f"--domain {large['domain']['source']['path']} --nodes 1 --dry-run thought_tokens=4000"
+    )
+    assert run_cli(f"{command} --gpus 8 cluster.gpu_type=h100") == 0
+    text = capsys.readouterr().out
+    assert "8 x h100 (80 GB)" in text
+    assert re.search(
+        r"(?s)room for 4,000.*all weights.*train .*total.*disk, at most +3\d\d\.", text
+    )
+    assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24") == 0
+    assert "Nothing is trained" in capsys.readouterr().out
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_limit_in_percent_gets_the_fraction_as_advice(recover_settings, capsys):
+    command = f"recover {recover_settings['specialist']} --base {recover_settings['base']}"
+    assert run_cli(f"{command} --gpus 0 --max-domain-drop 3") == 2
+    assert "write 0.03" in capsys.readouterr().err

@@ -1,0 +1,136 @@
+"""The length limits of `recover` leave room for the thoughts and answers that the models write."""
+
+import json
+
+import pytest
+
+from megadistill.fitting.calibration import Calibration
+from megadistill.pipelines.measuring import as_response, is_full
+from tests.pipelines.simulation import LARGE, make_inputs
+from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
+
+THINKERS = {"base": [150, 200], "specialist": [80, 300]}
+
+
+def limits(simulation):
+    domain = {one.domain.max_tokens for one in simulation.measured}
+    general = {one.general.max_tokens for one in simulation.measured}
+    return min(domain), min(general)
+
+
+def test_models_that_do_not_think_get_no_room_for_it(simulate_recover):
+    simulation, _ = simulate_recover()
+    domain, general = limits(simulation)
+    assert (domain < 32, general) == (True, 96)
+    assert simulation.runs["distill"].rollout.max_tokens == 64
+
+
+@pytest.mark.parametrize("metric", ["exact_match", "token_f1"])
+def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_settings, metric):
+    domain = recover_settings["domain"] | {"metric": {"kind": metric}}
+    simulation, _ = simulate_recover({"domain": domain}, thoughts=THINKERS)
+    on_domain, on_general = limits(simulation)
+    assert on_domain > 2 * 300
+    assert on_general > 2 * 200 + 96
+    for arguments in simulation.measured:
+        assert arguments.model.served.max_model_len > on_domain + 100
+    assert simulation.runs["distill"].rollout.max_tokens >= 2 * 190 + 64
+    calibration = Calibration.read(simulation.fitted[0].calibration.path)
+    assert calibration.answer_tokens >= 2 * 190 + 128
+    # The references have no thoughts, so they are not what the specialist would write.
+    specialist, _ = calibration.teachers
+    assert specialist.unanswered
+    assert not specialist.rows
+
+
+def test_a_specialist_that_stopped_thinking_leaves_room_for_candidates_that_think(simulate_recover):
+    simulation, _ = simulate_recover(thoughts={"base": [200]})
+    assert min(limits(simulation)) > 2 * 200
+    assert Calibration.read(simulation.fitted[0].calibration.path).teachers[0].rows
+
+
+def test_a_few_loops_do_not_set_the_limit_but_many_long_thoughts_do(simulate_recover, tmp_path):
+    few, _ = simulate_recover(thoughts={"specialist": [50] * 5 + [9000]})
+    assert 100 < limits(few)[0] < 150
+    settings = {"output": str(tmp_path / "other" / "out")}
+    many, _ = simulate_recover(settings, thoughts={"specialist": [50, 50, 9000]})
+    assert limits(many)[0] > 1024
+
+
+def test_a_wordy_specialist_gets_room_beyond_its_short_references(simulate_recover):
+    simulation, _ = simulate_recover(answer_tokens=100)
+    assert limits(simulation)[0] >= 150
+
+
+@pytest.mark.parametrize(("role", "name"), [("specialist", "specialist"), ("base", "base model")])
+def test_the_work_stops_if_most_thoughts_are_cut_off(simulate_recover, tmp_path, role, name):
+    thoughts = {role: [3000, 3000, 40]}
+    with pytest.raises(
+        ValueError, match=rf"{name} .* 1,024 tokens on 8 of 12 .*thought_tokens=4096"
+    ):
+        simulate_recover(thoughts=thoughts)
+    assert [path.name for path in (tmp_path / "out" / "stages").iterdir()] == ["lengths"]
+    simulation, _ = simulate_recover({"thought_tokens": 4096, "method": "fit"}, thoughts=thoughts)
+    assert min(limits(simulation)) > 4096
+
+
+def test_the_user_sets_both_parts_of_the_limit(simulate_recover):
+    settings = {"thought_tokens": 500, "answer_tokens": 40}
+    simulation, _ = simulate_recover(settings, thoughts=THINKERS)
+    assert limits(simulation) == (540, 596)
+
+
+def test_a_small_gpu_is_named_as_the_reason_for_too_little_room(
+    simulate_recover, tmp_path, bpe_tokenizer
+):
+    inputs = make_inputs(
+        tmp_path / "large", bpe_tokenizer, LARGE | {"max_position_embeddings": 2**16}
+    )
+    settings = inputs | {"cluster": {"gpus_per_node": 1, "gpu_memory_gb": 22}, "slurm": True}
+    with pytest.raises(ValueError, match="no GPU memory for more"):
+        simulate_recover(settings, thoughts={"specialist": [9000]})
+
+
+def test_prompts_are_ranked_on_more_than_the_start_of_a_thought(simulate_recover):
+    simulation, _ = simulate_recover({"method": "average"}, thoughts=THINKERS)
+    text = simulation.workspace.config_file("general_prompts").read_text()
+    assert f"answer_tokens: {2 * 175 + 16}" in text
+
+
+def test_rows_without_answers_are_answered_with_room_for_the_thought(
+    simulate_recover, tmp_path, bpe_tokenizer
+):
+    inputs = make_inputs(tmp_path / "unanswered", bpe_tokenizer, answers=False)
+    simulation, _ = simulate_recover(inputs, thoughts=THINKERS)
+    (file,) = simulation.workspace.root.glob("stages/probe/shards/*/output/result.json")
+    assert json.loads(file.read_text())["probe"]
+    assert limits(simulation)[0] > 2 * 300
+
+
+@pytest.mark.parametrize(
+    ("opening", "thought", "answer"),
+    [
+        ("", "<think>two and two make four</think>", "four"),
+        ("<think>", "two and two make four</think>", "four"),
+        ("", "<|channel>thought\ntwo and two make four<channel|>", "four"),
+        ("", "", "four of them"),
+    ],
+)
+def test_a_response_is_divided_into_the_tokens_of_its_thought_and_its_answer(
+    opening, thought, answer
+):
+    special = ("<|end|>", "<|system|>", "<|user|>", "<|assistant|>", "<|channel>", "<channel|>")
+    tokenizer = make_bpe_tokenizer(special, chat_template=CHAT_TEMPLATE, eos_token="<|end|>")
+    prompt, thought_ids, answer_ids = (
+        tokenizer.encode(text, add_special_tokens=False)
+        for text in (f"<|assistant|>{opening}", thought, f"{answer}<|end|>")
+    )
+    response = as_response(tokenizer, prompt, thought_ids + answer_ids, ended=True)
+    assert (response.thought_tokens, response.answer_tokens) == (len(thought_ids), len(answer_ids))
+    # However long its thought, a bare label is not a full answer.
+    assert not is_full(response, base_tokens=4 * len(answer_ids))
+    assert is_full(response, base_tokens=2 * len(answer_ids))
+    if thought:
+        cut = as_response(tokenizer, prompt, thought_ids[:-8], ended=False)
+        assert cut.is_thinking
+        assert not is_full(cut, base_tokens=1)

@@ -1,0 +1,60 @@
+"""Structured answers reach the scorers of the pipelines, the benchmarks and the rewards."""
+
+import json
+
+import pytest
+
+from megadistill.config.data import FileSource
+from megadistill.config.matching import MatchConfig
+from megadistill.config.pipelines import DomainConfig
+from megadistill.config.rewards import MatchReward
+from megadistill.evaluate.benchmarks.matching import with_metric
+from megadistill.evaluate.matching import score_answer
+from megadistill.evaluate.protocol import read_benchmark
+from megadistill.launch.workflow.shards import KnownFile
+from megadistill.pipelines.domain import prepare_domain
+from megadistill.pipelines.measuring import Prompts
+from megadistill.rewards.functions import Response, load_reward
+from tests.chat_templates import chat_tokenizer
+
+SPANS = {"text": ["Hull", "Kingston upon Hull"], "answer_start": [14, 0]}
+CASES = [
+    ("exact_match", "answers", [SPANS], ["Kingston upon Hull"]),
+    ("json_fields", "output", [{"port": "Hull", "m": 7}], ['{"m": 7, "port": "Hull"}']),
+    ("label_set", "labels", [["fog", "ice"], ["ice"]], ["ice, fog", "ice"]),
+]
+
+
+def write(file, name, values):
+    rows = [{"id": n, "question": f"{file.stem} {n}?", name: v} for n, v in enumerate(values)]
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return FileSource(path=str(file))
+
+
+@pytest.mark.parametrize(("kind", "name", "values", "answers"), CASES)
+def test_a_right_answer_gets_the_full_score(tmp_path, kind, name, values, answers):
+    config = DomainConfig(source=write(tmp_path / "d.jsonl", name, values * 50))
+    domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data")
+    assert domain.metric == MatchConfig(kind=kind)
+    items = Prompts(file=KnownFile.of(domain.test.path), count=9, max_tokens=9).items()
+    scores = {
+        score_answer(domain.metric, answers[int(item.id) % len(answers)], item.reference)
+        for item in items
+    }
+    assert scores == {1}
+    benchmark = with_metric(domain.metric)
+    first = next(read_benchmark(benchmark, tmp_path / "d.jsonl"))
+    assert benchmark.score(first, answers[0]).value == 1
+
+
+def test_hidden_test_labels_stop_a_pipeline(tmp_path):
+    source = write(tmp_path / "d.jsonl", "label", [0, 1] * 30)
+    config = DomainConfig(source=source, test=write(tmp_path / "t.jsonl", "label", [-1] * 30))
+    with pytest.raises(ValueError, match=r"t\.jsonl: all 30 references are '-1'"):
+        prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data")
+
+
+def test_a_reward_accepts_any_reference():
+    names = SPANS["text"]
+    response = Response(messages=(), text=names[1], answer=names[0], accepted_answers=names)
+    assert load_reward(MatchReward(kind="exact_match"))(response).value == 1
