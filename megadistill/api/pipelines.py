@@ -56,7 +56,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             sampled from the specialist.
         minutes: The time budget. By default, the amount of work is fixed.
         output: The directory of all results. The default is `runs/recover_NAME`.
-        domain_test: A separate file for the final test.
+        domain_test: Rows that the specialist has not seen, for validation and the final test.
         general: A file of your own general prompts. None are needed.
         metric: How answers are scored. By default, it is chosen from the reference answers.
         pattern: The regular expression of the metric `regex`, which it implies.

@@ -101,7 +101,14 @@ def recover(  # noqa: PLR0913 - each is an option
         str | None,
         Option(metavar="DIR", help="Where to write everything. Defaults to runs/recover_NAME."),
     ] = None,
-    domain_test: Test = None,
+    domain_test: Annotated[
+        str | None,
+        Option(
+            metavar="FILE",
+            help="Rows that the specialist has not seen, for validation and the final test. By "
+            "default, some of --domain are held out.",
+        ),
+    ] = None,
     general: General = None,
     metric: Metric = None,
     pattern: Pattern = None,

@@ -22,7 +22,8 @@ class DomainConfig(Config):
     source: Source
     """The rows. Some are held out for validation and for the final test."""
     test: Source | None = None
-    """Separate rows for the final test. Set this if the specialist was trained on all of `source`.
+    """Separate rows for the final test. `recover` validates on half of them, so set this if the
+    specialist was trained on all of `source`.
     """
     metric: MatchConfig | None = None
     """How an answer is compared with its reference. By default, it is chosen from the references.

@@ -42,6 +42,12 @@ MAX_ROWS = 4000
 """The desired, the smallest and the largest size of the validation and test sets."""
 FEW_ROWS = 100
 """Validation rows below which the report warns that the choice of a model is noisy."""
+PART_SHARE = 0.9
+"""The share of a test file's prompts that the source must have for it to count as a part of it."""
+PART_SEEN = (
+    "The test file is a part of the domain file. If the specialist was trained on these rows, its "
+    "score on them is too high, and the other models seem to lose more than they do."
+)
 SAMPLE_ROWS = 500
 LONGEST_ROWS = 8
 """Token lengths are measured on a sample, and on the prompts and answers with the most text."""
@@ -224,6 +230,9 @@ class _Split:
         num_test_prompts = len(test.usable_keys(needs_answer=has_answers)) if test else 0
         self._divides_test = self._is_test_unseen and num_test_prompts >= 2 * MIN_ROWS
         self._test_keys = set(test.keys if test else ())
+        # A test file that was cut out of the source is the user's own held-out part of it.
+        is_part = len(self._test_keys.intersection(source.keys)) >= PART_SHARE * len(self._test_keys)
+        self._trains_on_shared = self._is_test_unseen and not is_part
         self._fraction = fraction or self._default_fraction()
         num_test = 2 * MAX_ROWS if self._divides_test else MAX_ROWS
         self._held_out = {"validation": _Top(MAX_ROWS), "test": _Top(num_test)}
@@ -278,7 +287,7 @@ class _Split:
         """Name the set of the source's rows with this key, or None if they are in no set."""
         if key in self._test_keys:
             # Leaving a row out of training helps only if no model has been trained on it yet.
-            return "train" if self._is_test_unseen else None
+            return "train" if self._trains_on_shared else None
         if not is_heldout(key, fraction):
             return "train"
         if self._divides_test:
@@ -405,7 +414,7 @@ class _Split:
     def _num_shared(self) -> int:
         """The number of the source's rows that are left out because the test file has them."""
         is_shared = (key in self._test_keys for key in self._source.keys)
-        return 0 if self._is_test_unseen else sum(is_shared)
+        return 0 if self._trains_on_shared else sum(is_shared)
 
     def _add_caveats(self, num_validation: int, *, warn_if_few: bool) -> None:
         if self._is_test_unseen and not self._divides_test:
@@ -419,6 +428,9 @@ class _Split:
                 f"{self._num_shared} rows are left out of training and validation because the test "
                 "file has the same prompts."
             )
+            if self._is_test_unseen:
+                log.warning("%s", PART_SEEN)
+                self._caveats.append(PART_SEEN)
         for side, rows in self._held_out.items():
             if rows.num_added > rows.size:
                 log.info("Using a sample of %d of the %d %s rows.", rows.size, rows.num_added, side)

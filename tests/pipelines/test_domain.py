@@ -127,10 +127,12 @@ def test_a_test_file_that_is_too_small_to_divide_leaves_a_caveat(tmp_path):
 
 
 @pytest.mark.parametrize("size", [5, 40])
-def test_a_test_file_that_only_repeats_the_domain_file_is_an_error(tmp_path, size):
+def test_a_test_file_that_is_a_part_of_the_domain_file_is_held_out_with_a_warning(tmp_path, size):
     source = write(tmp_path / "d.jsonl", pairs(range(100)))
-    with pytest.raises(ValueError, match=rf"t\.jsonl: has 0 usable.* {size} of .*d\.jsonl"):
-        prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(size))))
+    domain = prepare(tmp_path, source, test=write(tmp_path / "t.jsonl", pairs(range(size))))
+    assert set(numbers_in(domain.test)) <= set(range(size))
+    assert min(numbers_in(domain.train)) >= size
+    assert domain_module.PART_SEEN in domain.caveats
 
 
 def numbers_in(rows):
