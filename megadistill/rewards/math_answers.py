@@ -34,7 +34,8 @@ _DELIMITED = re.compile(r"\\boxed|\\[(\[]|(?<![\\\d])\$[^$]+(?<!\\)\$(?!\d)")
 _WHOLE_FORMULA = re.compile(r"\$\$?([^$]+)\$\$?|\\[(\[]((?:(?!\\[(\[]).)+)\\[)\]]", re.DOTALL)
 _TEXT = re.compile(r"\\(?:text|textbf|mathrm|mbox)\s*\{([^{}]*)\}")
 _ANNOUNCED = re.compile(rf"(?:{ANNOUNCEMENT})[\s*]*", re.IGNORECASE)
-_HASHES = re.compile(r"####([^\n]+)\Z")
+_REMARK = re.compile(r"\A- |(?:!|:\)|\d (?:\([A-Z]\)|[A-Z]|[ap]\.?m))\Z")
+"""What is part of a formula in a box, but not in prose: a bullet, `42!`, `5 (B)` or `3 L`."""
 _LOOSE_NUMBER = re.compile(r"(?<=[^\x00-\x7f])[:(]?(?=-?\$?\d)|(?<=\d)(?=[^\x00-\x7f])")
 
 _OTHER_LETTER = r"[^\W\d_A-Za-z\u0370-\u03ff]"
@@ -48,6 +49,10 @@ _LATIN_WORD = rf"(?!(?:{_NAMES})(?![a-z]))[A-Za-z]{{3}}"
 _WORD = re.compile(
     rf"(?<![\\A-Za-z\d])(?<!begin{{)(?<!end{{)(?<!array}}{{){_LATIN_WORD}|{_OTHER_LETTER}"
 )
+_SHORT_WORD = re.compile(
+    r"(?<![\\\w])(?!(?:ln|or|pi)\b)(?:[A-Za-z]{2}(?:,? +-?\w|'[a-z])|[A-Za-z]{1,2}: +-?\d)"
+)
+"""A word that could be two variables, except that no operator follows it, as in `It is 6`."""
 _SHORT_UNITS = (
     r"(?:[kcm]m|kg|m[lL]|k?Hz|k[JWN]|k?Wh|[KMGT]B|ft|oz|lbs?|[hy]rs?|pcs|mph|rpm|sq"
     r"|(?<=\ )(?:mg|ms|nm|in))\b"  # Without a space, these are products, such as a weight.
@@ -99,9 +104,9 @@ def _response_reading(text: str) -> str:
     text = _standard(text)
     if "\\boxed" in text:
         return _with_plain_boxes(text)
-    marked = [match[1] for match in _HASHES.finditer(text)] + _ANNOUNCED.split(text)[1:][-1:]
-    for part in (*marked, text):
-        if formula := _formula(part):
+    after_hashes = text.rpartition("\n")[2].split("####")[1:][-1:]
+    for part in (*after_hashes, *_ANNOUNCED.split(text)[1:][-1:], text):
+        if (formula := _formula(part)) and not _REMARK.search(formula):
             return _boxed(formula)
     return _LOOSE_NUMBER.sub(" ", text)
 
@@ -122,7 +127,8 @@ def _reference_readings(text: str) -> list[str]:
             return [_boxed(one) for one in dict.fromkeys((formula, unscaled))]
     if is_delimited:
         return [text]
-    return [_boxed(_trimmed(result))] if result and not is_prose else []
+    is_code = result.isascii() and len(result.split()) == 1  # Such as `NaHCO3`.
+    return [_boxed(_trimmed(result))] if result and (is_code or not is_prose) else []
 
 
 def _standard(text: str) -> str:
@@ -169,7 +175,7 @@ def _formula(text: str) -> str | None:
     text = _BRACKETED_UNIT.sub(r" \1", text)
     if (quantity := _QUANTITY.fullmatch(text)) and not _OPERATION.search(quantity["unit"]):
         text = quantity["value"]
-    if _WORD.search(_TEXT.sub("", text)):
+    if any(word.search(_TEXT.sub("", text)) for word in (_WORD, _SHORT_WORD)):
         return None
     if _E_NOTATION.fullmatch(text):  # LaTeX would read the e as Euler's number.
         return format(Decimal(text), "f")

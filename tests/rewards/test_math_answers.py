@@ -1,8 +1,11 @@
 """The `math` reward, checked against math-verify on the same results in plain LaTeX."""
 
 # ruff: noqa: RUF001 - the texts are in many scripts
+import time
+
 import pytest
 
+from megadistill.rewards.math_answers import _response_reading
 from tests.rewards.test_functions import reward_config, score
 
 math_verify = pytest.importorskip("math_verify")
@@ -81,7 +84,8 @@ def test_a_scale_word_may_be_written_out_or_left_to_the_question():
 def test_only_the_last_answer_tag_after_the_thought_counts():
     text = "<think><answer>5</answer></think><answer>6</answer> No: <answer>9</answer> in 2 steps"
     assert [reward(text, answer) for answer in "9652"] == [1, 0, 0, 0]
-    assert reward("<|channel>thought\nIt is 9<channel|>It is 6", "9") == 0
+    text = "<|channel>thought\nIt is 9<channel|>It is 6"
+    assert [reward(text, answer) for answer in "96"] == [0, 1]
 
 
 def test_a_reference_with_several_quantities_is_unscored():
@@ -91,3 +95,26 @@ def test_a_reference_with_several_quantities_is_unscored():
 def test_choice_reads_an_answer_tag():
     config = reward_config(kind="choice")
     assert [score(config, f"<answer>{x}</answer>", answer="B").value for x in "BC"] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("It is 6", "It's 6.", "He is 6 years old.", "So, x = 6.", "A: 6", "x is 6", "- 6"),
+        *("The answer is 6!", "The answer is 6 (B).", "Answer: 6 L", "The answer is 6 p.m."),
+    ],
+)
+def test_prose_with_only_short_words_scores_as_math_verify_scores_it(text):
+    assert math_verify.verify(math_verify.parse("6"), math_verify.parse(text))
+    assert [reward(text, answer) for answer in "67"] == [1, 0]
+
+
+@pytest.mark.parametrize(("result", "reference"), [("9", "He is 9 years old."), ("ABC1", "ABC1")])
+def test_a_reference_may_be_a_short_sentence_or_a_code(result, reference):
+    assert [reward(rf"\boxed{{{text}}}", reference) for text in (result, "7")] == [1, 0]
+
+
+def test_a_looping_response_is_read_in_linear_time():
+    start = time.process_time()
+    _response_reading("#" * 100_000 + "\n6")
+    assert time.process_time() - start < 2
