@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from megadistill.algorithms.peers import Replicas
 from megadistill.config import RunConfig
+from megadistill.config.rewards import CustomReward
 from megadistill.data.records import accepted_answers
 from megadistill.inference.thought_limits import are_most
 from megadistill.inference.thoughts import response_text, split_thought
@@ -61,6 +62,10 @@ class Rewarder:
         self._tokenizer = tokenizer
         self._num_steps = config.steps
         self._max_tokens = None if config.rollout is None else config.rollout.max_tokens
+        self._reads_thoughts = {
+            branch: any(isinstance(reward, CustomReward) for reward in settings.rewards.values())
+            for branch, settings in config.algorithm.all_branches().items()
+        }
         self._pools = {
             (branch, name): RewardPool(reward, reward_key(branch, name))
             for branch, settings in config.algorithm.all_branches().items()
@@ -108,7 +113,8 @@ class Rewarder:
         """Return the functions' own metrics since the last call, and warn of failures if `logs`.
 
         Raises `ValueError` if a function failed on every response, or if no response of a branch
-        finished its thought in the first step. Must be called on all ranks.
+        with only built-in rewards finished its thought in the first step. Must be called on all
+        ranks.
         """
         by_function: dict[tuple[str, str], list[_Tally]] = {}
         for part in peers.gather(self._tallies):
@@ -151,7 +157,7 @@ class Rewarder:
             f"of the branch {branch!r} were truncated inside their thought, so they have no answer "
             "to reward. Raise it, or set data.enable_thinking to false."
         )
-        if num_cut == count and tallies[0].is_first_step:
+        if num_cut == count and tallies[0].is_first_step and not self._reads_thoughts[branch]:
             raise ValueError(problem)
         if are_most(num_cut, count) and logs:
             log.warning("%s", problem)

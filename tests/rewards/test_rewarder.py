@@ -39,3 +39,19 @@ def test_the_answer_after_a_thought_is_rewarded_and_truncated_thoughts_are_repor
         assert step(rewarder, 5, cut, cut) == [0.0, 0.0]
         with pytest.raises(ValueError, match=r"rollout\.max_tokens: .* 2 of the 2 responses"):
             step(rewarder, 0, cut, cut)
+
+
+def test_a_custom_function_may_reward_truncated_thoughts(caplog):
+    tokenizer = thinking_tokenizer("gemma4")
+    text, response = exchange("gemma4", "It is at dawn, or else at noon.", "noon")
+    cut = replace(
+        make_rollout([-1], prompt=replace(make_prompt(), token_ids=tuple(tokenizer.encode(text)))),
+        response_ids_R=np.array(tokenizer.encode(response)[:15]),
+        finish_reason="length",
+    )
+    reward = {"kind": "custom", "import_path": "tests.rewards.examples:noisy"}
+    config = make_config(task_tree({"rewards": {"brief": reward}}))
+    with closing(Rewarder(config, tokenizer)) as rewarder, caplog.at_level(logging.WARNING):
+        rewarder.submit({0: cut}, {0: "task"}, 0)()
+        rewarder.report(ALONE, logs=True)
+    assert "1 of the 1 responses" in caplog.text
