@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import time
 
 import pytest
 from sklearn.metrics import f1_score
@@ -37,13 +38,16 @@ def test_the_score_is_the_f1_of_each_sample():
         ("None", "[]"),
         ('[{"b": 2}, {"a": 1}]', '[{"a": 1}, {"b": 2}]'),
         ("gale, fog", ["fog", "gale"]),
+        ("[('Oslo', 'port'), ('Hull', 'city')]", '[["Hull", "city"], ["Oslo", "port"]]'),
     ],
 )
 def test_neither_order_nor_notation_matters(answer, reference):
     assert score_answer(LABEL_SET, answer, reference) == 1
 
 
-@pytest.mark.parametrize("answer", ["no fog", "foggy", "[" * 5000 + "]" * 5000, "none", ""])
+@pytest.mark.parametrize(
+    "answer", ["no fog", "foggy", "[" * 5000 + "]" * 5000, "none", "", "[{'tags': {'ice'}}]"]
+)
 def test_a_wrong_answer_scores_zero(answer):
     assert score_answer(LABEL_SET, answer, '["fog"]') == 0
 
@@ -83,3 +87,9 @@ def test_one_usable_reference_is_enough():
 )
 def test_a_set_is_told_from_a_sequence_and_from_a_name(kind, references):
     assert choose_metric(references * 5).kind == kind
+
+
+def test_a_looping_answer_is_read_in_linear_time():
+    start = time.process_time()
+    assert score_answer(LABEL_SET, "fog" + "\n" * 100_000 + "ice", '["ice", "fog"]') == 1
+    assert time.process_time() - start < 2

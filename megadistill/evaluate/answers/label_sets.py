@@ -6,7 +6,7 @@ from typing import Any
 
 from megadistill.data.files import BadRowError
 from megadistill.data.literals import parsed
-from megadistill.data.structured_answers import are_label_sets
+from megadistill.data.structured_answers import are_label_sets, json_text
 from megadistill.evaluate.answers.json_values import comparable, find_json, whole_json
 from megadistill.evaluate.answers.text import normalize, standard_characters, tokenize
 
@@ -17,7 +17,7 @@ MAX_SEPARATED_TOKENS = 4
 MIN_COMBINED = 0.05
 """Share of the references that must have several labels."""
 _SEPARATOR = r"[,;|\n\u3001\u060c]"
-_BULLET = re.compile(r"^\s*(?:[-*\u2022]|\d+[.)])\s+", re.MULTILINE)
+_BULLET = re.compile(r"^[^\S\n]*(?:[-*\u2022]|\d+[.)])\s+", re.MULTILINE)
 _NOTHING = ("none", "no labels", "n/a")
 
 
@@ -26,7 +26,7 @@ def whole_array(text: str) -> list[Any] | None:
     value: Any = whole_json(text)
     if value is None and text.startswith("["):
         try:
-            value = parsed(text)
+            value = whole_json(json_text(parsed(text)))  # Tuples become lists.
         except BadRowError:  # A loop has written thousands of brackets.
             return None
     return value if isinstance(value, list) else None
