@@ -241,23 +241,25 @@ class ChatModel:
         if self._body(longer) == self._body(request):  # Also if `extra_body` sets the limit.
             return reply
         try:
-            return await self._ask_once(longer, usage)
+            return await self._ask_once(longer, usage, is_optional=True)
         except ChatError as error:
             if str(error) != ENDPOINT_REFUSED:  # Some APIs have a lower maximum for `max_tokens`.
                 raise
             return reply
 
-    async def _ask_once(self, request: ChatRequest, usage: Usage) -> ChatResponse:
+    async def _ask_once(
+        self, request: ChatRequest, usage: Usage, *, is_optional: bool = False
+    ) -> ChatResponse:
         body = self._body(request)
         max_tokens = body["max_tokens"]
         try:
-            completion = await self._post(body, usage)
+            completion = await self._post(body, usage, is_optional=is_optional)
         except ContextError:
             # Many servers refuse a prompt that leaves less room than max_tokens. Without that
             # field they generate until the context is full, which is then below the cap.
             del body["max_tokens"]
             try:
-                completion = await self._post(body, usage)
+                completion = await self._post(body, usage, is_optional=is_optional)
             except ContextError:
                 usage.failed += 1
                 raise
@@ -297,8 +299,13 @@ class ChatModel:
             )
         return open_thought(opening, content)
 
-    async def _post(self, body: Mapping[str, Any], usage: Usage) -> _Completion:
-        """Send one request with the client's retries. Raises the same errors as `ask`."""
+    async def _post(
+        self, body: Mapping[str, Any], usage: Usage, *, is_optional: bool
+    ) -> _Completion:
+        """Send one request with the client's retries. Raises the same errors as `ask`.
+
+        The rejection of an optional request does not count toward `give_up_alike`.
+        """
         failure = None
         try:
             async with self._slots:
@@ -317,7 +324,7 @@ class ChatModel:
                 log.info("%s: request too long: %s", self.name, str(failure)[:MAX_QUOTED])
                 raise ContextError from failure
             usage.failed += 1
-            self._give_up(failure)
+            self._give_up(failure, is_optional=is_optional)
         self._unanswered.end()
         return _COMPLETION.validate_json(response.content)
 
@@ -384,7 +391,7 @@ class ChatModel:
             body |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
         return body
 
-    def _give_up(self, error: openai.APIError) -> NoReturn:
+    def _give_up(self, error: openai.APIError, *, is_optional: bool) -> NoReturn:
         problem = str(error.__cause__ or error)
         if isinstance(error, openai.APIStatusError):
             status = error.status_code
@@ -393,7 +400,8 @@ class ChatModel:
             if status in REFUSED:
                 log.warning("%s: request rejected: %s", self.name, body)
                 sort = f"requests in a row were rejected with status {status}"
-                self._unanswered.go_on(sort, body, self.config.give_up_alike)
+                if not is_optional:
+                    self._unanswered.go_on(sort, body, self.config.give_up_alike)
                 raise ChatError(ENDPOINT_REFUSED) from error
             if status not in RETRIED and status < 500:
                 raise ValueError(

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from megadistill.data.controls import any_of, special_by_id
+from megadistill.data.tokenizer import with_content_as_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -74,7 +75,7 @@ The second pair is what remains of gpt-oss's headers if a server drops special t
 """
 _ANALYSIS = r"<\|channel\|>analysis<\|message\|>"
 _HEADER = re.compile(
-    r"(?:<\|end\|>)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*)"
+    r"(?:<\|end\|>)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*+)"
     r"(?:<\|constrain\|>|[^<\n])*(?:<\|message\|>|\Z)"
 )
 """The header of a message in gpt-oss's Harmony format, which may be cut off, with its channel."""
@@ -119,12 +120,14 @@ def response_text(
     """Decode a response without special tokens, but so that `split_thought` finds its thought.
 
     Markers that are special tokens become `<think>` and `</think>`. If the prompt opened the
-    thought, the text starts with the opening marker.
+    thought, the text starts with the opening marker. Without such markers, special tokens that are
+    content, such as class labels, are kept.
     """
     opening = str(tokenizer.decode(list(prompt_ids[-OPENING_TOKENS:])))
     written = open_thought(opening, str(tokenizer.decode(list(response_ids))))
     if (text := _with_hidden_markers(tokenizer, written)) is None:
-        text = str(tokenizer.decode(list(response_ids), skip_special_tokens=True))
+        kept = with_content_as_text(response_ids, tokenizer)
+        text = str(tokenizer.decode(kept, skip_special_tokens=True))
         text = open_thought(opening, text)
     return _with_ordinary_markers(tokenizer, opening, text)
 
@@ -145,7 +148,15 @@ def leading_thought(text: str) -> str:
     split = split_thought(text)
     if not split.thought:
         return ""
-    before = text[: text.rfind(split.answer)]
+    if not split.answer:
+        return text
+    # What follows the answer, a closing tag or another thought, may contain the answer's text.
+    start = max(text.rfind(THOUGHT_END), 0)
+    body = text[:start] + text[start:].partition(THOUGHT)[0]
+    for _, end in _ANSWER_TAGS:
+        if end not in split.answer:
+            body = body.rstrip().removesuffix(end)
+    before = body.rpartition(split.answer)[0]
     wrappers = "|".join(re.escape(start) for start, _ in _ANSWER_TAGS)
     return re.sub(rf"(?:{wrappers})\s*\Z", "", before)
 

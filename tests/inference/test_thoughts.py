@@ -1,5 +1,6 @@
 """Separating thoughts from answers, and the longer limit of responses that think."""
 
+import copy
 import importlib.util
 import json
 import logging
@@ -126,6 +127,19 @@ def test_text_that_only_resembles_a_thought_is_an_answer(text):
     assert not may_think(tokenizer)
 
 
+@pytest.mark.parametrize(
+    ("before", "rest"),
+    [
+        ("<|START_THINKING|>Dawn?<|END_THINKING|>", "<|START_RESPONSE|>D<|END_RESPONSE|>"),
+        ("<think>Dawn?</think>\n", "Noon <think>Noon?"),
+        ("", "A <think> tag opens A thought."),
+        ("<think>Dawn?</think>\n", ""),
+    ],
+)
+def test_the_leading_thought_ends_where_the_answer_begins(before, rest):
+    assert leading_thought(before + rest) == before
+
+
 def test_a_call_inside_any_familys_thought_is_not_a_call():
     call = '<tool_call>{"name": "tide", "arguments": {}}</tool_call>'
     assert HERMES.parse(f"<seed:think>Maybe {call}</seed:think>No.", ()) == ()
@@ -246,6 +260,7 @@ def test_a_thought_that_the_server_separates_gets_the_longer_limit(message, usag
     reply, _ = ask(lambda n, _: "Noon." if n else (200, json.dumps(cut)), tmp_path, **options)
     assert (reply.text, reply.cut) == ("Noon.", False)
     refusal = (400, "max_tokens must be at most 256")
+    options["give_up_alike"] = 1  # Such refusals come in a row, and must not stop the shard.
     reply, _ = ask(lambda n, _: refusal if n else (200, json.dumps(cut)), tmp_path, **options)
     assert reply.cut
 
@@ -255,3 +270,10 @@ def test_a_server_that_drops_gemmas_markers_is_reported(tmp_path, caplog):
     with caplog.at_level(logging.WARNING):
         ask(script, tmp_path, options=["--reasoning-parser=qwen3"], extra_body={"max_tokens": 99})
     assert "skip_special_tokens: false" in caplog.text
+
+
+def test_a_label_that_is_a_special_token_stays_in_the_answer():
+    tokenizer = copy.deepcopy(chat_tokenizer("llama3"))
+    tokenizer.add_tokens(["<spam>"], special_tokens=True)
+    response = tokenizer.encode("<spam><|eot_id|>", add_special_tokens=False)
+    assert response_text(tokenizer, tokenizer.encode("?"), response) == "<spam>"
