@@ -3,7 +3,7 @@
 import hashlib
 import json
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,8 @@ DATA_SUFFIXES = frozenset(
     )
 )
 """Training changes every part of a weight file, but an edit to a data file can be a single byte."""
+MODEL_CONFIGS = ("config.json", "adapter_config.json")
+"""The files that mark a model's directory, in which logs and archives are not data."""
 
 _SAMPLES_DATA = ContextVar("samples_data", default=False)
 
@@ -47,7 +49,9 @@ def fingerprint(path: Path) -> str:
     if path.is_dir():
         files = (file for file in path.rglob("*") if file.is_file())
         visible = sorted(f for f in files if not _is_hidden(f.relative_to(path).parent))
-        return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in visible])
+        is_model = any((path / name).is_file() for name in MODEL_CONFIGS)
+        with sampled_fingerprints() if is_model else nullcontext():
+            return content_hash([[str(f.relative_to(path)), fingerprint(f)] for f in visible])
     is_whole = path.suffix.lower() in DATA_SUFFIXES and not _SAMPLES_DATA.get()
     if (size := path.stat().st_size) > WHOLE_BYTES and not is_whole:
         return f"{size}-{hash_of(_blocks(path))}"

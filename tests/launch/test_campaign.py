@@ -515,3 +515,18 @@ def test_a_stage_that_began_with_a_sampled_hash_keeps_it(tmp_path, monkeypatch):
     assert Campaign.load(config).plans["a"].digest != old.digest
     (old.root / "stages" / "a" / "shards" / shard.key).mkdir(parents=True)
     assert Campaign.load(config).plans["a"].digest == old.digest
+
+
+def test_a_hash_does_not_depend_on_which_stage_is_hashed_first(tmp_path, monkeypatch):
+    monkeypatch.setattr(hashing, "WHOLE_BYTES", 0)
+    rows = tmp_path / "rows.jsonl"
+    rows.write_text("{}")
+    stage = {"verb": "config", "args": ["schema"]}
+    stages = {"a": stage | {"inputs": [str(rows)]}, "b": stage | {"needs": ["a"]}}
+    config = write_campaign(tmp_path, stages=stages)
+
+    def digests(order):
+        plans = Campaign.load(config).plans
+        return {name: plans[name].digest for name in order}
+
+    assert digests("ba") == digests("ab")

@@ -58,3 +58,13 @@ def test_one_changed_byte_of_a_large_data_file_is_noticed(tmp_path, monkeypatch,
     (old_weights, old_directory), (new_weights, new_directory) = results
     assert old_weights == new_weights
     assert old_directory != new_directory
+
+
+@pytest.mark.parametrize("config", ["config.json", "adapter_config.json"])
+def test_a_model_with_a_large_log_keeps_the_hash_that_runs_stored(tmp_path, monkeypatch, config):
+    monkeypatch.setattr(hashing, "WHOLE_BYTES", 10)
+    (tmp_path / config).write_text("{}")
+    (tmp_path / "generated_predictions.jsonl").write_text("{}\n" * 100)
+    with hashing.sampled_fingerprints():
+        stored = fingerprint(tmp_path)
+    assert fingerprint(tmp_path) == stored

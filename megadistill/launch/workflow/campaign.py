@@ -79,11 +79,12 @@ class StagePlan:
 
         A stage that 0.2 or 0.3 began keeps its hash, for which large data files were only sampled.
         """
+        needs = [need.digest for need in self.needs]  # Each decides for itself what it samples.
         with sampled_fingerprints():
-            sampled = self._current_digest()
+            sampled = self._current_digest(needs)
         if not self.config.inputs or self._was_begun_as(sampled):
             return sampled
-        return self._current_digest()
+        return self._current_digest(needs)
 
     def _was_begun_as(self, digest: str) -> bool:
         folder = self.root / "stages" / self.name
@@ -92,7 +93,7 @@ class StagePlan:
         shards = self._shards(digest)
         return any((folder / "shards" / shard.key).exists() for shard in shards)
 
-    def _current_digest(self) -> str:
+    def _current_digest(self, needs: list[str]) -> str:
         return content_hash(
             {
                 "verb": self.config.verb,
@@ -100,7 +101,7 @@ class StagePlan:
                 "array": self.config.array,
                 "config": without_site_settings(self.settings),
                 "inputs": [fingerprint(self.input_path(path)) for path in self.config.inputs],
-                "needs": [need.digest for need in self.needs],
+                "needs": needs,
             }
         )
 
