@@ -15,6 +15,7 @@ ALIASES = ("accepted_answers", "answer_aliases", "alternative_answers", "aliases
 """The fields beside an answer that list other correct answers."""
 MIN_ROWS_PER_LABEL = 3
 """How often the different labels of a closed set occur, on average."""
+_PART_KEYS = {"type", "text", "annotations", "citations", "logprobs"}
 _PLURAL = re.compile(r"(.*[._])?(answers|answers_spans|targets|references|aliases|ground_truths)")
 _SINGULAR = re.compile(r"(.*[._])?(answer|reference|ground_truth)")
 
@@ -43,6 +44,8 @@ def references_in(value: Any, name: str, form: AnswerForm | None) -> list[str] |
     """List the different references in a list or an object, or return None if it is one answer."""
     if form == "json":
         return None
+    if form is None and isinstance(value, list) and value and all(map(_is_text_part, value)):
+        return ["\n".join(part["text"] for part in value)]  # As in a turn's content.
     is_listed = form == "references" or lists_references(name)
     is_answer = is_listed or _SINGULAR.fullmatch(name.strip().lower()) is not None
     members = _members(value, is_answer=is_answer) if isinstance(value, dict) else value
@@ -71,6 +74,11 @@ def _members(value: dict[str, Any], *, is_answer: bool) -> list[Any] | None:
         if isinstance(fields.get(key), list) and fields.keys() <= {key, "types"}:
             return list(fields[key])
     return None
+
+
+def _is_text_part(value: Any) -> bool:
+    is_part = isinstance(value, dict) and value.get("type") in ("text", "output_text")
+    return is_part and isinstance(value.get("text"), str) and value.keys() <= _PART_KEYS
 
 
 def _has_text(value: Any) -> bool:

@@ -149,3 +149,9 @@ def test_a_run_that_never_used_the_answers_keeps_its_fingerprint(tmp_path, split
     assert fingerprint({"answers": SPANS}) == fingerprint({"output": {"a": 1}}) == fingerprint({})
     assert fingerprint({"answer": "Hull", "aliases": NAMES}) == fingerprint({"answer": "Hull"})
     assert fingerprint({"output": {"a": 1}}, ["p"]) != fingerprint({"output": {"a": 2}}, ["p"])
+
+
+def test_content_parts_in_an_answers_field_are_its_text():
+    parts = [{"type": "text", "text": "In Hull."}, {"type": "text", "text": "At noon."}]
+    turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": parts}]
+    assert read({"response": parts}).answer == read({"messages": turns}).answer
