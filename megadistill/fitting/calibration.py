@@ -144,8 +144,8 @@ class _Chooser:
         examples = self._examples(records, dropped)
         if specialist.sample_answers:
             examples = (replace(example, answered_ids=None) for example in examples)
-        # The specialist's answers may be single labels, so the budget counts them as short.
-        expected = self.answer_tokens // 4
+        # The specialist's answers may be single labels, unless they begin with a thought.
+        expected = self.answer_tokens // (2 if specialist.sample_answers else 4)
         rows, unanswered = self._with_answers(examples, self.tokens, expected)
         name = source.location.name if source.location else f"the {source.kind} source"
         _report_dropped(name, dropped, has_rows=bool(rows or unanswered))

@@ -15,7 +15,7 @@ from torch import Tensor
 from megadistill.convert.merging import merge_tensor, weighted_mean
 from megadistill.convert.model_set import ModelSet
 from megadistill.convert.shapes import EMBEDDING
-from megadistill.fitting.rows import Teacher
+from megadistill.fitting.rows import Teacher, shared_lengths
 
 PRIOR_COUNT = 0.25
 """The count that every token starts with, so that a token that nobody reads keeps the average."""
@@ -41,6 +41,8 @@ def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet) -> Tensor:
 
 
 def _counts(teacher: Teacher, vocab_size: int) -> Tensor:
-    """Count each token in a teacher's rows."""
-    token_ids = [token for row in teacher.rows for token in row.token_ids]
+    """Count each token in a teacher's rows. As in the other layers, a shared prefix counts once."""
+    rows = sorted(teacher.rows)
+    pairs = zip(rows, shared_lengths(rows), strict=True)
+    token_ids = [token for row, shared in pairs for token in row.token_ids[shared:]]
     return torch.bincount(torch.tensor(token_ids, dtype=torch.long), minlength=vocab_size).double()

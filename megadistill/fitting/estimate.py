@@ -14,6 +14,8 @@ from megadistill.planning.hardware import CPU_SHARES, Hardware
 
 CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
 """The tokens that a block reads at a time, by type of device."""
+ADDED_SHARE = 0.4
+"""The most tokens that a round adds to a teacher's rows, as a fraction of the first round's."""
 BLOCK_PASSES = 3.5
 """The cost of a round's tokens in forward passes: the teacher's, the fitted model's, and sums."""
 FLOAT64_SHARE = {

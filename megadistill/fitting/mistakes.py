@@ -18,15 +18,13 @@ from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel
 from megadistill.fitting.calibration import TeacherRows
 from megadistill.fitting.chunks import Chunk, make_chunks
-from megadistill.fitting.estimate import CHUNK_TOKENS
+from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Row, take_tokens
 from megadistill.fitting.solver import compute_dtype
 
 WRONG_KL = 0.05
 """The KL(teacher || model) at one token, in nats, above which the model gets a row wrong."""
-ADDED_SHARE = 0.4
-"""The most tokens that a round adds to a teacher's rows, as a fraction of the first round's."""
 HEAD_TOKENS = 256
 
 

@@ -7,8 +7,7 @@ from megadistill.config.fit import FitConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting import estimate
 from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
-from megadistill.fitting.estimate import CHUNK_TOKENS
-from megadistill.fitting.mistakes import ADDED_SHARE
+from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
 from megadistill.resolve import resolve

@@ -54,6 +54,8 @@ class ComparisonSizes:
     domain_thought_tokens: int = 0
     general_thought_tokens: int = 0
     """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
+    max_context: int | None = None
+    """The longest sequence that the engines had memory for. It stays when the hardware changes."""
 
     @classmethod
     def of(
@@ -104,6 +106,7 @@ class ComparisonSizes:
             ifeval_tokens=max(ifeval_tokens, min(general_thought + ifeval_tokens, free - 512)),
             domain_thought_tokens=domain_thought,
             general_thought_tokens=general_thought,
+            max_context=machine.max_context,
         )
 
 
@@ -144,16 +147,22 @@ class Comparison:
         chosen = self.workspace.config.ifeval
         return self.sizes.ifeval_prompts if chosen is None else chosen
 
-    def served(self, path: str) -> ServedConfig:
+    @property
+    def context(self) -> int:
+        """The context length by which measurements are identified, whatever the GPU."""
         sizes = self.sizes
-        answer_tokens = max(sizes.answer_tokens, sizes.general_tokens)
+        wanted = sizes.prompt_tokens + max(sizes.answer_tokens, sizes.general_tokens) + 1
+        return min(wanted, sizes.max_context or self.machine.max_positions)
+
+    def served(self, path: str) -> ServedConfig:
+        answer_tokens = max(self.sizes.answer_tokens, self.sizes.general_tokens)
         machine = self.machine
         if answer_tokens >= machine.max_context:
             raise ValueError(
                 f"The models are compared on answers of up to {answer_tokens:,} tokens, but these "
                 f"GPUs have memory for only {machine.max_context:,}. Use more or larger GPUs."
             )
-        return machine.served(path, sizes.prompt_tokens + answer_tokens + 1)
+        return machine.served(path, self.context)
 
     def answers_stage(self) -> ShardedStage:
         """Create the stage that samples the answers which every measurement needs."""
@@ -168,7 +177,7 @@ class Comparison:
         base_answers, *references = (answers.upstream([shard]) for shard in answers.shards)
         shards = [
             self._measure(
-                model_argument(self.workspace, model, self.served(path)),
+                self._model(model, path),
                 split,
                 base_answers,
                 *references,
@@ -260,9 +269,12 @@ class Comparison:
         )
 
     def _answers(self, path: str, name: str, prompts: Callable[[Split], Prompts]) -> Shard[Any]:
-        return sample_shard(
-            self.machine, name, self.served(path), {split: prompts(split) for split in SPLITS}
-        )
+        sets: dict[str, Prompts] = {split: prompts(split) for split in SPLITS}
+        return _sample_shard(self.machine, self._model(name, path), sets)
+
+    def _model(self, name: str, path: str) -> ModelArgument:
+        model = model_argument(self.workspace, name, self.served(path))
+        return model.model_copy(update={"identity": model.identity | {"context": self.context}})
 
     def _measure(
         self,
@@ -291,11 +303,16 @@ def sample_shard(
     machine: Machine, name: str, served: ServedConfig, prompts: dict[str, Prompts]
 ) -> Shard[Any]:
     """Create the shard in which a model answers each set of `prompts`."""
-    model = ModelArgument.of(name, served)
+    return _sample_shard(machine, ModelArgument.of(name, served), prompts)
+
+
+def _sample_shard(
+    machine: Machine, model: ModelArgument, prompts: dict[str, Prompts]
+) -> Shard[Any]:
     arguments = measuring.SampleArguments(
         model=model, date=machine.config.date, gpu=machine.on_gpu, prompts=prompts
     )
-    return shard_maker(machine)(f"sample {name}", measuring.sample, arguments, model.gpus)
+    return shard_maker(machine)(f"sample {model.name}", measuring.sample, arguments, model.gpus)
 
 
 def measurements(stage: ShardedStage, models: Mapping[str, str]) -> dict[str, Measurement]:

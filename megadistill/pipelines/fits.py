@@ -17,13 +17,14 @@ from megadistill.fitting.calibration import (
     choose_rows,
     default_tokens,
 )
-from megadistill.fitting.estimate import fit_seconds
+from megadistill.fitting.estimate import ADDED_SHARE, fit_seconds, host_bytes
 from megadistill.fitting.summary import FitSummary, read_summary
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.comparison import NO_LENGTHS, Comparison
+from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.planning.estimate import Lengths
 from megadistill.support.hashing import content_hash
@@ -35,6 +36,10 @@ SECOND_ROUND_COST = 1.8
 """The cost of a round that first finds and adds wrong rows, relative to the first round's."""
 TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
+MAX_THOUGHT_FACTOR = 2.5
+"""The largest factor by which thoughts raise it."""
+HOST_SHARE = 0.7
+"""The fraction of a node's memory beyond which neither raises it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +48,7 @@ class Engines:
 
     count: int
     bf16: bool | None = None
+    answer_tokens: int | None = None
 
 
 class FitArguments(ShardArguments):
@@ -85,10 +91,31 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
     on_all_ranks(work.run, arguments.gpus)
 
 
-def fit_tokens(machine: Machine, effort: float) -> int:
-    """Return the calibration tokens per model for an effort, which is 1 without a time budget."""
-    factor = min(max(math.sqrt(effort), TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
-    return round(factor * default_tokens(machine.student))
+def fit_tokens(machine: Machine, effort: float, lengths: SampledLengths = NO_LENGTHS) -> int:
+    """Return the calibration tokens per model for an effort, which is 1 without a time budget.
+
+    Thoughts make each answer longer, so more tokens are needed to cover as many kinds of prompts.
+    """
+    growth = _answer_tokens(machine, lengths) / ANSWER_TOKENS[machine.on_gpu]
+    factor = math.sqrt(effort) * min(max(math.sqrt(growth), 1), MAX_THOUGHT_FACTOR)
+    factor = min(max(factor, TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
+    default = default_tokens(machine.student)
+    limit = HOST_SHARE * (machine.host_memory or math.inf)
+    while factor > 1 and fit_host_bytes(machine, factor * default) > limit:
+        factor = max(1, 0.9 * factor)
+    return round(factor * default)
+
+
+def fit_host_bytes(machine: Machine, tokens: float) -> float:
+    """Estimate the host memory of a fit's last round, if the first has `tokens` per model."""
+    total = 2 * tokens * (1 + ADDED_SHARE)
+    return host_bytes(machine.student, total, machine.config.cluster.gpus_per_node)
+
+
+def _answer_tokens(machine: Machine, lengths: SampledLengths) -> int:
+    """Return the part of an answer that is read. It reaches beyond most thoughts."""
+    room = max(lengths.domain.usual, lengths.general.usual)
+    return min(ANSWER_TOKENS[machine.on_gpu] + room, machine.max_context // 2)
 
 
 def summary_of(stage: ShardedStage) -> FitSummary:
@@ -115,9 +142,7 @@ class Fits:
     def answers_stage(self) -> ShardedStage:
         """Create the stage in which the models answer the calibration prompts."""
         machine, workspace = self.comparison.machine, self.comparison.workspace
-        stored = workspace.decided(
-            "calibration", Engines, lambda: Engines(machine.workers, bf16=machine.on_gpu)
-        )
+        stored = self._engines
         engine = self.comparison.served(self.specialist).engine
         shards = answer_shards(
             self._calibration, engine, engines=stored.count, gpu=machine.on_gpu, bf16=stored.bf16
@@ -157,7 +182,7 @@ class Fits:
         """Estimate the duration of `answers_stage`."""
         machine = self.comparison.machine
         domain = self.comparison.domain
-        limit = self._answer_tokens
+        limit = _answer_tokens(machine, self.comparison.lengths)
         prompt = self.comparison.general.prompt_tokens.mean
         lengths = Lengths(prompt=prompt, response=SAMPLED_FILL * limit, longest=limit)
         unanswered = 1 if self._samples_answers else domain.num_unanswered / domain.train.count
@@ -173,11 +198,11 @@ class Fits:
         return START_S + seconds * (1.0 if number == 1 else SECOND_ROUND_COST)
 
     @property
-    def _answer_tokens(self) -> int:
-        """The part of an answer that is read. It reaches beyond most thoughts."""
-        lengths, machine = self.comparison.lengths, self.comparison.machine
-        room = max(lengths.domain.usual, lengths.general.usual)
-        return min(ANSWER_TOKENS[machine.on_gpu] + room, machine.max_context // 2)
+    def _engines(self) -> Engines:
+        machine = self.comparison.machine
+        answer_tokens = _answer_tokens(machine, self.comparison.lengths)
+        engines = Engines(machine.workers, bf16=machine.on_gpu, answer_tokens=answer_tokens)
+        return self.comparison.workspace.decided("calibration", Engines, lambda: engines)
 
     @property
     def _samples_answers(self) -> bool:
@@ -194,7 +219,8 @@ class Fits:
         """The file with the rows, which is written if it does not exist."""
         comparison = self.comparison
         config = comparison.workspace.config
-        version = content_hash([self._hashes, self.tokens, self.rounds])[:8]
+        answer_tokens = self._engines.answer_tokens
+        version = content_hash([self._hashes, self.tokens, self.rounds, answer_tokens])[:8]
         file = comparison.workspace.data / f"calibration-{version}.json"
         if not file.exists():
             domain = FileSource(path=str(comparison.domain.train.path))
@@ -208,7 +234,7 @@ class Fits:
                 target=str(comparison.workspace.models),
                 general=FileSource(path=str(general.path)) if general.count else None,
                 tokens=self.tokens,
-                answer_tokens=self._answer_tokens,
+                answer_tokens=answer_tokens,
                 rounds=self.rounds,
                 gpus=config.cluster.gpus_per_node,
                 seed=config.seed,

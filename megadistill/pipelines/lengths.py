@@ -6,15 +6,20 @@ A model's files do not show whether it thinks, since it may have learned that as
 import statistics
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
+from megadistill.config.data import FileSource
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.data.sources import source_records
+from megadistill.data.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import ModelArgument
+from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.pipelines import measuring
-from megadistill.pipelines.domain import Domain
+from megadistill.pipelines.domain import Domain, TokenCounts
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measuring import Prompts, Response
 from megadistill.pipelines.replanning import PLANS
@@ -29,6 +34,7 @@ THOUGHT_TOKENS = {False: 1024, True: 16_384}
 ANSWER_TOKENS = {False: 256, True: 4096}
 """The prompts of each kind, and the most room that is given by default, by whether there are GPUs.
 """
+REFERENCE_ROWS = 200
 THOUGHT_FACTOR = 2.0
 ANSWER_FACTOR = 1.5
 END_TOKENS = 8
@@ -147,7 +153,7 @@ class _Probe:
         thinks = 2 * sum(one.thought_tokens > END_TOKENS for one in on_domain[main])
         mean = statistics.fmean(len(one.token_ids) for one in on_domain[main])
         return SampledLengths(
-            domain=self._thoughts(list(on_domain.values())),
+            domain=self._with_references(self._thoughts(list(on_domain.values()))),
             general=self._thoughts([on_general]),
             answer_limit=max(
                 self._answer_limit(answers) * self._whole[role]
@@ -192,6 +198,22 @@ class _Probe:
             mean = max(mean, statistics.fmean(one.thought_tokens for one in responses))
             limit = max(limit, _limit(lengths, len(responses), THOUGHT_FACTOR, self._thought_cap))
         return Thoughts(mean, self._thought_cap if self._config.thought_tokens else int(limit))
+
+    def _with_references(self, sampled: Thoughts) -> Thoughts:
+        """Add room for the thoughts that `specialize` is about to teach."""
+        if isinstance(self._config, RecoverConfig):
+            return sampled
+        path = str(self._domain.validation.path)
+        thoughts = [
+            one.answer_fields.get("reasoning_content") or split_thought(one.raw_answer).thought
+            for one in islice(source_records(FileSource(path=path), path), REFERENCE_ROWS)
+        ]
+        if not any(thoughts):
+            return sampled
+        tokenizer = load_tokenizer(self._config.base)
+        counts = TokenCounts.of([len(tokenizer.encode(text or "")) for text in thoughts], [])
+        limit = self._config.thought_tokens or round(THOUGHT_FACTOR * counts.p95) + END_TOKENS
+        return Thoughts(max(sampled.mean, counts.mean), max(sampled.limit, limit))
 
     def _answer_limit(self, responses: Sequence[Response]) -> int:
         answered = [one for one in responses if not self._is_cut(one)]

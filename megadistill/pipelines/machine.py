@@ -5,6 +5,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
+import psutil
+
 from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.loading import apply_overrides
@@ -141,6 +143,13 @@ class Machine:
         engine = self.engine
         usable = engine.tp * (engine.memory_fraction * self.hardware.memory - ENGINE_BYTES)
         return min(self.max_positions, int((usable - self.weight_bytes) // self._token_bytes))
+
+    @property
+    def host_memory(self) -> float | None:
+        """A node's memory in bytes, or None if Slurm decides it."""
+        if not self.config.slurm:
+            return float(psutil.virtual_memory().total)
+        return self.config.cluster.memory_gib and GIB * self.config.cluster.memory_gib
 
     @property
     def run_start_s(self) -> float:

@@ -12,6 +12,7 @@ from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.domain import FEW_ROWS, prepare_domain
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Fit, Machine, gpu_of, probe
+from megadistill.pipelines.model_pair import fit_problem
 from megadistill.pipelines.recover_inputs import general_rows
 from megadistill.pipelines.replanning import site_of
 from megadistill.pipelines.resources import (
@@ -40,10 +41,10 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         comparison = _comparison(config)
         machine = comparison.machine
         layout: Fit | None
-        if config.fits_first:
+        if config.fits_first and fit_problem(machine.student, machine.base) is None:
             plan = recover_fit_plan.make_plan(config, comparison, 0.0)
             layout = plan.layout if plan.steps else None
-            needs = fitting_needs(machine, plan.layout)
+            needs = fitting_needs(machine, plan.layout, plan.tokens)
             seconds = plan.seconds
         else:
             training = recover_plan.make_plan(config, comparison, 0.0)

@@ -6,6 +6,7 @@ its stored measurements are found by it.
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from megadistill.config.inference import ServedConfig
@@ -36,6 +37,9 @@ def note_models(workspace: Workspace, paths: Iterable[str]) -> None:
     if not workspace.has_decided("lengths"):  # The work of version 0.3 stays whole.
         return
     known = _record(workspace).models
+    for path in filter(partial(is_deleted, workspace), known):  # A kill may have left some files.
+        for name, _ in _weights(path).items() & known[path].weights.items():
+            Path(path, name).unlink()
     folders = (workspace.models, workspace.runs)
     new = {
         path: _Model(weights)

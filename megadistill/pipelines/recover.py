@@ -12,7 +12,8 @@ from megadistill.pipelines import recover_fitting, recover_inputs, recover_train
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.lengths import stored_lengths
-from megadistill.pipelines.machine import Machine, probe
+from megadistill.pipelines.machine import probe
+from megadistill.pipelines.model_pair import fit_problem, with_comparable_models
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.resources import check_resources, recovery_needs
 from megadistill.pipelines.workspace import Workspace
@@ -20,11 +21,12 @@ from megadistill.pipelines.workspace import Workspace
 
 def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     """Yield the phases of a recovery, and return what it found."""
+    workspace = with_comparable_models(workspace)
     config = workspace.config
     assert isinstance(config, RecoverConfig)
     comparison = yield from read_inputs(config, workspace)
     if _fits_first(config, workspace):
-        problem = _size_problem(comparison.machine)
+        problem = fit_problem(comparison.machine.student, comparison.machine.base)
         if problem is None:
             fitting = recover_fitting.FittingRecovery.planned(config, comparison, driver)
             if (problem := (yield from fitting.prepare())) is None:
@@ -47,7 +49,7 @@ def read_inputs(config: RecoverConfig, workspace: Workspace) -> Generator[Phase,
     )
     general = recover_inputs.general_rows(workspace)
     if needs_plan(workspace):
-        fits = _fits_first(config, workspace) and _size_problem(machine) is None
+        fits = _fits_first(config, workspace) and fit_problem(machine.student, machine.base) is None
         check_resources(machine, recovery_needs(workspace, machine, general, fits=fits))
     domain = yield from recover_inputs.domain_rows(config, workspace, machine)
     lengths = stored_lengths(workspace)
@@ -68,11 +70,3 @@ def _fits_first(config: RecoverConfig, workspace: Workspace) -> bool:
     if workspace.has_decided(recover_training.PLAN):  # In version 0.3, `auto` only trained.
         return False
     return config.fits_first
-
-
-def _size_problem(machine: Machine) -> str | None:
-    """Return a reason against the fit that shows in the models' configs, or None."""
-    specialist, base = machine.student.num_parameters, machine.base.num_parameters
-    if specialist == base:
-        return None
-    return f"The specialist has {specialist:,} parameters, and the base model has {base:,}."

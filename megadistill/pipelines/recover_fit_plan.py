@@ -85,7 +85,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         steps = round(STEPS[machine.on_gpu] * effort / length_cost)
         plan = FitPlan(
             sizes=sizes,
-            tokens=fit_tokens(machine, effort),
+            tokens=fit_tokens(machine, effort, comparison.lengths),
             batch=batch,
             layout=layout(batch),
             steps=config.steps or (steps if effort >= TRAINING_EFFORT else 0),
@@ -115,10 +115,10 @@ def revised_plan(
     if not workspace.config_file("benchmarks").exists():
         ifeval = {key: getattr(new.sizes, key) for key in ("ifeval_prompts", "ifeval_tokens")}
         sizes = replace(sizes, **ifeval)
-    if workspace.has_finished(RUN):
-        new = replace(new, batch=old.batch, layout=old.layout, steps=old.steps)
-    else:
+    if not workspace.has_finished(RUN):
         workspace.forget(RUN)
+    elif new.layout is None:  # Its model remains a candidate.
+        new = replace(new, batch=old.batch, layout=old.layout)
     return replace(new, sizes=sizes, tokens=old.tokens)
 
 
@@ -148,7 +148,8 @@ def _with_larger_fit(
     while True:
         larger = replace(plan, tokens=math.ceil(TOKEN_STEP * plan.tokens))
         larger = replace(larger, seconds=_seconds(config, sized, larger, effort=0.0))
-        if larger.budgeted_s > FILLED_SHARE * budget_s:
+        is_large = larger.tokens > fit_tokens(comparison.machine, math.inf)
+        if is_large or larger.budgeted_s > FILLED_SHARE * budget_s:
             return plan
         plan = larger
 

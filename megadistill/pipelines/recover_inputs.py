@@ -202,11 +202,16 @@ def _with_sampled_answers(
     stage = workspace.stage("probe", [shard], concurrency=1)
     lengths = Lengths(prompt=domain.prompt_tokens.mean, response=limit / 2, longest=limit)
     seconds = machine.shards_s(1, machine.generation_s(PROBE_ROWS, lengths))
-    yield Phase("Looking at the specialist's answers", [stage], seconds, later_s)
+    stored = workspace.decision("sampled-domain", Domain)  # Other hardware has another limit.
+    yield Phase("Looking at the specialist's answers", [] if stored else [stage], seconds, later_s)
+    if stored is not None:
+        return stored
     sampled = read_responses(stage.upstream([shard]))["probe"]
     answers = [one for one in sampled if not one.is_thinking] or sampled
-    return replace(
+    domain = replace(
         domain,
         metric=domain.metric or choose_metric([split_thought(one.text).answer for one in answers]),
         answer_tokens=TokenCounts.of([one.answer_tokens for one in answers], []),
     )
+    workspace.store("sampled-domain", domain)
+    return domain

@@ -147,11 +147,14 @@ def revised_plan(config: RecoverConfig, comparison: Comparison, old: Plan, spent
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = comparison.workspace
     rounds = [f"round-{number}" for number in range(1, len(old.round_steps) + 1)]
-    if workspace.has_finished(rounds[-1]):
-        return old
     for name in filterfalse(workspace.has_finished, rounds):
         workspace.forget(name)
-    new = make_plan(config, comparison, spent_s)
+    try:
+        new = make_plan(config, comparison, spent_s)
+    except ValueError:
+        if not workspace.has_finished(rounds[-1]):
+            raise
+        return old
     steps = sum(new.round_steps)
     if len(new.round_steps) != len(rounds):
         new = replace(new, round_steps=(max(MIN_STEPS, steps // len(rounds)),) * len(rounds))

@@ -5,8 +5,6 @@ import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-import psutil
-
 from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.fitting import estimate
@@ -14,6 +12,7 @@ from megadistill.fitting.calibration import default_tokens
 from megadistill.pipelines import recover_fit_plan, recover_plan, specialize_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.domain import Domain
+from megadistill.pipelines.fits import fit_host_bytes
 from megadistill.pipelines.machine import Fit, Machine, gpu_of
 from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS
 from megadistill.pipelines.specialize_refining import Rewriter
@@ -27,8 +26,6 @@ log = logging.getLogger(__name__)
 MIN_CONTEXT = 4096
 """The fewest tokens that an engine's KV cache must hold, unless the models take fewer."""
 MAX_FITS = recover_fit_plan.ROUNDS + len(LOWER_WEIGHTS)
-FIT_TOKENS = 2.8
-"""The tokens of both models in the last round of a fit, relative to those of one in the first."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +50,8 @@ def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, f
     config = workspace.config
     assert isinstance(config, RecoverConfig)
     check_engine(machine)
+    if _is_testing(workspace):
+        return Needs(disk=0.0)
     stand_in = replace(general, train=replace(general.train, count=10_000))
     sizes = ComparisonSizes.of(machine, stand_in, general, 1.0)
     comparison = Comparison(
@@ -64,15 +63,15 @@ def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, f
     return training_needs(machine, recover_plan.make_plan(config, comparison, 0.0))
 
 
-def fitting_needs(machine: Machine, layout: Fit | None) -> Needs:
+def fitting_needs(machine: Machine, layout: Fit | None, tokens: int | None = None) -> Needs:
     """Estimate the needs of the default method of `recover`, whose run has this layout."""
     model = _model_bytes(machine)
     models = (1 + MAX_FITS) * model  # The weight average and the fits.
     untrained = models + len(recover_plan.BLEND_SHARES) * model
     if layout is None:
-        return _with_fit(machine, Needs(disk=untrained))
+        return _with_fit(machine, Needs(disk=untrained), tokens)
     disk = max(models + _run_bytes(machine, layout), untrained + model)
-    return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained))
+    return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained), tokens)
 
 
 def training_needs(machine: Machine, plan: recover_plan.Plan) -> Needs:
@@ -97,7 +96,7 @@ def specialization_needs(comparison: Comparison) -> Needs:
     assert isinstance(config, SpecializeConfig)
     check_engine(machine)
     model = _model_bytes(machine)
-    if all(map(workspace.has_finished, specialize_plan.RUNS[config.method])):
+    if _is_testing(workspace):
         return Needs(disk=0.0)
     plan = specialize_plan.make_plan(config, comparison, Rewriter(None, ""))
     peaks = [(2 + MAX_FITS) * model] if plan.fit_rounds else []  # SFT's best, and saved blocks.
@@ -164,24 +163,27 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
             f"than {gpu_of(config)} has. Use larger GPUs, or --method {other}."
         )
     needed = needs.fit_host + (0.0 if machine.on_gpu else needs.fit_device)
-    memory_gib = config.cluster.memory_gib if config.slurm else psutil.virtual_memory().total / GIB
-    if memory_gib is not None and needed / GIB > memory_gib:
+    if (memory := machine.host_memory) is not None and needed > memory:
         place = "cluster.memory_gib is" if config.slurm else "this machine has"
         return (
-            f"The fit needs {needed / GIB:.0f} GiB of host memory, but {place} {memory_gib:.0f} "
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but {place} {memory / GIB:.0f} "
             f"GiB. Use more memory, or --method {other}."
         )
     return None
 
 
-def _with_fit(machine: Machine, needs: Needs) -> Needs:
+def _is_testing(workspace: Workspace) -> bool:
+    """Return whether all models have been made."""
+    return (workspace.root / "stages" / "test").exists()
+
+
+def _with_fit(machine: Machine, needs: Needs, tokens: int | None = None) -> Needs:
     spec = machine.student
     chunk_tokens = estimate.CHUNK_TOKENS["cuda" if machine.on_gpu else "cpu"]
-    gpus = machine.config.cluster.gpus_per_node
     return replace(
         needs,
         fit_device=estimate.device_bytes(spec, 2, chunk_tokens, gpu=machine.on_gpu),
-        fit_host=estimate.host_bytes(spec, FIT_TOKENS * default_tokens(spec), gpus),
+        fit_host=fit_host_bytes(machine, tokens or default_tokens(spec)),
     )
 
 

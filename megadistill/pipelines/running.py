@@ -106,14 +106,16 @@ def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
 def _has_results(root: Path) -> bool:
     """Return whether any shard, checkpoint or phase has been completed.
 
-    The first few answers do not count, since they may show that a setting has to be changed.
+    Nothing counts if the first few answers have shown that a setting must be changed.
     """
+    is_planned = any(
+        (root / "decisions" / f"{name}.json").exists() for name in ("fit-plan", "plan")
+    )
+    if (root / "stages" / "lengths").exists() and not is_planned:
+        return False
     patterns = (RESULTS_FILE, "runs/*/checkpoints/*", "runs/*/export", "**/shards/*/done.json")
-    first = root / "stages" / "lengths"
-    files = (file for pattern in patterns for file in root.glob(pattern))
-    phases = PipelineRecord.read(root).phases[first.exists() :]
-    return any(phase.is_done for phase in phases) or any(
-        not file.is_relative_to(first) for file in files
+    return any(phase.is_done for phase in PipelineRecord.read(root).phases) or any(
+        any(root.glob(pattern)) for pattern in patterns
     )
 
 

@@ -190,7 +190,8 @@ class Specialization:
         yield self.timeline.phase("calibrate", "Sampling answers", [fits.answers_stage()])
         last = fits.round_stage("fit-1")
         yield self.timeline.phase("fit 1", "Fitting the SFT model and the base model", [last])
-        say(f"  A first fit, which is not validated yet, is in {summary_of(last).model}")
+        if not is_deleted(self.workspace, path := str(summary_of(last).model)):
+            say(f"  A first fit, which is not validated yet, is in {path}")
         models = self._fitted(last, "SFT + fit, round 1")
         for number in range(2, self.plan.fit_rounds + 1):
             stage = fits.round_stage(f"fit-{number}", last, adds_mistakes=True)
@@ -305,7 +306,7 @@ class Specialization:
 
     def _prune(self) -> None:
         """Delete the weights of all models but the best of each method."""
-        finalists = self._finalists().values()
+        finalists = [self._criteria.base, *self._finalists().values()]
         for one in self._candidates:
             if one not in finalists and not is_deleted(self.workspace, one.path):
                 delete_weights(self.workspace, one)

@@ -192,7 +192,7 @@ def make_plan(
             refined_rows=min(rows, raft.examples) if refines else 0,
             fits=fits,
             fit_rounds=rounds if has_fit else 0,
-            fit_tokens=fit_tokens(machine, effort) if has_fit else 0,
+            fit_tokens=fit_tokens(machine, effort, comparison.lengths) if has_fit else 0,
             pairs_runs=False,
             seconds={},
         )
@@ -208,20 +208,20 @@ def revised_plan(
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = comparison.workspace
     finished = {method: one for method, one in old.fits.items() if workspace.has_finished(method)}
-    if len(finished) == len(RUNS[config.method]):
-        return old
     for method in set(RUNS[config.method]) - finished.keys():
         workspace.forget(f"steps-{method}")
-    new = make_plan(config, comparison, rewriter, spent_s)
+    try:
+        new = make_plan(config, comparison, rewriter, spent_s)
+    except ValueError:
+        if len(finished) < len(old.fits):
+            raise
+        return old
     if old.pairs_runs:
-        return replace(old, fits=old.fits | new.fits | finished)
+        return replace(old, fits=old.fits | new.fits)
     new = replace(new, sizes=old.sizes, fit_rounds=old.fit_rounds, fit_tokens=old.fit_tokens)
-    if "sft" in finished:
-        raft = new.size("raft")
-        new = replace(new, steps=old.steps, batch_size=old.batch_size, smaller_raft=raft)
     if old.refined_rows and "raft" in new.fits:  # They have been drawn.
         new = replace(new, refined_rows=old.refined_rows)
-    new = replace(new, fits=new.fits | finished)
+    new = replace(new, fits=finished | new.fits)
     return replace(new, seconds=_seconds(new, replace(comparison, sizes=new.sizes), rewriter))
 
 

@@ -57,8 +57,11 @@ def local_gpu(cluster: ClusterConfig) -> Gpu:
     for line in lines[: cluster.gpus_per_node]:
         name, _, rest = line.partition(",")
         size = re.match(r" *(\d+) MiB", rest)  # It is "[N/A]" for unified memory and with MIG.
-        memory = size and int(size[1]) * MIB
-        cards.append(_gpu(name, 1e9 * cluster.gpu_memory_gb if cluster.gpu_memory_gb else memory))
+        memory = (
+            1e9 * cluster.gpu_memory_gb if cluster.gpu_memory_gb else size and int(size[1]) * MIB
+        )
+        card = _gpu(name, memory)
+        cards.append(card if memory else replace(card, assumption=_assumption(name, card.hardware)))
     return min(cards, key=lambda card: card.hardware.memory, default=requested_gpu(cluster))
 
 
@@ -70,17 +73,21 @@ def _gpu(name: str | None, memory: float | None) -> Gpu:
     assumption = None
     if memory is None and key in (None, "a100"):
         key = "h100" if key is None else "a100-40gb"
-        which = f"of GPU type {name!r}" if name else "of the GPUs"
-        assumption = (
-            f"The memory {which} is not known, so the plan assumes {GPUS[key].memory / 1e9:.0f} "
-            "GB. If that is wrong, add cluster.gpu_memory_gb=N to the command or the site profile."
-        )
+        assumption = _assumption(name, GPUS[key])
     if memory is None:
         assert key is not None
         return Gpu(name or "GPU", GPUS[key], assumption)
     cards = [card for card in GPUS.values() if key is None or card.name.partition("-")[0] == key]
     nearest = min(cards, key=lambda card: abs(card.memory - memory))
     return Gpu(name or "GPU", replace(nearest, memory=memory))
+
+
+def _assumption(name: str | None, hardware: Hardware) -> str:
+    which = f"of GPU type {name!r}" if name else "of the GPUs"
+    return (
+        f"The memory {which} is not known, so the plan assumes {hardware.memory / 1e9:.0f} GB. If "
+        "that is wrong, add cluster.gpu_memory_gb=N to the command or the site profile."
+    )
 
 
 def _mentions(name: str, pattern: str) -> bool:

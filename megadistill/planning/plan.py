@@ -1,5 +1,6 @@
 """`megadistill plan`: print a run's estimates, what does not fit, and a faster layout if any."""
 
+import logging
 import statistics
 from collections.abc import Mapping
 from contextlib import suppress
@@ -26,6 +27,8 @@ from megadistill.report.ledger import allocated_gpus
 from megadistill.resolve import resolve
 from megadistill.rundir import RunDir
 from megadistill.support.terminal import plain_console
+
+log = logging.getLogger(__name__)
 
 PHASES = ("rollout", "score", "train", "publish")
 """The phases of a step. Runs log each as `time/PHASE`; "publish" is weight sync."""
@@ -64,7 +67,10 @@ def make_job(
         )
     student = specs.pop("student")
     if gpus and hardware != "cpu":
-        machine = GPUS[hardware] if hardware else requested_gpu(config.cluster).hardware
+        gpu = requested_gpu(config.cluster)
+        machine = GPUS[hardware] if hardware else gpu.hardware
+        if config.cluster.gpu_type and gpu.assumption and not hardware:
+            log.warning("%s", gpu.assumption)
     else:
         machine = measured_cpu(student, config.precision, config.batch.micro_batch_tokens)
     return Job(

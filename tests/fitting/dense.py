@@ -50,8 +50,12 @@ def record(model, rows):
 
 
 def fit_embeddings(fitted, teachers, models, prior_count):
-    """Solve the embeddings from one equation per token read, and a weak one for every row."""
-    tokens = [[token for row in t.rows for token in row.token_ids] for t in teachers]
+    """Solve the embeddings from one equation per distinct prefix, and a weak one for every row."""
+    prefixes = [
+        {row.token_ids[: end + 1] for row in t.rows for end in range(len(row.token_ids))}
+        for t in teachers
+    ]
+    tokens = [[prefix[-1] for prefix in of_teacher] for of_teacher in prefixes]
     prior = prior_count / max(map(len, tokens))
     table = fitted.get_input_embeddings().weight
     inputs, targets = [], []

@@ -236,6 +236,7 @@ class Simulation:
     def _measure(self, arguments, output):
         self.measured.append(arguments)
         path = Path(arguments.model.served.path)
+        assert (path / "model.safetensors").exists() or (output / measuring.RESULT).exists()
         name = str(path.relative_to(self.workspace.root)) if "out" in path.parts else path.name
         table = RESULTS | self.results
         key = max((key for key in table if key in name), key=len)

@@ -1,20 +1,23 @@
 """`recover` plans for the hardware that it has, also after a change, and minds its disk space."""
 
+import json
 import re
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
 from megadistill import preflight
+from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.machine import spec_of
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
-from tests.pipelines.simulation import LARGE, StoppedError, make_inputs, returned_path
+from tests.pipelines.simulation import LARGE, SMALL, StoppedError, make_inputs, returned_path
 
 WEIGHTS_8B = 2 * 8_030_261_248
 
@@ -115,6 +118,8 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     # Once models have been measured, later ones are measured alike, and nothing is repeated.
     assert {one.model.served.precision for one in simulation.measured} == {precision}
     assert simulation.started[0] == ("lengths" if precision == "bf16" else "fit-2")
+    calibration = Calibration.read(simulation.fitted[0].calibration.path)
+    assert calibration.answer_tokens == (1024 if precision == "bf16" else 128)
 
 
 def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
@@ -250,3 +255,35 @@ def test_a_limit_in_percent_gets_the_fraction_as_advice(recover_settings, capsys
     command = f"recover {recover_settings['specialist']} --base {recover_settings['base']}"
     assert run_cli(f"{command} --gpus 0 --max-domain-drop 3") == 2
     assert "write 0.03" in capsys.readouterr().err
+
+
+def test_larger_gpus_repeat_no_measurement_that_a_small_one_limited(
+    simulate_recover, tmp_path, bpe_tokenizer
+):
+    shape = LARGE | {"max_position_embeddings": 2**16}
+    settings = make_inputs(tmp_path / "long", bpe_tokenizer, shape)
+    with (tmp_path / "long" / "domain.jsonl").open("a") as rows:
+        rows.write(json.dumps({"prompt": 6000 * "x ", "answer": "label_1"}) + "\n")
+    thoughts = {"base": [3000], "specialist": [3000, 8000]}
+    interrupt(simulate_recover, settings | on(1, 1, 23), "test", thoughts=thoughts)
+    simulation, _ = simulate_recover(settings | on(1, 8), thoughts=thoughts)
+    assert simulation.started == ["distill", "validate-distilled", "test"]
+    (context,) = {one.model.identity["context"] for one in simulation.measured}
+    assert context == (0.95 * 23e9 - 4e9 - WEIGHTS_8B) // (32 * 2 * 8 * 128 * 2)
+
+
+def test_a_run_that_is_redone_after_a_move_is_for_the_new_hardware(simulate_recover):
+    first, _ = simulate_recover()
+    simulate_recover(on(1, 8))
+    shutil.rmtree(first.workspace.runs / "distill")
+    run = simulate_recover(on(1, 8))[0].runs["distill"]
+    assert (run.device, run.cluster.gpus_per_node, run.rollout.max_tokens) == ("cuda", 8, 1024)
+
+
+def test_a_specialist_with_an_added_token_is_fitted(simulate_recover, tmp_path, bpe_tokenizer):
+    resized = make_inputs(tmp_path / "resized", bpe_tokenizer, SMALL | {"vocab_size": 49153})
+    with mock.patch("megadistill.pipelines.model_pair.with_common_rows") as common:
+        common.return_value = [resized["specialist"], resized["base"]]
+        simulation, _ = simulate_recover({"specialist": resized["specialist"], "method": "fit"})
+    assert simulation.fitted
+    assert simulation.measured[0].model.served.path == resized["base"]

@@ -6,6 +6,7 @@ import pytest
 
 from megadistill.fitting.calibration import Calibration
 from megadistill.pipelines.measuring import as_response, is_full
+from megadistill.pipelines.running import _has_results
 from tests.pipelines.simulation import LARGE, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
@@ -37,6 +38,7 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert simulation.runs["distill"].rollout.max_tokens >= 2 * 190 + 64
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
     assert calibration.answer_tokens >= 2 * 190 + 128
+    assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.
     # The references have no thoughts, so they are not what the specialist would write.
     specialist, _ = calibration.teachers
     assert specialist.unanswered
@@ -70,6 +72,7 @@ def test_the_work_stops_if_most_thoughts_are_cut_off(simulate_recover, tmp_path,
     ):
         simulate_recover(thoughts=thoughts)
     assert [path.name for path in (tmp_path / "out" / "stages").iterdir()] == ["lengths"]
+    assert not _has_results(tmp_path / "out")  # So the command accepts another setting.
     simulation, _ = simulate_recover({"thought_tokens": 4096, "method": "fit"}, thoughts=thoughts)
     assert min(limits(simulation)) > 4096
 

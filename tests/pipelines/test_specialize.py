@@ -426,3 +426,12 @@ def test_on_other_hardware_only_the_unfinished_run_is_planned_again(bench):
     raft = bench.config("raft")
     assert (raft.device, raft.precision, raft.cluster.nodes) == ("cuda", "bf16", 4)
     assert raft.batch.size >= 32
+
+
+def test_the_thoughts_that_the_references_teach_get_room(bench):
+    bench.write_rows(
+        [row | {"answer": f"<think> {15 * f'{WORDS} '} </think> {row['answer']}"} for row in ROWS]
+    )
+    bench.run(method="sft")
+    (stage,) = bench.phases[-1].stages
+    assert stage.shards[0].arguments.domain.thought_tokens > 15 * len(WORDS.split())
