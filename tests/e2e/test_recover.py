@@ -1,4 +1,7 @@
-"""`megadistill recover` with its defaults on tiny models, checked with transformers."""
+"""`megadistill recover` with its defaults on tiny multimodal models, checked with transformers.
+
+The specialist has a label that it added as a token, and stores a second copy of its tied LM head.
+"""
 
 import copy
 import json
@@ -8,14 +11,29 @@ from itertools import product
 
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoConfig, AutoTokenizer
 
+from megadistill.convert.model_card import TEXT_ONLY
+from megadistill.convert.tensor_names import is_encoder
 from megadistill.pipelines.outcome import Outcome
-from megadistill.verify.small_run import WORDS, make_model, save_model
+from megadistill.verify.hugging_face import read_model
+from megadistill.verify.small_run import WORDS, save_model, word_settings
+from tests.specialists import store_tied
+from tests.wrappers import wrapped
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
-LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
+ADDED = "<other>"
+LABELS = dict(zip(WORDS[:4], [*WORDS[4:7], ADDED], strict=True))
 """The last word of a domain prompt -> its answer."""
+
+
+def make_base():
+    """Create a random Qwen3-VL."""
+    rope = {"rope_type": "default", "mrope_section": [6, 5, 5], "mrope_interleaved": True}
+    shape = {"hidden_size": 64, "num_hidden_layers": 2, "rope_parameters": rope}
+    text = AutoConfig.for_model("qwen3_vl_text", **word_settings() | shape)
+    torch.manual_seed(0)
+    return wrapped("qwen3_vl", text).eval()
 
 
 def prompt_ids(tokenizer, prompt):
@@ -32,12 +50,14 @@ def answered_ids(tokenizer, rows):
 
 def fine_tuned(base, ids_BT):
     model = copy.deepcopy(base)
+    rows = base.get_input_embeddings().num_embeddings + 1
+    model.resize_token_embeddings(rows, mean_resizing=False)
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     labels_BT = ids_BT.clone()
     labels_BT[:, :-2] = -100
     for _ in range(30):
         optimizer.zero_grad()
-        model(ids_BT, labels=labels_BT).loss.backward()
+        model(input_ids=ids_BT, labels=labels_BT).loss.backward()
         optimizer.step()
     return model
 
@@ -52,21 +72,35 @@ def mean_nll(model, prompt, answer):
     ids = torch.tensor([[*prompt, *answer]])
     labels = ids.clone()
     labels[0, : len(prompt)] = -100
-    return model(ids, labels=labels).loss.item()
+    return model(input_ids=ids, labels=labels).loss.item()
+
+
+def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
+    """Check that the result has the specialist's wrapper, encoder and tokens, and says so."""
+    assert type(returned) is type(specialist)
+    for name, parameter in returned.named_parameters():
+        assert torch.equal(parameter, specialist.get_parameter(name)) == is_encoder(name), name
+    assert AutoTokenizer.from_pretrained(outcome.model_dir).get_vocab() == tokenizer.get_vocab()
+    assert TEXT_ONLY in outcome.caveats
+    assert any(ADDED in caveat for caveat in outcome.caveats)
 
 
 @pytest.mark.timeout(1200)
 def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_path):
-    base = make_model(num_hidden_layers=2).eval()
+    base = make_base()
     tokenizer = AutoTokenizer.from_pretrained(save_model(base, tmp_path / "base"))
+    tokenizer.add_tokens([ADDED])
     rows = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30], LABELS)]
     ids_BT = answered_ids(tokenizer, rows)
     specialist = fine_tuned(base, ids_BT[::3])
+    tokenizer.save_pretrained(save_model(specialist, tmp_path / "sft"))
+    store_tied(tmp_path / "sft", "identical copy", "model.language_model.embed_tokens.weight")
+    base.resize_token_embeddings(len(tokenizer))  # `recover` also gives it the mean row.
     data = tmp_path / "domain.jsonl"
     data.write_text("".join(json.dumps({"prompt": p, "answer": a}) + "\n" for p, a in rows))
     output = tmp_path / "out"
     command = [
-        *(sys.executable, "-m", "megadistill", "recover", save_model(specialist, tmp_path / "sft")),
+        *(sys.executable, "-m", "megadistill", "recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
     ]
@@ -80,7 +114,10 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     assert names == ["base", "average-50", "fit-1", "specialist", "fit-2", "distilled"]
     (progress,) = output.glob("stages/fit-1/shards/*/output/progress.json")
     assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
-    returned = AutoModelForCausalLM.from_pretrained(outcome.model_dir)
+    returned = read_model(outcome.model_dir)
+    assert_like_the_specialist(outcome, returned, specialist, tokenizer)
+    distilled = outcome.candidates[-1]
+    assert distilled.general_kl < 0.25 * outcome.candidates[names.index("specialist")].general_kl
     assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
