@@ -1,6 +1,7 @@
 """`megadistill recover` with its defaults on tiny multimodal models, checked with transformers.
 
-The specialist has a label that it added as a token, and stores a second copy of its tied LM head.
+The specialist thinks before each label, which the domain file does not show. It has added tokens,
+and stores a second copy of its tied LM head.
 """
 
 import copy
@@ -25,6 +26,9 @@ pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.slow]
 ADDED = "<other>"
 LABELS = dict(zip(WORDS[:4], [*WORDS[4:7], ADDED], strict=True))
 """The last word of a domain prompt -> its answer."""
+THOUGHT = ["<think>", *WORDS[40:52], "</think>"]
+"""Longer than the limit that the references alone would give."""
+RESPONSE_TOKENS = len(THOUGHT) + 2
 
 
 def make_base():
@@ -42,20 +46,20 @@ def prompt_ids(tokenizer, prompt):
 
 
 def answered_ids(tokenizer, rows):
-    """Tokenize domain rows, which all have the same length and end with a label and the end token."""
-    answers = (tokenizer.convert_tokens_to_ids([answer, "<|end|>"]) for _, answer in rows)
+    """Tokenize domain rows of equal length, which end with the thought, a label and the end token."""
+    answers = (tokenizer.convert_tokens_to_ids([*THOUGHT, label, "<|end|>"]) for _, label in rows)
     prompts = (prompt_ids(tokenizer, prompt) for prompt, _ in rows)
     return torch.tensor([[*one, *answer] for one, answer in zip(prompts, answers, strict=True)])
 
 
 def fine_tuned(base, ids_BT):
     model = copy.deepcopy(base)
-    rows = base.get_input_embeddings().num_embeddings + 1
+    rows = base.get_input_embeddings().num_embeddings + 3
     model.resize_token_embeddings(rows, mean_resizing=False)
     optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
     labels_BT = ids_BT.clone()
-    labels_BT[:, :-2] = -100
-    for _ in range(30):
+    labels_BT[:, :-RESPONSE_TOKENS] = -100
+    for _ in range(120):
         optimizer.zero_grad()
         model(input_ids=ids_BT, labels=labels_BT).loss.backward()
         optimizer.step()
@@ -63,7 +67,9 @@ def fine_tuned(base, ids_BT):
 
 
 def accuracy(model, ids_BT):
-    generated_BT = model.generate(ids_BT[:, :-2], max_new_tokens=2, do_sample=False)
+    generated_BT = model.generate(
+        ids_BT[:, :-RESPONSE_TOKENS], max_new_tokens=RESPONSE_TOKENS, do_sample=False
+    )
     return (generated_BT == ids_BT).all(-1).float().mean().item()
 
 
@@ -82,14 +88,14 @@ def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
         assert torch.equal(parameter, specialist.get_parameter(name)) == is_encoder(name), name
     assert AutoTokenizer.from_pretrained(outcome.model_dir).get_vocab() == tokenizer.get_vocab()
     assert TEXT_ONLY in outcome.caveats
-    assert any(ADDED in caveat for caveat in outcome.caveats)
+    assert any(token in caveat for caveat in outcome.caveats for token in (ADDED, "think>"))
 
 
 @pytest.mark.timeout(1200)
 def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_path):
     base = make_base()
     tokenizer = AutoTokenizer.from_pretrained(save_model(base, tmp_path / "base"))
-    tokenizer.add_tokens([ADDED])
+    tokenizer.add_tokens([ADDED, "<think>", "</think>"])
     rows = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30], LABELS)]
     ids_BT = answered_ids(tokenizer, rows)
     specialist = fine_tuned(base, ids_BT[::3])
