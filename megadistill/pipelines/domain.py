@@ -231,7 +231,9 @@ class _Split:
         self._divides_test = self._is_test_unseen and num_test_prompts >= 2 * MIN_ROWS
         self._test_keys = set(test.keys if test else ())
         # A test file that was cut out of the source is the user's own held-out part of it.
-        is_part = len(self._test_keys.intersection(source.keys)) >= PART_SHARE * len(self._test_keys)
+        is_part = len(self._test_keys.intersection(source.keys)) >= PART_SHARE * len(
+            self._test_keys
+        )
         self._trains_on_shared = self._is_test_unseen and not is_part
         self._fraction = fraction or self._default_fraction()
         num_test = 2 * MAX_ROWS if self._divides_test else MAX_ROWS
