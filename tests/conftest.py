@@ -17,7 +17,7 @@ from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
 from megadistill.resolve import resolve
 from tests.emulator.environment import missing as missing_emulator
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.tiers", "tests.file_times"]
 
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
 SITE = str(Path(__file__).with_name("site"))

@@ -1,5 +1,6 @@
-"""The two test tiers: `--fast` selects the unit tests, which must not start a process."""
+"""The test tiers: `--fast` selects the unit tests, and `--all` adds the extended ones."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -13,6 +14,8 @@ FULL_MARKERS = ("integration", "multi", "slow", "slurm", "vllm", "megatron", "em
 FULL_FOLDERS = ("e2e", "gpu", "megatron")
 """Folders that the fast tier does not even collect, because their imports are slow."""
 
+_ALL_VARIABLE = "_MEGADISTILL_ALL_TESTS"
+"""Passes `--all` on to the ranks that a test starts."""
 _SPAWN_EVENTS = {"subprocess.Popen", "os.fork", "os.posix_spawn", "os.system"}
 _running_unit_test = False
 
@@ -22,11 +25,18 @@ def is_unit_test(item):
     return not in_full_folder and not any(map(item.get_closest_marker, FULL_MARKERS))
 
 
+def runs_all():
+    """Return whether `--all` was given. A conftest.py is imported too early to ask."""
+    return bool(os.environ.get(_ALL_VARIABLE))
+
+
 def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="run only the unit tests")
+    parser.addoption("--all", action="store_true", help="add every fault, family and layout")
 
 
-def pytest_configure():
+def pytest_configure(config):
+    os.environ[_ALL_VARIABLE] = "1" if config.getoption("all") else ""
     sys.addaudithook(_reject_processes)
 
 

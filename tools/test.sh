@@ -3,6 +3,7 @@
 #
 #   tools/test.sh [pytest arguments]           the full suite
 #   tools/test.sh --fast [pytest arguments]    unit tests only: no subprocesses, Slurm or downloaded models
+#   tools/test.sh --all [pytest arguments]     also the extended tests: every fault, family and layout
 #
 # Installing Slurm needs root. Without Slurm, the tests marked `slurm` are skipped.
 set -euo pipefail

@@ -1,10 +1,8 @@
 """A CaMOPD run of each newer family with real vLLM, which is killed, resumed and exported.
 
 Only the two MoE models run by default, of which the fp32 one shows that synced experts are exact.
-Set MEGADISTILL_FAMILIES to `all`, or to a comma-separated list.
+`--all` runs the others too.
 """
-
-import os
 
 import pytest
 import torch
@@ -24,6 +22,7 @@ from megadistill.verify.small_run import (
     word_settings,
     write_run,
 )
+from tests.tiers import runs_all
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 from tests.wrappers import wrapped
 
@@ -99,7 +98,7 @@ MODELS = {
     "granite4": (None, "granitemoehybrid", GRANITE | GRANITE4),
 }
 """The wrapper, the text model's `model_type` and its settings."""
-CHOSEN = os.environ.get("MEGADISTILL_FAMILIES", "qwen3_5_moe,qwen3_moe")
+CHOSEN = list(MODELS) if runs_all() else ["qwen3_5_moe", "qwen3_moe"]
 
 
 def make(name):
@@ -112,7 +111,7 @@ def make(name):
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", MODELS if CHOSEN == "all" else CHOSEN.split(","))
+@pytest.mark.parametrize("name", CHOSEN)
 def test_a_run_is_killed_resumed_and_exported(name, tmp_path):
     """The held-out metric loads the general teacher's own files into the student's engine."""
     make_models(tmp_path, lambda: make(name))

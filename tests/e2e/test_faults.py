@@ -1,14 +1,12 @@
-"""The fault matrix: whatever befalls a real job, its steps and weights are the undisturbed ones.
+"""The fault matrix: after any fault, a real job has the steps and weights of an undisturbed one.
 
-One job takes six faults in turn, or those that MEGADISTILL_FAULTS names with commas between; `all` are
-all. MEGADISTILL_FAULTS_TABLE is a file for a table of what each has cost, in Markdown.
-With MEGADISTILL_FAULTS_CONTINUOUS=1, the run combines `tail: carry` with `max_staleness`.
+One job suffers six faults in turn. With `--all`, it suffers every fault, and so does a second job
+that combines `tail: carry` with `max_staleness`. `-rP` shows the time that each recovery took.
 """
 
-import os
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -21,7 +19,6 @@ from tests.e2e.faults import (
     OF_TEACHERS,
     PATIENCE_S,
     Disturbed,
-    Outcome,
     let_finish,
     same_rollouts,
     same_rows,
@@ -32,6 +29,7 @@ from tests.e2e.faults import (
     write_config,
 )
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here
+from tests.tiers import runs_all
 
 pytestmark = [
     pytest.mark.slurm,
@@ -42,57 +40,45 @@ pytestmark = [
     pytest.mark.timeout(1800),
 ]
 
-NAMED = os.environ.get("MEGADISTILL_FAULTS") or ",".join(list(FAULTS)[:NUM_TESTED])
-CHOSEN = list(FAULTS) if NAMED == "all" else NAMED.split(",")
-CONTINUOUS = os.environ.get("MEGADISTILL_FAULTS_CONTINUOUS") == "1"
+CHOSEN = list(FAULTS) if runs_all() else list(FAULTS)[:NUM_TESTED]
+SAMPLING = ["synchronous", "continuous"] if runs_all() else ["synchronous"]
 SERVED = not OF_TEACHERS.isdisjoint(CHOSEN)
 
 
 @dataclass
 class World:
-    """The cluster, the run that suffers, and what has been done to it."""
+    """The cluster, and the run that suffers the faults."""
 
     folder: Path
     cluster: Cluster
     disturbed: Disturbed
     disk: bool
     """Whether the run directory is on a disk of its own, which can be filled."""
-    outcomes: list[Outcome] = field(default_factory=list)
 
 
-@pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+@pytest.fixture(scope="module", params=SAMPLING)
+def world(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    continuous = request.param == "continuous"
     folder = tmp_path_factory.mktemp("faults")
     make_models(folder)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
         world = World(
             folder,
             c,
-            Disturbed(cluster=c, folder=folder, continuous=CONTINUOUS, served=SERVED),
+            Disturbed(cluster=c, folder=folder, continuous=continuous, served=SERVED),
             disk,
         )
         world.disturbed.submit()
         world.disturbed.reach(2)
         yield world
         c.call("scancel", "--quiet", world.disturbed.job)
-    write_table(world.outcomes)
-
-
-def write_table(outcomes: list[Outcome]) -> None:
-    lines = ["| fault | at step | starts | seconds to a new step |", "| --- | --- | --- | --- |"]
-    lines += [
-        "| {fault} | {step} | {attempts} | {seconds:.0f} |".format(**asdict(outcome))
-        for outcome in outcomes
-    ]
-    if file := os.environ.get("MEGADISTILL_FAULTS_TABLE"):
-        Path(file).write_text("\n".join(lines) + "\n")
 
 
 @pytest.mark.parametrize("fault", CHOSEN)
 def test_the_run_goes_on_after(world: World, fault: str) -> None:
     if fault == "disk full" and not world.disk:
         pytest.skip("may not mount a small file system")
-    world.outcomes.append(suffer(world.disturbed, fault))
+    print(suffer(world.disturbed, fault))  # noqa: T201
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +88,8 @@ def undisturbed(world: World) -> RunDir:
     So jobs of submitit give what those of the job script give.
     """
     steps = let_finish(world.disturbed)
-    config = write_config(world.folder, "undisturbed", steps, continuous=CONTINUOUS, served=SERVED)
+    continuous = world.disturbed.continuous
+    config = write_config(world.folder, "undisturbed", steps, continuous=continuous, served=SERVED)
     with used_here(world.cluster):
         said = finish(start(submit_command(config)))
     job = said.split("job ", 1)[1].split(",")[0]

@@ -18,12 +18,13 @@ from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
 from tests.megatron import peft_oracle, resuming
 from tests.megatron.conftest import LENGTHS
-from tests.megatron.jobs import ALL_FAMILIES, MATRIX
+from tests.megatron.jobs import MATRIX
 from tests.megatron.oracle import CASES
 from tests.megatron.ranks import read_reference, run_config
 from tests.megatron.reference import VOCAB_SIZE, random_samples
 from tests.megatron.test_layouts import ADAPTED_LIMITS, LIMITS
 from tests.megatron.worlds import run_world
+from tests.tiers import runs_all
 
 pytestmark = [
     pytest.mark.emulated,
@@ -50,7 +51,7 @@ BF16 = {
     "ep2, fused permutation": ("one_moe_layer", {"ep": 2}, {}, random_samples((4, 3))),
 }
 """Model, layout, settings and samples. The long sample reaches all four context-parallel chunks."""
-OTHERS = ("llama_tied", "qwen3_untied", *(() if ALL_FAMILIES else MATRIX))
+OTHERS = ("llama_tied", "qwen3_untied", *(() if runs_all() else MATRIX))
 FAMILIES = [case.name for case in CASES if case.name not in OTHERS]
 FP8 = {
     name: (name, SP, {"precision": "fp8_current"}, random_samples((30, 19))) for name in FAMILIES

@@ -4,7 +4,6 @@ One world of each size does all its jobs, because starting a world costs more th
 """
 
 import math
-import os
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +14,7 @@ from tests.megatron.adapting import compare_adapted, resume_adapted
 from tests.megatron.passes import compare_passes
 from tests.megatron.ranks import Layout, compare, overlapped, select
 from tests.megatron.resuming import HANDED_OVER, Job, save_then_load_all, take_over
+from tests.tiers import runs_all
 
 ALL = ("qwen3_untied", "qwen2_tied", "llama3_untied", "llama_tied")
 SOME = ("qwen3_untied", "qwen2_tied")
@@ -46,7 +46,6 @@ LAYOUTS: dict[str, tuple[Layout, tuple[str, ...]]] = {
     ),
     "pp2 cp2": ({"pp": 2, "cp": 2}, ("llama_tied",)),
 }
-ALL_FAMILIES = os.environ.get("MEGADISTILL_FAMILIES") == "all"
 _SPLIT = ("one", "tp2", "tp2 sp", "dp2", "one selective")
 _DENSE = (*_SPLIT, "pp2", "cp2", "one recomputed")
 MATRIX: dict[str, tuple[str, ...]] = {
@@ -60,11 +59,11 @@ MATRIX: dict[str, tuple[str, ...]] = {
     "qwen3_5": ("tp2 pp2 sp recomputed", *_SPLIT, "pp2"),
     "qwen3_5_moe": ("tp2 sp ep2", "one", "tp2 sp", "pp2", "dp2", "dp2 ep2", "one recomputed"),
 }
-"""The layouts of further models. Only the first runs, unless MEGADISTILL_FAMILIES is `all`."""
+"""The layouts of further models. Without `--all`, only the first runs."""
 PARITY = [(name, model) for name, (_, models) in LAYOUTS.items() for model in models] + [
     (name, model)
     for model, names in MATRIX.items()
-    for name in dict.fromkeys(names if ALL_FAMILIES else names[:1])
+    for name in dict.fromkeys(names if runs_all() else names[:1])
 ]
 
 RESUMING: tuple[Job, ...] = (
