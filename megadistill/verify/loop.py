@@ -34,8 +34,9 @@ def findings(context: StageContext) -> Iterator[Finding]:
     make_models(context.folder)
     count = torch.cuda.device_count() if context.gpu else 0
     placements = ["split", "colocated"] if count > 1 else ["colocated"] if count else ["cpu"]
+    steps = QUICK_STEPS if context.quick else STEPS
     for placement in placements:
-        changes: dict[str, Any] = {"steps": QUICK_STEPS if context.quick else STEPS}
+        changes: dict[str, Any] = {"steps": steps, "checkpoint": {"every": steps // 2}}
         if count:
             rollout = {"max_tokens": 8, "max_num_seqs": 8, "placement": placement}
             changes |= {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": count}}
@@ -46,12 +47,16 @@ def findings(context: StageContext) -> Iterator[Finding]:
 
 
 def run_once(file: Path, name: str) -> Iterator[Finding]:
-    """Kill a run halfway, resume it to the end, and check its results."""
+    """Kill a run between two checkpoints, resume it to the end, and check its results."""
     config = load(RunConfig, file)
     run = RunDir.of(config)
     middle = config.steps // 2
-    kill_when(start(train_command(file)), lambda: is_whole(run.checkpoint(middle)))
+    kill_when(
+        start(train_command(file)),
+        lambda: is_whole(run.checkpoint(middle)) and len(losses(run)) > middle,
+    )
     before = losses(run)
+    repeated = 0 if is_whole(run.checkpoint(config.steps)) else len(before) - middle
     finish(start(train_command(file)))
     after = losses(run)
     advice = f"the run did not resume from where it stopped; see {run.path}"
@@ -60,7 +65,8 @@ def run_once(file: Path, name: str) -> Iterator[Finding]:
     yield judge(f"{name}: resumed", steps == list(range(1, config.steps + 1)), found, advice)
     if config.device == "cpu":
         same = after[: len(before)] == before
-        yield judge(f"{name}: steps before the kill", same, "bitwise identical", advice)
+        found = f"{repeated} repeated, {'bitwise identical' if same else 'with other results'}"
+        yield judge(f"{name}: steps before the kill", same and repeated > 0, found, advice)
     measured = [row[HELDOUT] for row in read_metrics(run.metrics_file) if HELDOUT in row]
     advice = "training did not move the student toward its teacher; see `--only layers`"
     yield at_most(f"{name}: final / initial held-out KL", measured[-1] / measured[0], 1.0, advice)

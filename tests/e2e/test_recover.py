@@ -17,6 +17,7 @@ from transformers import AutoConfig, AutoTokenizer
 from megadistill.convert.model_card import TEXT_ONLY
 from megadistill.convert.tensor_names import is_encoder
 from megadistill.pipelines.outcome import Outcome
+from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.hugging_face import read_model
 from megadistill.verify.small_run import WORDS, save_model, word_settings
 from tests.specialists import store_tied
@@ -149,8 +150,8 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         name: [mean_nll(model, q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
         for name, model in (("base", base), ("specialist", specialist), ("recovered", returned))
     }
-    # A CPU with bf16 instructions computes in bf16.
+    tolerance = 0.01 if multiplies_bf16() else 1e-4
     for name, expected in nlls.items():
-        assert tested[name]["general_nll"] == pytest.approx(expected, abs=0.01)
+        assert tested[name]["general_nll"] == pytest.approx(expected, abs=tolerance)
     kls = {name: sum(values) - sum(nlls["base"]) for name, values in nlls.items()}
     assert kls["recovered"] < 0.25 * kls["specialist"]

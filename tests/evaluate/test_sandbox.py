@@ -71,8 +71,12 @@ def test_nothing_outside_can_be_written() -> None:
     assert run(program).stdout == "/box/mine\n"
 
 
-def test_no_right_can_be_had_back() -> None:
-    assert "PermissionError" in attempt("os.setuid(0)") or os.geteuid() != 0
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root has a user ID to regain")
+def test_the_sandbox_cannot_become_root_again() -> None:
+    assert "PermissionError" in attempt("os.setuid(0)")
+
+
+def test_the_sandbox_cannot_regain_privileges() -> None:
     tried = (
         "import ctypes\nlibc = ctypes.CDLL(None, use_errno=True)\n"
         "bad = [libc.mount(b'none', b'/box', b'tmpfs', 0, None),"
