@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from megadistill.data.controls import any_of, special_by_id
+from megadistill.data.template import template_of
 from megadistill.data.tokenizer import with_content_as_text
 
 if TYPE_CHECKING:
@@ -75,11 +76,11 @@ The second pair is what remains of gpt-oss's headers if a server drops special t
 """
 _ANALYSIS = r"<\|channel\|>analysis<\|message\|>"
 _HEADER = re.compile(
-    r"(?:<\|end\|>)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*+)"
+    r"(?:<\|end\|>\s*)?(?:<\|start\|>assistant)?(?: ?to=[^\s<]+)?<\|channel\|>(\w*+)"
     r"(?:<\|constrain\|>|[^<\n])*(?:<\|message\|>|\Z)"
 )
 """The header of a message in gpt-oss's Harmony format, which may be cut off, with its channel."""
-_MESSAGE_END = re.compile(r"<\|(?:end|return|call)\|>(?:<\|start\|>\w*)?\Z")
+_MESSAGE_END = re.compile(r"<\|(?:end|return|call)\|>(?:<\|start\|>\w*)?\s*\Z")
 _ANSWER_TAGS = (
     ("<response>", "</response>"),  # Granite 3.3 and ERNIE 4.5
     ("<|START_RESPONSE|>", "<|END_RESPONSE|>"),
@@ -120,8 +121,8 @@ def response_text(
     """Decode a response without special tokens, but so that `split_thought` finds its thought.
 
     Markers that are special tokens become `<think>` and `</think>`. If the prompt opened the
-    thought, the text starts with the opening marker. Without such markers, special tokens that are
-    content, such as class labels, are kept.
+    thought, the text starts with the opening marker. Special tokens that are content, such as class
+    labels, are kept.
     """
     opening = str(tokenizer.decode(list(prompt_ids[-OPENING_TOKENS:])))
     written = open_thought(opening, str(tokenizer.decode(list(response_ids))))
@@ -139,7 +140,7 @@ def reply_text(tokenizer: PreTrainedTokenizerBase, opening: str, written: str) -
     """
     written = open_thought(opening, written)
     if (text := _with_hidden_markers(tokenizer, written)) is None:
-        text = _special_tokens(tokenizer).sub("", written)
+        text = _control_tokens(tokenizer).sub("", written)
     return _with_ordinary_markers(tokenizer, opening, text)
 
 
@@ -153,6 +154,8 @@ def leading_thought(text: str) -> str:
     # What follows the answer, a closing tag or another thought, may contain the answer's text.
     start = max(text.rfind(THOUGHT_END), 0)
     body = text[:start] + text[start:].partition(THOUGHT)[0]
+    if _HEADER.match(text.lstrip()):
+        body = _MESSAGE_END.sub("", body)
     for _, end in _ANSWER_TAGS:
         if end not in split.answer:
             body = body.rstrip().removesuffix(end)
@@ -224,16 +227,16 @@ def _channels_as_tags(text: str) -> str:
 
 
 def _with_hidden_markers(tokenizer: PreTrainedTokenizerBase, written: str) -> str | None:
-    """Drop the special tokens, except that those that mark a thought become `<think>` tags.
+    """Drop the control tokens, except that those that mark a thought become `<think>` tags.
 
     Returns None if no special token in `written` marks a thought.
     """
     special = _special_tokens(tokenizer)
     if special.fullmatch("<|channel|>") and _HEADER.search(written):
-        return special.sub("", _channels_as_tags(written))
+        return _control_tokens(tokenizer).sub("", _channels_as_tags(written))
     for markers in _MARKERS:
         if any(map(special.search, markers.find(written))):
-            return special.sub(_tag_or_nothing, markers.as_tags(written))
+            return _control_tokens(tokenizer).sub(_tag_or_nothing, markers.as_tags(written))
     return None
 
 
@@ -255,3 +258,10 @@ def _with_ordinary_markers(tokenizer: PreTrainedTokenizerBase, opening: str, tex
 @lru_cache(maxsize=8)
 def _special_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
     return any_of(special_by_id(tokenizer).values())
+
+
+@lru_cache(maxsize=8)
+def _control_tokens(tokenizer: PreTrainedTokenizerBase) -> re.Pattern[str]:
+    """Return a pattern for the special tokens that are not content."""
+    content = template_of(tokenizer).content_tokens
+    return any_of(text for key, text in special_by_id(tokenizer).items() if key not in content)

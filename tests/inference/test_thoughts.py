@@ -17,6 +17,7 @@ from megadistill.inference.thoughts import (
     SplitText,
     leading_thought,
     may_think,
+    reply_text,
     response_text,
     split_thought,
 )
@@ -95,6 +96,7 @@ def test_gemmas_thought_is_split_as_by_vllm():
         "<|channel>thought\nDawn?\n<channel|>Noon.",
         "Dawn?<channel|>Noon.",
         "<|channel|>analysis<|message|>Dawn?<|end|><|start|>assistant<|channel|>final<|message|>Noon.",
+        "<|channel|>analysis<|message|>Dawn?<|end|>\n<|channel|>final<|message|>Noon.<|return|>\n",
         "analysisDawn?assistantfinalNoon.",
         "[THINK]Dawn?[/THINK]Noon.",
         "Dawn?</seed:think>Noon.",
@@ -132,6 +134,10 @@ def test_text_that_only_resembles_a_thought_is_an_answer(text):
     [
         ("<|START_THINKING|>Dawn?<|END_THINKING|>", "<|START_RESPONSE|>D<|END_RESPONSE|>"),
         ("<think>Dawn?</think>\n", "Noon <think>Noon?"),
+        (
+            "<|channel|>analysis<|message|>?<|end|>\n<|start|>assistant<|channel|>final<|message|>",
+            "turn<|return|>\n",
+        ),
         ("", "A <think> tag opens A thought."),
         ("<think>Dawn?</think>\n", ""),
     ],
@@ -277,3 +283,13 @@ def test_a_label_that_is_a_special_token_stays_in_the_answer():
     tokenizer.add_tokens(["<spam>"], special_tokens=True)
     response = tokenizer.encode("<spam><|eot_id|>", add_special_tokens=False)
     assert response_text(tokenizer, tokenizer.encode("?"), response) == "<spam>"
+
+
+@pytest.mark.parametrize("name", ["qwen3", "special_think", "gemma4", "gpt_oss", "magistral"])
+def test_a_label_that_is_a_special_token_stays_after_a_thought(name):
+    tokenizer = copy.deepcopy(thinking_tokenizer(name))
+    tokenizer.add_tokens(["<spam>"], special_tokens=True)
+    prompt, response = exchange(name, THOUGHT, "<spam>")
+    offline = response_text(tokenizer, tokenizer.encode(prompt), tokenizer.encode(response))
+    for text in (offline, reply_text(tokenizer, prompt, response)):
+        assert split_thought(text) == SplitText(THOUGHT, "<spam>", is_unfinished=False)
