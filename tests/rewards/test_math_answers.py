@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from megadistill.rewards.math_answers import _response_reading
+from megadistill.rewards.math_answers import _readings, _response_reading
 from tests.rewards.test_functions import reward_config, score
 
 math_verify = pytest.importorskip("math_verify")
@@ -28,14 +28,29 @@ FORMS = {
         *(r"\boxed{48.}", r"\boxed{\text{48 eggs}}", "The answer is 48.", "答案是48。"),
         *("She sells 6 * 8 = 48 eggs.", "6 boxes.\n#### 48", "There are 48 eggs.", "一共有48个。"),
     ],
-    "-7": ["−7", "-7 (points)", "About -7 feet", "$\n-7\n$", "-7 degrees", "答案：－７"],
-    "12500": ["12,500 people", "12 500", "１２，５００円", "1.25e4"],
-    r"\frac{5}{2}": ["2.5 hours", "2½ cups", "2 1/2", r"\frac{5}{2} miles", "5/2."],
+    "52": [
+        *("52 L", "52 N", "52 Pa", "52 mi", "52 yd", "52 tsp", "52 Ω", "52 μm", "52 m²", "US$52"),
+        *("52 días", "52 zł", "52 πόδια", "52 T-shirts", "52千克", "52,", "*52*", "~52"),
+    ],
+    "7000000": ["7 Million", "7百万", r"7 \text{ million}", "They earn 7 million in all."],
+    r"\sqrt{x+1}": ["√(x+1)"],
+    "-7": [
+        "negative 7",
+        "负7",
+        "−7",
+        "-7 (points)",
+        "About -7 feet",
+        "$\n-7\n$",
+        "-7 degrees",
+        "答案：－７",
+    ],
+    "12500": ["12,500 people", "12 500", "１２，５００円", "1.25e4", "1万2500円"],
+    r"\frac{5}{2}": ["2.5 hours", "2½ cups", "2 1/2", r"\frac{5}{2} miles", "5/2.", "2,5 кг"],
     r"3\pi": ["3π", r"3\pi square units", r"<answer>3\pi</answer>", r"The answer is 3\pi."],
     r"2\sqrt{12}": ["2√12", r"4\sqrt{3} meters"],
     "x^2+1": ["x²+1", "The answer is x^2 + 1."],
     r"2\sin x": [r"2 \sin x."],
-    r"\{3,8\}": ["3，8", "3 or 8", "$3$ and $8$"],
+    r"\{3,8\}": ["3，8", "3 or 8", "3或8", "x=3或x=8", "$3$ and $8$"],
 }
 
 
@@ -59,7 +74,22 @@ def test_every_form_of_a_result_scores_as_math_verify_scores_its_latex(latex):
 
 @pytest.mark.parametrize(
     "reference",
-    ["4x", "4 xy", "4 xyz", "4 abc", "4 i", r"4 \pi", "4 sin x", "4 squared", "4 or more", "4!"],
+    [
+        "4x",
+        "4 xy",
+        "4 xyz",
+        "4 abc",
+        "4 i",
+        r"4 \pi",
+        "4 sin x",
+        "4 squared",
+        "4 or more",
+        "4!",
+        "4∛x",
+        "4 ≠ x",
+        "less than 4",
+        "the square root of 4",
+    ],
 )
 def test_a_variable_or_an_operation_is_not_a_unit(reference):
     assert not reward(r"\boxed{4}", reference)
@@ -79,6 +109,11 @@ def test_a_reference_in_latex_still_equals_itself(latex):
 def test_a_scale_word_may_be_written_out_or_left_to_the_question():
     texts = (r"\boxed{2500000}", r"\boxed{2.5}", r"\boxed{2.5 million}", r"\boxed{2.5 billion}")
     assert [reward(text, "$2.5 million") for text in texts] == [1, 1, 1, 0]
+    assert [reward("The answer is $2.5 million.", text) for text in texts] == [1, 1, 1, 0]
+
+
+def test_a_letter_may_be_a_unit_or_a_variable():
+    assert [reward(rf"\boxed{{{text}}}", "2 N") for text in ("2", "2N", "2 L")] == [1, 1, 0]
 
 
 def test_only_the_last_answer_tag_after_the_thought_counts():
@@ -102,6 +137,7 @@ def test_choice_reads_an_answer_tag():
     [
         *("It is 6", "It's 6.", "He is 6 years old.", "So, x = 6.", "A: 6", "x is 6", "- 6"),
         *("The answer is 6!", "The answer is 6 (B).", "Answer: 6 L", "The answer is 6 p.m."),
+        *("The answer is 6 PM.", "The answer is 6L."),
     ],
 )
 def test_prose_with_only_short_words_scores_as_math_verify_scores_it(text):
@@ -116,5 +152,6 @@ def test_a_reference_may_be_a_short_sentence_or_a_code(result, reference):
 
 def test_a_looping_response_is_read_in_linear_time():
     start = time.process_time()
-    _response_reading("#" * 100_000 + "\n6")
+    for piece in ("#", "1", "1,", "1万", "α"):
+        _readings(piece * 30_000 + "\n6", _response_reading)
     assert time.process_time() - start < 2

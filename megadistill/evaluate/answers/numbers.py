@@ -1,8 +1,10 @@
 """Finds the final number in an answer, and compares numbers in exact arithmetic."""
 
+import math
 import re
 import unicodedata
 from dataclasses import dataclass
+from decimal import Decimal
 from fractions import Fraction
 
 from megadistill.evaluate.answers.text import FULL_STOPS, spaced_commas, standard_characters
@@ -12,6 +14,10 @@ ROUNDING_ERROR = Fraction(1, 10**12)
 """Relative tolerance of non-integers, so that a stored 0.30000000000000004 equals 0.3."""
 MAX_DIGITS = 400
 """Length above which a run of digits is a looping answer rather than a number."""
+_SMALL_SCALES = dict.fromkeys("\u767e\ubc31", 100) | dict.fromkeys("\u5343\ucc9c", 1000)
+_MYRIADS = dict.fromkeys("\u4e07\u842c\ub9cc", 10**4) | dict.fromkeys("\u4ebf\u5104\uc5b5", 10**8)
+_CJK_SCALES = _SMALL_SCALES | _MYRIADS
+"""The scales of Chinese, Japanese and Korean."""
 SCALES = {
     "%": Fraction(1, 100),
     "percent": Fraction(1, 100),
@@ -21,9 +27,19 @@ SCALES = {
     "trillion": Fraction(10**12),
     "lakh": Fraction(10**5),
     "crore": Fraction(10**7),
-    **dict.fromkeys("\u4e07\u842c\ub9cc", Fraction(10**4)),  # Chinese, Japanese and Korean
-    **dict.fromkeys("\u4ebf\u5104\uc5b5", Fraction(10**8)),
+    **{a + b: Fraction(_CJK_SCALES[a] * _MYRIADS[b]) for a in _CJK_SCALES for b in _MYRIADS},
+    **{name: Fraction(value) for name, value in _CJK_SCALES.items()},
 }
+_NO_PREFIX = r"(?!\u5343[\u514b\u7c73\u74e6\u5361\u7126\u5e15\u4f0f\u8d6b]|\u767e[\u5206\u5e15])"
+"""In Chinese, 1,000 is also the `kilo` of a unit, and 100 starts the word `percent`."""
+SCALE = rf"{_NO_PREFIX}(?P<scale>(?ai:{'|'.join(SCALES)}))s?(?<![a-z](?=[a-z]))"
+"""Regular expression for a name in `SCALES`, in any case."""
+_CJK_SCALE = f"{_NO_PREFIX}[{''.join(_CJK_SCALES)}]{{1,2}}"
+_GROUP = r"(?:\d,\d{3}|\d{1,4})(?:\.\d+)?(?!\d)"
+_COMPOUND = re.compile(
+    rf"(?<![\d.])(?:{_GROUP}{_CJK_SCALE}(?:(?<=[\uac00-\ud7a3]) )?){{1,6}}{_GROUP}(?:{_CJK_SCALE})?"
+)
+"""A number with scales between its digits. Korean puts a space after them."""
 _CURRENCY = "[$\u00a2-\u00a5\u20a0-\u20bf]"
 _DIGITS = r"(?:\d+(?:[.,]\d+)*|(?<!\.)\.\d+)"
 _NUMBER = re.compile(
@@ -36,7 +52,7 @@ _NUMBER = re.compile(
       | (?:(?P<mantissa>{_DIGITS})[ ]?[x*\u00d7\u00b7][ ]?)?10\^[{{(]?(?P<power>[-+]?\d+)[}})]?
       | (?P<digits>{_DIGITS})(?:e(?P<exponent>[-+]?\d+))?
     )
-    (?:[ ]?(?P<scale>{"|".join(SCALES)})s?(?<![a-z](?=[a-z])))?
+    (?:[ ]?{SCALE})?
     """,
     re.VERBOSE | re.IGNORECASE,
 )
@@ -70,7 +86,7 @@ _ANSWER_TAG = re.compile("<answer>", re.IGNORECASE)
 _BOX = re.compile(r"(?=\\boxed\s*\{)")
 ANNOUNCEMENT = (
     r"\banswer ?(?:is\b ?:?|:)"
-    r"|\u7b54[\u6848\u3048]? ?(?:[\u662f\u4e3a\u70ba\u306f] ?:?|:)"  # Chinese, Japanese
+    r"|\u7b54[\u6848\u3048] ?(?:[\u662f\u4e3a\u70ba\u306f] ?:?|:)"  # Chinese, Japanese
     r"|\ub2f5 ?(?:\uc740|:)"  # Korean
     r"|(?:\u043e\u0442\u0432\u0435\u0442|\u0909\u0924\u094d\u0924\u0930) ?:"  # Russian, Hindi
     r"|\u0627\u0644(?:\u062c\u0648\u0627\u0628|\u0625\u062c\u0627\u0628\u0629) ?:"  # Arabic
@@ -146,12 +162,27 @@ def tagged_answer(text: str) -> str:
     return re.split("(?i)</answer>", parts[-1])[0].strip() if parts else ""
 
 
+def joined_compounds(text: str) -> str:
+    """Write out each Chinese, Japanese or Korean number that has scales between its digits."""
+    return _COMPOUND.sub(_compound_digits, text)
+
+
+def _compound_digits(compound: re.Match[str]) -> str:
+    total = group = Decimal(0)
+    for digits, names in re.findall(r"([\d.]+)([^\d ]*)", compound[0].replace(",", "")):
+        group += Decimal(digits) * _SMALL_SCALES.get(names[:1], 1)
+        if names[-1:] in _MYRIADS:
+            total += group * math.prod(_MYRIADS.get(name, 1) for name in names)
+            group = Decimal(0)
+    return format(total + group, "f")
+
+
 def _plain(text: str) -> str:
     """Take the content of an `<answer>` tag, and rewrite its notation as `_NUMBER` reads it."""
     text = tagged_answer(text) or text
     text = _SUPERSCRIPT_RUN.sub(lambda run: "^" + unicodedata.normalize("NFKC", run[0]), text)
     text = _VULGAR_FRACTION.sub(lambda one: unicodedata.normalize("NFKC", one[0]) or " ", text)
-    text = standard_characters(spaced_commas(text)).replace("\u2044", "/")
+    text = joined_compounds(standard_characters(spaced_commas(text))).replace("\u2044", "/")
     for pattern, replacement in _REWRITES:
         text = pattern.sub(replacement, text)
     return text
