@@ -15,7 +15,12 @@ from megadistill.evaluate.answers.json_values import (
     reference_json,
     whole_json,
 )
-from megadistill.evaluate.answers.numbers import final_number, is_numeric, reference_number
+from megadistill.evaluate.answers.numbers import (
+    final_number,
+    is_numeric,
+    reference_number,
+    tagged_answer,
+)
 from megadistill.evaluate.answers.text import normalize, token_f1, tokenize
 from megadistill.inference.thoughts import split_thought
 
@@ -32,6 +37,8 @@ TITLES: dict[MatchKind, str] = {
 }
 WHOLE_KINDS: tuple[MatchKind, ...] = ("json_fields", "label_set")
 """The rules that compare a list as a whole."""
+_TEXT_KINDS: tuple[MatchKind, ...] = ("exact_match", "token_f1", "label_set")
+"""The rules that compare all of an answer, instead of searching it."""
 MIN_SHARE = 0.9
 """Share of the references that must have a form for `choose_metric` to pick that form's rule."""
 MAX_SHORT_TOKENS = 4
@@ -70,7 +77,9 @@ def compare_answer(metric: MatchConfig, answer: str, reference: Reference) -> Co
     if not answer:
         return NO_ANSWER
     texts = _alternatives(reference)
-    if metric.kind == "label_set" and len(texts) > 1 and not label_sets.whole_array(texts[0]):
+    if metric.kind in _TEXT_KINDS and not any(map(tagged_answer, texts)):
+        answer = tagged_answer(answer) or answer
+    if metric.kind == "label_set" and len(texts) > 1 and label_sets.whole_array(texts[0]) is None:
         texts = [json.dumps(texts)]  # Under this rule, a list of plain texts is one set.
     comparisons = (
         (_exact_match if _problem(metric, text) else _RULES[metric.kind])(metric, answer, text)

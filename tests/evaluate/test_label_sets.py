@@ -34,6 +34,13 @@ def test_the_score_is_the_f1_of_each_sample():
         ('<think>["ice"]</think>Labels: ["gale", "fog", "fog"]', '["fog", "gale"]'),
         ("大风\uff0c雾", '["雾", "大风"]'),
         ("5, 3", "[3, 5]"),
+        ("Labels: ['gale', 'fog'].", "fog, gale"),
+        ("```python\n['gale', 'fog']\n```", "fog, gale"),
+        ("[gale, fog]", "fog, gale"),
+        ("**gale, fog**", "fog, gale"),
+        ("gale, ice, and fog", "fog, gale, ice"),
+        ("[FOG]", "[FOG]"),
+        ("fog", ["[]", '["fog"]']),
         ("fog, Wind, rain and hail", '["wind, rain and hail", "fog"]'),
         ("None", "[]"),
         ('[{"b": 2}, {"a": 1}]', '[{"a": 1}, {"b": 2}]'),
@@ -57,6 +64,16 @@ def test_the_best_of_several_references_counts(answer):
     references = ["Hull", "Kingston upon Hull", "the port of Hull"]
     expected = max(compute_f1(reference, answer) for reference in references)
     assert score_answer(MatchConfig(kind="token_f1"), answer, references) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize("kind", ["exact_match", "token_f1", "label_set"])
+def test_an_answer_tag_is_read_unless_the_reference_has_one(kind):
+    metric = MatchConfig(kind=kind)
+    hunyuan = "<think>\nIce?\n</think>\n<answer>\nfog\n</answer>"
+    assert [score_answer(metric, hunyuan, one) for one in ("fog", "ice")] == [1, 0]
+    quiz = "<answer>ice</answer> <answer>fog</answer>"
+    assert score_answer(metric, quiz.replace("ice", "gale"), quiz) < 1
+    assert score_answer(metric, quiz, quiz) == 1
 
 
 def test_one_usable_reference_is_enough():

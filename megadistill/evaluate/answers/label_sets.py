@@ -16,8 +16,9 @@ MAX_SEPARATED_TOKENS = 4
 """Length up to which a text between commas is a label, and not a clause."""
 MIN_COMBINED = 0.05
 """Share of the references that must have several labels."""
-_SEPARATOR = r"[,;|\n\u3001\u060c]"
+_SEPARATOR = r"[,;|\n\u3001\u060c\u061b]"
 _BULLET = re.compile(r"^[^\S\n]*(?:[-*\u2022]|\d+[.)])\s+", re.MULTILINE)
+_WRAPPED = re.compile(r"(?:\[([^\[\]]+)\]|\*\*([^*]+)\*\*)\.?")
 _NOTHING = ("none", "no labels", "n/a")
 
 
@@ -41,7 +42,9 @@ def labels_of(
     """
     members = whole_array(text)
     if members is None:
-        members = list(find_json(text, list) or ()) or _separated(text, expected)
+        bracketed = text[text.find("[") : text.rfind("]") + 1]
+        members = list(find_json(text, list) or whole_array(bracketed) or ())
+        members = members or _separated(text, expected)
     return frozenset(_label(member, case_sensitive) for member in members) - {""}
 
 
@@ -52,10 +55,14 @@ def says_nothing(text: str) -> bool:
 
 def _separated(text: str, expected: Collection[Hashable] = ()) -> list[str]:
     text = _BULLET.sub("", standard_characters(text))
+    wrapped = _WRAPPED.fullmatch(text)
+    # Brackets may also be a part of each label, as in `[BUG], [UI]`.
+    if wrapped and expected and not any("[" in str(label) for label in expected):
+        text = wrapped[1] or wrapped[2]
     whole = [one for one in expected if isinstance(one, str) and re.search(_SEPARATOR, one)]
     kept = "".join(f"{re.escape(one)}|" for one in sorted(whole, key=len, reverse=True))
     parts = re.findall(rf"(?:{kept}(?!{_SEPARATOR}).)+", text, re.IGNORECASE)
-    return [part for part in parts if part.strip()]
+    return [part.removeprefix(" and ") for part in parts if part.strip()]
 
 
 def _label(member: Any, case_sensitive: bool) -> Hashable:
