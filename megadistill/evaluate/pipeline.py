@@ -27,7 +27,7 @@ from megadistill.evaluate import (
 from megadistill.evaluate.benchmarks import custom, locate_files, recorded
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Fields
-from megadistill.evaluate.rescoring import rescore_letters
+from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.splits import with_begun_split
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
@@ -76,7 +76,7 @@ class Evaluation:
         scores = self.score(work, items, self.generate(work, items))
         measured = self.measure(work)
         judged = self.run_external(work)
-        return work, partial(self.finish, work, scores | measured, judged)
+        return work, partial(self.finish, work, items, scores | measured, judged)
 
     @property
     def rules(self) -> results.Rules:
@@ -246,12 +246,16 @@ class Evaluation:
         return result_files
 
     def finish(
-        self, work: StagedWork, made: Mapping[Pair, Path], judged: Mapping[Pair, Path]
+        self,
+        work: StagedWork,
+        items: Mapping[str, ItemsArguments],
+        made: Mapping[Pair, Path],
+        judged: Mapping[Pair, Path],
     ) -> str:
         """Write the results and tables once all stages are done, and return the Markdown table."""
         for stage in work.stages:
             stage.check()
-        directories = self.write_results(made, judged)
+        directories = self.write_results(items, made, judged)
         baseline = self.config.baseline or next(iter(self.config.systems))
         order = sorted(directories, key=lambda name: name != baseline)
         systems = {name: [directories[name]] for name in order}
@@ -294,7 +298,10 @@ class Evaluation:
         return f"{key} ({limit}), within {context}"
 
     def write_results(
-        self, made: Mapping[Pair, Path], judged: Mapping[Pair, Path]
+        self,
+        items: Mapping[str, ItemsArguments],
+        made: Mapping[Pair, Path],
+        judged: Mapping[Pair, Path],
     ) -> dict[str, Path]:
         """Write each system's results and return its directory.
 
@@ -308,7 +315,8 @@ class Evaluation:
             for name, column in self.columns().items():
                 if (system, name) in made:
                     link_or_copy(made[system, name], directory / f"{name}.parquet")
-                    rescore_letters(self.config, name, directory / f"{name}.parquet")
+                    if name in items:
+                        rescore(self.config, items[name], directory / f"{name}.parquet")
                     summary[name] = column
             for (judged_system, name), file in judged.items():
                 if judged_system == system:

@@ -1,41 +1,42 @@
-"""Brings stored multiple-choice scores up to date with the current extraction of letters.
+"""Brings stored scores up to date with the current matching rules and extraction of letters.
 
 This takes moments and needs no model, so it happens whenever results are written. The shards keep
 their keys, and no answer or verdict is generated again.
 """
 
+import json
 import logging
 from pathlib import Path
 
 from megadistill.config import EvaluateConfig
 from megadistill.evaluate import scoring
 from megadistill.evaluate.benchmarks import medical
-from megadistill.evaluate.protocol import benchmark_file, read_benchmark
+from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.requirements import benchmark_of
 from megadistill.refine.blocks import read_rows_of, write_rows
 
 log = logging.getLogger(__name__)
 
 
-def rescore_letters(config: EvaluateConfig, name: str, file: Path) -> None:
-    """Replace a results file if it was scored by letter and any extracted letter has changed."""
-    settings = config.benchmarks.get(name)
-    if settings is None or settings.judges:
-        return
+def rescore(config: EvaluateConfig, questions: ItemsArguments, file: Path) -> None:
+    """Replace a results file if it was scored by letter or by a rule, and any score has changed."""
+    name = questions.benchmark
+    settings = config.benchmarks[name]
     benchmark = benchmark_of(config, name)
-    if benchmark.score is not medical.score:
+    if settings.judges or not (settings.metric(name) or benchmark.score is medical.score):
         return
-    questions = benchmark_file(benchmark, settings.path)
-    items = {item.id: item for item in read_benchmark(benchmark, questions)}
+    assert benchmark.score is not None
+    items = {item.id: item for item in questions.read()}
     rows = read_rows_of(file)
     num_changed = 0
     for position, row in enumerate(rows):
-        if row["hole"] is None:
-            item = items[row["item"]]
-            score = medical.score(item, scoring.visible(benchmark, row["written"]))
-            if score.extracted != row["extracted"]:
+        item = items.get(row["item"])
+        # The file of questions may have been edited while the shards ran.
+        if row["hole"] is None and item and json.loads(row["messages"]) == list(item.messages):
+            score = benchmark.score(item, scoring.visible(benchmark, row["written"]))
+            if (score.value, score.extracted) != (row["value"], row["extracted"]):
                 rows[position] = scoring.to_row(item, row, score)
                 num_changed += 1
     if num_changed:
-        log.warning("%s: corrected the letter of %d stored answers", file, num_changed)
+        log.warning("%s: corrected the score of %d stored answers", file, num_changed)
         write_rows(file, rows, scoring.COLUMNS)

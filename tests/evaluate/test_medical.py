@@ -11,9 +11,11 @@ from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.benchmarks.medical import score
+from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Score
-from megadistill.evaluate.rescoring import rescore_letters
+from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.scoring import COLUMNS, to_row
+from megadistill.launch.workflow.shards import KnownFile
 from megadistill.refine.blocks import read_rows_of, write_rows
 from megadistill.refine.checking import same_final_answer
 
@@ -276,7 +278,15 @@ def test_stored_answers_are_rescored_without_touching_their_shard(tmp_path: Path
         "systems": {"s": {"kind": "serve", "path": "unused"}},
         "benchmarks": {"medqa": {"path": str(questions)}},
     }
-    rescore_letters(parse(EvaluateConfig, tree), "medqa", file)
+    items = ItemsArguments(
+        benchmark="medqa",
+        kind="medqa",
+        items=KnownFile.of(questions),
+        limit=None,
+        block=1,
+        gpu=False,
+    )
+    rescore(parse(EvaluateConfig, tree), items, file)
     found = [(row["extracted"], row["value"], row["hole"]) for row in read_rows_of(file)]
     assert found == [("B", 1.0, None), (None, 0.0, "timeout")]
     assert read_rows_of(shard)[0]["extracted"] == "A"

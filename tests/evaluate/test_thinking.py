@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from megadistill.evaluate import generating
+from megadistill.evaluate import generating, matching
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import Endpoint, ScriptedEngine, completion, endpoint_tree
 from tests.thinking_models import thinking_tokenizer, write_thinking_model, written
@@ -72,6 +72,16 @@ def test_truncated_thoughts_give_an_error_and_no_score_until_the_limit_is_raised
         world.run()
     assert "| no score, 3 of 3" in (world.path / "runs/tiny/report/table.md").read_text()
     assert "| thinker | 100.0 " in world.run(thinking_max_tokens=500)
+
+
+def test_stored_answers_get_the_score_of_the_current_rule(make_world, monkeypatch):
+    world = make_world("qwen3")
+    world.engines["thinker"].reply = lambda _: written("qwen3", "dawn?", "<answer>noon</answer>")
+    with monkeypatch.context() as release:
+        release.setattr(matching, "tagged_answer", lambda _: "")
+        assert "| thinker | 0.0 " in world.run()
+    assert "| thinker | 100.0 " in world.run()
+    assert world.runs == []
 
 
 def test_a_context_that_truncates_the_thoughts_is_named(make_world):
