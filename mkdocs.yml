@@ -29,41 +29,53 @@ exclude_docs: |
   /studies/
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
-  - Getting started:
+  - Get started:
       - Overview: index.md
       - Installation: installation.md
-      - Recovering a specialist: recover.md
-      - The closed-form fit: fit.md
-      - Your own domain: own-domain.md
-      - Status: status.md
       - Benchmarks: benchmarks.md
-  - Training:
+      - Status: status.md
+  - Recover or specialize:
+      - Recovering a specialist: recover.md
+      - Specialize and RAFT: raft.md
+      - Reading the results: results.md
+      - The closed-form fit: fit.md
+  - Prepare data and models:
+      - Data: data.md
+      - Chat templates: chat-templates.md
+      - Models: models.md
+  - Design a run:
+      - Your own domain: own-domain.md
       - Configuration: configuration.md
       - Methods: methods.md
       - Teachers: teachers.md
       - Task rewards: rewards.md
-      - Specialize and RAFT: raft.md
-      - Data: data.md
-      - Chat templates: chat-templates.md
-      - Models: models.md
-  - Running:
+  - Run and tune:
       - Slurm: slurm.md
+      - Monitoring: monitoring.md
       - Checkpoints and resuming: resuming.md
-      - The rollout log: rollout-log.md
-      - The engine protocol: engine-protocol.md
       - Performance: performance.md
       - Scaling: scaling.md
       - Troubleshooting: troubleshooting.md
-  - Measuring:
-      - Results of recover and specialize: results.md
+  - Compare models:
       - Evaluation: evaluation.md
       - Studies: studies.md
-  - Developing:
+  - Write code:
       - Python API: api.md
       - Extending: extending.md
       - Architecture: architecture.md
       - Compatibility: compatibility.md
-  - Reference:
+  - Look up a rule:
+      - Pipeline rules: reference/pipeline-rules.md
+      - Data formats: reference/data-formats.md
+      - Derived data: reference/derived-data.md
+      - Model files: reference/model-files.md
+      - Answer parsing: reference/answer-parsing.md
+      - Evaluation protocols: reference/evaluation-protocols.md
+      - Metrics and logs: reference/metrics.md
+      - Slurm behavior: reference/slurm-behavior.md
+      - Rollout engines: reference/rollout-engines.md
+      - Older releases: reference/older-releases.md
+  - Look up a setting:
       - Command line: reference/cli.md
       - Recover: reference/recover.md
       - Specialize: reference/specialize.md

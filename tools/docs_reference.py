@@ -1,9 +1,11 @@
 """An mkdocs hook that generates the command-line and configuration references.
 
-The pages are built from the Typer application and the JSON schemas, and are not committed.
+The pages are built from the Typer application and the JSON schemas, and are not committed. The hook
+also replaces links to `results/`, which is not part of the site.
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -31,6 +33,7 @@ TITLES = {
 }
 HELP_WIDTH = 100
 MAX_DEFAULT_LENGTH = 60
+RESULTS_LINK = re.compile(r"\[([^\]]+)\]\((?:\.\./)+(results/[^)#]+)[^)]*\)")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -42,6 +45,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     for name, lines in pages.items():
         files.append(File.generated(config, f"reference/{name}.md", content="\n".join(lines)))
     return files
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    """Replace each link to `results/` with its text and the file's path in the repository."""
+    return RESULTS_LINK.sub(r"\1 (`\2` in the repository)", markdown)
 
 
 def cli_page() -> Iterator[str]:
