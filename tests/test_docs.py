@@ -1,6 +1,7 @@
 """The manual is accurate: its commands, settings, files and messages exist, and the site builds."""
 
 import ast
+import os
 import re
 import shlex
 import subprocess
@@ -15,15 +16,17 @@ from megadistill.config import KINDS, json_schema
 
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
-PAGES = [
-    *sorted(DOCS.glob("*.md")),
+RESULTS = ROOT / "results"
+MANUAL = sorted([*DOCS.glob("*.md"), *DOCS.glob("reference/*.md")])
+ALL_PAGES = [
+    *MANUAL,
+    *sorted(RESULTS.rglob("*.md")),  # A source distribution has no results.
     ROOT / "README.md",
     ROOT / "configs/README.md",
-    ROOT / "results/README.md",
     ROOT / "slurm/README.md",
 ]
-# A source distribution has no results. The compatibility page lists old names on purpose.
-PAGES = [page for page in PAGES if page.exists() and page.name != "compatibility.md"]
+# The page on older releases lists old names on purpose.
+PAGES = [page for page in ALL_PAGES if page.name != "older-releases.md"]
 for_each_page = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 
 
@@ -58,6 +61,17 @@ def has_key(schema, definitions, path):
     return any(
         isinstance(child, dict) and has_key(child, definitions, path[1:]) for child in children
     )
+
+
+def prose(page):
+    """Return the text of a page without its code blocks."""
+    return re.sub(r"^```.+?^```$", "", read(page), flags=re.MULTILINE | re.DOTALL)
+
+
+def anchors(page):
+    """Return the anchors of a page's headings."""
+    headings = re.findall(r"^#+ (.+)", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.fixture(scope="module")
@@ -98,6 +112,31 @@ def test_the_repository_files_that_a_page_names_exist(page):
     created_by_the_reader = {"configs/clusters/_mysite.yaml", "slurm/site.sh"}
     names = set(re.findall(pattern, read(page))) - created_by_the_reader
     assert [name for name in names if not (ROOT / name).exists()] == []
+
+
+def test_the_links_between_the_repositorys_pages_resolve():
+    """The site's build checks only the links within the manual."""
+    generated = {DOCS / f"reference/{name}.md" for name in (*KINDS, "cli")}
+    broken = []
+    for page in sorted({*ALL_PAGES, *ROOT.glob("*.md")}):
+        for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", prose(page)):
+            path, _, anchor = link.partition("#")
+            target = Path(os.path.normpath(page.parent / path)) if path else page
+            if target in generated or (target.is_relative_to(RESULTS) and not RESULTS.exists()):
+                continue
+            if not target.exists() or (anchor and anchor not in anchors(target)):
+                broken.append(f"{page.relative_to(ROOT)}: {link}")
+    assert broken == []
+
+
+def test_the_overview_lists_every_page():
+    listed = re.findall(r"\| \[.+?\]\((\S+\.md)\) \|", read(DOCS / "index.md"))
+    assert {DOCS / name for name in ("index.md", *listed)} == set(MANUAL)
+
+
+def test_the_configuration_page_lists_every_kind():
+    text = read(DOCS / "configuration.md")
+    assert [kind for kind in KINDS if f"| `{kind}` |" not in text] == []
 
 
 def test_the_architecture_page_names_existing_modules_and_every_package():
