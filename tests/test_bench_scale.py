@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 
-TOOL = Path(__file__).parents[1] / "tools" / "bench_scale.py"
+ROOT = Path(__file__).parents[1]
 
 
 @pytest.mark.megatron
 @pytest.mark.integration
 def test_the_quick_form_trains_on_whole_batches_with_real_and_synthetic_peers(tmp_path):
-    subprocess.run([sys.executable, TOOL, "--quick", "--output", tmp_path], check=True, timeout=300)
+    command = [sys.executable, "-m", "tools.bench", "scale", "--quick", "--output", tmp_path]
+    subprocess.run(command, cwd=ROOT, check=True, timeout=300)
     results = json.loads((tmp_path / "scale.json").read_text())
     assert {result["peers"] for result in results} == {"real", "synthetic"}
     for result in results:

@@ -11,7 +11,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from megadistill.planning.estimate import Job, step_seconds
 from megadistill.planning.suggest import quickest
 from megadistill.report.plots import Columns, save_png
-from tools.scale_bench.idle_jobs import LENGTHS, medical_job
+from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 
 NODES = (1, 2, 4, 8, 16)
 

@@ -17,7 +17,7 @@ from megadistill.planning.estimate import GIB, Job, teacher_parameters, trainer_
 from megadistill.planning.served import cpu_server_memory
 
 TOKEN_BYTES = 128
-"""Bytes per token for its ID, log-probs, weights and temporaries (tools/bench_scale.py)."""
+"""Bytes per token for its ID, log-probs, weights and temporaries (python -m tools.bench scale)."""
 GPU_PROCESS_BYTES = 4e9
 """The assumed host memory of the libraries in a process that drives a GPU."""
 

@@ -29,7 +29,7 @@ MAX_GB = 1.6
 AGREEMENT = {torch.float32: 1e-4, torch.bfloat16: 1e-2}
 """Tolerance for the relative error in norm. GPU matmuls may be tiled differently even in fp32."""
 WRONG = "set `head: torch` in runs, and report a bug with your GPU model and Triton version"
-SLOW = "the GPU may be shared or throttled; `python tools/bench_head.py` times every function"
+SLOW = "the GPU may be shared or throttled; `python -m tools.bench head` times every function"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:

@@ -1,7 +1,7 @@
 """Inputs and baselines for benchmarking the LM head.
 
 A baseline takes a `Problem`, runs forward and backward, and leaves the gradients in `.grad`.
-`tools/bench_head.py` times more baselines.
+`python -m tools.bench head` times more baselines.
 
 Shape suffixes: T tokens, D hidden size, V vocabulary size, C tokens in a chunk.
 """

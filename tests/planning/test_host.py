@@ -9,7 +9,7 @@ from megadistill.algorithms import Mopd
 from megadistill.planning import plan
 from megadistill.planning.estimate import GIB
 from megadistill.planning.host import batch_memory, host_memory, host_problems, node_memory
-from tools.scale_bench.idle_jobs import medical_job
+from tools.bench.scale.idle_jobs import medical_job
 
 FULL = "algorithm.loss.kind=jsd"
 SHARE = 128 * 8192

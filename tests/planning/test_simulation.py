@@ -11,10 +11,10 @@ from megadistill.planning.lengths import Lengths
 from megadistill.planning.sampling import EngineModel
 from megadistill.planning.suggest import problems
 from megadistill.rollout.scheduler import Job
-from tools.scale_bench.idle import MODES
-from tools.scale_bench.idle_engine import Response, SimulatedEngine
-from tools.scale_bench.idle_jobs import LENGTHS, QWEN3_8B, medical_job
-from tools.scale_bench.idle_simulation import simulate
+from tools.bench.scale.idle import MODES
+from tools.bench.scale.idle_engine import Response, SimulatedEngine
+from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, medical_job
+from tools.bench.scale.idle_simulation import simulate
 
 TOLERANCE = 0.15
 """The planner's largest error in the step time, as docs/scaling.md states it."""

@@ -19,7 +19,7 @@ from megadistill.data.packing import assign, pack
 from megadistill.planning import estimate
 from megadistill.rollout.dealing import Dispatcher
 from megadistill.rollout.scheduler import Job, Scheduler
-from tools.scale_bench.idle_engine import Response, SimulatedEngine
+from tools.bench.scale.idle_engine import Response, SimulatedEngine
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

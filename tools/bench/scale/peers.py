@@ -25,8 +25,8 @@ from megadistill.megatron import transport
 from megadistill.megatron.engine import Engine
 from megadistill.trainer import rollout_log
 from megadistill.types import Rebalanced, Sample
-from tools.scale_bench.cases import Case
-from tools.scale_bench.meters import CpuTimer
+from tools.bench.scale.cases import Case
+from tools.bench.scale.meters import CpuTimer
 
 
 def join_fake_group(case: Case, rank: int) -> None:

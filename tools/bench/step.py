@@ -1,8 +1,8 @@
 """Benchmark a training step against TRL's trainer and a lower bound, and ablate optimizations.
 
     megadistill download && megadistill train configs/embedded/sft_medical.yaml
-    python tools/bench_step.py             # on an idle machine
-    python tools/bench_step.py --gpus 2    # fills the GPU column (not yet run)
+    python -m tools.bench step             # on an idle machine
+    python -m tools.bench step --gpus 2    # fills the GPU column (not yet run)
 
 The workload is vanilla MOPD with one teacher, and all sides use the same prompts. Results update
 results/measurements/step.json, .md and .png. TRL is downloaded into a separate folder instead of
@@ -30,8 +30,6 @@ from typing import Any
 import torch
 import yaml
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 from megadistill.cli.hub import SMALL_MODEL
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
@@ -47,7 +45,7 @@ from megadistill.rollout.vllm_arguments import vllm_environment
 from megadistill.rundir import RunDir, is_whole
 from megadistill.support.processor import multiplies_bf16
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[2]
 SWITCHES = {
     "trainers keep their memory from step to step": "parallel.keep_heap=false",
     "weights go from memory to memory": "rollout.publish=files",
@@ -461,9 +459,9 @@ def trl_step(
 
 
 def peer(side: str, environment: Mapping[str, str]) -> "subprocess.Popen[str]":
-    """Start one of the baselines in `bench_peers.py`."""
+    """Start one of the baselines in `step_peers.py`."""
     return subprocess.Popen(
-        [sys.executable, str(Path(__file__).with_name("bench_peers.py")), side],
+        [sys.executable, "-m", "tools.bench.step_peers", side],
         env={**os.environ, "PYTHONWARNINGS": "ignore", **environment},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -512,7 +510,7 @@ def write(output: Path, kind: str, found: Findings) -> None:
     machines = [f"{KINDS[one]}: {kinds[one]['machine']}.  " for one in KINDS if one in kinds]
     head = ["# A step against TRL's, and against the least it could take", "", *machines, ""]
     commands = [
-        "`python tools/bench_step.py` fills the column of the CPU it runs on, with `--gpus 2` that of GPUs."
+        "`python -m tools.bench step` fills the column of the CPU it runs on, with `--gpus 2` that of GPUs."
     ]
     picture = ["", f"![seconds of a step by side]({output.name}.png)", ""]
     body = "\n".join([*head, *commands, *picture, *lines]) + "\n"

@@ -1,4 +1,4 @@
-"""The baselines of bench_step.py: TRL's trainer, and vLLM, PyTorch and Gloo on their own.
+"""The baselines of step.py: TRL's trainer, and vLLM, PyTorch and Gloo on their own.
 
 Each runs in its own process, which reads its task as a line of JSON and prints results as JSON
 lines.
@@ -9,8 +9,6 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 PRECISIONS = {
     # The dtype of the student's weights, and of the matmuls if that differs.

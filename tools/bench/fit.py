@@ -1,6 +1,6 @@
 """Time and device memory of the closed-form fit, in forward passes of transformers' model.
 
-    python tools/bench_fit.py [--blocks 2] [--tokens 12000 120000] [--device cuda] [--output FILE]
+    python -m tools.bench fit [--blocks 2] [--tokens 12000 120000] [--device cuda] [--output FILE]
 
 The model is random. It has SmolLM2-135M's widths but fewer blocks, and a vocabulary that is smaller
 by the same factor, so that the embeddings have their real share of the work. The rows are random

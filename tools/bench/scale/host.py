@@ -16,8 +16,8 @@ import pyarrow.parquet as pq
 
 from megadistill.metrics import read_metrics
 from megadistill.rundir import RunDir
-from tools.scale_bench import cases, engines, rank
-from tools.scale_bench.cases import Case
+from tools.bench.scale import cases, engines, rank
+from tools.bench.scale.cases import Case
 
 PROCESSES = multiprocessing.get_context("fork")
 """Forking spares each rank its imports. This process must therefore not compute with PyTorch."""

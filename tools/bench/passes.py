@@ -1,11 +1,11 @@
 """Measure how the number of student forward passes affects scoring and training time.
 
-`python tools/bench_passes.py` uses one thread, the specialist of configs/embedded/sft_medical.yaml
+`python -m tools.bench passes` uses one thread, the specialist of configs/embedded/sft_medical.yaml
 and 24 synthetic responses of 48 tokens. With the argument `prefixes`, it measures
 `batch.share_prefixes` instead.
 """
 
-import sys
+import argparse
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -21,7 +21,7 @@ from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.types import Prompt, Rollout
 
-CONFIGS = Path(__file__).parents[1] / "configs"
+CONFIGS = Path(__file__).parents[2] / "configs"
 SMALL = (str(CONFIGS / "embedded" / "_medical.yaml"), "parallel.dp=1", "device=cpu")
 STEPS = 2
 PROMPT, RESPONSE = 40, 48
@@ -111,6 +111,9 @@ def compare_prefixes(
 
 def main() -> None:
     """Interleave the modes, so that load affects them equally. Round 0 is a warmup."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("comparison", nargs="?", choices=("passes", "prefixes"), default="passes")
+    options = parser.parse_args()
     config = load(RunConfig, CONFIGS / "mopd" / "medical.yaml", SMALL)
     engine = Engine(config)
     tokenizer = load_tokenizer(config.student.path)
@@ -121,7 +124,7 @@ def main() -> None:
     for number in range(STEPS + 1):
         modes = ((mode, measure(engine, tokenizer, rollouts, mode)) for mode in MODES)
         prefixes = compare_prefixes(engine, tokenizer, rollouts)
-        for mode, (score, train, loss) in prefixes if "prefixes" in sys.argv else modes:
+        for mode, (score, train, loss) in prefixes if options.comparison == "prefixes" else modes:
             numbers = f"{score:.2f} | {train:.2f} | {score + train:.2f} | {loss:.6f}"
             print(f"| {number} | {mode} | {numbers} |", flush=True)
     engine.close()

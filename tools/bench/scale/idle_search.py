@@ -1,12 +1,12 @@
 """Search for the fastest settings of the medical run on 32 H100s, and vary the assumptions.
 
-    python -m tools.scale_bench.idle_search [OUTPUT.json]
+    python -m tools.bench scale.idle_search [OUTPUT.json]
 
 For each policy, the planner searches the division of the GPUs, the parallel sizes, recomputation
 and the micro-batch size. Its choice is then simulated. This takes about two minutes.
 """
 
-import sys
+import argparse
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +14,8 @@ from pathlib import Path
 from megadistill.planning.estimate import Job
 from megadistill.planning.hardware import H100
 from megadistill.planning.suggest import quickest
-from tools.scale_bench.idle import MODES, simulated_rows, write_results
-from tools.scale_bench.idle_jobs import LENGTHS, medical_job
+from tools.bench.scale.idle import MODES, simulated_rows, write_results
+from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 
 COLOCATED = "rollout.placement=colocated rollout.memory_fraction=0.8"
 POLICIES = {
@@ -70,13 +70,16 @@ def assumptions() -> Iterator[tuple[str, Job]]:
 
 def main() -> None:
     """Print the three tables, and write their figures to the file on the command line, if any."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("output", nargs="?", type=Path, help="a file for the raw figures")
+    options = parser.parse_args()
     changed = ((setting, medical_job("medical_async", setting)) for setting in SETTINGS)
     results = {
         "policies": simulated_rows("The best layout of each policy", best_layouts()),
         "settings": simulated_rows("medical_async with one setting changed", changed),
         "assumptions": simulated_rows("medical_async with one assumption changed", assumptions()),
     }
-    write_results(Path(sys.argv[1]) if sys.argv[1:] else None, results)
+    write_results(options.output, results)
 
 
 if __name__ == "__main__":

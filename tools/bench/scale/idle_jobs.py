@@ -21,7 +21,7 @@ QWEN3_8B = {
     "max_position_embeddings": 40960,
 }
 LENGTHS = Lengths(prompt=256, response=8192, longest=32768)
-RECIPES = Path(__file__).parents[2] / "configs" / "camopd"
+RECIPES = Path(__file__).parents[3] / "configs" / "camopd"
 
 
 def medical_job(recipe: str, overrides: str = "") -> Job:

@@ -1,10 +1,10 @@
 """Measure how a step's host work, host memory and GPU idle time grow with the batch.
 
-    python tools/bench_scale.py --output results/measurements
+    python -m tools.bench scale --output results/measurements
 
 The host part runs the real training loop, in real processes with a tiny model and, up to ten times
 the paper's batch, on one rank with synthetic peers and model outputs. The idle part is a simulation.
-Both print Markdown tables, which docs/benchmarks.md explains. It needs Linux and 5 GiB of memory.
+Both print Markdown tables, which results/measurements/README.md explains. It needs Linux and 5 GiB of memory.
 """
 
 import argparse
@@ -12,8 +12,6 @@ import json
 import os
 import sys
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from megadistill.support.imports import quick_imports
 
@@ -33,13 +31,13 @@ def main() -> None:
     os.environ["OMP_NUM_THREADS"] = "1"  # Spinning workers would count as CPU time.
     if options.only != "idle":
         with quick_imports("sklearn", "wandb"):  # As a trainer does.
-            from tools.scale_bench import cases, host  # noqa: PLC0415
+            from tools.bench.scale import cases, host  # noqa: PLC0415
         results = host.run(cases.quick_groups() if options.quick else cases.groups())
         if output is not None:
             lines = ",\n".join(map(json.dumps, results))
             (output / "scale.json").write_text(f"[\n{lines}\n]\n")
     if options.only != "host" and not options.quick:
-        from tools.scale_bench import idle  # noqa: PLC0415
+        from tools.bench.scale import idle  # noqa: PLC0415
 
         idle.run(output and output / "idle.json")
 

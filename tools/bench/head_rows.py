@@ -1,4 +1,4 @@
-"""The implementations that `bench_head.py` times: ours, bare matmuls, autograd and libraries.
+"""The implementations that `head.py` times: ours, bare matmuls, autograd and libraries.
 
 Each is a function of the problem that runs forward and backward and leaves gradients in `.grad`.
 Liger (`liger-kernel`) and TRL (`trl`) are used if they are installed. Liger's scaled cross-entropy

@@ -20,7 +20,7 @@ from megadistill.planning.lengths import Lengths
 from megadistill.rollout import frames, wire
 from megadistill.rundir import RunDir
 from megadistill.types import FloatArray
-from tools.scale_bench.cases import STEPS, Case
+from tools.bench.scale.cases import STEPS, Case
 
 HOST = "127.0.0.1"
 STRIDE = 197

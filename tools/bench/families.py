@@ -1,6 +1,6 @@
 """Compare a packed forward and backward pass with transformers' own on one CPU core.
 
-    python tools/bench_families.py [--precision fp32|bf16] [FAMILY ...]
+    python -m tools.bench families [--precision fp32|bf16] [FAMILY ...]
 
 transformers runs the same sequences one at a time, because its Gated DeltaNet cannot pack them and
 padding would waste work. Each measurement has a process of its own. The time is the least CPU time

@@ -1,6 +1,6 @@
 """Benchmark the fused LM head against bare matmuls and other implementations.
 
-`python tools/bench_head.py` uses a GPU if there is one, and writes JSON, a table and a plot to
+`python -m tools.bench head` uses a GPU if there is one, and writes JSON, a table and a plot to
 results/measurements/. The implementations are interleaved in every round, so that load affects them
 equally. CPU ratios use the minimum CPU time over the rounds, and GPU ratios use wall time. Set
 OMP_WAIT_POLICY=passive if other processes share the cores.
@@ -20,15 +20,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
 import torch
 from matplotlib import pyplot
 
 from megadistill.verify.timing import clocks, on_gpu, peak_extra_mb
-from tools.bench_head_rows import PRODUCTS, RIVALS, Problem, communication
+from tools.bench.head_rows import PRODUCTS, RIVALS, Problem, communication
 
-OUTPUT = Path(__file__).resolve().parents[1] / "results" / "measurements"
+OUTPUT = Path(__file__).resolve().parents[2] / "results" / "measurements"
 FOUR = (PRODUCTS[0], *PRODUCTS)
 TYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
 # The problem sizes: tokens, hidden size, vocabulary.

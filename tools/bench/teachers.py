@@ -1,8 +1,8 @@
 """Measure the cost of serving a teacher, of aligning tokens, and of the built-in rewards.
 
-    python -m tools.bench_teachers serve RUN [--top-k 16] [--copies 1]
-    python -m tools.bench_teachers align RUN
-    python -m tools.bench_teachers reward RUN
+    python -m tools.bench teachers serve RUN [--top-k 16] [--copies 1]
+    python -m tools.bench teachers align RUN
+    python -m tools.bench teachers reward RUN
 
 RUN is a finished run of configs/embedded/served_teacher.yaml, cross_tokenizer.yaml or reward.yaml,
 whose stored rollouts are the workload. The first two report the median of `--repeats` times.

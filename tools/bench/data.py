@@ -1,6 +1,6 @@
 """Time and memory of building a pool, compared with transformers' batched tokenization alone.
 
-    python tools/bench_data.py MODEL [--sizes 10000 100000] [--template FILE] [--output FILE]
+    python -m tools.bench data MODEL [--sizes 10000 100000] [--template FILE] [--output FILE]
 
 The conversations are generated: a system prompt and four exchanges of about 2,000 tokens in all,
 with words drawn from the packaged questions. Each measurement runs in a process of its own, and

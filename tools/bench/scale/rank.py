@@ -25,10 +25,10 @@ from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.parts import Parts
 from megadistill.trainer.state import RunState
-from tools.scale_bench import peers
-from tools.scale_bench.cases import POOL, STEPS, Case
-from tools.scale_bench.meters import CpuTimer, PeakMemory
-from tools.scale_bench.outputs import use_synthetic_outputs
+from tools.bench.scale import peers
+from tools.bench.scale.cases import POOL, STEPS, Case
+from tools.bench.scale.meters import CpuTimer, PeakMemory
+from tools.bench.scale.outputs import use_synthetic_outputs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

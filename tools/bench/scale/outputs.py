@@ -14,9 +14,9 @@ from torch import Tensor
 
 from megadistill.megatron import batches, scoring, training
 from megadistill.types import MicroBatch, ScoreRequest
-from tools.scale_bench.cases import Case
-from tools.scale_bench.engines import token_logprobs
-from tools.scale_bench.meters import CpuTimer
+from tools.bench.scale.cases import Case
+from tools.bench.scale.engines import token_logprobs
+from tools.bench.scale.meters import CpuTimer
 
 
 def use_synthetic_outputs(case: Case, unmeasured: CpuTimer) -> None:

@@ -1,6 +1,6 @@
 """Simulate the idle time of trainers and engines in the medical run on 32 H100s.
 
-    python -m tools.scale_bench.idle [OUTPUT.json]
+    python -m tools.bench.scale.idle [OUTPUT.json]
 
 Nothing here is measured: the scheduler is real, but the GPUs are the planner's cost model.
 """
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.planning.estimate import Job, step_seconds
-from tools.scale_bench.idle_jobs import medical_job
-from tools.scale_bench.idle_simulation import simulate
+from tools.bench.scale.idle_jobs import medical_job
+from tools.bench.scale.idle_simulation import simulate
 
 MODES = {
     "synchronous": "rollout.max_staleness=0 rollout.tail=wait",

@@ -1,0 +1,36 @@
+"""Run a benchmark from the root of a checkout. `python -m tools.bench NAME --help` describes it."""
+
+import argparse
+import runpy
+import sys
+
+BENCHMARKS = {
+    "data": "building a prompt pool, against transformers' tokenization",
+    "families": "a forward and backward pass of each model family, against transformers",
+    "fit": "the closed-form fit, in forward passes",
+    "head": "the fused LM head, against bare matmuls and other libraries",
+    "passes": "the student's forward passes, and shared prefixes",
+    "scale": "host time, host memory and simulated GPU idle time as the batch grows",
+    "scale.idle_search": "the simulated GPU-hours of each rollout policy",
+    "step": "a training step, against TRL and a lower bound",
+    "teachers": "served teachers, token alignment and rewards",
+}
+
+
+def main() -> None:
+    """Run the named module with the remaining arguments."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tools.bench",
+        description=__doc__,
+        epilog="\n".join(f"  {name:<19}{text}" for name, text in BENCHMARKS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("name", choices=BENCHMARKS, metavar="NAME", help="one of those below")
+    name = parser.parse_args(sys.argv[1:2]).name
+    del sys.argv[1]
+    # As the main module, its functions can be pickled for the processes that it starts.
+    runpy.run_module(f"tools.bench.{name}", run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    main()
