@@ -1,6 +1,6 @@
 """The plan of a recovery that fits first: the size of every phase, and the run that follows.
 
-docs/recover.md gives the reasons for the defaults.
+docs/reference/pipeline-rules.md gives the reasons for the defaults.
 """
 
 import math

@@ -1,6 +1,6 @@
 """The plan of a recovery by training: the size of every phase, and the config of each run.
 
-docs/recover.md gives the reasons for the defaults.
+docs/reference/pipeline-rules.md gives the reasons for the defaults.
 """
 
 import math

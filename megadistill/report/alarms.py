@@ -1,7 +1,7 @@
 """Warnings that a run is damaging its student, derived from its config and its metrics alone.
 
 Nothing is stored, so the warnings survive resuming and also show for runs of earlier releases.
-docs/methods.md lists the thresholds and the runs that they were calibrated on.
+docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
 """
 
 import math

@@ -17,7 +17,7 @@ from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, medical_job
 from tools.bench.scale.idle_simulation import simulate
 
 TOLERANCE = 0.15
-"""The planner's largest error in the step time, as docs/scaling.md states it."""
+"""The planner's largest error in the step time, as results/simulations.md states it."""
 SMALL = "steps=16 batch.size=128 cluster.nodes=2 cluster.rollout_nodes=1 rollout.engines=2"
 LAYOUTS = {
     "two engines of four GPUs": SMALL,
