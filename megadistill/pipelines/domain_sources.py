@@ -75,8 +75,7 @@ def with_fields_of(source: Source, other: Source, key: str) -> Source:
     """
     if not isinstance(source, FileSource) or not isinstance(other, FileSource):
         return with_fields(source, key)
-    own = source.model_dump(include=set(READING))
-    inherited = {"unlabeled": other.unlabeled} | own
+    inherited = other.model_dump(include=set(READING)) | source.model_dump(include=set(READING))
     if not names_fields(source):
         model = other if names_fields(other) else None
         with suppress(ValueError):  # The problems of `other` are reported under its own key.
@@ -93,7 +92,9 @@ def with_fields_of(source: Source, other: Source, key: str) -> Source:
                     f"{HIDDEN_LABELS}"
                 )
             return named
-    return with_fields(source.model_copy(update=inherited), key)
+    # A test file that names its fields may need one that the other file ignores.
+    ignore = source.ignore if names_fields(source) else (*other.ignore, *source.ignore)
+    return with_fields(source.model_copy(update=inherited | {"ignore": ignore}), key)
 
 
 def names_fields(source: Source) -> bool:
@@ -187,7 +188,6 @@ def _label_of(source: FileSource, rows: Sequence[Row]) -> str | None:
 
 
 def _has_answers(source: FileSource, rows: Sequence[Row]) -> bool:
-
     return any(trainable_turns(to_record(row, source).conversation) for row in rows)
 
 

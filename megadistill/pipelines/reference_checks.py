@@ -5,7 +5,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
 
 from megadistill.config.data import RowsSource, Source
 from megadistill.data.records import trainable_turns
@@ -54,7 +53,7 @@ def check_references(
     files = [_References(source, key, warn=warn_of_fields)]
     if test is not None:
         files.append(_References(test, "domain.test", warn=False))
-    sample = list(islice(files[0].answers.elements(), MAX_INSPECTED))
+    sample = files[0].sample()
     are_separated = not any(map(whole_array, sample)) and are_separated_labels(sample)
     for file in files:
         file.reject_placeholders()
@@ -104,6 +103,10 @@ class _References:
             self.num_quoted += len(answer) > 2 and answer in turn.question.casefold()
             prompt = stable_hash(turn.question)
             self._num_conflicts += by_prompt.setdefault(prompt, answer) != answer
+
+    def sample(self) -> list[str]:
+        """Return a limited number of the references, in about the proportions of the file."""
+        return list(self.answers.elements())[:: 1 + self.answers.total() // MAX_INSPECTED]
 
     def separate_labels(self) -> None:
         """Count a reference such as `leak, urgent` toward each of its labels."""

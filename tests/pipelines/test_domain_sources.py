@@ -212,3 +212,18 @@ def test_rows_that_contradict_each_other_are_reported(tmp_path, caplog):
 def test_sound_references_are_not_reported(tmp_path, caplog, train, test):
     assert check(tmp_path, train, test) == []
     assert not caplog.messages
+
+
+def test_separated_labels_are_recognized_beside_a_very_common_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr("megadistill.pipelines.reference_checks.MAX_INSPECTED", 60)
+    train = ["ice", "ice", "fog, gale", "gale, ice"] * 40
+    assert not check(tmp_path, train, ["ice, fog", "gale, fog"] * 20)
+
+
+def test_a_test_file_with_other_columns_is_read_with_the_domains_settings(tmp_path):
+    row = {"question": "Which port?", "passage": "It is Hull.", "answer": ["Hull", "Kingston"]}
+    settings = {"ignore": ("passage", "note"), "answer_form": "json"}
+    source = write(tmp_path / "train.jsonl", [row | {"note": "easy"}], **settings)
+    test = with_fields_of(write(tmp_path / "test.jsonl", [row]), source, "domain.test")
+    (record,) = read_records(test, "domain.test")
+    assert (record.question, record.raw_answer) == ("Which port?", '["Hull", "Kingston"]')
