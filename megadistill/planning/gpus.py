@@ -10,7 +10,7 @@ from megadistill.planning.hardware import GPUS, Hardware
 
 MIB = 2**20
 CARDS = {
-    "g?h200": "h200",
+    "h200": "h200",
     "h100|h800": "h100",
     "a100|a800": "a100",
     "l40s?|6000 ?ada": "l40s",
@@ -19,7 +19,7 @@ CARDS = {
     "l4": "l4",
 }
 """A pattern in a GPU's name -> the entry of `GPUS` with its memory and about its speed."""
-WITHOUT_BF16 = "v100s?|p100|p40|t4|k80|[12]080"
+WITHOUT_BF16 = "v100s?|p100|p40|t4|k80|[12]080|quadro rtx|titan"
 """The common GPUs from before Ampere."""
 _SIZE = re.compile(r"(?<![a-z\d])(\d{2,3}) ?gb?(?![a-z\d])")
 

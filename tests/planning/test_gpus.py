@@ -53,6 +53,7 @@ def test_the_setting_takes_precedence_over_nvidia_smi(monkeypatch):
         ("l40", 48, False),
         ("a10", 24, False),
         ("a100", 40, True),
+        ("gh200", 80, True),  # It has 96 or 144 GB.
         ("ampere", 80, True),
         (None, 80, True),
     ],
@@ -64,6 +65,16 @@ def test_a_slurm_type_gives_the_memory_or_a_stated_assumption(gpu_type, gigabyte
     assert (exact.hardware.memory, exact.assumption) == (32e9, None)
 
 
-@pytest.mark.parametrize("name", ["Tesla V100-SXM2-32GB", "Tesla T4", "rtx2080ti", "v100"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Tesla V100-SXM2-32GB",
+        "Tesla T4",
+        "rtx2080ti",
+        "v100",
+        "Quadro RTX 8000",
+        "NVIDIA TITAN RTX",
+    ],
+)
 def test_gpus_from_before_ampere_have_no_bf16(name):
     assert not gpus.requested_gpu(ClusterConfig(gpu_type=name)).has_bf16
