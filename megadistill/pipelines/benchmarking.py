@@ -3,6 +3,7 @@
 IF-Eval's prompts are in no order of instruction type, so its first N are a fair sample.
 """
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -18,11 +19,23 @@ from megadistill.pipelines.config_edits import generated, revise
 from megadistill.pipelines.workspace import Workspace
 from megadistill.support.user_files import move, unused_path
 
+log = logging.getLogger(__name__)
+
 NAME = "benchmarks"
 COMMENT = """\
 The benchmarks of the final test. To update the report, edit this file and rerun the pipeline.
 For example, remove `limit` to use all 541 IF-Eval prompts, or add another benchmark.
 Your edits are kept, except to a value that the pipeline later chooses differently."""
+
+
+class _Evaluation(Evaluation):
+    """An evaluation in which a model without a score does not hold back the pipeline's result."""
+
+    def check_thoughts(self, directories: Mapping[str, Path]) -> None:
+        try:
+            super().check_thoughts(directories)
+        except ValueError as error:
+            log.warning("configs/%s.yaml: %s", NAME, error)
 
 
 def ifeval_stages(
@@ -32,6 +45,7 @@ def ifeval_stages(
     limit: int | None,
     max_tokens: int,
     concurrency: int,
+    thinking_max_tokens: int | None = None,
 ) -> tuple[list[ShardedStage], Callable[[], Path]]:
     """Plan the evaluation in `configs/benchmarks.yaml`, which starts with `limit` IF-Eval prompts.
 
@@ -49,12 +63,14 @@ def ifeval_stages(
         "device": "cuda" if settings.on_gpu else "cpu",
         "shards": {"concurrency": concurrency},
     }
+    if thinking_max_tokens is not None:
+        tree["thinking_max_tokens"] = thinking_max_tokens
     if settings.date is not None:
         tree["date"] = settings.date.isoformat()
     if settings.slurm:
         tree["cluster"] = settings.cluster.model_dump(mode="json", exclude_defaults=True)
     config = _current_config(workspace, tree)
-    work, write_results = Evaluation.of(config, gpu=uses_gpu(config)).plan()
+    work, write_results = _Evaluation.of(config, gpu=uses_gpu(config)).plan()
     write_plan(work.root, work.stages)
 
     def finish() -> Path:

@@ -101,3 +101,28 @@ def test_the_first_prompts_of_ifeval_are_as_representative_as_a_random_sample():
     for limit in (32, 64, 100, 200):
         samples = [random.choice(matrix, limit, replace=False) for _ in range(100)]
         assert distance(matrix[:limit]) < np.quantile([*map(distance, samples)], 0.9)
+
+
+@pytest.mark.parametrize(("thinking_max_tokens", "has_score"), [(None, False), (64, True)])
+def test_truncated_thoughts_cost_a_score_but_not_the_pipelines_result(
+    tmp_path, monkeypatch, caplog, thinking_max_tokens, has_score
+):
+    findings = recovery(tmp_path)
+    text = f"<think> {20 * 'hmm '}</think> yes"
+    tokenizer = make_tokenizer([text])
+    tokenizer.save_pretrained(findings.tested["base"].path)
+    engine = ScriptedEngine(tokenizer, lambda prompt: text)
+    monkeypatch.setattr(generating, "start_batch_engine", lambda settings: engine)
+    stages, finish = ifeval_stages(
+        workspace_in(tmp_path),
+        {"base": ServedConfig(path=findings.tested["base"].path)},
+        limit=4,
+        max_tokens=8,
+        concurrency=1,
+        thinking_max_tokens=thinking_max_tokens,
+    )
+    with shards_in_process([]):
+        assert run_stages(stages)
+    metric = all_series(replace(findings, benchmarks=finish()))["ifeval"].metric
+    assert (metric.figures["base"].value is not None) == has_score
+    assert ("base has no score" in caplog.text) != has_score
