@@ -19,7 +19,7 @@ from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.machine import shard_maker as shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
-from megadistill.pipelines.pruning import model_argument
+from megadistill.pipelines.pruning import is_deleted, model_argument
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 
@@ -157,9 +157,11 @@ class Comparison:
     def served(self, path: str) -> ServedConfig:
         answer_tokens = max(self.sizes.answer_tokens, self.sizes.general_tokens)
         machine = self.machine
-        if answer_tokens >= machine.max_context:
+        longest = max(self.domain.prompt_tokens.longest, self.general.prompt_tokens.longest)
+        # With less room, later models would read shorter prompts than the earlier ones did.
+        if (needed := min(self.context, longest + answer_tokens + 1)) > machine.max_context:
             raise ValueError(
-                f"The models are compared on answers of up to {answer_tokens:,} tokens, but these "
+                f"The models are compared on texts of up to {needed:,} tokens, but these "
                 f"GPUs have memory for only {machine.max_context:,}. Use more or larger GPUs."
             )
         return machine.served(path, self.context)
@@ -186,19 +188,33 @@ class Comparison:
         ]
         return self.workspace.stage(name, shards, concurrency=self.machine.workers)
 
+    def measurable(self, name: str, models: Mapping[str, str]) -> dict[str, str]:
+        """Leave out the deleted models for which the validation stage `name` has no result."""
+        return {
+            model: path
+            for model, path in models.items()
+            if not is_deleted(self.workspace, path)
+            or self.measure_stage(name, {model: path}, "validation").is_done
+        }
+
     def benchmark_stages(
         self, models: Mapping[str, str]
     ) -> tuple[list[ShardedStage], Callable[[], Path | None]]:
         """Create the stages of the final test's benchmarks, and a function for their results."""
         if not self.ifeval_prompts:
             return [], lambda: None
-        max_tokens = self.sizes.ifeval_tokens
+        sizes = self.sizes
+        max_tokens = sizes.ifeval_tokens
+        # A model may have learned longer thoughts from the domain than the base model has.
+        extra = max(0, sizes.domain_thought_tokens - sizes.general_thought_tokens)
+        context = max_tokens + extra + 512
         return ifeval_stages(
             self.workspace,
-            {name: self.machine.served(path, max_tokens + 512) for name, path in models.items()},
+            {name: self.machine.served(path, context) for name, path in models.items()},
             limit=self.ifeval_prompts if self.ifeval_prompts < IFEVAL_PROMPTS else None,
             max_tokens=max_tokens,
             concurrency=self.machine.workers,
+            thinking_max_tokens=max_tokens + extra if extra else None,
         )
 
     def answers_s(self) -> float:

@@ -185,6 +185,19 @@ def as_response(
     )
 
 
+def _greedy_responses(
+    model: _Model, items: Sequence[Item], max_tokens: int, thinking_max_tokens: int
+) -> list[Response]:
+    """Answer each item, and again with the longer limit if a response that thinks is truncated."""
+    answers = model.respond(items, max_tokens, temperature=0.0)
+    if thinking_max_tokens > max_tokens:
+        thinking = [n for n, one in enumerate(answers) if one.thought_tokens and not one.ended]
+        longer = model.respond([items[n] for n in thinking], thinking_max_tokens, temperature=0.0)
+        for number, response in zip(thinking, longer, strict=True):
+            answers[number] = response
+    return answers
+
+
 def probe(directory: Path, arguments: ProbeArguments) -> None:
     """Answer every prompt greedily, but only for as long as it shows a length (shard function)."""
     model = _Model(arguments)
@@ -193,12 +206,8 @@ def probe(directory: Path, arguments: ProbeArguments) -> None:
         items = prompts.items()
         answer_tokens = prompts.max_tokens - prompts.thought_tokens
         first_tokens = answer_tokens if name in arguments.whole else OPENING_TOKENS
-        answers = model.respond(items, min(first_tokens, prompts.max_tokens), temperature=0.0)
-        thinking = [n for n, one in enumerate(answers) if one.thought_tokens and not one.ended]
-        longer = model.respond([items[n] for n in thinking], prompts.max_tokens, temperature=0.0)
-        for number, response in zip(thinking, longer, strict=True):
-            answers[number] = response
-        responses[name] = answers
+        first_tokens = min(first_tokens, prompts.max_tokens)
+        responses[name] = _greedy_responses(model, items, first_tokens, prompts.max_tokens)
     model.close()
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
@@ -228,9 +237,11 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     room = arguments.general.thought_tokens
     answer_tokens = arguments.general.max_tokens - room
     opening_tokens = math.ceil(SHORT_SHARE * answer_tokens)
-    openings = model.respond(general, room + opening_tokens, temperature=0.0)
+    # A model may have learned longer thoughts from the domain than the base model has.
+    longest = arguments.domain.max_tokens if arguments.domain.thought_tokens > room else 0
+    openings = _greedy_responses(model, general, room + opening_tokens, longest)
     shown = general[: arguments.samples]
-    samples = model.respond(shown, arguments.general.max_tokens, temperature=0.0)
+    samples = _greedy_responses(model, shown, arguments.general.max_tokens, longest)
     model.close()
     measurement = Measurement(
         domain=tuple(

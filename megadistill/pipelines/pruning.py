@@ -4,6 +4,7 @@ Only weight files that are as the pipeline wrote them are deleted. A model's has
 its stored measurements are found by it.
 """
 
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,12 +18,15 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.support.user_files import is_real_directory, stamps
 
 RECORD = "models"
+_WEIGHT_FILE = re.compile(r"model(-\d+-of-\d+)?\.safetensors")
 
 
 @dataclass(frozen=True, slots=True)
 class _Model:
     weights: dict[str, str]
     """The name of each weight file -> its stamp when the model was first measured."""
+    files: dict[str, str] = field(default_factory=dict)
+    """The same for all of its files, each of which is part of its hash."""
     deleted_hash: str | None = None
     """The model's hash before its weights were deleted."""
 
@@ -42,7 +46,7 @@ def note_models(workspace: Workspace, paths: Iterable[str]) -> None:
             Path(path, name).unlink()
     folders = (workspace.models, workspace.runs)
     new = {
-        path: _Model(weights)
+        path: _Model(weights, stamps(Path(path)))
         for path in paths
         if path not in known and any(map(Path(path).is_relative_to, folders))
         if (weights := _weights(path))
@@ -52,10 +56,12 @@ def note_models(workspace: Workspace, paths: Iterable[str]) -> None:
 
 
 def delete_weights(workspace: Workspace, candidate: Candidate) -> None:
-    """Delete a candidate's weight files, unless any was added or changed since `note_models`."""
+    """Delete a candidate's weights, unless any file was added or changed since `note_models`."""
     known = _record(workspace).models
     model = known.get(candidate.path)
     if model is None or _weights(candidate.path) != model.weights:
+        return
+    if stamps(Path(candidate.path)) != model.files:  # The user is working with it.
         return
     model = replace(model, deleted_hash=model_hash(candidate.path))
     workspace.store(RECORD, _Record(known | {candidate.path: model}))
@@ -81,7 +87,8 @@ def _deleted_hash(workspace: Workspace, path: str) -> str | None:
     model = _record(workspace).models.get(path)
     if model is None or all(Path(path, name).exists() for name in model.weights):
         return None
-    return model.deleted_hash
+    # A model that is made again in another precision may have other files.
+    return model.deleted_hash if _weights(path).keys() <= model.weights.keys() else None
 
 
 def _record(workspace: Workspace) -> _Record:
@@ -95,6 +102,5 @@ def _weights(path: str) -> dict[str, str]:
     return {
         name: stamp
         for name, stamp in stamps(directory).items()
-        if name.startswith("model") and name.endswith(".safetensors") and "/" not in name
-        if not (directory / name).is_symlink()
+        if _WEIGHT_FILE.fullmatch(name) and not (directory / name).is_symlink()
     }

@@ -103,6 +103,7 @@ class FittingRecovery(Recovery):
         yield self.timeline.phase("fit 1", "Fitting the two models", [first])
         if not is_deleted(self.workspace, path := str(summary_of(first).model)):
             say(f"  A first model, which is not validated yet, is in {path}")
+            say("  Copy it to keep it, since it is deleted if a later model is better.")
         models = self._averages | self._model(first, "Fit, round 1")
         criteria = yield from self.measure_inputs("Validating the fit", models, uses_intervals=True)
         if criteria.obstacle() is None:

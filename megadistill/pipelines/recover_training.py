@@ -161,15 +161,11 @@ class TrainingRecovery(Recovery):
             label = f"Trial at {run.config.optimizer.lr:.1e}"
             models[run.name] = Model(label, "trial", str(run.run.export))
         trials = yield from self.validate("validate trials", "Validating the trials", models)
-        trials = self.record(criteria, trials)
+        self.record(criteria, trials)
         # A deleted trial has lost before, and could only win if the winner has been trained again.
-        available = {one.name for one in self.available("trial")}
-        best, run = max(
-            zip(trials, runs, strict=True),
-            key=lambda pair: (pair[0].name in available, criteria.progress(pair[0])),
-        )
+        best = max(self.available("trial"), key=criteria.progress)
         self.needed.add(best.path)
-        rate = run.config.optimizer.lr
+        rate = next(run.config.optimizer.lr for run in runs if run.name == best.name)
         if criteria.is_ruined(best, start):
             best, rate = start, min(plan.rates) / 2
         self.choices.append(recover_texts.rate_choice(self.config, plan, rate))

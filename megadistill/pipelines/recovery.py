@@ -176,9 +176,11 @@ class Recovery:
         """
         paths = {model_name: model.path for model_name, model in models.items()}
         note_models(self.workspace, paths.values())
-        stage = self.comparison.measure_stage(name or key.replace(" ", "-"), paths, "validation")
+        name = name or key.replace(" ", "-")
+        paths = self.comparison.measurable(name, paths)
+        stage = self.comparison.measure_stage(name, paths, "validation")
         modeled_s = self.comparison.measure_s(len(models), "validation")
-        yield self.timeline.phase(key, title, [stage], modeled_s=modeled_s)
+        yield self.timeline.phase(key, title, [stage] if paths else [], modeled_s=modeled_s)
         results = measurements(stage, paths)
         self._inputs = self._inputs or {one: results[one] for one in ("base", "specialist")}
         base, specialist = self._inputs.values()
@@ -198,6 +200,7 @@ class Recovery:
                 ),
             )
             for model_name, model in models.items()
+            if model_name in paths
         ]
 
     def record(self, criteria: Criteria, measured: Sequence[Candidate]) -> list[Candidate]:
@@ -205,7 +208,8 @@ class Recovery:
         judged = [criteria.judged(candidate) for candidate in measured]
         self.candidates |= {candidate.name: candidate for candidate in judged}
         metric, domain = self.comparison.metric, self.comparison.domain
-        say(recover_texts.validation_lines(judged, metric, has_answers=domain.has_answers))
+        if judged:
+            say(recover_texts.validation_lines(judged, metric, has_answers=domain.has_answers))
         return judged
 
     def prune(self, criteria: Criteria, *needed: str) -> None:

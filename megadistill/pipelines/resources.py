@@ -52,6 +52,10 @@ def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, f
     check_engine(machine)
     if _is_testing(workspace):
         return Needs(disk=0.0)
+    stored = workspace.decision("plan", recover_plan.Plan)
+    if stored is not None and workspace.has_finished(f"round-{len(stored.round_steps)}"):
+        blends = len(recover_plan.BLEND_SHARES) * _model_bytes(machine)
+        return Needs(disk=_used_bytes(workspace.root) + blends)
     stand_in = replace(general, train=replace(general.train, count=10_000))
     sizes = ComparisonSizes.of(machine, stand_in, general, 1.0)
     comparison = Comparison(
@@ -98,12 +102,16 @@ def specialization_needs(comparison: Comparison) -> Needs:
     model = _model_bytes(machine)
     if _is_testing(workspace):
         return Needs(disk=0.0)
-    plan = specialize_plan.make_plan(config, comparison, Rewriter(None, ""))
+    plan = workspace.decision("plan", specialize_plan.Plan)
+    if plan is None or not all(map(workspace.has_finished, plan.fits)):
+        plan = specialize_plan.make_plan(config, comparison, Rewriter(None, ""))
     peaks = [(2 + MAX_FITS) * model] if plan.fit_rounds else []  # SFT's best, and saved blocks.
     for method, layout in plan.fits.items():
+        if workspace.has_finished(method):
+            continue
         finalists = 2 if method == "raft" and "sft" in plan.fits else 0
         peaks.append((finalists + plan.checkpoints - 1) * model + _run_bytes(machine, layout))
-    needs = Needs(disk=max(peaks))
+    needs = Needs(disk=max(peaks, default=0.0))
     return _with_fit(machine, needs) if plan.fit_rounds else needs
 
 

@@ -106,16 +106,20 @@ def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
 def _has_results(root: Path) -> bool:
     """Return whether any shard, checkpoint or phase has been completed.
 
-    Nothing counts if the first few answers have shown that a setting must be changed.
+    The few answers that size the length limits do not count. Nothing does if they have shown that
+    a setting must be changed.
     """
     is_planned = any(
         (root / "decisions" / f"{name}.json").exists() for name in ("fit-plan", "plan")
     )
-    if (root / "stages" / "lengths").exists() and not is_planned:
-        return False
+    phases = PipelineRecord.read(root).phases
+    if (lengths := root / "stages" / "lengths").exists():
+        if not is_planned:
+            return False
+        phases = phases[1:]
     patterns = (RESULTS_FILE, "runs/*/checkpoints/*", "runs/*/export", "**/shards/*/done.json")
-    return any(phase.is_done for phase in PipelineRecord.read(root).phases) or any(
-        any(root.glob(pattern)) for pattern in patterns
+    return any(phase.is_done for phase in phases) or any(
+        not path.is_relative_to(lengths) for pattern in patterns for path in root.glob(pattern)
     )
 
 

@@ -192,6 +192,7 @@ class Specialization:
         yield self.timeline.phase("fit 1", "Fitting the SFT model and the base model", [last])
         if not is_deleted(self.workspace, path := str(summary_of(last).model)):
             say(f"  A first fit, which is not validated yet, is in {path}")
+            say("  Copy it to keep it, since it is deleted if a later model is better.")
         models = self._fitted(last, "SFT + fit, round 1")
         for number in range(2, self.plan.fit_rounds + 1):
             stage = fits.round_stage(f"fit-{number}", last, adds_mistakes=True)
@@ -278,11 +279,12 @@ class Specialization:
         """Measure and judge models, and add them to the candidates."""
         paths = {name: model.path for name, model in models.items()}
         note_models(self.workspace, paths.values())
+        paths = self.comparison.measurable(stage_name, paths)
         stage = self.comparison.measure_stage(stage_name, paths, "validation")
         seconds = self.comparison.measure_s(len(models), "validation")
-        yield self.timeline.phase(key, title, [stage], modeled_s=seconds)
+        yield self.timeline.phase(key, title, [stage] if paths else [], modeled_s=seconds)
         results = measurements(stage, paths)
-        measured = (self._candidate(name, one, results[name]) for name, one in models.items())
+        measured = (self._candidate(name, models[name], results[name]) for name in paths)
         self._record([self._criteria.judged(one) for one in measured])
 
     def _candidate(self, name: str, model: Model, result: Measurement) -> Candidate:
@@ -299,7 +301,8 @@ class Specialization:
 
     def _record(self, candidates: list[Candidate]) -> None:
         self._candidates += candidates
-        say(validation_lines(candidates, self.comparison.metric))
+        if candidates:
+            say(validation_lines(candidates, self.comparison.metric))
 
     def _of_kind(self, kind: CandidateKind) -> list[Candidate]:
         return [one for one in self._candidates if one.kind == kind]

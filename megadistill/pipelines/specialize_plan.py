@@ -219,9 +219,9 @@ def revised_plan(
     if old.pairs_runs:
         return replace(old, fits=old.fits | new.fits)
     new = replace(new, sizes=old.sizes, fit_rounds=old.fit_rounds, fit_tokens=old.fit_tokens)
+    new = replace(new, fits=finished | new.fits)
     if old.refined_rows and "raft" in new.fits:  # They have been drawn.
         new = replace(new, refined_rows=old.refined_rows)
-    new = replace(new, fits=finished | new.fits)
     return replace(new, seconds=_seconds(new, replace(comparison, sizes=new.sizes), rewriter))
 
 

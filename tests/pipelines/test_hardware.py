@@ -14,6 +14,7 @@ from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines.machine import spec_of
+from megadistill.pipelines.pruning import is_deleted
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
@@ -233,6 +234,28 @@ def test_nothing_that_the_user_put_into_a_beaten_model_is_deleted(simulate_recov
 
     simulation, _ = simulate_recover(on_stage=write)
     assert (simulation.fitted[0].target / name).read_text() == "the user's"
+    assert has_weights(simulation.fitted[0].target)
+
+
+@pytest.mark.parametrize("method", ["auto", "average"])
+def test_a_deleted_model_whose_measurement_is_gone_is_left_out(simulate_recover, method):
+    results = {"fit-2": (0.78, 0.2)}
+    first, findings = simulate_recover({"method": method}, results=results)
+    for pattern in ("stages/measure", "stages/validate-*"):
+        for folder in first.workspace.root.glob(pattern):
+            shutil.rmtree(folder)
+    _, again = simulate_recover({"method": method}, results=results)
+    assert again.tested == findings.tested
+    assert len(again.candidates) < len(findings.candidates)
+
+
+def test_a_deleted_model_that_is_trained_again_counts_with_other_file_names(simulate_recover):
+    simulation, _ = simulate_recover(results={"distill": (0.7, 0.5)})
+    export = simulation.workspace.runs / "distill" / "export"
+    assert is_deleted(simulation.workspace, str(export))
+    for number in (1, 2):
+        (export / f"model-0000{number}-of-00002.safetensors").write_text("in fp32")
+    assert not is_deleted(simulation.workspace, str(export))
 
 
 def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
@@ -287,3 +310,18 @@ def test_a_specialist_with_an_added_token_is_fitted(simulate_recover, tmp_path, 
         simulation, _ = simulate_recover({"specialist": resized["specialist"], "method": "fit"})
     assert simulation.fitted
     assert simulation.measured[0].model.served.path == resized["base"]
+
+
+def test_a_gpu_that_cannot_train_may_validate_finished_runs(simulate_recover, large):
+    settings = large | {"method": "camopd"}
+    interrupt(simulate_recover, settings | on(1, 8), "validate-1")
+    simulation, _ = simulate_recover(settings | on(1, 1, 24))
+    assert simulation.started == ["validate-1", "test"]
+
+
+def test_a_smaller_gpu_that_would_truncate_the_prompts_is_rejected(simulate_recover, large):
+    settings = large | {"method": "fit", "thought_tokens": 5000}
+    interrupt(simulate_recover, settings | on(1, 1), "fit-2")
+    cache = (5000 + 512 + 10) * 32 * 2 * 8 * 128 * 2  # Ten tokens are left for a prompt.
+    with pytest.raises(ValueError, match="memory for only 5,52"):
+        simulate_recover(settings | on(1, 1, (WEIGHTS_8B + 4e9 + cache) / 0.95e9))

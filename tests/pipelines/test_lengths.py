@@ -1,13 +1,16 @@
 """The length limits of `recover` leave room for the thoughts and answers that the models write."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from megadistill.fitting.calibration import Calibration
-from megadistill.pipelines.measuring import as_response, is_full
+from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
+from megadistill.pipelines import comparison, measuring
+from megadistill.pipelines.measuring import Response, as_response, is_full
 from megadistill.pipelines.running import _has_results
-from tests.pipelines.simulation import LARGE, make_inputs
+from tests.pipelines.simulation import LARGE, StoppedError, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
 THINKERS = {"base": [150, 200], "specialist": [80, 300]}
@@ -137,3 +140,44 @@ def test_a_response_is_divided_into_the_tokens_of_its_thought_and_its_answer(
         cut = as_response(tokenizer, prompt, thought_ids[:-8], ended=False)
         assert cut.is_thinking
         assert not is_full(cut, base_tokens=1)
+
+
+@pytest.mark.parametrize(("stop", "has_results"), [("calibration", False), ("answers", True)])
+def test_the_sampled_lengths_alone_do_not_fix_the_settings(
+    simulate_recover, tmp_path, stop, has_results
+):
+    with pytest.raises(StoppedError):
+        simulate_recover(stop=stop)
+    phase = PhaseRecord(title="Lengths", is_done=True)
+    PipelineRecord(phases=[phase]).write(tmp_path / "out")
+    assert _has_results(tmp_path / "out") == has_results
+
+
+def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(
+    simulate_recover, tmp_path, monkeypatch
+):
+    planned = {}
+
+    def ifeval_stages(workspace, systems, **settings):
+        planned.update(settings, context=systems["specialist"].max_model_len)
+        return [], lambda: None
+
+    def respond(items, max_tokens, temperature):
+        response = Response(
+            token_ids=(7,) * min(350, max_tokens),
+            text="",
+            ended=max_tokens >= 350,
+            thought_tokens=min(300, max_tokens),
+        )
+        return [response] * len(items)
+
+    monkeypatch.setattr(comparison, "ifeval_stages", ifeval_stages)
+    simulation, _ = simulate_recover({"ifeval": 60}, thoughts={"specialist": [300]})
+    model = SimpleNamespace(respond=respond, mean_nll=lambda *_: [1.0], close=lambda: None)
+    monkeypatch.setattr(measuring, "_Model", lambda _: model)
+    measuring.measure(tmp_path, simulation.measured[-1])
+    measurement = measuring.read_measurement(tmp_path)
+    assert measurement.full_fraction == 1
+    assert {one.ended for one in measurement.samples} == {True}
+    assert planned["max_tokens"] == 256
+    assert planned["context"] > planned["thinking_max_tokens"] > 2 * 300 + 256

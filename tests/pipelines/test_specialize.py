@@ -118,6 +118,10 @@ class Bench:
                 write_probe(stage.shards[0].arguments, stage.outputs[0], self.thoughts)
             elif stage.shards[0].function is fits.fit_round:
                 self._fit(stage)
+            elif stage.name.startswith("validate"):
+                for folder in stage.folders.values():
+                    folder.output.mkdir(parents=True, exist_ok=True)
+                    folder.done_file.write_text("{}")
 
     def _write_model(self, path):
         if not path.exists():
@@ -413,7 +417,18 @@ def test_only_the_best_model_of_each_method_keeps_its_weights(bench):
     kept = {one.path for one in findings.candidates if Path(one.path, "model.safetensors").exists()}
     assert len(findings.candidates) > len(tested)
     assert kept == tested
-    assert bench.run().tested == findings.tested
+    assert bench.run().candidates == findings.candidates
+    shutil.rmtree(bench.workspace.root / "stages" / "validate-sft")
+    again = bench.run()
+    assert again.tested == findings.tested
+    assert sum(one.kind == "sft" for one in again.candidates) == 1
+
+
+def test_a_gpu_that_cannot_train_may_fit_a_finished_run(bench):
+    bench.use_shape(LARGE)
+    first = bench.run(method="fit", cluster={"gpus_per_node": 8}, slurm=True)
+    small = {"gpus_per_node": 1, "gpu_memory_gb": 24}
+    assert bench.run(method="fit", cluster=small, slurm=True).tested == first.tested
 
 
 def test_on_other_hardware_only_the_unfinished_run_is_planned_again(bench):
