@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Literal
 
@@ -36,7 +37,7 @@ BASE_ADVICE = (
     "Name the unquantized base model with `megadistill convert adapter --base MODEL`, or write "
     f"ADAPTER{BASE_SEPARATOR}MODEL wherever a model is expected."
 )
-MERGE_VERSION = 3
+MERGE_VERSION = 4
 """Part of a merged adapter's cache key. Raise it when the merge or its checks change."""
 TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
 """The patterns of a model's config and tokenizer files."""
@@ -56,6 +57,15 @@ _HUB_PATTERNS: Mapping[Kind, list[str] | None] = {
     "dataset": None,
 }
 """The files to download for each kind of Hub repository. None means all of them."""
+_LOADED_FILE = re.compile(
+    r"((adapter|generation|tokenizer|\w*processor)_)?config\.json"
+    r"|(adapter_)?model[^/]*\.safetensors(\.index\.json)?"
+    r"|(tokenizer|special_tokens_map|added_tokens|chat_template)\.json"
+    r"|(chat_template|additional_chat_templates/.*)\.jinja"
+)
+"""The files without which a model that has them fails to load, or behaves differently."""
+_LEGACY_VOCABULARY = ("tokenizer.model", "vocab.json", "vocab.txt", "merges.txt")
+"""The files that are also needed if there is no `tokenizer.json`."""
 
 
 class NotCachedError(ValueError):
@@ -168,9 +178,19 @@ def resolve(
     from megadistill.convert.standard_form import standard_form  # noqa: PLC0415 - it imports this
 
     if base is not None:
-        lender = resolve(kind, base, key=key, files=files, download=download)
-        return standard_form(path, lender)
+        return standard_form(path, _with_tokenizer(base, key=key, download=download))
     return standard_form(path)
+
+
+def _with_tokenizer(name: str, *, key: str | None, download: bool = True) -> Path:
+    """Return a directory with a model's tokenizer. Its weights are downloaded only to merge it."""
+    from megadistill.data.tokenizer_files import has_tokenizer  # noqa: PLC0415 - it imports this
+
+    path = locate("model", name, key=key, files=TOKENIZER_FILES, download=download)
+    if has_tokenizer(path):
+        return path
+    files = None if (path / ADAPTER_CONFIG).is_file() else TOKENIZER_FILES
+    return resolve("model", name, key=key, files=files, download=download)
 
 
 def teacher_directory(
@@ -178,7 +198,7 @@ def teacher_directory(
 ) -> Path:
     """Resolve a teacher's path. An endpoint needs no weights, so its few files are downloaded."""
     if teacher.endpoint is not None:
-        return locate("model", teacher.path, key=key, files=TOKENIZER_FILES)
+        return _with_tokenizer(teacher.path, key=key)
     return resolve("model", teacher.path, key=key, download=download)
 
 
@@ -219,9 +239,12 @@ def base_of_adapter(directory: Path, *, download: bool = True, base: str | None 
 
 def _merged_adapter(directory: Path, base: str | None, *, download: bool) -> Path:
     """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
+    from megadistill.data.tokenizer_files import tokenizer_home  # noqa: PLC0415 - it imports this
+
     folders = (directory, base_of_adapter(directory, download=download, base=base))
     files = [file for folder in folders for file in sorted(folder.glob("*.*"))]
-    files += sorted(directory.resolve().parent.glob("tokenizer*"))  # A checkpoint may use these.
+    if (home := tokenizer_home(directory)) and home != directory:
+        files += sorted(file for pattern in TOKENIZER_FILES for file in home.glob(pattern))
     file_stats = [(str(f.resolve()), f.stat().st_size, f.stat().st_mtime_ns) for f in files]
     identity = repr([__version__, MERGE_VERSION, file_stats])
     digest = hashlib.sha256(identity.encode()).hexdigest()[:16]
@@ -326,6 +349,7 @@ def _snapshot(
     from huggingface_hub.errors import (  # noqa: PLC0415
         GatedRepoError,
         HfHubHTTPError,
+        IncompleteSnapshotError,
         RepositoryNotFoundError,
         RevisionNotFoundError,
     )
@@ -354,15 +378,37 @@ def _snapshot(
             "run `hf auth login` if the repository is private."
         ) from None
     except (OSError, HfHubHTTPError) as error:  # LocalEntryNotFoundError is an OSError
+        problem = "is neither a directory nor in the Hugging Face cache"
+        if kind == "model" and isinstance(error, IncompleteSnapshotError):
+            snapshot = Path(error.snapshot_path)
+            if not (missing := _missing_files(repository, snapshot, files)):
+                return snapshot
+            more = f" and {len(missing) - 5} more" if len(missing) > 5 else ""
+            problem = f"is in the Hugging Face cache but lacks {', '.join(missing[:5])}{more}"
         command = "hf download --repo-type dataset" if kind == "dataset" else "hf download"
         command += f" {repository} --revision {revision}" if revision else f" {repository}"
         cause = _download_failure(error)
         reason = f", and could not be downloaded ({cause})" if download else ""
         raise NotCachedError(
-            f"{where}, which is neither a directory nor in the Hugging Face cache{reason}; run "
+            f"{where}, which {problem}{reason}; run "
             f"`{command}` on a machine with network access that shares this HF_HOME",
             reason,
         ) from error
+
+
+def _missing_files(repository: str, snapshot: Path, patterns: list[str] | None) -> list[str]:
+    """List the files that loading a model needs and its snapshot lacks, among any `patterns`."""
+    from huggingface_hub import get_cached_repo_tree  # noqa: PLC0415 - as in `_snapshot`
+
+    names = sorted(file.path for file in get_cached_repo_tree(repository, revision=snapshot.name))
+    legacy = () if "tokenizer.json" in names else _LEGACY_VOCABULARY
+    return [
+        name
+        for name in names
+        if (_LOADED_FILE.fullmatch(name) or name in legacy)
+        and any(fnmatchcase(name, pattern) for pattern in patterns or ["*"])
+        and not (snapshot / name).is_file()
+    ]
 
 
 def _download_failure(error: BaseException) -> str:

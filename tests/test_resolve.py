@@ -3,10 +3,12 @@
 from pathlib import Path
 
 import pytest
+from huggingface_hub import snapshot_download
 
 from megadistill.convert.model_card import Origin, model_card
 from megadistill.resolve import resolve
 from tests.prepare import mock_hub
+from tests.prepare.published import Repository
 
 FIRST, SECOND = "a" * 40, "b" * 40
 
@@ -41,3 +43,37 @@ def test_a_refused_download_names_the_http_status(tmp_path, monkeypatch):
     monkeypatch.setattr(mock_hub._Handler, "_response", lambda handler: (403, {}, b""))
     with mock_hub.serve([], tmp_path), pytest.raises(ValueError, match=r"org/model.*403"):
         resolve("model", "org/model")
+
+
+NEEDED = ["config.json", "model.safetensors", "tokenizer.json", "chat_template.jinja"]
+OTHERS = ["README.md", "LICENSE.txt", "merges.txt", "trainer_state.json", "original/params.json"]
+MODEL = Repository(
+    name="org/model",
+    commit=FIRST,
+    files=dict.fromkeys([*NEEDED, *OTHERS, "consolidated.safetensors"], b"{}"),
+)
+
+
+@pytest.mark.parametrize("download", [True, False])
+def test_a_cached_model_needs_only_the_files_that_are_loaded(tmp_path, download):
+    with mock_hub.serve([MODEL], tmp_path):
+        snapshot = snapshot_download(MODEL.name, allow_patterns=NEEDED)
+    with mock_hub.offline(tmp_path):
+        assert resolve("model", MODEL.name, download=download) == Path(snapshot)
+
+
+@pytest.mark.parametrize("name", NEEDED)
+def test_a_needed_file_that_the_cache_lacks_is_named(tmp_path, name):
+    with mock_hub.serve([MODEL], tmp_path):
+        snapshot_download(MODEL.name, ignore_patterns=[name, "README.md"])
+        with pytest.raises(ValueError, match=f"lacks {name}; run `hf download org/model`"):
+            resolve("model", MODEL.name, download=False)
+
+
+@pytest.mark.parametrize("files", [None, ["config.json"]])
+def test_only_the_tokenizer_of_a_checkpoints_base_is_downloaded(tmp_path, files):
+    (tmp_path / "config.json").write_text("{}")
+    with mock_hub.serve([MODEL], tmp_path / "hub") as hub:
+        model = resolve("model", f"{tmp_path}::{MODEL.name}", files=files)
+    assert (model / "tokenizer.json").is_file()
+    assert (MODEL.name, "model.safetensors") not in hub.downloads
