@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -48,7 +49,13 @@ _KEYS = {
 }
 """The keys that are read from a turn of each role."""
 _MEDIA = ("image", "audio", "video", "file", "document")
-_PART_KEYS = frozenset(("type", "text", "value", "refusal", "thinking"))
+_PART_KEYS = {
+    *("text", "value", "refusal", "thinking", "thought", "thoughtSignature", "signature"),
+    *("cache_control", "annotations", "citations", "toolUse", "functionCall", *_WEIGHTS, *_MEDIA),
+}
+"""The keys of content parts that have no `type`."""
+_PART_TYPE = re.compile(r"(\w+_)?(text|thinking|reasoning|refusal|function|call|tool_\w+)")
+_SPEECH_KEYS = ("content", "value", "refusal", "tool_calls", "function_call", *REASONING)
 _USER_KEYS = ("human", "user", "input")
 _ASSISTANT_KEYS = ("assistant", "gpt", "bot", "output")
 
@@ -64,6 +71,8 @@ def is_dialogue(value: Any) -> bool:
     if not is_chat(value):
         return False
     turns = list(map(parsed, value)) if isinstance(value, list) else [value]
+    if not any(key in turn for turn in turns for key in _SPEECH_KEYS):
+        return False
     roles = (str(turn.get("role") or turn.get("from")).strip().lower() for turn in turns)
     return any(role in ROLES for role in roles) or has_keys(turns[0], "role", "content")
 
@@ -146,12 +155,28 @@ def _normalize(raw: Turn, name: str, cells: Cells, *, is_padded: bool) -> list[T
 
 def _is_data(content: Any) -> bool:
     """Return whether a turn's content is an object or a list of them, and not content parts."""
+    if has_media(content):
+        return False
     if isinstance(content, dict):
-        return "text" not in content and content.get("type") != "text" and not _is_media(content)
-    objects = content if isinstance(content, list) else []
-    return bool(objects) and all(
-        isinstance(one, dict) and _PART_KEYS.isdisjoint(one) for one in objects
-    )
+        return not (("text" in content or content.get("type") == "text") and _is_part(content))
+    return isinstance(content, list) and bool(content) and not any(map(_is_part, content))
+
+
+def _is_part(value: Any) -> bool:
+    """Return whether a value is a content part, unlike `{"text": "Hull", "label": "LOC"}`."""
+    if not isinstance(value, dict):
+        return True
+    if kind := value.get("type"):
+        return _is_media(value) or _PART_TYPE.fullmatch(str(kind)) is not None
+    return all(key in _PART_KEYS or is_blank(member) for key, member in value.items())
+
+
+def has_media(value: Any) -> bool:
+    """Return whether a value holds bytes, or a content part with an image, audio or video."""
+    if isinstance(value, dict):
+        is_part = _is_media(value) and value["type"] in value
+        return is_part or any(map(has_media, value.values()))
+    return any(map(has_media, value)) if isinstance(value, list) else isinstance(value, bytes)
 
 
 def _read_pair(raw: Turn, name: str, cells: Cells) -> list[Turn]:

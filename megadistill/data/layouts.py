@@ -13,7 +13,15 @@ from typing import Any
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
 from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
-from megadistill.data.chats import ROLES, Turn, is_chat, is_dialogue, join_turns, read_turns
+from megadistill.data.chats import (
+    ROLES,
+    Turn,
+    has_media,
+    is_chat,
+    is_dialogue,
+    join_turns,
+    read_turns,
+)
 from megadistill.data.choices import read_choice, read_options, read_question
 from megadistill.data.files import BadRowError
 from megadistill.data.records import ACCEPTED, Record
@@ -23,6 +31,7 @@ from megadistill.data.structured_answers import (
     is_unlabeled,
     json_text,
     lists_references,
+    parts_text,
     references_in,
 )
 
@@ -43,6 +52,8 @@ TEXTS = ("text", "content")
 """The fields that are the answer next to ms-swift's `query`, and otherwise plain text."""
 POSITIONS = ("answer_idx", "answer_index", "label")
 """Common names of the field with the correct option's position, if there is no answer."""
+_CORRECT = re.compile(r"(correct|right|gold)_?(answer|option|choice)?_?(id|idx|index)?s?|labels")
+"""Other names of the field that says which options are correct."""
 _DEFAULTS = RowConfig(format="auto")
 _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
 
@@ -206,8 +217,10 @@ def _read_instruction(cells: Cells, fields: RowConfig) -> Draft:
 
 def input_text(value: Any, name: str) -> str:
     """Return a part of a prompt as text. An object, such as a record to describe, becomes JSON."""
-    is_data = isinstance(value, dict | list) and not is_dialogue(value)
-    return json_text(value) if is_data else as_text(value, name)
+    if not isinstance(value, dict | list) or is_dialogue(value) or has_media(value):
+        return as_text(value, name)
+    text = parts_text(value)
+    return json_text(value) if text is None else text
 
 
 def _read_implicit_prompt(cells: Cells, name: str) -> Draft:
@@ -276,15 +289,22 @@ def _detect_answer(draft: Draft, cells: Cells, names: tuple[str, ...]) -> None:
         else:  # A text takes precedence over a list or an object in any of the fields.
             if found := next((n for n in names if _is_structured_answer(cells, n)), None):
                 _set_answer(draft, cells, found)
+                draft.is_structured = True
 
 
 def _is_structured_answer(cells: Cells, name: str) -> bool:
     value = cells.peek(name)
-    if name == STEPS or name in cells.used or not isinstance(value, list | dict):
+    if (
+        name == STEPS
+        or name in cells.used
+        or not isinstance(value, list | dict)
+        or has_media(value)
+    ):
         return False
     if is_dialogue(value):
         return isinstance(value, dict) and _is_answer([value], name)
-    if name == "answers" and isinstance(value, list) and cells.find((*POSITIONS, "correct")):
+    correct = (key for key in cells.values if _CORRECT.fullmatch(str(key).lower()))
+    if name == "answers" and isinstance(value, list) and cells.find((*POSITIONS, *correct)):
         return False  # These are the options of a multiple-choice question.
     return bool(value) or name != "completion"
 
@@ -352,7 +372,7 @@ def _read_references(draft: Draft, cells: Cells, name: str, value: Any) -> list[
     if is_unlabeled(value, cells.settings.unlabeled or ()):
         cells.notes.append(f"Rows with {value!r:.40} in {name!r} are unlabeled and have no answer.")
         return []
-    structure = as_structure(value, form)
+    structure = None if has_media(value) else as_structure(value, form)
     draft.is_structured = structure is not None
     if structure is None:
         texts = [as_text(value, name)]

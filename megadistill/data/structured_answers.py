@@ -5,6 +5,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Hashable, Sequence
+from decimal import Decimal
 from typing import Any
 
 from megadistill.config.rows import AnswerForm
@@ -44,8 +45,8 @@ def references_in(value: Any, name: str, form: AnswerForm | None) -> list[str] |
     """List the different references in a list or an object, or return None if it is one answer."""
     if form == "json":
         return None
-    if form is None and isinstance(value, list) and value and all(map(_is_text_part, value)):
-        return ["\n".join(part["text"] for part in value)]  # As in a turn's content.
+    if form is None and (text := parts_text(value)) is not None:
+        return [text]
     is_listed = form == "references" or lists_references(name)
     is_answer = is_listed or _SINGULAR.fullmatch(name.strip().lower()) is not None
     members = _members(value, is_answer=is_answer) if isinstance(value, dict) else value
@@ -53,7 +54,9 @@ def references_in(value: Any, name: str, form: AnswerForm | None) -> list[str] |
         return None
     is_alias_list = is_answer and all(isinstance(one, str) for one in members)
     if members and all(_is_span(one) or (is_listed and _has_text(one)) for one in members):
-        members = [one["text"] for one in members]
+        if form is None and any(one.get("label") is not None for one in members):
+            return None  # Labeled spans are all part of the answer.
+        members = [one["text"] for one in members if not _is_wrong(one)]
     elif isinstance(value, list) and not (is_listed or is_alias_list):
         return None
     if any(isinstance(one, list | dict) for one in members):
@@ -74,6 +77,17 @@ def _members(value: dict[str, Any], *, is_answer: bool) -> list[Any] | None:
         if isinstance(fields.get(key), list) and fields.keys() <= {key, "types"}:
             return list(fields[key])
     return None
+
+
+def _is_wrong(option: dict[str, Any]) -> bool:
+    keys = ("correct", "is_correct", "isCorrect", "isAnswer")
+    return any(as_scalar(option.get(key)) == 0 for key in keys)
+
+
+def parts_text(value: Any) -> str | None:
+    """Join a list of content parts, as in a turn's content. Return None for any other value."""
+    are_parts = isinstance(value, list) and value and all(map(_is_text_part, value))
+    return "\n".join(part["text"] for part in value) if are_parts else None
 
 
 def _is_text_part(value: Any) -> bool:
@@ -101,6 +115,8 @@ def _plain(value: Any) -> Any:
         return [_plain(member) for member in value if not isinstance(member, NoClass)]
     if isinstance(value, ClassIndex):
         return value.name
+    if isinstance(value, Decimal) and value.is_finite():
+        value = int(value) if value == int(value) else float(value)
     if isinstance(value, float) and not math.isfinite(value):
         return None if math.isnan(value) else str(value)
     if value is None or isinstance(value, str | int | float):

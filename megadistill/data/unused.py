@@ -35,9 +35,11 @@ _METADATA = re.compile(
 )
 """Names that describe a row. They include the columns that `prepare` and `refine` add."""
 _BOOKKEEPING = re.compile(
-    r"(.*_)?(u?u?id|idx|index|key|hash|source|dataset|license|licence|split|part|subset|url|link"
-    r"|path|file|filename|timestamp|at|version|model|generator|meta|metadata|lang|language|count"
-    r"|length|start|end|offset)s?|q?id|row|num_.*|_.*|unnamed.*|"
+    r"(.*_)?(u?u?id|idx|hash|dataset|license|licence|split|subset|url|link|path|file|filename"
+    r"|timestamp|at|meta|metadata|offset)s?"
+    # With another word before them, as in `body_part` or `target_language`, these may matter.
+    r"|index|key|(data_)?source|part|version|model|generator|lang|language|length|qid|row"
+    r"|num_(token|word|turn)s|(token|word|turn)_count|_.*|unnamed.*"
 )
 """Names of the fields that cannot matter to a prompt or its answer."""
 _VERDICT = re.compile(r"correct|verified|valid$|passed|success", re.IGNORECASE)
@@ -119,7 +121,11 @@ def may_matter(name: str, value: Any) -> bool:
     """Return whether a field has a value that is more than an ID or a note on the row's origin."""
     if looks_meaningful(name, value) or _is_prose(value):
         return True
-    return not is_blank(value) and not any(map(_BOOKKEEPING.fullmatch, _spellings(name)))
+    return (
+        bool(name)
+        and not is_blank(value)
+        and not any(map(_BOOKKEEPING.fullmatch, _spellings(name)))
+    )
 
 
 def is_switch(value: Any) -> bool:

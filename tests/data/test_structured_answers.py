@@ -1,6 +1,7 @@
 """Answers that are objects, lists of labels or several references, and rows without a label."""
 
 import json
+from decimal import Decimal
 
 import datasets
 import pytest
@@ -12,6 +13,7 @@ from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import source_records
+from megadistill.data.unused import may_matter
 from tests.chat_templates import chat_tokenizer
 
 DETECTED = RowsSource()
@@ -30,6 +32,7 @@ def read(values, fields=DETECTED):
         {"port": "Tromsø", "depth": {"m": 7.5}, "closed": None},
         {"from": "Hull", "to": "Oslo"},
         [{"name": "Ann", "role": "pilot"}],
+        {"name": "Ann", "role": "developer"},
         [{"text": "Hull", "label": "LOC"}],
         ["fog", "gale"],
         [],
@@ -77,7 +80,17 @@ def test_an_unanswerable_question_has_no_answer(value):
     assert read({"answers": value}).answer is None
 
 
-@pytest.mark.parametrize("value", [{"type": "gale", "force": 9}, [{"port": "Hull"}]])
+@pytest.mark.parametrize(
+    "value",
+    [
+        {"type": "gale", "force": 9},
+        [{"port": "Hull"}],
+        [{"text": "Hull", "label": "LOC"}],
+        [{"type": "LOC", "value": "Hull"}],
+        [{"type": "port", "name": "Hull"}],
+        {"text": "Fog", "tone": "calm"},
+    ],
+)
 def test_an_object_in_an_assistant_turn_is_read_whole(value):
     turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": value}]
     assert read({"question": None, "messages": turns}).answer == json.dumps(value)
@@ -94,8 +107,20 @@ def test_a_text_is_kept_as_it_is_and_takes_precedence(text):
     assert read({"answer": {"unit": "m"}, "solution": text}).answer == text
 
 
-def test_the_options_of_a_question_are_not_its_references():
-    assert read({"answers": NAMES, "label": 1}).answer is None
+@pytest.mark.parametrize("name", ["label", "correct_answer", "correctIndex", "gold", "answer_idx"])
+def test_the_options_of_a_question_are_not_its_references(name):
+    assert read({"answers": NAMES, name: 1}).answer is None
+
+
+def test_an_option_that_is_marked_as_wrong_is_not_a_reference():
+    options = [{"text": "Oslo", "is_correct": False}, {"text": "Hull", "is_correct": True}]
+    record = read({"answers": options})
+    assert (record.answer, record.accepted_answers) == ("Hull", [])
+
+
+def test_labeled_spans_are_one_answer():
+    spans = [{"text": "Hull", "label": "LOC"}, {"text": "Ann", "label": "PER"}]
+    assert read({"targets": spans}).answer == json.dumps(spans)
 
 
 def test_an_object_in_the_input_is_shown_as_json():
@@ -147,6 +172,7 @@ def test_a_run_that_never_used_the_answers_keeps_its_fingerprint(tmp_path, split
 
     # Version 0.3 read these rows as prompts without answers, or without their aliases.
     assert fingerprint({"answers": SPANS}) == fingerprint({"output": {"a": 1}}) == fingerprint({})
+    assert fingerprint({"response": {"role": "assistant", "content": "Hull"}}) == fingerprint({})
     assert fingerprint({"answer": "Hull", "aliases": NAMES}) == fingerprint({"answer": "Hull"})
     assert fingerprint({"output": {"a": 1}}, ["p"]) != fingerprint({"output": {"a": 2}}, ["p"])
 
@@ -155,3 +181,38 @@ def test_content_parts_in_an_answers_field_are_its_text():
     parts = [{"type": "text", "text": "In Hull."}, {"type": "text", "text": "At noon."}]
     turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": parts}]
     assert read({"response": parts}).answer == read({"messages": turns}).answer
+
+
+def test_content_parts_in_the_input_are_its_text():
+    parts = [{"type": "text", "text": "Fog."}]
+    record = read({"question": None, "instruction": "Describe.", "input": parts})
+    assert record.question == "Describe.\n\nFog."
+
+
+@pytest.mark.parametrize(
+    "image", [{"bytes": b"PNG", "path": None}, [{"type": "image_url", "image_url": {"url": "a"}}]]
+)
+def test_an_image_is_never_written_as_json(image):
+    with pytest.raises(BadRowError, match="in 'input'"):
+        read({"question": None, "instruction": "Describe.", "input": image})
+    with pytest.raises(BadRowError, match="in 'target'"):
+        read({"target": image}, RowsSource(answer="target"))
+    assert read({"target": image}).answer is None
+
+
+@pytest.mark.parametrize("part", [{"image": "a.png"}, {"toolUse": {"name": "tide"}}])
+def test_an_unsupported_content_part_is_not_trained_on_as_json(part):
+    turns = [{"role": "user", "content": "Where?"}, {"role": "assistant", "content": [part]}]
+    with pytest.raises(BadRowError, match="`content`"):
+        read({"messages": turns})
+
+
+def test_a_decimal_of_a_parquet_file_stays_a_number():
+    answer = {"total": Decimal("7.50"), "count": Decimal(3)}
+    assert read({"output": answer}).answer == '{"total": 7.5, "count": 3}'
+
+
+def test_a_column_is_not_bookkeeping_just_because_of_its_last_word():
+    names = ["target_language", "body_part", "car_model", "platelet_count", "num_rooms", "2019"]
+    bookkeeping = ["id", "patientId", "data_source", "created_at", "num_tokens", "Unnamed: 0", ""]
+    assert [name for name in names + bookkeeping if may_matter(name, "7")] == names
