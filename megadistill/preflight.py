@@ -27,6 +27,7 @@ from megadistill.data.tokenizer_files import (
     check_chat_template,
     check_same,
     check_same_end,
+    embedding_rows,
     end_token,
     read_vocabulary,
 )
@@ -176,6 +177,13 @@ def check_teacher_ids(teacher: TeacherConfig, theirs: Vocabulary, student: Vocab
         raise ValueError(
             f"it lacks {describe_tokens(unknown)}, which the student's chat template or end token "
             "uses. Set its `chat_template: own`, so that it reads prompts in its own template."
+        )
+    end = end_token(theirs.directory) or ""
+    if theirs.ids.get(end, 0) >= embedding_rows(student.directory):
+        raise ValueError(
+            f"its end token is {end!r}, for which the student's embedding has no row, so the "
+            "student would learn never to stop. Set its `tokenizer: own`, or use a student that "
+            "has this token, such as the two models' `megadistill convert merge`."
         )
 
 

@@ -21,7 +21,9 @@ from megadistill.convert.positions import (
     position_problems,
     read_attention,
 )
-from megadistill.convert.quantization import QuantizedModelError, declared_quantization
+from megadistill.convert.quantization import FLOATS, QuantizedModelError, declared_quantization
+from megadistill.convert.shapes import EMBEDDING, PER_TOKEN
+from megadistill.convert.weight_files import stored_tensors
 from megadistill.data.vocabularies import Vocabulary
 from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
@@ -254,7 +256,18 @@ def resized_rows(config: RunConfig, teacher: TeacherConfig) -> int | None:
     student = resolve("model", config.student.path)
     rows = read_spec(student).vocab_size
     size = vocabulary_size(teacher)
-    return rows if size < rows and size < Vocabulary.read(student).used_rows else None
+    lacks_rows = size < rows and size < Vocabulary.read(student).used_rows
+    return rows if lacks_rows and _is_resizable(teacher_directory(teacher)) else None
+
+
+def _is_resizable(directory: Path) -> bool:
+    """Return whether the embedding and the LM head are unquantized and have known names."""
+    if is_supported(directory):
+        return True
+    stored = stored_tensors(directory)
+    names = [name for name in stored if name.startswith(("lm_head.", "model.embed_tokens"))]
+    are_plain = all(name in PER_TOKEN and stored[name][0].dtype in FLOATS for name in names)
+    return EMBEDDING in stored and are_plain
 
 
 def vocabulary_size(teacher: TeacherConfig) -> int:

@@ -27,7 +27,7 @@ from megadistill.data.tokenizer_files import (
     eos_ids,
     stop_ids,
 )
-from megadistill.data.vocabularies import missing_stop_ids
+from megadistill.data.vocabularies import learned_stop_ids
 from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
 from megadistill.support.text_config import (
@@ -284,18 +284,24 @@ def copy_auxiliary_files(source: Path, target: Path, tokenizer: Path | None = No
             shutil.copyfile(file, copy)
 
 
-def stop_like(directory: Path, models: Iterable[Path]) -> None:
-    """Make a newly written model stop at the end of the turns of the models that it comes from."""
-    stops = stop_ids(directory)
-    if missing := {token_id for model in models for token_id in missing_stop_ids(model, stops)}:
-        add_stop_ids(directory, stops | missing)
+def stop_like(directory: Path, models: Iterable[Path], base: Path | None = None) -> None:
+    """Make a newly written model stop at the end of the turns of the models that it comes from.
+
+    An adapter has no config of its own, so it needs its `base`.
+    """
+    source = base or directory
+    if missing := learned_stop_ids(source, models):
+        add_stop_ids(directory, stop_ids(source) | missing)
 
 
 def add_stop_ids(directory: Path, token_ids: Iterable[int]) -> None:
     """Add EOS tokens to a newly written model's generation config, which transformers stops at."""
     file = directory / GENERATION_FILE
-    settings = read_settings(file)
-    known = eos_ids(settings) or eos_ids(text_config(read_settings(directory / "config.json")))
+    config = text_config(read_settings(directory / "config.json"))
+    # transformers takes these from config.json only if there is no generation config.
+    defaults = {key: config[key] for key in ("bos_token_id", "pad_token_id") if key in config}
+    settings = read_settings(file) or defaults
+    known = eos_ids(settings) or eos_ids(config)
     if new := sorted({*token_ids} - {*known}):
         settings.pop("_from_model_config", None)  # With it, transformers may prefer config.json.
         settings["eos_token_id"] = [*known, *new]

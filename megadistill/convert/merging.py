@@ -29,7 +29,7 @@ from megadistill.convert.positions import FULL, WINDOWED
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
 from megadistill.data.tokenizer_files import TOKENIZER
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.vocabularies import Vocabulary, describe_tokens
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import text_config
 
@@ -196,6 +196,13 @@ def _choose_tokenizer(models: ModelSet) -> int:
             models.readers[index].directory,
             models.readers[0].directory,
         )
+    for vocabulary in models.vocabularies:
+        if lost := vocabulary.new_tokens(models.vocabularies[index]):
+            log.warning(
+                "The result's tokenizer lacks %s of %s. Add them to it at the same IDs.",
+                describe_tokens(lost),
+                vocabulary.directory,
+            )
     return index
 
 

@@ -154,14 +154,6 @@ def trained_tokens(settings: Settings, name: str, *, is_tied: bool = False) -> l
     return []
 
 
-def keeps_tied(settings: Settings, embedding: str) -> bool:
-    """Return whether `ensure_weight_tying` makes the LM head follow the adapted embedding."""
-    is_adapted = is_saved(settings, embedding) or _is_targeted(
-        settings, embedding.removesuffix(".weight")
-    )
-    return bool(settings.get("ensure_weight_tying")) and is_adapted
-
-
 def adapter_header(directory: Path) -> dict[str, StoredTensor]:
     """List an adapter's tensors. Raises `ValueError` if it has no safetensors file."""
     if not (directory / ADAPTER_WEIGHTS).is_file():
@@ -192,6 +184,9 @@ def check_adapter(
         shared = _shared_head_shapes(settings, base)
         allowed |= shared
         required = {key: required[key] for key in required.keys() - shared}
+        pair = {key: shape for key, shape in shared.items() if key.endswith((DOWN, UP))}
+        if pair.keys() & tensors:
+            required |= pair
     allowed |= required
     if unexpected := sorted(tensors.keys() - allowed):
         raise ValueError(
@@ -265,9 +260,10 @@ def _shared_head_shapes(settings: Settings, base: Mapping[str, Shape]) -> dict[s
     tokens = trained_tokens(settings, embedding)
     if tokens and tokens == trained_tokens(settings, head, is_tied=True):
         shapes[f"{module}.{TOKEN_ROWS}"] = (len(tokens), hidden)
-    if keeps_tied(settings, embedding):
+    adapted = embedding.removesuffix(".weight")
+    if settings.get("ensure_weight_tying") and _is_targeted(settings, adapted):
         default = settings.get("r", _DEFAULT_RANK)
-        rank = module_setting(settings, "rank_pattern", embedding.removesuffix(".weight"), default)
+        rank = module_setting(settings, "rank_pattern", adapted, default)
         shapes |= {f"{module}.{DOWN}": (rank, hidden), f"{module}.{UP}": (rows, rank)}
     return shapes
 

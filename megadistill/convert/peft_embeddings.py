@@ -32,12 +32,13 @@ def resized(weight_VH: Tensor, rows: int) -> Tensor:
 
 
 def tied_parts(
-    settings: Settings, names: tuple[str, str], parts: tuple[Parts, Parts]
+    settings: Settings, names: tuple[str, str], parts: tuple[Parts, Parts], base_VH: Tensor
 ) -> tuple[Parts, Parts]:
     """Complete the parts of a tied embedding and LM head with those that they share.
 
     They share the base weight, and trained tokens unless the head has its own. Any other change to
-    one of them leaves the other as it is.
+    one of them leaves the other as it is. Where `ensure_weight_tying` takes effect, peft saves the
+    change for both.
     """
     shared: dict[str, Tensor] = {}
     for name, own in zip(names, parts, strict=True):
@@ -45,6 +46,8 @@ def tied_parts(
             shared.setdefault(BASE_LAYER, own[BASE_LAYER])
         elif WHOLE in own and not is_saved(settings, name):
             shared.setdefault(BASE_LAYER, own[WHOLE])
+    if shared and torch.equal(shared[BASE_LAYER], base_VH.to(shared[BASE_LAYER].dtype)):
+        shared.clear()  # It was only cast for training, so the other half keeps its dtype.
     embedding, head = ({**shared, **own} for own in parts)
     if TOKEN_ROWS in embedding and not is_saved(settings, names[1]):
         head.setdefault(TOKEN_ROWS, embedding[TOKEN_ROWS])

@@ -33,7 +33,6 @@ from megadistill.convert.peft_checks import (
     adapter_header,
     check_adapter,
     checked_settings,
-    keeps_tied,
     module_setting,
     replacing_keys,
     trained_tokens,
@@ -53,7 +52,8 @@ from megadistill.convert.tensor_names import (
 )
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
-from megadistill.data.tokenizer_files import has_tokenizer, stop_ids, tokenizer_home
+from megadistill.data.tokenizer_files import has_tokenizer, stop_ids, tokenizer_home, unused_tokens
+from megadistill.data.vocabularies import Vocabulary
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
@@ -87,8 +87,11 @@ def write_adapter(
     can find it.
     """
     base_directory = resolve("model", base)
-    is_on_hub = local("model", base) is None and locate("model", base) == base_directory
-    name, revision = split_hub_name(base) if is_on_hub else (str(base_directory.absolute()), None)
+    # An adjusted copy may be deleted from the cache, and transformers also reads the original.
+    is_merged = (locate("model", base) / ADAPTER_CONFIG).is_file()
+    original = str(base_directory) if is_merged else split_adapter_name(base)[0]
+    path = local("model", original)
+    name, revision = split_hub_name(original) if path is None else (str(path.absolute()), None)
     modules = sorted(lora_modules(read_spec(base_directory), lora))
     targets: str | list[str] = modules
     if is_wrapper(read_settings(base_directory / "config.json")):
@@ -199,6 +202,11 @@ class _Merge:
                 if len(shape) == 2 and part in (WHOLE, BASE_LAYER, UP, EMBEDDING_DOWN):
                     return shape[part == EMBEDDING_DOWN]
             needed = max([needed, *(1 + token for token in trained_tokens(self._settings, name))])
+        # Offline, peft does not notice a resize, and only the tokenizer shows it.
+        if home := tokenizer_home(self._directory):
+            added = Vocabulary(directory=home, ids={}).added
+            used = added.keys() - unused_tokens(home, controls=True)
+            needed = max([needed, *(1 + added[token] for token in used)])
         return needed
 
     def _unties(self) -> bool:
@@ -226,15 +234,16 @@ class _Merge:
         parts = self._own_parts(stored)
         if self._is_tied and stored in (self._embedding, self._head):
             halves = self._names[self._embedding], self._names[self._head]
-            if stored == self._head and keeps_tied(self._settings, halves[0]):
-                return self._merged(self._embedding)
             own = self._own_parts(self._embedding), self._own_parts(self._head)
-            parts = tied_parts(self._settings, halves, own)[stored == self._head]
+            base_VH = self._base.read(self._embedding)
+            parts = tied_parts(self._settings, halves, own, base_VH)[stored == self._head]
         weight = parts.get(WHOLE, parts.get(BASE_LAYER))
         if weight is None:
             weight = self._base.read(self._origin(stored))
             rows = self._rows.get(stored)
-            if rows is not None and rows > len(weight) and TOKEN_ROWS not in parts:
+            name = self._names.get(stored, stored)
+            trained = trained_tokens(self._settings, name, is_tied=self._is_tied)
+            if rows is not None and {*range(len(weight), rows)} - {*trained}:
                 log.warning(
                     "%s: does not store the new rows of %s, so they get the mean of the others, "
                     "which may differ from their values in training",
@@ -313,7 +322,11 @@ def _apply_adapter(weight_OI: Tensor, tensors: Parts, settings: Settings, name: 
     if TOKEN_ROWS in tensors:
         weight_OI = with_trained_tokens(weight_OI, tensors[TOKEN_ROWS], settings, name)
     if EMBEDDING_DOWN in tensors:  # An embedding is the transpose of a linear layer.
-        tensors = {DOWN: tensors[EMBEDDING_UP].T, UP: tensors[EMBEDDING_DOWN].T}
+        # With the memory layout of a tied LM head's tensors, both round alike and stay tied.
+        tensors = {
+            DOWN: tensors[EMBEDDING_UP].T.contiguous(),
+            UP: tensors[EMBEDDING_DOWN].T.contiguous(),
+        }
     if DOWN not in tensors:
         return weight_OI
     rank = len(tensors[DOWN])

@@ -154,6 +154,8 @@ def _check_head(
     config = directory / "config.json"
     declared = text_config(read_settings(config)).get("tie_word_embeddings")
     is_tied = spec.tied_embeddings if spec else declared
+    if HEAD in tensors and EMBEDDING not in tensors and spec is None and is_supported(directory):
+        raise ValueError(f"{directory}: the weights have no {EMBEDDING}. Download them again.")
     if EMBEDDING not in tensors or is_tied is None:
         return
     if not is_tied and not any(name.startswith("lm_head.") for name in tensors):

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from megadistill.convert.shapes import HEAD
+from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.resolve import ADAPTER_CONFIG, check_content, read_settings
 
 SINGLE_FILE = "model.safetensors"
@@ -103,8 +103,11 @@ def stored_tensors(directory: Path) -> dict[str, list[StoredTensor]]:
         return {name: [tensor] for name, tensor in read_header(directory / SINGLE_FILE).items()}
     files = _read_index(index)
     headers = {file: read_header(directory / file) for file in sorted(set(files.values()))}
-    # Some tools list a tied LM head that they do not store. `weight_checks` reports an untied one.
-    files = {n: f for n, f in files.items() if n in headers[f] or not n.endswith(HEAD)}
+    # Some tools list both halves of a tied pair but store one. `weight_checks` reports an untied
+    # model that lacks the other.
+    halves = (HEAD, EMBEDDING.removeprefix("model"))
+    if any(name.endswith(halves) and name in headers[file] for name, file in files.items()):
+        files = {n: f for n, f in files.items() if n in headers[f] or not n.endswith(halves)}
     if absent := sorted(name for name, file in files.items() if name not in headers[file]):
         raise ValueError(
             f"{index}: lists {len(absent)} tensors that are missing from their files, such as "

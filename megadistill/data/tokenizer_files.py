@@ -45,12 +45,17 @@ def tokenizer_home(directory: Path) -> Path | None:
     )
 
 
+def embedding_rows(directory: Path) -> float:
+    """Return the `vocab_size` of a model's config, or infinity if it has none."""
+    return text_config(read_settings(directory / "config.json")).get("vocab_size") or math.inf
+
+
 def check_ids(directory: Path, vocabulary: Mapping[str, int]) -> None:
     """Raise `ValueError` if a token ID is out of range for the model's embedding.
 
     Control tokens that chats never use are allowed. Gemma 3's text models have one for images.
     """
-    size = text_config(read_settings(directory / "config.json")).get("vocab_size") or math.inf
+    size = embedding_rows(directory)
     out_of_range = {token for token, token_id in vocabulary.items() if token_id >= size}
     if out_of_range and (out_of_range := out_of_range - unused_tokens(directory, controls=True)):
         raise ValueError(

@@ -5,7 +5,7 @@ changes what the other IDs mean, so such models still share a vocabulary.
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -14,6 +14,7 @@ from typing import Self
 from megadistill.data.tokenizer_files import (
     TOKENIZER,
     chat_templates,
+    embedding_rows,
     end_token,
     read_vocabulary,
     stop_ids,
@@ -21,10 +22,12 @@ from megadistill.data.tokenizer_files import (
 from megadistill.resolve import read_settings
 
 _PLACEHOLDER = re.compile(
-    r"[<\[].*(reserved|unused|placeholder|dummy|extra_id|(special|control)_\d|pad(_?token)?\b)"
-    r".*[>\]]",
+    r"[<\[](.*[\W_])?"
+    r"((reserved|unused|place.?holder|dummy|extra_id)\D*\d+|(special|control|extra)_\d+"
+    r"|pad(ding|_?token|_id|\d+)?)\W*[>\]]",
     re.IGNORECASE,
 )
+"""Matches pad tokens and numbered spare ones, but not words such as `<scratchpad>`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,7 +66,7 @@ class Vocabulary:
     @cached_property
     def placeholders(self) -> set[str]:
         """The padding and reserved tokens, which have no meaning."""
-        return {token for token in self.added if _PLACEHOLDER.fullmatch(token)} - self.markers
+        return {*filter(_PLACEHOLDER.fullmatch, self.ids or self.added)} - self.markers
 
     @cached_property
     def meaningful(self) -> set[str]:
@@ -104,7 +107,7 @@ class Vocabulary:
 
         Turn markers count only with `markers`, and only if `other` has room for them.
         """
-        tokens = (self.added.keys() - self.markers) | self.renamed_in(other)
+        tokens = (self.added.keys() - self.markers) | self.placeholders | self.renamed_in(other)
         return tokens | {*self.lacked_by(other)} if markers else tokens
 
     def conflicts(self, other: "Vocabulary") -> list[int]:
@@ -146,6 +149,13 @@ def missing_stop_ids(directory: Path, stops: Collection[int]) -> set[int]:
     ends = {n for token, n in stopping.items() if any(token in text for text in templates)}
     ends = ends or {n for token, n in stopping.items() if token == end_token(directory)}
     return ends if ends.isdisjoint(stops) else set()
+
+
+def learned_stop_ids(directory: Path, models: Iterable[Path]) -> set[int]:
+    """Return the `missing_stop_ids` of `models` that the model in `directory` can write."""
+    stops = stop_ids(directory)
+    rows = embedding_rows(directory)
+    return {n for model in models for n in missing_stop_ids(model, stops) if n < rows}
 
 
 def describe_tokens(tokens: list[str]) -> str:

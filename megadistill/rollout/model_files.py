@@ -7,7 +7,7 @@ from typing import Any
 from megadistill.config.schema import RunConfig
 from megadistill.convert.families import parse_spec
 from megadistill.data.tokenizer_files import stop_ids
-from megadistill.data.vocabularies import missing_stop_ids
+from megadistill.data.vocabularies import learned_stop_ids
 from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import is_wrapper, text_config
 
@@ -42,8 +42,8 @@ def imitated_models(config: RunConfig) -> list[Path]:
 
 def student_stop_ids(config: RunConfig) -> list[int]:
     """Return the student's EOS token IDs, and those of any teacher that ends turns otherwise."""
-    own = eos_token_ids(resolve("model", config.student.path))
-    return sorted({*own}.union(*(missing_stop_ids(one, own) for one in imitated_models(config))))
+    student = resolve("model", config.student.path)
+    return sorted({*eos_token_ids(student), *learned_stop_ids(student, imitated_models(config))})
 
 
 def kv_bytes_per_token(model_config: dict[str, Any], bytes_per_value: int) -> int:

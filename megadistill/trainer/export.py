@@ -70,8 +70,9 @@ def export(parts: Parts, target: Path) -> None:
         remove_torn(target.parent, target.name)
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
-            copy_auxiliary_files(resolve("model", student.path), directory)
-            stop_like(directory, imitated_models(parts.config))
+            base = resolve("model", student.path)
+            copy_auxiliary_files(base, directory)
+            stop_like(directory, imitated_models(parts.config), base)
             card = model_card(origin_of(parts.run, parts.config))
             (directory / CARD_FILE).write_text(card, encoding="utf-8")
     else:

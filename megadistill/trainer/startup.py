@@ -95,9 +95,17 @@ def _check_ids(config: RunConfig, name: str, student: PreTrainedTokenizerBase) -
         shared = num_shared_ids(config)
         effect = "It gives them almost no probability, so the student unlearns them on its prompts"
         if any(student_vocab[token] >= shared for token in added):
-            effect = "An endpoint cannot be resized, so the student cannot write them in this run"
+            effect = "It cannot be resized, so the student cannot write them in this run"
         log.warning(
             "teachers.%s: lacks the student's %s. %s.", name, describe_tokens(added), effect
+        )
+    if conflicts := ours.conflicts(theirs):
+        log.warning(
+            "teachers.%s: reads the student's %s as %s, which it has at the same IDs. If its "
+            "prompts or responses contain them, set its `tokenizer: own`.",
+            name,
+            describe_tokens([ours.tokens[token_id] for token_id in conflicts]),
+            describe_tokens([theirs.tokens[token_id] for token_id in conflicts]),
         )
     extra_tokens = {
         "student": student_vocab.keys() - teacher_vocab,

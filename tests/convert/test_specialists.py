@@ -3,7 +3,7 @@
 import peft
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -12,6 +12,8 @@ from transformers import (
     TrainingArguments,
 )
 
+from megadistill.config.lora import LoraConfig
+from megadistill.convert import peft_files
 from megadistill.convert.embedding_rows import with_common_rows
 from megadistill.convert.families import read_spec
 from megadistill.convert.merging import merge_linear, merge_ties
@@ -20,6 +22,7 @@ from megadistill.convert.pruning import prune_change
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.tokenizer import load_tokenizer, with_content_as_text
+from megadistill.data.vocabularies import Vocabulary
 from megadistill.preflight import check_model
 from megadistill.resolve import read_settings, resolve
 from megadistill.verify.hugging_face import read_model
@@ -341,3 +344,111 @@ def test_an_adapter_on_a_resized_wrapper_is_merged(tmp_path):
     merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged", base)
     check_model_weights(merged)
     torch.testing.assert_close(logits(read_model(merged), rows), logits(adapted, rows))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"target_modules": r".*\.embed_tokens", "ensure_weight_tying": True},
+        ADAPTERS["adapted and tied"] | {"alpha_pattern": {"embed_tokens": 16}},
+        ADAPTERS["tokens"] | ADAPTERS["head adapted"],
+        ADAPTERS["saved and tied"],
+        ADAPTERS["adapted and tied"],
+    ],
+)
+def test_a_tied_head_follows_the_embedding_only_where_it_did_in_peft(tmp_path, settings):
+    base = write_base(tmp_path / "base", padding=9)
+    trained = write_adapter(base, tmp_path / "adapter", add_labels, settings)
+    merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
+    num_tokens = len(check_model(merged))
+    found = logits(AutoModelForCausalLM.from_pretrained(merged), num_tokens)
+    torch.testing.assert_close(found, logits(trained, num_tokens), atol=1e-4, rtol=1e-4)
+
+
+def test_an_embedding_that_was_only_upcast_stays_as_runs_of_version_0_3_hashed_it(tmp_path):
+    base = write_base(tmp_path / "base", dtype=torch.bfloat16)
+    adapter = tmp_path / "adapter"
+    write_adapter(base, adapter, lambda model, _: model.float(), ADAPTERS["head adapted"])
+    found = read_all(merge_adapter(adapter, tmp_path / "merged"))
+    torch.testing.assert_close(found[EMBEDDING], read_all(base)[EMBEDDING], atol=0, rtol=0)
+
+
+def test_an_adapter_that_peft_saved_offline_gets_rows_for_its_tokens(tmp_path, caplog):
+    """Without the base's config, peft assumes that the embedding was not resized."""
+    base = write_base(tmp_path / "base")
+    write_adapter(base, tmp_path / "adapter", add_labels, {}, save_embedding_layers=False)
+    merged = merge_adapter(tmp_path / "adapter", tmp_path / "merged")
+    row = weights_of(merged)[EMBEDDING][check_model(merged)["<no>"]]
+    torch.testing.assert_close(row, weights_of(base)[EMBEDDING].mean(0))
+    assert f"new rows of {EMBEDDING}" in caplog.text
+
+
+@pytest.mark.integration
+def test_an_adapter_checkpoint_is_merged_again_after_its_runs_template_changes(tmp_path):
+    base = write_base(tmp_path / "base")
+    checkpoint = tmp_path / "run" / "checkpoint-5"
+    write_adapter(base, checkpoint, add_pad, {})
+    AutoTokenizer.from_pretrained(checkpoint).save_pretrained(checkpoint.parent)
+    resolve("model", str(remove_tokenizer(checkpoint)))
+    (checkpoint.parent / "chat_template.jinja").write_text(CHATML)
+    assert load_tokenizer(checkpoint).chat_template == CHATML
+
+
+def test_an_exported_adapter_names_the_users_model_and_not_its_cached_copy(tmp_path):
+    base = write_base(tmp_path / "base")
+    student = store_tied(write_specialist(base, tmp_path / "student"), "trained apart")
+    name = f"{remove_tokenizer(student)}::{base}"
+    peft_files.write_adapter(tmp_path, [], LoraConfig(rank=1, alpha=1), name)
+    assert peft.PeftConfig.from_pretrained(tmp_path).base_model_name_or_path == str(student)
+
+
+def test_an_index_may_list_a_tied_embedding_that_is_stored_only_as_the_head(tmp_path):
+    model = store_tied(write_base(tmp_path / "base"), "only the head")
+    files = dict.fromkeys([*load_file(model / "model.safetensors"), EMBEDDING], "one.safetensors")
+    (model / "model.safetensors").rename(model / "one.safetensors")
+    index = model / "model.safetensors.index.json"
+    index.write_text("{}")
+    edit_json(index, metadata={}, weight_map=files)
+    merged = merge_linear([model, model], tmp_path / "merged")
+    torch.testing.assert_close(weights_of(merged), weights_of(model))
+    edit_json(model / "config.json", tie_word_embeddings=False)
+    with pytest.raises(ValueError, match=f"no {EMBEDDING}"):
+        merge_linear([model, model], tmp_path / "untied")
+
+
+def test_half_of_a_tied_heads_lora_pair_is_rejected(tmp_path):
+    adapter = tmp_path / "adapter"
+    write_adapter(write_base(tmp_path / "base"), adapter, add_pad, ADAPTERS["adapted and tied"])
+    file = adapter / "adapter_model.safetensors"
+    save_file({k: v.clone() for k, v in load_file(file).items() if "head.lora_B" not in k}, file)
+    with pytest.raises(ValueError, match=r"lacks .*lm_head\.lora_B"):
+        merge_adapter(adapter, tmp_path / "merged")
+
+
+def test_a_new_generation_config_keeps_the_other_token_ids(tmp_path):
+    base = write_base(tmp_path / "base")
+    specialist = write_specialist(base, tmp_path / "specialist", use_chatml)
+    (specialist / "generation_config.json").unlink()
+    edit_json(specialist / "config.json", pad_token_id=3)
+    merged = merge_linear([specialist, base], tmp_path / "merged")
+    assert AutoModelForCausalLM.from_pretrained(merged).generation_config.pad_token_id == 3
+
+
+def test_only_padding_and_numbered_spare_tokens_are_placeholders(tmp_path):
+    words = ["<scratchpad>", "</scratchpad>", "<reserved>", "[UNUSED]", "<preserved_1>"]
+    spare = ["[PAD]", "<|PAD_TOKEN|>", "<|finetune_right_pad_id|>", "[PAD151665]", "<SPECIAL_20>"]
+    spare += ["<|reserved_special_token_3|>", "[control_8]", "<|dummy_0|>", "<|extra_0|>"]
+    added = {token: number for number, token in enumerate(words + spare)}
+    (tmp_path / "added_tokens.json").write_text("{}")
+    edit_json(tmp_path / "added_tokens.json", **added)
+    # A SentencePiece vocabulary may have its spare tokens among the ordinary pieces.
+    vocabulary = Vocabulary(directory=tmp_path, ids=added | {"<unused12>": 99})
+    assert vocabulary.meaningful == {*words}
+
+
+def test_a_merge_names_the_tokens_that_its_tokenizer_lacks(tmp_path, caplog):
+    base = write_base(tmp_path / "base")
+    labels = write_specialist(base, tmp_path / "labels", add_labels)
+    rename_token(base, "<|reserved_0|>", "<|verdict|>")
+    merge_linear([labels, base], tmp_path / "merged")
+    assert "'<|verdict|>'" in caplog.text

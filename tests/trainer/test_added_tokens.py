@@ -3,16 +3,22 @@
 import numpy as np
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config
 
 from megadistill.config import RunConfig, parse
-from megadistill.convert.embedding_rows import sampling_teacher
+from megadistill.convert.embedding_rows import sampling_teacher, scoring_teacher
 from megadistill.convert.families import num_shared_ids, read_spec
+from megadistill.preflight import model_problems
+from megadistill.resolve import teacher_directory
 from megadistill.rollout.model_files import student_stop_ids
 from megadistill.rollout.teacher_engine import teacher_arguments
+from megadistill.trainer.startup import common_tokenizer
 from tests.specialists import (
     add_labels,
     add_pad,
+    edit_json,
+    remove_tokenizer,
+    rename_token,
     store_tied,
     use_chatml,
     weights_of,
@@ -106,3 +112,41 @@ def test_the_students_engines_can_load_a_teacher_that_was_smaller_and_tied(tmp_p
     expected = AutoModelForCausalLM.from_pretrained(base)
     expected.resize_token_embeddings(read_spec(student).vocab_size)
     torch.testing.assert_close(weights_of(sampled), expected.state_dict(), atol=1e-4, rtol=0)
+
+
+def test_a_teacher_whose_end_token_the_student_cannot_write_is_rejected(tmp_path):
+    base = write_base(tmp_path / "base")
+    teacher = write_specialist(base, tmp_path / "teacher", use_chatml)
+    config = config_with(tmp_path, base, path=str(teacher))
+    assert any("'<|im_end|>'" in problem for problem in model_problems(config))
+    # With the student's EOS token it is accepted, but vLLM rejects stop IDs that have no row.
+    edit_json(teacher / "tokenizer_config.json", eos_token="<|endoftext|>")
+    common_tokenizer(config)
+    assert max(student_stop_ids(config)) < read_spec(base).vocab_size
+
+
+def test_a_teacher_that_added_another_token_at_the_same_id_gets_a_warning(tmp_path, caplog):
+    base = write_base(tmp_path / "base")
+    student, teacher = (write_specialist(base, tmp_path / name, add_labels) for name in "ab")
+    rename_token(teacher, "<yes>", "<spam>")
+    common_tokenizer(config_with(tmp_path, student, path=str(teacher)))
+    assert "'<yes>' as '<spam>'" in caplog.text
+
+
+def test_a_served_teacher_whose_embedding_has_another_name_is_not_resized(tmp_path):
+    base = write_base(tmp_path / "base")
+    student = write_specialist(base, tmp_path / "student", add_labels)
+    rows = read_spec(base).vocab_size
+    settings = GPT2Config(vocab_size=rows, n_embd=8, n_layer=1, n_head=1)
+    AutoModelForCausalLM.from_config(settings).save_pretrained(base)
+    config = config_with(tmp_path, student, path=str(base), serve={})
+    assert scoring_teacher(config, config.teachers["big"]) == base
+    assert num_shared_ids(config) == rows
+
+
+def test_an_endpoints_checkpoint_may_use_the_tokenizer_of_its_base(tmp_path):
+    base = write_base(tmp_path / "base")
+    teacher = remove_tokenizer(write_specialist(base, tmp_path / "teacher"))
+    endpoint = {"base_url": "http://127.0.0.1:1/v1", "model": "big"}  # It is never contacted.
+    config = config_with(tmp_path, base, path=f"{teacher}::{base}", endpoint=endpoint)
+    assert (teacher_directory(config.teachers["big"]) / "tokenizer.json").is_file()
