@@ -163,7 +163,7 @@ def open_compatible(sources: Sequence[str | Path]) -> ModelSet:
                     f"as in {first.directory}. Only models with the same architecture can be "
                     "merged."
                 )
-        for name in dict.fromkeys((*models.names, *other.names)):
+        for name in dict.fromkeys((*models.names, *models.stored_names(index))):
             shapes = [models.shape(0, name), models.shape(index, name)]
             if shapes[0] != shapes[1]:
                 in_first, in_other = ("absent" if shape is None else shape for shape in shapes)

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from megadistill.convert.embedding_rows import common_rows
 from megadistill.convert.hf_files import SafetensorsWriter
-from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN
+from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.convert.text_model import TextModelReader
 from megadistill.data.tokenizer_files import has_tokenizer, stop_ids
 from megadistill.data.vocabularies import Vocabulary
@@ -32,7 +32,8 @@ class ModelSet:
         self.vocabularies = [Vocabulary.read(reader.directory) for reader in self.readers]
         first = self.readers[0]
         self._unties = first.is_tied and not all(reader.is_tied for reader in self.readers)
-        self.names = (*first.names, HEAD) if self._unties else first.names
+        names = self.stored_names(0)
+        self.names = (*names, HEAD) if self._unties else names
         """The plain names of the result's tensors."""
         self.rows: int | None = None
         """The result's vocabulary size, or None if the embeddings have another name."""
@@ -40,6 +41,14 @@ class ModelSet:
             sizes = [reader.shape(EMBEDDING)[0] for reader in self.readers]
             self.rows = common_rows(self.vocabularies, sizes)
             self._has_row_MV = _rows_with_values(self.vocabularies, sizes, self.rows)
+
+    def stored_names(self, model: int) -> tuple[str, ...]:
+        """Return the names of a model's tensors, except recomputed buffers that another lacks."""
+        return tuple(
+            name
+            for name in self.readers[model].names
+            if not is_buffer(name) or all(name in reader for reader in self.readers)
+        )
 
     def shape(self, model: int, name: str) -> tuple[int, ...] | None:
         """Return the shape of what `read` returns, or None if the model has no such tensor."""

@@ -34,10 +34,10 @@ def prune_change(tuned: str | Path, base: str | Path, target: str | Path, keep: 
     if not 0 < keep <= 1:
         raise ValueError(f"keep: found {keep}, expected a fraction above 0 and at most 1")
     models = ModelSet([tuned, base])
-    tuned_reader, base_reader = models.readers
+    tuned_reader = models.readers[0]
     for reader in models.readers:
         check_weights(reader.directory)
-    names = sorted({*tuned_reader.names, *base_reader.names})
+    names = sorted({*models.stored_names(0), *models.stored_names(1)})
     if differing := [n for n in names if None in (models.shape(0, n), models.shape(1, n))]:
         raise ValueError(
             f"{tuned} and {base}: {len(differing)} tensors exist in only one of the two models, "

@@ -107,8 +107,9 @@ def sample_lengths(
 
 def assumed_lengths(workspace: Workspace, machine: Machine, domain: Domain) -> SampledLengths:
     """Return lengths for an estimate: thoughts that use a quarter of `thought_tokens`, if set."""
-    limit = workspace.config.thought_tokens or 0
-    thoughts = Thoughts(limit / 4, min(limit, machine.max_context))
+    wanted = workspace.config.thought_tokens or 0
+    limit = min(wanted, machine.max_context)
+    thoughts = Thoughts(min(wanted / 4, limit / 2), limit)
     mean = thoughts.mean and thoughts.mean + domain.answer_tokens.mean
     return SampledLengths(domain=thoughts, general=thoughts, response_mean=mean)
 

@@ -1,5 +1,6 @@
 """`recover --dry-run`: the plan of a recovery, with its modeled time, memory and disk space."""
 
+import json
 import tempfile
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -7,17 +8,20 @@ from datetime import timedelta
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokenizer import load_tokenizer
+from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines import recover_fit_plan, recover_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
-from megadistill.pipelines.domain import FEW_ROWS, prepare_domain
+from megadistill.pipelines.domain import FEW_ROWS, Domain, prepare_domain
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Fit, Machine, gpu_of, probe
 from megadistill.pipelines.model_pair import fit_problem
 from megadistill.pipelines.recover_inputs import general_rows
+from megadistill.pipelines.recover_texts import overrun
 from megadistill.pipelines.replanning import site_of
 from megadistill.pipelines.resources import (
     Needs,
     check_engine,
+    disk_problem,
     fitting_needs,
     memory_problem,
     training_needs,
@@ -27,6 +31,8 @@ from megadistill.planning.estimate import GIB
 
 WIDTH = 38
 """The width of the column of labels."""
+EXCERPT = 200
+"""The characters that are shown of each end of a long message."""
 
 
 def describe_recovery(config: RecoverConfig) -> list[str]:
@@ -37,8 +43,10 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
     if config.domain is None:
         raise ValueError("--domain: missing, but --dry-run needs the lengths of its rows")
     with tempfile.TemporaryDirectory() as folder:
+        root = config.root
         config = config.model_copy(update={"output": folder})
         comparison = _comparison(config)
+        rows = list(_rows(comparison.domain))
         machine = comparison.machine
         layout: Fit | None
         if config.fits_first and fit_problem(machine.student, machine.base) is None:
@@ -46,14 +54,26 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             layout = plan.layout if plan.steps else None
             needs = fitting_needs(machine, plan.layout, plan.tokens)
             seconds = plan.seconds
+            budgeted_s = plan.budgeted_s
+            choice = _training(config, plan.layout, has_time=bool(plan.steps))
         else:
             training = recover_plan.make_plan(config, comparison, 0.0)
             layout = training.fit
             needs = training_needs(machine, training)
             seconds = training.seconds
+            budgeted_s = sum(seconds.values())
+            choice = _training(config, layout, has_time=True)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
-    return [*_assumptions(comparison, layout), *_times(seconds), *_sizes(machine, needs, layout)]
+    warnings = filter(None, (overrun(config, budgeted_s), disk_problem(root, needs)))
+    return [
+        *_assumptions(comparison),
+        choice,
+        *rows,
+        *_times(seconds),
+        *_sizes(machine, needs, layout),
+        *(f"\nWarning: {warning}" for warning in warnings),
+    ]
 
 
 def _comparison(config: RecoverConfig) -> Comparison:
@@ -84,11 +104,12 @@ def _comparison(config: RecoverConfig) -> Comparison:
     )
 
 
-def _assumptions(comparison: Comparison, layout: Fit | None) -> Iterator[str]:
+def _assumptions(comparison: Comparison) -> Iterator[str]:
     machine = comparison.machine
     config = machine.config
     billions = machine.student.num_parameters / 1e9
     yield f"A recovery of {billions:.2f}B parameters on {site_of(config)}. All figures are modeled."
+    yield "The weight files and the number of GPUs are checked only when it starts."
     if machine.on_gpu and (assumption := gpu_of(config).assumption):
         yield assumption
     if mean := comparison.lengths.domain.mean:
@@ -96,10 +117,32 @@ def _assumptions(comparison: Comparison, layout: Fit | None) -> Iterator[str]:
         yield f"Thoughts get room for {room:,} tokens, and are assumed to have {mean:,.0f}."
     else:
         yield "The models are assumed not to think. If they do, add thought_tokens=N."
-    if layout is None:
-        yield "Nothing is trained, for lack of memory or time, or because the method is `fit`."
-    else:
-        yield f"Training changes {'LoRA adapters' if layout.has_adapters else 'all weights'}."
+
+
+def _training(config: RecoverConfig, layout: Fit | None, *, has_time: bool) -> str:
+    if config.method == "fit":
+        return "Nothing is trained, because the method is `fit`."
+    if layout is None or not has_time:
+        return f"Nothing is trained, for lack of {'memory' if layout is None else 'time'}."
+    return f"Training changes {'LoRA adapters' if layout.has_adapters else 'all weights'}."
+
+
+def _rows(domain: Domain) -> Iterator[str]:
+    """Describe the split and the metric, and show one row as it was read."""
+    yield (
+        f"\nThe domain has {domain.train.count:,} training, {domain.validation.count:,} validation "
+        f"and {domain.test.count:,} test rows."
+    )
+    if domain.has_answers and domain.metric is not None:
+        yield f"Metric: {metric_title(domain.metric)}."
+    yield "One validation row:"
+    with domain.validation.path.open("rb") as stream:
+        messages = json.loads(stream.readline())["messages"]
+    for message in messages:
+        text = repr(message.get("content") or message.get("tool_calls"))
+        if len(text) > 2 * EXCERPT:
+            text = f"{text[:EXCERPT]} [...] {text[-EXCERPT:]}"
+        yield f"  {message['role']}: {text}"
 
 
 def _times(seconds: Mapping[str, float]) -> Iterator[str]:

@@ -12,7 +12,7 @@ from megadistill.fitting.calibration import default_tokens
 from megadistill.pipelines import recover_fit_plan, recover_plan, specialize_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.domain import Domain
-from megadistill.pipelines.fits import fit_host_bytes
+from megadistill.pipelines.fits import fit_host_bytes, fit_tokens
 from megadistill.pipelines.machine import Fit, Machine, gpu_of
 from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS
 from megadistill.pipelines.specialize_refining import Rewriter
@@ -62,8 +62,9 @@ def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, f
         workspace=workspace, machine=machine, domain=stand_in, general=general, sizes=sizes
     )
     if fits:
-        layout = recover_fit_plan.make_plan(config, comparison, 0.0).layout
-        return fitting_needs(machine, None if workspace.has_finished("distill") else layout)
+        plan = recover_fit_plan.make_plan(config, comparison, 0.0)
+        layout = None if workspace.has_finished("distill") else plan.layout
+        return fitting_needs(machine, layout, min(plan.tokens, default_tokens(machine.student)))
     return training_needs(machine, recover_plan.make_plan(config, comparison, 0.0))
 
 
@@ -148,17 +149,24 @@ def check_resources(machine: Machine, needs: Needs) -> None:
         log.warning("%s", assumption)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
-    folder = next(folder for folder in (config.root, *config.root.parents) if folder.exists())
+    if problem := disk_problem(config.root, needs):
+        raise ValueError(problem)
+
+
+def disk_problem(root: Path, needs: Needs) -> str | None:
+    """Return why the output directory has too little space, or None."""
+    folder = next(folder for folder in (root, *root.parents) if folder.exists())
     free = shutil.disk_usage(folder).free
-    needed = needs.disk - _used_bytes(config.root)
+    needed = needs.disk - _used_bytes(root)
     if free < needed:
         advice = "Free some space, or choose another directory."
         if needs.disk_without_training is not None:
             advice += f" With --method fit, {needs.disk_without_training / GIB:.1f} GiB are enough."
-        raise ValueError(
+        return (
             f"--output: {free / GIB:.1f} GiB are free at {folder}, but the models and checkpoints "
             f"need up to {needed / GIB:.1f} GiB. {advice}"
         )
+    return None
 
 
 def memory_problem(machine: Machine, needs: Needs) -> str | None:
@@ -173,9 +181,13 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
     needed = needs.fit_host + (0.0 if machine.on_gpu else needs.fit_device)
     if (memory := machine.host_memory) is not None and needed > memory:
         place = "cluster.memory_gib is" if config.slurm else "this machine has"
+        fewest = needed - needs.fit_host + fit_host_bytes(machine, fit_tokens(machine, effort=0.0))
+        remedy = f"--method {other} if there is memory for training"
+        if isinstance(config, RecoverConfig) and fewest <= memory:
+            remedy = "a short --minutes, which makes the fit read fewer tokens"
         return (
             f"The fit needs {needed / GIB:.0f} GiB of host memory, but {place} {memory / GIB:.0f} "
-            f"GiB. Use more memory, or --method {other}."
+            f"GiB. Use more memory, or {remedy}."
         )
     return None
 

@@ -19,7 +19,7 @@ CARDS = {
     "l4": "l4",
 }
 """A pattern in a GPU's name -> the entry of `GPUS` with its memory and about its speed."""
-WITHOUT_BF16 = "v100s?|p100|p40|t4|k80|[12]080|quadro rtx|titan"
+WITHOUT_BF16 = "v100s?|p100|p40|t4|k80|[12]080|quadro rtx|rtx ?8000|titan"
 """The common GPUs from before Ampere."""
 _SIZE = re.compile(r"(?<![a-z\d])(\d{2,3}) ?gb?(?![a-z\d])")
 

@@ -181,6 +181,21 @@ def test_a_resized_copy_has_the_rows_that_transformers_gives_it(tmp_path, edit, 
     assert directory.name not in card
 
 
+def test_a_rotary_table_that_only_one_model_stores_does_not_prevent_merging(tmp_path):
+    base = write_base(tmp_path / "base")
+    specialist = write_specialist(base, tmp_path / "specialist")
+    expected = weights_of(merge_linear([specialist, base], tmp_path / "plain"))
+    table = {"model.layers.0.self_attn.rotary_emb.inv_freq": torch.ones(4)}
+    file = base / "model.safetensors"
+    tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}
+    save_file(tensors | table, file, {"format": "pt"})
+    for number, models in enumerate(([specialist, base], [base, specialist])):
+        merged = merge_linear(models, tmp_path / f"merged-{number}")
+        torch.testing.assert_close(weights_of(merged), expected, rtol=0, atol=0)
+    prune_change(specialist, base, tmp_path / "pruned", 0.5)
+    assert weights_of(tmp_path / "pruned").keys() == expected.keys()
+
+
 def test_gemma_4s_per_layer_embeddings_are_resized_and_merged_too(tmp_path):
     base = oracle.write_model(CASES["gemma4_shared"], tmp_path)
     model = read_model(base)

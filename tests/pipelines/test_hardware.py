@@ -270,8 +270,21 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
         r"(?s)room for 4,000.*all weights.*train .*total.*disk, at most +3\d\d\.", text
     )
     assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24") == 0
-    assert "Nothing is trained" in capsys.readouterr().out
+    assert "Nothing is trained, for lack of memory" in capsys.readouterr().out
+    assert re.search(r"Metric: Exact match.*\n.*\n  user: '.+'\n  assistant: '.+'", text)
+    with mock.patch.object(shutil, "disk_usage", return_value=SimpleNamespace(free=2**30)):
+        assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24 --minutes 5") == 0
+    assert re.search(r"(?s)--minutes 5 is too short.*1\.0 GiB are free", capsys.readouterr().out)
     assert not (tmp_path / "out").exists()
+
+
+def test_the_advice_on_too_little_host_memory_works(simulate_recover, large):
+    settings = large | on(1, 1, 24)
+    settings["cluster"]["memory_gib"] = 24
+    with pytest.raises(ValueError, match=r"host memory.*--minutes"):
+        simulate_recover(settings)
+    _, findings = simulate_recover(settings | {"minutes": 5})
+    assert findings.returned == "recovered"
 
 
 def test_a_limit_in_percent_gets_the_fraction_as_advice(recover_settings, capsys):

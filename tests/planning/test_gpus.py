@@ -72,6 +72,7 @@ def test_a_slurm_type_gives_the_memory_or_a_stated_assumption(gpu_type, gigabyte
         "Tesla T4",
         "rtx2080ti",
         "v100",
+        "rtx8000",
         "Quadro RTX 8000",
         "NVIDIA TITAN RTX",
     ],
