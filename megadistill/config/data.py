@@ -8,7 +8,7 @@ from pydantic import Field
 
 from megadistill.config.custom import CustomConfig, Kwargs
 from megadistill.config.fields import Config, NaturalInt, PositiveInt, added_setting
-from megadistill.config.rows import Location, RowConfig, SidecarConfig
+from megadistill.config.rows import FieldNames, Location, RowConfig, SidecarConfig
 
 
 class SourceConfig(Config):
@@ -56,9 +56,9 @@ class RowsSource(SourceConfig, SidecarConfig):
     """Field with the reference answer. If unset, it is a chat's final assistant turn, or it is
     detected along with the prompt.
     """
-    options: str | None = None
+    options: FieldNames | None = None
     """Field with multiple-choice options: a mapping from letter to text, a list, or lines such as
-    `A. text`.
+    `A. text`. It may also be a list of fields with one option each, such as `[A, B, C, D]`.
     """
     row: RowConfig | None = None
     """A row format as in `megadistill prepare`. It replaces `prompt`, `answer` and `options`."""

@@ -9,7 +9,16 @@ from pydantic_core import PydanticCustomError
 
 from megadistill.config.fields import Config, added_setting
 
-MatchKind = Literal["exact_match", "token_f1", "numeric", "regex", "json_fields", "label_set"]
+MatchKind = Literal[
+    "exact_match",
+    "token_f1",
+    "numeric",
+    "regex",
+    "json_fields",
+    "label_set",
+    "multiple_choice",
+    "math_result",
+]
 MATCH_KINDS: tuple[MatchKind, ...] = get_args(MatchKind)
 _KINDS_OF_OPTION: dict[str, tuple[MatchKind, ...]] = {
     "case_sensitive": ("exact_match", "regex", "json_fields", "label_set"),

@@ -23,6 +23,14 @@ Tool = Mapping[str, Any]
 """A tool definition: `{"type": "function", "function": {"name": ..., "parameters": {...}}}`."""
 RowFormat = Literal["auto", "messages", "pairs", "instruction", "choices", "medmcqa"]
 AnswerForm = Literal["json", "references"]
+FieldNames = str | tuple[str, ...]
+"""The name of one field, or of several."""
+
+
+def field_names(*settings: FieldNames | None) -> tuple[str, ...]:
+    """List the fields that some settings name."""
+    groups = ((one,) if isinstance(one, str) else one or () for one in settings)
+    return tuple(name for group in groups for name in group)
 
 
 class Location(NamedTuple):
@@ -36,8 +44,10 @@ class Location(NamedTuple):
 class SidecarConfig(Config):
     """The settings for the fields that accompany a row's prompt and answer."""
 
-    context: str | None = added_setting(None)
-    """Field with a passage, or a list of passages, to put before the question."""
+    context: FieldNames | None = added_setting(None)
+    """Field with a passage, or a list of passages, to put before the question. Several fields,
+    such as `[title, passage]`, are put there in that order.
+    """
     tools: str = added_setting("tools")
     """Field with the tool definitions. Like any field, it may be nested: `metadata.tools`."""
     ignore: tuple[str, ...] = added_setting(())
@@ -72,8 +82,10 @@ class RowConfig(SidecarConfig):
     """Field with the question."""
     answer: str = "answer"
     """Field with the answer."""
-    options: str = "options"
-    """Field with the options. It may be the question's field if the options are its last lines."""
+    options: FieldNames = "options"
+    """Field with the options, or a list of fields with one option each. It may be the question's
+    field if the options are its last lines.
+    """
     messages: str = "messages"
     """Field with the chat turns."""
     instruction: str = "instruction"

@@ -4,10 +4,11 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from megadistill.config.rows import RowConfig
-from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_absent, parsed
+from megadistill.config.rows import FieldNames, RowConfig, field_names
+from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_absent, is_blank, parsed
 from megadistill.data.files import BadRowError
 from megadistill.data.letters import SPECIES
+from megadistill.data.structured_answers import is_unlabeled
 
 LETTERS = "ABCDEFGHIJ"
 _OPTION = re.compile(r"^\s*\(?([A-J])\s*[.):]\s*(.+?)\s*$")
@@ -47,6 +48,14 @@ def read_options(value: Any) -> dict[str, str]:
     }
 
 
+def take_options(cells: Cells, names: FieldNames) -> dict[str, str]:
+    """Read the options in one field, or in several fields with one option each."""
+    values = [cells.take(name) for name in field_names(names)]
+    if len(values) == 1:
+        return read_options(values[0])
+    return read_options([None if is_blank(value) else value for value in values])
+
+
 def normalize_option_letters(options: Mapping[str, str]) -> dict[str, str]:
     """Uppercase the letters. Raises `BadRowError` unless they are A, B, ... without gaps."""
     letters = "".join(options).upper()
@@ -61,20 +70,25 @@ def read_question(cells: Cells, fields: RowConfig) -> tuple[str, dict[str, str]]
     question = cells.text(fields.question, "empty_question")
     if fields.format == "medmcqa":
         return question, {key: cells.text(f"op{key.lower()}", "bad_options") for key in "ABCD"}
-    options = cells.take(fields.options)
-    if fields.options == fields.question:
-        question, options = _split_question(question)
-    return question, normalize_option_letters(read_options(options))
+    if fields.options != fields.question:
+        return question, normalize_option_letters(take_options(cells, fields.options))
+    question, lines = _split_question(question)
+    return question, normalize_option_letters(read_options(lines))
 
 
-def read_choice(cells: Cells, fields: RowConfig, options: Mapping[str, str]) -> str:
-    """Read the answer of a row in the format `choices` or `medmcqa`, as `B. text`."""
+def read_choice(cells: Cells, fields: RowConfig, options: Mapping[str, str]) -> str | None:
+    """Read the answer of a `choices` or `medmcqa` row as `B. text`, or None if it is unlabeled."""
+    name = "cop" if fields.format == "medmcqa" else fields.answer
+    value = cells.take(name)
+    if fields.unlabeled and is_unlabeled("" if value is None else value, fields.unlabeled):
+        cells.notes.append(f"Rows with {value!r:.40} in {name!r} are unlabeled and have no answer.")
+        return None
     if fields.format == "medmcqa" or (fields.numbered and options):
-        name = "cop" if fields.format == "medmcqa" else fields.answer
         letters = dict(enumerate(options, start=fields.letters_from))
-        number = str(cells.take(name))
+        number = str(value)
         if as_scalar(number) not in letters:
             why = f"has {number!r} in {name!r}, expected {', '.join(map(str, letters))}"
+            why += ". If such rows have no answer, list the value in the setting `unlabeled`"
             raise BadRowError("bad_answer", why)
         letter = letters[as_scalar(number)]
     else:

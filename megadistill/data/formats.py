@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from typing import Any, get_args
 
 from megadistill.config.data import RowsSource
-from megadistill.config.rows import Message, RowConfig, RowFormat
+from megadistill.config.rows import Message, RowConfig, RowFormat, field_names
 from megadistill.data import sidecars
 from megadistill.data.cells import Cells, Values, is_blank, parsed, text_of
 from megadistill.data.chats import REASONING, Turns, read_turns, split_turns
@@ -107,8 +107,8 @@ def _read(cells: Cells, fields: RowConfig | RowsSource, *, prompt_only: bool) ->
         draft = read_source(cells, fields)
     else:
         draft = read_format(cells, fields, prompt_only=prompt_only)
-    if fields.context is not None:
-        sidecars.add_context(draft, cells, fields.context)
+    for name in reversed(field_names(fields.context)):
+        sidecars.add_context(draft, cells, name)
     sidecars.add_system_and_history(draft, cells)
     sidecars.add_reasoning(draft, cells)
     sidecars.reject_media(draft, cells)

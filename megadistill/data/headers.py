@@ -3,7 +3,7 @@
 from functools import lru_cache
 
 from megadistill.config.data import RowsSource
-from megadistill.config.rows import RowConfig
+from megadistill.config.rows import RowConfig, field_names
 from megadistill.data import layouts, sidecars
 from megadistill.data.cells import Values
 from megadistill.data.chats import REASONING
@@ -40,14 +40,13 @@ def standard_values(row: Row, fields: RowConfig | RowsSource) -> Values:
     if is_detected and (renaming := renaming_of(row.source)):
         values = renaming.apply(values)
     headers = tuple(values)
-    matched = _matched(headers, (*names, fields.options, fields.context, fields.tools))
+    matched = _matched(headers, field_names(*names, fields.options, fields.context, fields.tools))
     return values if matched == headers else dict(zip(matched, values.values(), strict=True))
 
 
 @lru_cache(maxsize=256)
-def _matched(headers: tuple[str, ...], names: tuple[str | None, ...]) -> tuple[str, ...]:
+def _matched(headers: tuple[str, ...], named: tuple[str, ...]) -> tuple[str, ...]:
     """Match headers to the names in the settings, and the remaining ones to the known names."""
-    named = [name for name in names if name is not None]
     taken = {name.strip().casefold() for name in named}
     known = [name for name in KNOWN if name.casefold() not in taken]
     return tuple(match_fields(dict.fromkeys(headers), [*named, *known]))

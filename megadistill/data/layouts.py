@@ -11,7 +11,7 @@ from os.path import commonprefix
 from typing import Any
 
 from megadistill.config.data import RowsSource
-from megadistill.config.rows import RowConfig
+from megadistill.config.rows import RowConfig, field_names
 from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
 from megadistill.data.chats import (
     ROLES,
@@ -22,7 +22,7 @@ from megadistill.data.chats import (
     join_turns,
     read_turns,
 )
-from megadistill.data.choices import read_choice, read_options, read_question
+from megadistill.data.choices import read_choice, read_question, take_options
 from megadistill.data.files import BadRowError
 from megadistill.data.records import ACCEPTED, Record
 from megadistill.data.structured_answers import (
@@ -82,7 +82,7 @@ class Draft:
 def read_source(cells: Cells, source: RowsSource) -> Draft:
     """Read a row by a source's `prompt`, `answer` and `options`, detecting what they leave open."""
     is_default = source.prompt == "prompt"
-    cells.used.update(name for name in (source.answer, source.options, source.context) if name)
+    cells.used.update(field_names(source.answer, source.options, source.context))
     # A table of rows in several layouts has empty cells for the fields of the other layouts.
     has_no_prompt = is_default and is_blank(cells.peek("prompt"))
     if has_no_prompt and (
@@ -98,9 +98,9 @@ def read_source(cells: Cells, source: RowsSource) -> Draft:
     else:
         _detect_answer(draft, cells, ANSWERS if is_default else ())
     if source.options and draft.is_question:
-        draft.options = read_options(cells.take(source.options))
+        draft.options = take_options(cells, source.options)
     elif source.options:
-        cells.used.discard(source.options)
+        cells.used.difference_update(field_names(source.options))
     return draft
 
 
@@ -120,8 +120,8 @@ def read_format(cells: Cells, fields: RowConfig, *, prompt_only: bool = False) -
         question, options = read_question(cells, fields)
         draft = _question(fields.question, question)
         draft.options = {} if fields.open_ended else options
-        if not prompt_only:
-            draft.turns.append(_assistant(read_choice(cells, fields, options)))
+        if not prompt_only and (choice := read_choice(cells, fields, options)):
+            draft.turns.append(_assistant(choice))
             draft.answer_name = fields.answer
         return draft
     if kind == "instruction":

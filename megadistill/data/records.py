@@ -155,6 +155,11 @@ def hashed_answer(
     return answer, {key: value for key, value in fields.items() if key != ACCEPTED}
 
 
+def last_question(messages: Sequence[Message]) -> str:
+    """Return the text of the last user turn, or an empty string if there is none."""
+    return next((str(turn["content"]) for turn in reversed(messages) if turn["role"] == "user"), "")
+
+
 def trainable_turns(conversation: Sequence[Message]) -> list[int]:
     """List the indices of the assistant turns that are neither masked nor empty.
 

@@ -17,7 +17,7 @@ from megadistill.config.data import (
     ReasoningGymSource,
     RowsSource,
 )
-from megadistill.config.rows import RowConfig, SidecarConfig
+from megadistill.config.rows import RowConfig, SidecarConfig, field_names
 from megadistill.data.cells import Cells, json_value
 from megadistill.data.class_labels import class_names, with_class_names
 from megadistill.data.files import Row, files_of, read_all
@@ -206,12 +206,12 @@ def _to_records(
     source: RowsSource, unused: UnusedFields | None, *, medical: bool, columns: bool
 ) -> Iterator[Record]:
     fields: RowConfig | RowsSource = source
-    named = [source.answer, source.options]
+    named = field_names(source.answer, source.options)
     if source.row is not None:
         shared = source.model_dump(include=set(SidecarConfig.model_fields))  # Only if they are set.
         fields = source.row.model_copy(update=shared)
-        named = []
-    unseen = {name for name in (*named, fields.context) if name is not None}
+        named = () if isinstance(source.row.options, str) else source.row.options
+    unseen = set(field_names(named, fields.context))
     row = None
     for row in source_rows(source):
         record = to_record(row, fields, medical=medical, unused=unused)

@@ -34,14 +34,6 @@ _METADATA = re.compile(
     r"|decision|original|rewrite|filtered)s?|(num|n|is|has)_.*|_.*|unnamed.*"
 )
 """Names that describe a row. They include the columns that `prepare` and `refine` add."""
-_BOOKKEEPING = re.compile(
-    r"(.*_)?(u?u?id|idx|hash|dataset|license|licence|split|subset|url|link|path|file|filename"
-    r"|timestamp|at|meta|metadata|offset)s?"
-    # With another word before them, as in `body_part` or `target_language`, these may matter.
-    r"|index|key|(data_)?source|part|version|model|generator|lang|language|length|qid|row"
-    r"|num_(token|word|turn)s|(token|word|turn)_count|_.*|unnamed.*"
-)
-"""Names of the fields that cannot matter to a prompt or its answer."""
 _VERDICT = re.compile(r"correct|verified|valid$|passed|success", re.IGNORECASE)
 """Names under which a false value says that the answer is wrong."""
 _SWITCH_VALUES = ("on", "off", "low", "medium", "high", "true", "false")
@@ -60,11 +52,12 @@ class UnusedFields:
     ) -> None:
         """`source` starts the warning. `known` names the fields that the caller uses itself.
 
-        With `strict`, the warning names every field that may matter, such as a title or a number.
+        With `strict`, the warning names every unused field, since even an ID or a URL may matter.
         """
         self._source = source
         self._advice = advice
-        self._matters = may_matter if strict else looks_meaningful
+        self._matters = _has_value if strict else looks_meaningful
+        self._max_fields = None if strict else MAX_NAMED
         self._known = set(known)
         self._fields: dict[str, None] = {}
         self._notes: dict[str, None] = {}
@@ -87,7 +80,7 @@ class UnusedFields:
         """Log one warning, if anything was lost. `used` adds to the `known` fields."""
         sentences = list(self._notes)[:MAX_NAMED]
         if fields := [name for name in self._fields if name not in used]:
-            names = ", ".join(map(repr, fields[:MAX_NAMED]))
+            names = ", ".join(map(repr, fields[: self._max_fields]))
             sentences.insert(0, f"These fields are not used: {names}. {advice or self._advice}")
         if sentences:
             log.warning("%s: %s", self._source, " ".join(sentences))
@@ -117,15 +110,8 @@ def looks_meaningful(name: str, value: Any) -> bool:
     return any(isinstance(item, dict | list) or _is_prose(item) for item in items or [value])
 
 
-def may_matter(name: str, value: Any) -> bool:
-    """Return whether a field has a value that is more than an ID or a note on the row's origin."""
-    if looks_meaningful(name, value) or _is_prose(value):
-        return True
-    return (
-        bool(name)
-        and not is_blank(value)
-        and not any(map(_BOOKKEEPING.fullmatch, _spellings(name)))
-    )
+def _has_value(name: str, value: Any) -> bool:
+    return bool(name) and not is_blank(value)
 
 
 def is_switch(value: Any) -> bool:

@@ -2,7 +2,6 @@
 
 import json
 import re
-from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -11,9 +10,16 @@ from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL
 from megadistill.evaluate.answers import label_sets
 from megadistill.evaluate.answers.json_values import (
     find_json,
+    find_value,
     flatten,
     reference_json,
     whole_json,
+    whole_value,
+)
+from megadistill.evaluate.answers.math_answers import (
+    has_math_verify,
+    have_same_result,
+    written_result,
 )
 from megadistill.evaluate.answers.numbers import (
     final_number,
@@ -21,7 +27,9 @@ from megadistill.evaluate.answers.numbers import (
     reference_number,
     tagged_answer,
 )
+from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
 from megadistill.evaluate.answers.text import normalize, token_f1, tokenize
+from megadistill.evaluate.benchmarks.letters import ANY
 from megadistill.inference.thoughts import split_thought
 
 Reference = str | Sequence[str]
@@ -34,6 +42,8 @@ TITLES: dict[MatchKind, str] = {
     "regex": "Regex match",
     "json_fields": "JSON fields",
     "label_set": "Label set F1",
+    "multiple_choice": "Choice accuracy",
+    "math_result": "Math accuracy",
 }
 WHOLE_KINDS: tuple[MatchKind, ...] = ("json_fields", "label_set")
 """The rules that compare a list as a whole."""
@@ -47,6 +57,9 @@ MAX_SHOWN = 5
 """Number of alternative references that a report shows."""
 MAX_INSPECTED = 5000
 """Approximate number of references that `choose_metric` reads."""
+CONTINUOUS_SHARE = 0.4
+"""Share of the references with decimal places from which they look like measurements."""
+_DECIMAL = re.compile(r"-?\d+\.\d+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,16 +75,19 @@ class Comparison:
 NO_ANSWER = Comparison(0.0, None)
 
 
-def score_answer(metric: MatchConfig, answer: str, reference: Reference) -> float:
+def score_answer(metric: MatchConfig, answer: str, reference: Reference, prompt: str = "") -> float:
     """Score an answer from 0 to 1, as `compare_answer` does."""
-    return compare_answer(metric, answer, reference).value
+    return compare_answer(metric, answer, reference, prompt).value
 
 
-def compare_answer(metric: MatchConfig, answer: str, reference: Reference) -> Comparison:
+def compare_answer(
+    metric: MatchConfig, answer: str, reference: Reference, prompt: str = ""
+) -> Comparison:
     """Compare an answer with its reference, ignoring a thought in either.
 
     An empty answer scores 0. A reference that the rule cannot use (see `reference_problem`), such
     as `unknown` among numbers, must be matched exactly. Of several references, the best counts.
+    `multiple_choice` finds the options in the `prompt`.
     """
     answer = _answer_of(answer)
     if not answer:
@@ -81,11 +97,16 @@ def compare_answer(metric: MatchConfig, answer: str, reference: Reference) -> Co
         answer = tagged_answer(answer) or answer
     if metric.kind == "label_set" and len(texts) > 1 and label_sets.whole_array(texts[0]) is None:
         texts = [json.dumps(texts)]  # Under this rule, a list of plain texts is one set.
-    comparisons = (
-        (_exact_match if _problem(metric, text) else _RULES[metric.kind])(metric, answer, text)
-        for text in texts
-    )
+    comparisons = (_compare(metric, answer, text, prompt) for text in texts)
     return max(comparisons, key=lambda comparison: comparison.value)
+
+
+def _compare(metric: MatchConfig, answer: str, reference: str, prompt: str) -> Comparison:
+    if _problem(metric, reference, prompt):
+        return _exact_match(metric, answer, reference)
+    if metric.kind == "multiple_choice":
+        return _multiple_choice(answer, reference, prompt)
+    return _RULES[metric.kind](metric, answer, reference)
 
 
 def reference_text(reference: Reference) -> str:
@@ -107,18 +128,20 @@ def metric_title(metric: MatchConfig) -> str:
     return TITLES[metric.kind]
 
 
-def reference_problem(metric: MatchConfig, reference: Reference) -> str | None:
+def reference_problem(metric: MatchConfig, reference: Reference, prompt: str = "") -> str | None:
     """Say why the rule cannot use this reference, or any of several. Return None if it can."""
-    problems = [_problem(metric, text) for text in _alternatives(reference)]
+    problems = [_problem(metric, text, prompt) for text in _alternatives(reference)]
     return problems[0] if all(problems) else None
 
 
-def _problem(metric: MatchConfig, reference: str) -> str | None:
+def _problem(metric: MatchConfig, reference: str, prompt: str) -> str | None:
     if not reference:
         return "the reference is empty, or has nothing after its thought"
     shown = repr(reference if len(reference) <= 60 else f"{reference[:25]} ... {reference[-30:]}")
     if metric.kind == "numeric" and reference_number(reference) is None:
         return f"the reference {shown} has no unambiguous final number, such as `#### -42`"
+    if metric.kind == "multiple_choice" and not chosen_option(reference, options_in(prompt) or ANY):
+        return f"the reference {shown} names none of the prompt's lettered options"
     if metric.kind == "json_fields":
         value = reference_json(reference)
         if value is None:
@@ -136,29 +159,69 @@ def absent_fields(metric: MatchConfig, references: Sequence[Reference]) -> list[
     return [name for name in metric.fields if not any(flatten(one, [name]) for one in values)]
 
 
-def choose_metric(references: Sequence[Reference]) -> MatchConfig:
-    """Choose the rule that suits nearly all references. A few may have a `reference_problem`."""
-    stride = max(1, len(references) // MAX_INSPECTED)
-    texts = [text for one in references[::stride] if (text := _alternatives(one)[0])]
+def choose_metric(references: Sequence[Reference], prompts: Sequence[str] = ()) -> MatchConfig:
+    """Choose the rule that suits nearly all references. A few may have a `reference_problem`.
 
+    Multiple choice is recognized only if the references' `prompts` are given.
+    """
+    stride = max(1, len(references) // MAX_INSPECTED)
+    texts = [_alternatives(one)[0] for one in references[::stride]]
+    if prompts and sum(map(is_bare_choice, texts, prompts[::stride])) >= MIN_SHARE * len(texts):
+        return MatchConfig(kind="multiple_choice")
+    return MatchConfig(kind=_kind_for([text for text in texts if text]))
+
+
+def _kind_for(texts: Sequence[str]) -> MatchKind:
     def nearly_all(has_form: Callable[[str], bool]) -> bool:
         return bool(texts) and sum(map(has_form, texts)) >= MIN_SHARE * len(texts)
 
     arrays = [array for text in texts if (array := label_sets.whole_array(text)) is not None]
     if len(arrays) >= MIN_SHARE * len(texts) and label_sets.are_unordered(arrays, MIN_SHARE):
-        return MatchConfig(kind="label_set")
-    if nearly_all(lambda text: whole_json(text) is not None):
-        return MatchConfig(kind="json_fields")
+        return "label_set"
+    if nearly_all(lambda text: whole_value(text) is not None):
+        return "json_fields"
+    is_closed_set = len(set(map(normalize, texts))) * MIN_ROWS_PER_LABEL <= len(texts)
     if nearly_all(is_numeric):
-        return MatchConfig(kind="numeric")
+        return "exact_match" if is_closed_set and _equal_decimals(texts) else "numeric"
+    if nearly_all(lambda text: "\\boxed" in text):
+        return "math_result"
     if label_sets.are_separated_labels(texts):
-        return MatchConfig(kind="label_set")
-    counts = Counter(map(normalize, texts))
-    is_closed_set = len(counts) * MIN_ROWS_PER_LABEL <= len(texts)
+        return "label_set"
     max_tokens = label_sets.MAX_LABEL_TOKENS if is_closed_set else MAX_SHORT_TOKENS
-    if nearly_all(lambda text: len(tokenize(text)) <= max_tokens):
-        return MatchConfig(kind="exact_match")
-    return MatchConfig(kind="token_f1")
+    are_short = nearly_all(lambda text: len(tokenize(text)) <= max_tokens)
+    return "exact_match" if are_short else "token_f1"
+
+
+def _equal_decimals(texts: Sequence[str]) -> tuple[str, str] | None:
+    """Find two decimals that differ only in trailing zeros, as the codes 250.0 and 250.00 do."""
+    spellings: dict[str, str] = {}
+    for text in filter(_DECIMAL.fullmatch, texts):
+        if (other := spellings.setdefault(text.rstrip("0"), text)) != text:
+            return other, text
+    return None
+
+
+def metric_warning(metric: MatchConfig, references: Sequence[str], key: str) -> str | None:
+    """Say why a rule from `choose_metric` may not fit. `key` is its place in the config."""
+    texts = list(map(_answer_of, references))
+    if metric.kind == "math_result" and not has_math_verify():
+        return (
+            "Boxed results are compared as they are written, so 0.5 does not equal 1/2. To compare "
+            "their values, install megadistill's `eval` extra."
+        )
+    if metric.kind in ("exact_match", "numeric") and (pair := _equal_decimals(texts)):
+        start = f"The references {pair[0]!r} and {pair[1]!r} count as"
+        if metric.kind == "numeric":
+            return f"{start} the same number. If they are codes, add --metric exact_match."
+        return f"{start} different codes. If they are quantities, add --metric numeric."
+    num_decimals = sum(not float(one).is_integer() for one in filter(_DECIMAL.fullmatch, texts))
+    if metric.kind == "numeric" and num_decimals >= CONTINUOUS_SHARE * len(texts):
+        return (
+            "The references look like continuous values, but only an exactly equal number counts "
+            "as correct. To accept a difference of up to 0.5, for example, add "
+            f"{key}.kind=numeric {key}.tolerance=0.5 to the command."
+        )
+    return None
 
 
 def _exact_match(metric: MatchConfig, answer: str, reference: str) -> Comparison:
@@ -178,6 +241,16 @@ def _numeric(metric: MatchConfig, answer: str, reference: str) -> Comparison:
         return NO_ANSWER
     is_close = actual.matches(expected, metric.tolerance or 0, metric.relative_tolerance or 0)
     return Comparison(float(is_close), actual.text)
+
+
+def _multiple_choice(answer: str, reference: str, prompt: str) -> Comparison:
+    options = options_in(prompt) or ANY
+    actual = chosen_option(answer, options)
+    return Comparison(float(actual == chosen_option(reference, options)), actual)
+
+
+def _math_result(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+    return Comparison(float(have_same_result(answer, reference)), written_result(answer) or None)
 
 
 def _regex(metric: MatchConfig, answer: str, reference: str) -> Comparison:
@@ -200,7 +273,10 @@ def _last_match(metric: MatchConfig, text: str) -> str | None:
 def _json_fields(metric: MatchConfig, answer: str, reference: str) -> Comparison:
     """Compute the share of equal fields among those that either side has."""
     expected_json = reference_json(reference)
-    if expected_json is None or (actual_json := find_json(answer, type(expected_json))) is None:
+    # Where the reference is JSON, an answer in Python notation is malformed.
+    is_python = whole_json(reference) is None and whole_value(reference) is not None
+    find = find_value if is_python else find_json
+    if expected_json is None or (actual_json := find(answer, type(expected_json))) is None:
         return NO_ANSWER
     actual = flatten(actual_json, metric.fields, case_sensitive=metric.case_sensitive)
     expected = flatten(expected_json, metric.fields, case_sensitive=metric.case_sensitive)
@@ -211,6 +287,8 @@ def _json_fields(metric: MatchConfig, answer: str, reference: str) -> Comparison
 
 def _label_set(metric: MatchConfig, answer: str, reference: str) -> Comparison:
     """Compute the F1 of two sets of labels, in which neither order nor repetition matters."""
+    if label_sets.is_multi_hot(vector := label_sets.whole_array(reference) or []):
+        return _multi_hot(answer, vector)
     expected = label_sets.labels_of(reference, case_sensitive=metric.case_sensitive)
     if not expected and label_sets.says_nothing(answer):
         return Comparison(1.0, "[]")
@@ -220,6 +298,14 @@ def _label_set(metric: MatchConfig, answer: str, reference: str) -> Comparison:
     return Comparison(label_sets.set_f1(actual, expected), shown)
 
 
+def _multi_hot(answer: str, expected: Sequence[float]) -> Comparison:
+    actual = find_value(answer, list) or find_value(f"[{answer}]", list) or []
+    if len(actual) != len(expected) or not label_sets.is_multi_hot(actual):
+        return NO_ANSWER
+    value = label_sets.set_f1(label_sets.hot_positions(actual), label_sets.hot_positions(expected))
+    return Comparison(value, json.dumps(actual))
+
+
 _RULES: dict[MatchKind, Callable[[MatchConfig, str, str], Comparison]] = {
     "exact_match": _exact_match,
     "token_f1": _token_f1,
@@ -227,4 +313,5 @@ _RULES: dict[MatchKind, Callable[[MatchConfig, str, str], Comparison]] = {
     "regex": _regex,
     "json_fields": _json_fields,
     "label_set": _label_set,
+    "math_result": _math_result,
 }

@@ -19,9 +19,14 @@ from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import DomainConfig
 from megadistill.data.controls import UnreadableTextError
 from megadistill.data.formats import extra_columns
-from megadistill.data.records import TURN, Record
+from megadistill.data.records import TURN, Record, last_question
 from megadistill.data.split import Splitter, is_heldout, record_key, split_column, stable_hash
-from megadistill.evaluate.matching import choose_metric, metric_title, reference_problem
+from megadistill.evaluate.matching import (
+    choose_metric,
+    metric_title,
+    metric_warning,
+    reference_problem,
+)
 from megadistill.pipelines.domain_items import Items
 from megadistill.pipelines.domain_items import TokenCounts as TokenCounts
 from megadistill.pipelines.domain_leaks import separate
@@ -264,7 +269,7 @@ class _Split:
                 sample if self.has_answers else [], self._longest_answers.records()
             )
             if self.has_answers:
-                metric = metric or choose_metric([r.raw_answer for r in self._as_items(sample)])
+                metric = metric or self._choose_metric(self._as_items(sample))
                 sets = {side: self._scorable(rows, side, metric) for side, rows in sets.items()}
                 self._check_sizes(train.count, sets)
         except UnreadableTextError as error:
@@ -358,13 +363,20 @@ class _Split:
     def _as_items(self, records: Iterable[Record]) -> list[Record]:
         return [self._items.item(record, answered=self.has_answers) for record in records]
 
+    def _choose_metric(self, items: Sequence[Record]) -> MatchConfig:
+        references = [item.raw_answer for item in items]
+        metric = choose_metric(references, [last_question(item.messages) for item in items])
+        if warning := metric_warning(metric, references, "domain.metric"):
+            log.warning("%s: %s", self._source.name, warning)
+        return metric
+
     def _scorable(self, rows: Sequence[Record], side: str, metric: MatchConfig) -> list[Record]:
         """Leave out the rows whose reference the metric cannot use."""
-        problems = {
-            r.id: why
-            for r in rows
-            if (why := reference_problem(metric, r.accepted_answers or r.raw_answer))
-        }
+        problems = {}
+        for row in rows:
+            reference = row.accepted_answers or row.raw_answer
+            if problem := reference_problem(metric, reference, last_question(row.messages)):
+                problems[row.id] = problem
         if problems:
             name, why = next(iter(problems.items()))
             text = (

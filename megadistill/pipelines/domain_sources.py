@@ -5,19 +5,21 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import islice
+from typing import cast
 
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
-from megadistill.data.cells import Cells, is_blank
+from megadistill.config.rows import field_names
+from megadistill.data.cells import Cells, as_scalar, is_blank
 from megadistill.data.files import BadRowError, Row
 from megadistill.data.formats import to_record
 from megadistill.data.headers import standard_values
-from megadistill.data.layouts import ANSWERS, read_source
+from megadistill.data.layouts import ANSWERS, read_format, read_source
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.sources import read_pool, source_records, source_rows, unique_id
-from megadistill.data.structured_answers import is_unlabeled
+from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
 from megadistill.data.unused import UnusedFields
 from megadistill.planning.answer_forms import with_answer_form
-from megadistill.planning.new_sources import INPUTS, INSPECTED_ROWS, choose_fields
+from megadistill.planning.new_sources import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
 
 PAIRS = (
     *(("premise", "hypothesis"), ("sentence1", "sentence2"), ("sentence_a", "sentence_b")),
@@ -26,7 +28,7 @@ PAIRS = (
 """Common names of the two fields of a pair of texts to classify."""
 LABELS = (
     *("label_text", "label_name", "label_names", "gold_label", "label", "labels"),
-    *("intent", "intents", "class", "classes", "sentiment"),
+    *("intent", "intents", "class", "classes", "sentiment", "stance"),
 )
 """Common names of the field with a text's class or classes, in order of precedence."""
 REFERENCES = (
@@ -43,22 +45,25 @@ READING = ("ignore", "answer_form", "unlabeled")
 """The settings of a file source that say how to read its fields, and not where they are."""
 
 
-def with_fields(source: Source, key: str, *, answers: bool = True) -> Source:
+def with_fields(
+    source: Source, key: str, *, answers: bool = True, letters_from: int | None = None
+) -> Source:
     """Name the fields of a file that its settings leave open. Raises `ValueError`.
 
     `key` is the source's place in the config. With `answers`, a class label counts as an answer.
-    A source that names its prompt gets no other field.
+    A source that names its prompt gets no other field. `letters_from` is the number of option A in
+    a related file.
     """
     if not isinstance(source, FileSource) or source.row is not None:
         return source
     rows = _first_rows(source)
-    if source.prompt != "prompt" or source.options is not None:
-        return with_answer_form(source, rows)
+    if source.prompt != "prompt":
+        return with_positions(source, rows, letters_from) or with_answer_form(source, rows)
     try:
-        chosen = choose_fields(_with_prompt(source, rows), rows)
-        if answers and (label := _label_of(chosen, rows)):
+        chosen = choose_fields(_with_prompt(source, rows), rows, letters_from)
+        if answers and source.answer is None and (label := _label_of(chosen, rows)):
             labeled = source.model_copy(update={"answer": label})
-            return choose_fields(_with_prompt(labeled, rows), rows)
+            return choose_fields(_with_prompt(labeled, rows), rows, letters_from)
     except BadRowError as error:
         if error.reason not in ("missing_fields", "not_text", "bad_messages"):
             raise
@@ -76,25 +81,32 @@ def with_fields_of(source: Source, other: Source, key: str) -> Source:
     if not isinstance(source, FileSource) or not isinstance(other, FileSource):
         return with_fields(source, key)
     inherited = other.model_dump(include=set(READING)) | source.model_dump(include=set(READING))
-    if not names_fields(source):
-        model = other if names_fields(other) else None
-        with suppress(ValueError):  # The problems of `other` are reported under its own key.
-            detected = with_fields(other, key)
-            if isinstance(detected, FileSource) and (model or _is_model_for(detected, source)):
-                model = detected
-        if model is not None:
-            selection = {name: getattr(source, name) for name in SELECTION}
-            ignore = tuple(dict.fromkeys((*model.ignore, *source.ignore)))
-            named = model.model_copy(update=selection | inherited | {"ignore": ignore})
-            if _is_unlabeled(named) and not _is_unlabeled(model):
-                raise ValueError(
-                    f"{named.path}: its rows are unlabeled, with no class in {named.answer!r}. "
-                    f"{HIDDEN_LABELS}"
-                )
-            return named
-    # A test file that names its fields may need one that the other file ignores.
-    ignore = source.ignore if names_fields(source) else (*other.ignore, *source.ignore)
-    return with_fields(source.model_copy(update=inherited | {"ignore": ignore}), key)
+    detected = other
+    model = other if names_fields(other) else None
+    with suppress(ValueError):  # The problems of `other` are reported under its own key.
+        detected = cast("FileSource", with_fields(other, key))
+        if model or _is_model_for(detected, source):
+            model = detected
+    row = detected.row
+    letters_from = row.letters_from if row and (row.numbered or row.format == "medmcqa") else None
+    if model is None or names_fields(source):
+        # A test file that names its fields may need one that the other file ignores.
+        ignore = source.ignore if names_fields(source) else (*other.ignore, *source.ignore)
+        source = source.model_copy(update=inherited | {"ignore": ignore})
+        return with_fields(source, key, letters_from=letters_from)
+    if row and row.numbered and other.row is None:
+        # One file may give the position of an option where the other gives its letter.
+        names = {"prompt": row.question, "options": row.options, "answer": row.answer}
+        model = model.model_copy(update=names | {"row": None})
+    selection = {name: getattr(source, name) for name in SELECTION}
+    ignore = tuple(dict.fromkeys((*model.ignore, *source.ignore)))
+    named = model.model_copy(update=selection | inherited | {"ignore": ignore})
+    if _is_unlabeled(named) and not _is_unlabeled(model):
+        raise ValueError(
+            f"{named.path}: its rows are unlabeled, with no class in {named.answer!r}. "
+            f"{HIDDEN_LABELS}"
+        )
+    return with_fields(named, key, letters_from=letters_from) if named.options else named
 
 
 def names_fields(source: Source) -> bool:
@@ -107,16 +119,29 @@ def name_of(source: Source) -> str:
     return source.location.name if source.location else f"the {source.kind} source"
 
 
+def prompt_fields(source: FileSource) -> tuple[str, ...]:
+    """List the fields that make up the prompts of a source from `with_fields`."""
+    rows = _first_rows(source)
+    fields = source.row or source
+    cells = Cells(standard_values(rows[0], fields), settings=fields)
+    if source.row is None:
+        prompt = read_source(cells, source).name
+        options = source.options
+        has_input = prompt == "instruction" and source.prompt == "prompt"
+    else:
+        prompt = read_format(cells, source.row, prompt_only=True).name
+        options = source.row.options if source.row.format == "choices" else None
+        has_input = source.row.format == "instruction"
+    name = source.row.instruction_input if source.row else "input"
+    inputs = (name,) if has_input and name.casefold() in _filled_fields(source, rows) else ()
+    return field_names(source.context or fields.context, prompt, inputs, options)
+
+
 def describe_fields(source: FileSource) -> str:
     """Say where the prompts and the answers are, for a source that names its answers."""
-    row = _first_rows(source)[0]
-    cells = Cells(standard_values(row, source), settings=source)
-    prompt = read_source(cells, source).name
-    inputs = ["input"] if prompt == "instruction" and "input" in cells.used else []
-    names = [source.context, prompt, *inputs, source.options]
     forms = {"json": " (each read whole)", "references": " (any member is correct)", None: ""}
     return (
-        f"{source.path}: the prompts are in {' and '.join(map(repr, filter(None, names)))}, the "
+        f"{source.path}: the prompts are in {' and '.join(map(repr, prompt_fields(source)))}, the "
         f"answers in {source.answer!r}{forms[source.answer_form]}."
     )
 
@@ -124,19 +149,30 @@ def describe_fields(source: FileSource) -> str:
 def read_records(source: Source, key: str, *, warn: bool = True) -> Iterator[Record]:
     """Yield a source's records with the IDs and messages that a run gives them.
 
-    With `warn`, one warning names every unused field that may matter.
+    With `warn`, one warning names every unused field.
     """
     if not isinstance(source, RowsSource):
         yield from read_pool(PoolConfig(sources=[source]), key)
         return
     advice = (
-        f"To put one in the prompt, add {key}.context=FIELD to the command. If it holds the "
+        f"To put one in the prompt, add {context_override(source, key)} to the command, or "
+        f"'{key}.options=[FIELD, FIELD]' if each is an option to choose from. If it holds the "
         f"answers, add {key}.answer=FIELD, and if it does not matter, '{key}.ignore=[FIELD]'."
     )
     unused = UnusedFields(key, source.where, advice=advice, strict=True) if warn else None
     counts: Counter[str] = Counter()
     for record in source_records(source, unused=unused):
         yield replace(record, id=unique_id(record.id, counts), prompt=record.messages, options=None)
+
+
+def context_override(source: Source, key: str) -> str:
+    """Write the override that adds a field to the prompt, and keeps the context that it has."""
+    names: tuple[str, ...] = ()
+    if isinstance(source, RowsSource):
+        names = field_names(source.context or (source.row.context if source.row else None))
+        if source.row and source.row.instruction_input != "input":
+            names += (source.row.instruction_input,)  # It is detected only without a `context`.
+    return f"'{key}.context=[FIELD, {', '.join(names)}]'" if names else f"{key}.context=FIELD"
 
 
 def _override(key: str, answers: bool) -> str:
@@ -171,20 +207,34 @@ def _with_prompt(source: FileSource, rows: Sequence[Row]) -> FileSource:
         if first in names and second in names:
             context = source.context or names[first]
             return source.model_copy(update={"context": context, "prompt": names[second]})
-    prompt = next((names[name] for name in INPUTS if name in names), source.prompt)
+    prompt = next((names[name] for name in (*INPUTS, "ctx") if name in names), source.prompt)
     return source.model_copy(update={"prompt": prompt})
 
 
 def _label_of(source: FileSource, rows: Sequence[Row]) -> str | None:
-    """Name the field with the answers, if the rows have none as the source reads them."""
-    if source.row is not None or source.answer is not None or _has_answers(source, rows):
+    """Name the field with the answers, if the source reads none, or only a stance's target."""
+    if source.row is not None:
         return None
-    cells = Cells(standard_values(rows[0], source), settings=source)
-    prompt = read_source(cells, source).name.strip().casefold()
-    is_text = prompt in (*INPUTS, *(second for _, second in PAIRS))
-    known = (*ANSWERS, *REFERENCES, *LABELS, *TOPICS) if is_text else (*REFERENCES, *LABELS)
+    draft = read_source(Cells(standard_values(rows[0], source), settings=source), source)
+    is_text = draft.name.strip().casefold() in (*INPUTS, *(second for _, second in PAIRS))
     names = _filled_fields(source, rows)
+    for name in field_names(source.context, source.options):
+        names.pop(name.casefold(), None)
+    is_stance = is_text and not names.keys().isdisjoint(LABELS) and _has_topics(source, rows)
+    if is_stance:
+        names.pop("target", None)
+    is_answered = source.answer is not None or _has_answers(source, rows)
+    if is_answered and not (is_stance and draft.answer_name == "target"):
+        return None
+    known = (*ANSWERS, *REFERENCES, *LABELS, *TOPICS) if is_text else (*REFERENCES, *LABELS)
     return next((names[name] for name in map(str.casefold, known) if name in names), None)
+
+
+def _has_topics(source: FileSource, rows: Sequence[Row]) -> bool:
+    """Return whether the field `target` has a few recurring texts, as in stance detection."""
+    values = [as_scalar(standard_values(row, source).get("target")) for row in rows]
+    are_texts = all(isinstance(value, str) for value in values)
+    return are_texts and len(set(values)) * MIN_ROWS_PER_LABEL <= len(values)
 
 
 def _has_answers(source: FileSource, rows: Sequence[Row]) -> bool:

@@ -8,6 +8,7 @@ import datetime
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -243,9 +244,10 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     shown = general[: arguments.samples]
     samples = _greedy_responses(model, shown, arguments.general.max_tokens, longest)
     model.close()
+    score = partial(score_answer, arguments.metric)
     measurement = Measurement(
         domain=tuple(
-            _answer(item, answer, reference, score_answer(arguments.metric, answer.text, reference))
+            _answer(item, answer, reference, score(answer.text, reference, item.text))
             for item, answer, reference in zip(domain, answers, references, strict=True)
         ),
         general_nll=tuple(nlls),

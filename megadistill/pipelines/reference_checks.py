@@ -6,15 +6,22 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from megadistill.config.data import RowsSource, Source
-from megadistill.data.records import trainable_turns
+from megadistill.config.data import FileSource, RowsSource, Source
+from megadistill.data.records import last_question, trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL, label_key
 from megadistill.evaluate.answers.label_sets import are_separated_labels, labels_of, whole_array
+from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
 from megadistill.evaluate.answers.text import normalize
 from megadistill.evaluate.matching import MAX_INSPECTED
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.domain_sources import HIDDEN_LABELS, name_of, read_records
+from megadistill.pipelines.domain_sources import (
+    HIDDEN_LABELS,
+    context_override,
+    name_of,
+    prompt_fields,
+    read_records,
+)
 
 log = logging.getLogger(__name__)
 
@@ -62,9 +69,25 @@ def check_references(
     findings = [finding for file in files for finding in file.findings(files[0])]
     if test is not None:
         findings += _unseen_labels(*files)
+    if isinstance(source, FileSource) and isinstance(test, FileSource):
+        _warn_of_missing_fields(source, test)
     for finding in findings:
         log.warning("%s", finding.warning)
     return [finding.caveat for finding in findings]
+
+
+def _warn_of_missing_fields(source: FileSource, test: FileSource) -> None:
+    """Warn if the test file's prompts have fewer parts, whatever their fields are called."""
+    expected = prompt_fields(source)
+    actual = prompt_fields(test)
+    if len(actual) < len(expected):
+        log.warning(
+            "%s: its prompts come only from %s, but those of %s from %s. If they lack a part, the "
+            "scores will be too low. Add its column to the file, or name it by adding %s to the "
+            "command.",
+            *(test.path, list(actual), source.path, list(expected)),
+            context_override(test, "domain.test"),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +112,10 @@ class _References:
         self.num_quoted = 0
         """Rows whose prompt contains their reference, such as a span or an offered class."""
         self._num_conflicts = 0
+        self._num_choices = 0
+        self._outside_options: list[tuple[str, str]] = []
+        """The reference and the ID of each row that has options, but names none of them."""
+        self._context_override = context_override(source, key)
         self._first: dict[str, tuple[str, str]] = {}
         self._role = "test" if key.endswith("test") else "domain"
         self.is_reviewed = not isinstance(source, RowsSource) or source.unlabeled is not None
@@ -99,6 +126,7 @@ class _References:
                 continue
             turn = record.at_turn(turns[-1])
             text = split_thought(turn.raw_answer).answer or str(turn.answer_fields)
+            text = self._as_letter(text, last_question(turn.messages), record.id)
             answer = self._add(text, record.id)
             self.num_quoted += len(answer) > 2 and answer in turn.question.casefold()
             prompt = stable_hash(turn.question)
@@ -115,6 +143,18 @@ class _References:
             for label in map(str, labels_of(answer)):
                 self.labels[label] += count
                 self._first.setdefault(label, (label, self._first[answer][1]))
+
+    def _as_letter(self, text: str, prompt: str, record_id: str) -> str:
+        """Reduce a choice to its letter, since files write it in different ways."""
+        if not (options := options_in(prompt)):
+            return text
+        letter = chosen_option(text, options)
+        if letter is None:
+            self._outside_options.append((text[:MAX_LABEL_CHARS], record_id))
+        elif is_bare_choice(text, prompt):
+            self._num_choices += 1
+            return letter
+        return text
 
     def _add(self, text: str, record_id: str) -> str:
         answer = _short(text)
@@ -134,6 +174,11 @@ class _References:
         is_closed = 0 < len(self.labels) * MIN_ROWS_PER_LABEL <= total
         are_short = all(len(one) <= MAX_LABEL_CHARS and one[:1] != "{" for one in self.labels)
         return is_closed and are_short and num_single <= max(2, RARE_SHARE * total)
+
+    @property
+    def has_choices(self) -> bool:
+        """Whether most references name one of the options in their prompt."""
+        return 2 * self._num_choices > self.answers.total()
 
     def shown(self, labels: Sequence[str]) -> str:
         """List the first few labels as the file spells them."""
@@ -181,11 +226,20 @@ class _References:
                 "are right.",
                 f"{count} references in the {self._role} file look like placeholders.",
             )
+        if self._outside_options and self.has_choices:
+            count = len(self._outside_options)
+            text, record_id = self._outside_options[0]
+            yield _Finding(
+                f"{self.name}: {count} of {total} references are not one of their row's options, "
+                f"such as {text!r} in {record_id!r}. Correct those rows, or treat a value as no "
+                f"answer by adding '{self.key}.unlabeled=[VALUE]' to the command.",
+                f"{count} references in the {self._role} file are not one of their row's options.",
+            )
         if self.has_classes and self._num_conflicts >= CONFLICT_SHARE * total:
             yield _Finding(
                 f"{self.name}: {self._num_conflicts} of {total} rows repeat the prompt of another "
                 "row with a different answer. If a field that tells them apart is missing from "
-                f"the prompt, add {self.key}.context=FIELD to the command.",
+                f"the prompt, add {self._context_override} to the command.",
                 f"{self._num_conflicts} rows in the {self._role} file contradict another row.",
             )
 
@@ -242,7 +296,7 @@ def _out_of_range(labels: Counter[str]) -> list[str]:
 
 def _unseen_labels(train: _References, test: _References) -> Iterator[_Finding]:
     """Compare the test file's labels with the classes. Raises `ValueError` if they share none."""
-    if not train.has_classes or len(train.labels) < 2:
+    if not train.has_classes or len(train.labels) < 2 or train.has_choices or test.has_choices:
         return
     labels = [label for label, _ in test.labels.most_common() if label not in ARTIFACTS]
     unseen = [label for label in labels if label not in train.labels and not _is_sentinel(label)]

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from megadistill.config.data import FileSource
-from megadistill.config.rows import AnswerForm
+from megadistill.config.rows import AnswerForm, field_names
 from megadistill.data.cells import Cells, is_blank, parsed
 from megadistill.data.chats import is_dialogue
 from megadistill.data.files import Row
@@ -31,7 +31,8 @@ def with_answer_form(source: FileSource, rows: Sequence[Row]) -> FileSource:
     if source.answer_form is not None or source.row is not None:
         return source
     table = [Cells(standard_values(row, source)) for row in rows]
-    detected = next(filter(None, (cells.find(ANSWERS) for cells in table)), None)
+    names = [name for name in ANSWERS if name not in field_names(source.context, source.options)]
+    detected = next(filter(None, (cells.find(names) for cells in table)), None)
     name = source.answer or (detected if source.prompt == "prompt" else None)
     if name is None or name == STEPS:
         return source

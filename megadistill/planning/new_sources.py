@@ -2,20 +2,22 @@
 
 import logging
 from collections.abc import Container, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from megadistill.config.data import FileSource
-from megadistill.config.rows import RowConfig, SidecarConfig
+from megadistill.config.rows import RowConfig, SidecarConfig, field_names
 from megadistill.data.cells import Cells, as_scalar, is_blank, parsed
-from megadistill.data.choices import read_options
+from megadistill.data.choices import take_options
 from megadistill.data.files import BadRowError, Row, files_of, read_all
 from megadistill.data.formats import to_record
 from megadistill.data.headers import standard_values
 from megadistill.data.layouts import CHATS, POSITIONS, TEXTS, read_source
 from megadistill.data.raw_rows import match_fields
 from megadistill.data.records import Record
-from megadistill.planning.answer_forms import with_answer_form
+from megadistill.data.structured_answers import is_unlabeled
+from megadistill.planning.answer_forms import MIN_SHARE, with_answer_form
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +28,9 @@ CONTEXTS = (
 """Common names of the field with the text that a question is about."""
 INPUTS = (*TEXTS, "sentence", "utterance", "message", "review", "tweet", "comment", "comment_text")
 """Common names of the field with the text to classify."""
-OPTIONS = ("options", "choices")
+OPTIONS = ("options", "choices", "endings")
+NO_POSITION = (-1, -9, -99, -100, -999)
+"""The numbers that stand for a hidden answer among the positions of options."""
 INSPECTED_ROWS = 1000
 """The number of rows to collect field names from, since a single row may lack some."""
 
@@ -45,8 +49,13 @@ def choose_source(key: str, path: str) -> FileSource:
         raise ValueError(f"{key}: {error}") from None
 
 
-def choose_fields(given: FileSource, rows: Sequence[Row]) -> FileSource:
-    """Complete the settings of a source from its first rows. Raises `BadRowError`."""
+def choose_fields(
+    given: FileSource, rows: Sequence[Row], letters_from: int | None = None
+) -> FileSource:
+    """Complete the settings of a source from its first rows. Raises `BadRowError`.
+
+    `letters_from` is the number of option A in a related file, for rows that leave it open.
+    """
     source = given = with_answer_form(given, rows)
     names = (*CONTEXTS, *INPUTS, *OPTIONS, *POSITIONS)
     table = [match_fields(standard_values(row, source), names) for row in rows]
@@ -70,13 +79,20 @@ def choose_fields(given: FileSource, rows: Sequence[Row]) -> FileSource:
     if context in ("context", *INPUTS) and prompt == "instruction" and "input" not in used:
         # As in Dolly, where the context is the instruction's input and follows it.
         fields = RowConfig(format="instruction", instruction_input=context, output=answer or "")
-        if answer and (with_row := _with_row(given, fields, rows)):
+        if answer and not given.options and (with_row := _with_row(given, fields, rows)):
             return with_row
     if context and _has_texts(table, context) and _records(rows, _changed(source, context=context)):
         source = _changed(source, context=context)
     if not all(draft.is_question for draft in drafts):
         return source
-    return _with_options(source, rows, table, prompt, answer)
+    if not given.options and _first(table, ["opa"]) and _first(table, ["cop"]):
+        numbers = [as_scalar(row.get("cop")) for row in table]
+        is_from_one = 4 in numbers or (letters_from == 1 and 0 not in numbers)
+        fields = RowConfig(format="medmcqa", question=prompt, letters_from=1 if is_from_one else 0)
+        return _with_row(source, fields, rows) or source
+    source = _with_options(source, rows, table, answer)
+    named = _changed(source, prompt=prompt, answer=answer or _first(table, POSITIONS))
+    return with_positions(named, rows, letters_from) or source
 
 
 def _input_beside(
@@ -104,67 +120,101 @@ def _with_row(source: FileSource, fields: RowConfig, rows: Sequence[Row]) -> Fil
     shared = source.model_dump(include=set(SidecarConfig.model_fields))
     if not _records(rows, fields.model_copy(update=shared)):
         return None
-    return _changed(source, prompt="prompt", answer=None, row=fields)
+    return _changed(source, prompt="prompt", answer=None, options=None, row=fields)
 
 
 def _with_options(
-    source: FileSource,
-    rows: Sequence[Row],
-    table: Sequence[dict[str, Any]],
-    prompt: str,
-    answer: str | None,
+    source: FileSource, rows: Sequence[Row], table: Sequence[dict[str, Any]], answer: str | None
 ) -> FileSource:
     """Add the rows' multiple-choice options to a source, if they can be read."""
-    if _first(table, ["opa"]) and _first(table, ["cop"]):
-        has_four = any(as_scalar(row.get("cop")) == 4 for row in table)
-        fields = RowConfig(format="medmcqa", question=prompt, letters_from=1 if has_four else 0)
-        return _with_row(source, fields, rows) or source
-    options = _first(table, OPTIONS)
+    options = source.options or _first(table, OPTIONS)
     if options is None and answer != "answers" and _first(table, POSITIONS):
         options = _first(table, ["answers"])
     if options is None or not _records(rows, _changed(source, options=options)):
         return source
-    position = answer or _first(table, POSITIONS)
-    first = _first_position(source.path, table, options, position) if position else None
-    if position is not None and first is not None:
-        fields = RowConfig(
-            format="choices",
-            question=prompt,
-            options=options,
-            answer=position,
-            numbered=True,
-            letters_from=1 if first else 0,
-        )
-        if with_row := _with_row(source, fields, rows):
-            return with_row
     return _changed(source, options=options)
 
 
-def _first_position(
-    path: str, table: Sequence[dict[str, Any]], options: str, answer: str
-) -> int | None:
-    """Return the number that means option A, or None if the answers are not positions."""
-    pairs = [(as_scalar(row.get(answer)), read_options(row.get(options))) for row in table]
-    starts = [
-        start
-        for start in (0, 1)
-        if all(number in range(start, start + len(texts)) for number, texts in pairs)
-        and not any(isinstance(number, bool) for number, _ in pairs)
-    ]
-    is_text = all(
-        str(row.get(answer)) in t.values() for row, (_, t) in zip(table, pairs, strict=True)
-    )
-    if not starts or (is_text and isinstance(table[0][answer], str)):
+def with_positions(
+    source: FileSource, rows: Sequence[Row], letters_from: int | None = None
+) -> FileSource | None:
+    """Read the answers of a source that names its fields as positions of options, if they are.
+
+    A blank position, or one such as -1, means that the row has no answer.
+    """
+    if not source.options or source.answer is None or not _records(rows, source):
         return None
-    if len(starts) > 1 or is_text:
-        log.warning(
-            "%s: assuming that %r is the position of the correct option, counted from %d. If it is "
-            "not, change `letters_from` or `numbered` in the config.",
-            path,
-            answer,
-            starts[0],
-        )
-    return starts[0]
+    unlabeled = dict.fromkeys(source.unlabeled or ())
+    labeled = []
+    for row in rows:
+        cells = Cells(standard_values(row, source))
+        value = cells.peek(source.answer)
+        number = as_scalar(value)
+        texts = list(take_options(cells, source.options).values())
+        if is_blank(value):
+            unlabeled[""] = None
+        elif number in NO_POSITION and str(value) not in texts:
+            unlabeled[int(number)] = None
+        elif not is_unlabeled(value, source.unlabeled or ()):
+            labeled.append(_Choice(row, value, texts))
+    starts = _first_positions(labeled)
+    if not starts:
+        return None
+    start = next((one for one in starts if one == letters_from), starts[0])
+    is_known = start == letters_from
+    are_texts = all(one.is_text for one in labeled)
+    if are_texts and isinstance(labeled[0].answer, str) and not is_known:
+        return None
+    fields = RowConfig(
+        format="choices",
+        question=source.prompt,
+        options=source.options,
+        answer=source.answer,
+        numbered=True,
+        letters_from=1 if start else 0,
+    )
+    if (len(starts) > 1 or are_texts) and not is_known:
+        _warn_of_guess(source.path, fields)
+    # A position outside the options is reported with its row when the file is read.
+    valid = [one.row for one in labeled if one.is_position(start)]
+    return _with_row(
+        _changed(source, unlabeled=tuple(unlabeled) or source.unlabeled), fields, valid
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Choice:
+    """The answer of a multiple-choice row, as it is stored, and the texts of its options."""
+
+    row: Row
+    answer: Any
+    options: Sequence[str]
+
+    @property
+    def is_text(self) -> bool:
+        return str(self.answer) in self.options
+
+    def is_position(self, start: int) -> bool:
+        number = as_scalar(self.answer)
+        return not isinstance(number, bool) and number in range(start, start + len(self.options))
+
+
+def _first_positions(choices: Sequence[_Choice]) -> list[int]:
+    """List the numbers for option A that fit best, or none if the answers are not positions."""
+    counts = {start: sum(one.is_position(start) for one in choices) for start in (0, 1)}
+    num_texts = sum(one.is_text for one in choices)
+    needed = max(1, MIN_SHARE * len(choices), num_texts, *counts.values())
+    return [start for start, count in counts.items() if count >= needed]
+
+
+def _warn_of_guess(path: str, fields: RowConfig) -> None:
+    log.warning(
+        "%s: assuming that %r is the position of the correct option, counted from %d. If it is "
+        "not, change `letters_from` or `numbered` in this setting of the source: 'row={format: "
+        "choices, question: %s, options: [%s], answer: %s, numbered: true, letters_from: %d}'.",
+        *(path, fields.answer, fields.letters_from, fields.question),
+        *(", ".join(field_names(fields.options)), fields.answer, fields.letters_from),
+    )
 
 
 def _first(table: Sequence[dict[str, Any]], names: Iterable[str]) -> str | None:

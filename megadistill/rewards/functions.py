@@ -16,13 +16,14 @@ from megadistill.config.rewards import CustomReward, MatchReward, RewardConfig
 from megadistill.config.rows import Message
 from megadistill.data.letters import option_named
 from megadistill.data.literals import parsed
+from megadistill.data.records import last_question
 from megadistill.data.sources import OPTIONS, TASK
+from megadistill.evaluate.answers.math_answers import math_reward
 from megadistill.evaluate.answers.numbers import tagged_answer
 from megadistill.evaluate.benchmarks import ifeval
 from megadistill.evaluate.benchmarks.letters import ANY, final_letter
 from megadistill.evaluate.matching import score_answer
 from megadistill.inference.thoughts import split_thought
-from megadistill.rewards.math_answers import math_reward
 from megadistill.support.extensions import ExtensionError, import_object, wrong_object
 
 PACKAGES = {"math": ("math_verify", "eval"), "reasoning_gym": ("reasoning_gym", "cpu")}
@@ -168,7 +169,8 @@ def _only_value(result: Any) -> float | None:
 
 def _match(config: MatchReward, response: Response) -> float | None:
     reference = response.accepted_answers or response.answer
-    return score_answer(config, response.text, reference) if reference else None
+    question = last_question(response.messages)
+    return score_answer(config, response.text, reference, question) if reference else None
 
 
 def correct_letter(answer: str | None, columns: Mapping[str, Any]) -> str | None:

@@ -13,7 +13,6 @@ from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import source_records
-from megadistill.data.unused import may_matter
 from tests.chat_templates import chat_tokenizer
 
 DETECTED = RowsSource()
@@ -210,9 +209,3 @@ def test_an_unsupported_content_part_is_not_trained_on_as_json(part):
 def test_a_decimal_of_a_parquet_file_stays_a_number():
     answer = {"total": Decimal("7.50"), "count": Decimal(3)}
     assert read({"output": answer}).answer == '{"total": 7.5, "count": 3}'
-
-
-def test_a_column_is_not_bookkeeping_just_because_of_its_last_word():
-    names = ["target_language", "body_part", "car_model", "platelet_count", "num_rooms", "2019"]
-    bookkeeping = ["id", "patientId", "data_source", "created_at", "num_tokens", "Unnamed: 0", ""]
-    assert [name for name in names + bookkeeping if may_matter(name, "7")] == names

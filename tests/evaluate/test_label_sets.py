@@ -95,7 +95,7 @@ def test_one_usable_reference_is_enough():
         ("label_set", [", ".join(one) for one in SETS[1:]]),
         ("label_set", ["[0]", "[0, 2]", "[1, 2]"]),
         ("label_set", ['[{"name": "Ann"}, {"name": "Bo"}]', '[{"name": "Cy"}]']),
-        ("json_fields", ["[0, 1, 0]", "[1, 1, 0]"]),
+        ("label_set", ["[0, 1, 0]", "[1, 1, 0]"]),
         ("json_fields", ["[3, 7]", "[7, 9]", "[3, 9]"]),
         ("json_fields", ['["O", "B-LOC", "O"]', '["O", "O"]']),
         ("json_fields", list(map(json.dumps, itertools.permutations(LABELS)))),

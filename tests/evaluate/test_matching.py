@@ -53,7 +53,8 @@ def test_case_matters_on_request():
 @pytest.mark.parametrize("answer", ["", " \n", '<think>{"a": 0}', '<think>{"a": 0}</think>'])
 def test_an_empty_answer_or_a_thought_alone_scores_zero(kind, answer):
     options = {"pattern": ".*"} if kind == "regex" else {}
-    assert score(kind, answer, '{"a": 0}', **options) == 0
+    reference = "A" if kind == "multiple_choice" else '{"a": 0}'
+    assert score(kind, answer, reference, **options) == 0
 
 
 def test_token_f1_equals_squads_on_plain_english():
@@ -168,7 +169,7 @@ def test_json_fields_compares_only_the_listed_fields():
 
 def test_json_fields_handles_arrays_and_broken_answers():
     assert score("json_fields", 'Found ["a", "x"]', '["a", "b"]') == 1 / 2
-    for answer in ('{"outer": {"a": 1}, "b', "{'a': 1}", '[{"a": 1}]', '{"a":' * 5000):
+    for answer in ('{"outer": {"a": 1}, "b', "{a: 1}", '[{"a": 1}]', '{"a":' * 5000):
         assert score("json_fields", answer, '{"a": 1}') == 0
 
 
@@ -177,7 +178,7 @@ def test_json_fields_handles_arrays_and_broken_answers():
     [
         *(("numeric", text) for text in ("unknown", "3 or 4", "2024-01-05", "1.2.3", r"\sqrt{2}")),
         *(("numeric", text) for text in ("#DIV/0!", "($3.25)", "3.25-")),
-        ("json_fields", "{'a': 1}"),
+        ("json_fields", "{a: 1}"),
         ("json_fields", "See [1]."),
     ],
 )

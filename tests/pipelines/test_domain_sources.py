@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 import shlex
 
 import datasets
@@ -91,9 +92,10 @@ def test_the_description_names_every_field_of_the_prompt(tmp_path):
     assert "'instruction' and 'input', the answers in 'label'" in text
 
 
-def test_every_unused_column_but_the_bookkeeping_is_named(tmp_path, caplog):
-    unused = {"title": "Fog", "aspect": "food", "wind": "7", "priority": "high"}
-    known = {"text": "Log #", "label": "a", "id": "#", "source": "web", "Unnamed: 0": "#"}
+def test_every_unused_column_is_named(tmp_path, caplog):
+    unused = {"title": "Fog", "aspect": "food", "wind": "7", "language": "Dutch"}
+    unused |= {"source": "web", "url": "a.example/#", "db_id": "ports"}
+    known = {"text": "Log #", "label": "a", "id": "#"}
     records(write(tmp_path / "d.csv", numbered(known | unused)))
     (warning,) = caplog.messages
     assert f"not used: {', '.join(map(repr, unused))}. " in warning
@@ -227,3 +229,107 @@ def test_a_test_file_with_other_columns_is_read_with_the_domains_settings(tmp_pa
     test = with_fields_of(write(tmp_path / "test.jsonl", [row]), source, "domain.test")
     (record,) = read_records(test, "domain.test")
     assert (record.question, record.raw_answer) == ("Which port?", '["Hull", "Kingston"]')
+
+
+WINDS = ["calm", "breeze", "gale", "storm"]
+
+
+def choices(answers, **others):
+    return [
+        {"question": f"Wind {n}?", "choices": WINDS, "answer": answer, **others}
+        for n, answer in enumerate(answers)
+    ]
+
+
+@pytest.mark.parametrize("suffix", [".jsonl", ".csv"])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"unlabeled": (-1,)}, {"prompt": "question", "options": "choices", "answer": "answer"}],
+)
+def test_hidden_answers_do_not_change_how_positions_are_read(tmp_path, suffix, settings):
+    source = write(tmp_path / f"d{suffix}", choices([-1, 0, None, 3]), **settings)
+    assert [r.answer for r in records(source)] == [None, "A. calm", None, "D. storm"]
+
+
+def test_numbers_that_are_the_texts_of_options_are_not_positions(tmp_path):
+    source = write(tmp_path / "d.jsonl", choices(["-1", "0", "1"], choices=["1", "-1", "0"]))
+    assert [r.answer for r in records(source)] == ["-1", "0", "1"]
+
+
+@pytest.mark.parametrize("others", [{}, {"id": 7}])
+@pytest.mark.parametrize(
+    ("train", "test", "expected"),
+    [
+        ([1, 4], [1, 2], ["A. calm", "B. breeze"]),
+        ([0, 3], [1, -1], ["B. breeze", None]),
+        ([0, 3], ["A", "C"], ["A", "C"]),
+        (["A", "C"], [0, 3], ["A. calm", "D. storm"]),
+    ],
+)
+def test_a_test_file_counts_options_as_the_domain_does(tmp_path, others, train, test, expected):
+    source = write(tmp_path / "d.jsonl", choices(train * 9))
+    other = with_fields_of(write(tmp_path / "t.jsonl", choices(test, **others)), source, "test")
+    assert [r.answer for r in read_records(other, "test")] == expected
+    assert check_references(with_fields(source, KEY), KEY, other) == []
+
+
+def test_the_advice_corrects_a_guessed_numbering(tmp_path, caplog):
+    records(write(tmp_path / "d.csv", choices([1, 2])))
+    row = yaml.safe_load(re.search(r"'row=(.*)'", caplog.text)[1]) | {"letters_from": 1}
+    assert records(write(tmp_path / "d.csv", choices([1, 2]), row=row))[0].answer == "A. calm"
+
+
+def test_an_answer_outside_the_options_is_reported(tmp_path, caplog):
+    source = with_fields(write(tmp_path / "d.csv", choices("ABCD" * 5 + "F")), KEY)
+    assert len(check_references(source, KEY)) == 1
+    assert "'F' in 'd-21'" in caplog.text
+    rows = choices([0, 3] * 10 + [7])
+    with pytest.raises(ValueError, match=r"row 21 .*'7'.*unlabeled"):
+        records(write(tmp_path / "d.csv", rows))
+    assert records(write(tmp_path / "d.csv", rows, unlabeled=[7]))[-1].answer is None
+
+
+@pytest.mark.parametrize("prompt", ["question", "sentence"])
+@pytest.mark.parametrize(("answer", "expected"), [("B", "B"), ("2", "B. fog")])
+def test_options_may_have_a_column_each(tmp_path, prompt, answer, expected):
+    rows = numbered({prompt: "Log #", "One": "ice", "two": "fog", "three": "", "answer": answer})
+    first = records(write(tmp_path / "d.csv", rows, options=["one", "two", "three"]))[0]
+    assert (first.question, first.answer) == ("Log 0\nA. ice\nB. fog", expected)
+    with pytest.raises(ValueError, match="'tree'"):
+        records(write(tmp_path / "d.csv", rows, options=["one", "two", "tree"]))
+
+
+@pytest.mark.parametrize(
+    ("passage", "question"),
+    [("passage", "question"), ("context", "instruction"), ("premise", "hypothesis")],
+)
+def test_the_advice_adds_a_column_and_keeps_the_passage(tmp_path, caplog, passage, question):
+    rows = numbered({"title": "Fog", passage: "Log #", question: "Safe?", "answer": "no"})
+    records(write(tmp_path / "d.csv", rows))
+    context = yaml.safe_load(re.search(r"context=(.*?)'", caplog.text)[1].replace("FIELD", "title"))
+    first = records(write(tmp_path / "d.csv", rows, context=context))[0]
+    assert (first.question, first.answer) == ("Fog\n\nLog 0\n\nSafe?", "no")
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, ("Log 0", "against")),
+        ({"context": "target"}, ("Tolls\n\nLog 0", "against")),
+        ({"answer": "target"}, ("Log 0", "Tolls")),
+    ],
+)
+@pytest.mark.parametrize("text", ["text", "Tweet"])
+def test_the_target_of_a_stance_is_not_its_answer(tmp_path, text, settings, expected):
+    rows = numbered({text: "Log #", "target": "Tolls", "label": "against"})
+    first = records(write(tmp_path / "d.csv", rows, **settings))[0]
+    assert (first.question, first.answer) == expected
+
+
+@pytest.mark.parametrize(("prompt", "part"), [("question", "context"), ("instruction", "input")])
+def test_a_test_file_that_lacks_a_part_of_the_prompt_is_reported(tmp_path, caplog, prompt, part):
+    row = {prompt: "Port #?", "answer": "Pier #"}
+    source = write(tmp_path / "d.csv", numbered(row | {part: "Log #"}))
+    test = with_fields_of(write(tmp_path / "t.csv", numbered(row)), source, "domain.test")
+    check_references(with_fields(source, KEY), KEY, test)
+    assert re.search(rf"t\.csv: .*'{part}'", caplog.text)

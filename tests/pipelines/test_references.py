@@ -58,3 +58,21 @@ def test_a_reward_accepts_any_reference():
     names = SPANS["text"]
     response = Response(messages=(), text=names[1], answer=names[0], accepted_answers=names)
     assert load_reward(MatchReward(kind="exact_match"))(response).value == 1
+
+
+def test_a_letter_matches_a_reference_that_is_a_position(tmp_path):
+    rows = [
+        {"question": f"Log {n}?", "choices": ["ice", "fog"], "answer": n % 2} for n in range(60)
+    ]
+    (file := tmp_path / "d.json").write_text(json.dumps(rows))
+    config = DomainConfig(source=FileSource(path=str(file)))
+    domain = prepare_domain(config, chat_tokenizer("qwen3"), tmp_path / "data")
+    assert domain.metric == MatchConfig(kind="multiple_choice")
+    reward = load_reward(MatchReward(kind="multiple_choice"))
+    for item in Prompts(file=KnownFile.of(domain.test.path), count=9, max_tokens=9).items():
+        for text in ("B", "fog"):
+            assert with_metric(domain.metric).score(item, text).value == (
+                item.reference == "B. fog"
+            )
+            response = Response(messages=item.messages, text=text, answer=item.reference)
+            assert reward(response).value == (item.reference == "B. fog")

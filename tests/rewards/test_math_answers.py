@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from megadistill.rewards.math_answers import _readings, _response_reading
+from megadistill.evaluate.answers.math_answers import _readings, _response_reading
 from tests.rewards.test_functions import reward_config, score
 
 math_verify = pytest.importorskip("math_verify")
@@ -137,7 +137,8 @@ def test_choice_reads_an_answer_tag():
     [
         *("It is 6", "It's 6.", "He is 6 years old.", "So, x = 6.", "A: 6", "x is 6", "- 6"),
         *("The answer is 6!", "The answer is 6 (B).", "Answer: 6 L", "The answer is 6 p.m."),
-        *("The answer is 6 PM.", "The answer is 6L."),
+        *("The answer is 6 PM.", "The answer is 6L.", "The answer is 6 (2+4)"),
+        *("The answer is 6, 7 was wrong", r"\boxed{6} <answer>six</answer>"),
     ],
 )
 def test_prose_with_only_short_words_scores_as_math_verify_scores_it(text):

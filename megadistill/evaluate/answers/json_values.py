@@ -5,6 +5,9 @@ import re
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
+from megadistill.data.files import BadRowError
+from megadistill.data.literals import parsed
+from megadistill.data.structured_answers import json_text
 from megadistill.evaluate.answers.text import normalize
 
 Json = dict[str, Any] | list[Any]
@@ -37,9 +40,26 @@ def whole_json(text: str) -> Json | None:
     return value if isinstance(value, dict | list) and _is_shallow(value) else None
 
 
+def whole_value(text: str) -> Json | None:
+    """Parse a text that is nothing but an object or an array, in JSON, Python or NumPy notation."""
+    if (value := whole_json(text)) is not None:
+        return value
+    try:
+        return whole_json(json_text(parsed(text)))  # Tuples become lists.
+    except BadRowError:  # A loop has written thousands of brackets.
+        return None
+
+
+def find_value(text: str, kind: type[Json]) -> Json | None:
+    """Find an object or an array as `find_json` does, or in Python notation."""
+    opening, closing = "{}" if kind is dict else "[]"
+    value = whole_value(text[text.find(opening) : text.rfind(closing) + 1])
+    return find_json(text, kind) if value is None else value
+
+
 def reference_json(text: str) -> Json | None:
     """Find the value of a reference. Within prose, only an object counts, since `[1]` may cite."""
-    whole = whole_json(text)
+    whole = whole_value(text)
     return find_json(text, dict) if whole is None else whole
 
 

@@ -4,10 +4,8 @@ import re
 from collections.abc import Collection, Hashable, Sequence
 from typing import Any
 
-from megadistill.data.files import BadRowError
-from megadistill.data.literals import parsed
-from megadistill.data.structured_answers import are_label_sets, json_text
-from megadistill.evaluate.answers.json_values import comparable, find_json, whole_json
+from megadistill.data.structured_answers import are_label_sets
+from megadistill.evaluate.answers.json_values import comparable, find_json, whole_value
 from megadistill.evaluate.answers.text import normalize, standard_characters, tokenize
 
 MAX_LABEL_TOKENS = 20
@@ -24,12 +22,7 @@ _NOTHING = ("none", "no labels", "n/a")
 
 def whole_array(text: str) -> list[Any] | None:
     """Parse a text that is nothing but an array, in JSON, Python or NumPy notation."""
-    value: Any = whole_json(text)
-    if value is None and text.startswith("["):
-        try:
-            value = whole_json(json_text(parsed(text)))  # Tuples become lists.
-        except BadRowError:  # A loop has written thousands of brackets.
-            return None
+    value = whole_value(text)
     return value if isinstance(value, list) else None
 
 
@@ -46,6 +39,16 @@ def labels_of(
         members = list(find_json(text, list) or whole_array(bracketed) or ())
         members = members or _separated(text, expected)
     return frozenset(_label(member, case_sensitive) for member in members) - {""}
+
+
+def is_multi_hot(array: Collection[Any]) -> bool:
+    """Return whether an array has a 0 or a 1 for each class. `[0, 1]` could name two classes."""
+    return len(array) > 2 and all(member in (0, 1) for member in array)
+
+
+def hot_positions(array: Collection[Any]) -> frozenset[Hashable]:
+    """Return the classes that a multi-hot vector selects."""
+    return frozenset(position for position, member in enumerate(array) if member)
 
 
 def says_nothing(text: str) -> bool:
@@ -79,7 +82,9 @@ def set_f1(actual: frozenset[Hashable], expected: frozenset[Hashable]) -> float:
 
 
 def are_unordered(arrays: Sequence[list[Any]], min_share: float) -> bool:
-    """Return whether arrays hold labels or entities, unlike vectors, rankings and tag sequences."""
+    """Return whether arrays hold labels or entities, unlike coordinates, rankings and tags."""
+    if len(set(map(len, arrays))) == 1 and all(map(is_multi_hot, arrays)):
+        return True
     members = [member for array in arrays for member in array]
     lists = [[_label(member, case_sensitive=True) for member in array] for array in arrays]
     num_sets = sum(len(set(labels)) == len(labels) for labels in lists)

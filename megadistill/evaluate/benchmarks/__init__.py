@@ -22,6 +22,8 @@ BENCHMARKS = {
     "regex": "matching:REGEX",
     "json_fields": "matching:JSON_FIELDS",
     "label_set": "matching:LABEL_SET",
+    "multiple_choice": "matching:MULTIPLE_CHOICE",
+    "math_result": "matching:MATH_RESULT",
     "d_acc": "raft:D_ACC",
     "ms_bench": "raft:MS_BENCH",
     "tool_calls": "tool_calls:TOOL_CALLS",

@@ -56,7 +56,7 @@ def _item(kind: MatchKind, row: Fields) -> Item | None:
 
 def _checked_item(metric: MatchConfig, row: Fields) -> Item | None:
     item = _item(metric.kind, row)
-    if item is not None and (problem := reference_problem(metric, item.reference)):
+    if item is not None and (problem := reference_problem(metric, item.reference, item.text)):
         raise ValueError(
             f"{metric.kind} cannot score the item {item.id!r}, because {problem}. Correct the row "
             "or use another benchmark."
@@ -65,7 +65,7 @@ def _checked_item(metric: MatchConfig, row: Fields) -> Item | None:
 
 
 def _score(metric: MatchConfig, item: Item, answer: str) -> Score:
-    comparison = compare_answer(metric, answer, item.reference)
+    comparison = compare_answer(metric, answer, item.reference, item.text)
     return Score(
         value=comparison.value,
         extracted=comparison.extracted,
@@ -79,3 +79,5 @@ NUMERIC = _unscored("numeric")
 REGEX = _unscored("regex")
 JSON_FIELDS = _unscored("json_fields")
 LABEL_SET = _unscored("label_set")
+MULTIPLE_CHOICE = _unscored("multiple_choice")
+MATH_RESULT = _unscored("math_result")

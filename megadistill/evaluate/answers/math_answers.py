@@ -7,9 +7,11 @@ plain LaTeX first, in the same way on both sides.
 
 import logging
 import re
+import threading
 import unicodedata
 from collections.abc import Callable
 from decimal import Decimal
+from importlib.util import find_spec
 from typing import Any
 
 from megadistill.evaluate.answers.numbers import (
@@ -20,9 +22,12 @@ from megadistill.evaluate.answers.numbers import (
     tagged_answer,
 )
 from megadistill.evaluate.answers.text import FULL_STOPS, spaced_commas, standard_characters
+from megadistill.evaluate.benchmarks.letters import unboxed
 
 MAX_CHARACTERS = 1000
 """Length above which a text is not a bare result."""
+TIMEOUT_S = 5
+"""Time limit of each call to math-verify, where no worker process enforces one."""
 _SYMBOLS = str.maketrans(
     {"\u2260": r"\ne ", "\u221e": r"\infty ", "\u00d7": r"\times ", "\u00f7": r"\div "}
     | {"\u00b7": r"\cdot ", "\u00b1": r"\pm ", "\u2264": r"\le ", "\u2265": r"\ge "}
@@ -54,6 +59,12 @@ _TEXT = re.compile(r"\\(?:text|textbf|mathrm|mbox)\s*\{([^{}]*)\}")
 _ANNOUNCED = re.compile(rf"(?:{ANNOUNCEMENT})[\s*]*", re.IGNORECASE)
 _REMARK = re.compile(r"\A- |(?:!|:\)|\dL|\d (?:\([A-Z]\)|[A-Z]+|(?i:[ap]\.?m)))\Z")
 """What is part of a formula in a box, but not in prose: a bullet, `42!`, `5 (B)` or `3 L`."""
+_AFTERTHOUGHT = re.compile(
+    r"-?\d[\d.,/]*(?: \([-+*/^=.\d ]*(?:\\(?:times|cdot|div)[-+*/^=.\d ]+)*\)\.?\Z"
+    r"|[,;] -?\d[\d./]* (?!(?:are|and|or|square) )[a-z']+ (?!-?\d)\w)"
+)
+"""A number and then its derivation or another clause: `5 (2+3)` or `5, 10 was wrong`."""
+_LAYOUT = re.compile(r"\\(?:left|right)\b|(?<!\\)\\[ ,;!]|(?<=\\)[dt](?=frac)|\s")
 _LOOSE_NUMBER = re.compile(r"(?<=[^\x00-\x7f])[:(]?(?=-?\$?\d)|(?<=\d)(?=[^\x00-\x7f])")
 
 _OTHER_LETTER = r"[^\W\d_A-Za-z\u0370-\u03ff]"
@@ -118,19 +129,42 @@ _SCALED = re.compile(
 )
 
 
-def math_reward(response: str, reference: str) -> float | None:
+def has_math_verify() -> bool:
+    """Return whether math-verify, which is in the `eval` extra, is installed."""
+    return find_spec("math_verify") is not None
+
+
+def written_result(text: str) -> str:
+    """Return the last box, or else the announced result or the whole text, without its spacing."""
+    text = _standard(text)
+    _, box, rest = text.rpartition("\\boxed")
+    result = unboxed(box + rest) if box else _ANNOUNCED.split(text.rpartition("####")[2])[-1]
+    return _LAYOUT.sub("", _formula(result) or _trimmed(result))
+
+
+def have_same_result(response: str, reference: str) -> bool:
+    """Compare two results as they are written, and then with math-verify if it is installed."""
+    if written_result(response) == written_result(reference) != "":
+        return True
+    # The time limit uses a signal, which only the main thread can handle.
+    timeout_s = TIMEOUT_S if threading.current_thread() is threading.main_thread() else None
+    return has_math_verify() and bool(math_reward(response, reference, timeout_s))
+
+
+def math_reward(response: str, reference: str, timeout_s: int | None = None) -> float | None:
     """Return 1 if the results of two texts are equivalent, or None if the reference has none."""
     from math_verify import verify  # noqa: PLC0415 - optional, slow to import
 
     # Its own time limit would score a response as wrong, and it warns when that is turned off.
     logging.getLogger("math_verify").setLevel(logging.ERROR)
     truth, bare_truth = _readings(reference, _reference_reading)
-    if not _parse(truth):
+    if not _parse(truth, timeout_s):
         return None
     answer, bare_answer = _readings(response, _response_reading)
     # The question may have asked for millions or liters, so one side may leave them out.
     pairs = dict.fromkeys([(truth, answer), (bare_truth, answer), (truth, bare_answer)])
-    return float(any(verify(_parse(a), _parse(b), timeout_seconds=None) for a, b in pairs))
+    values = ((_parse(a, timeout_s), _parse(b, timeout_s)) for a, b in pairs)
+    return float(any(verify(a, b, timeout_seconds=timeout_s) for a, b in values))
 
 
 def _readings(text: str, read: Callable[[str], str]) -> tuple[str, str]:
@@ -145,10 +179,10 @@ def _multiplied(scaled: re.Match[str]) -> str:
     return f"{value.normalize():f}{scaled['markup']}"
 
 
-def _parse(text: str) -> list[Any]:  # math-verify's values are SymPy expressions and strings.
+def _parse(text: str, timeout_s: int | None) -> list[Any]:  # SymPy expressions and strings.
     from math_verify import parse  # noqa: PLC0415 - optional, slow to import
 
-    values: list[Any] = parse(text, parsing_timeout=None)
+    values: list[Any] = parse(text, parsing_timeout=timeout_s)
     return values
 
 
@@ -158,6 +192,8 @@ def _response_reading(text: str) -> str:
         return _with_plain_boxes(text)
     after_hashes = text.rpartition("\n")[2].split("####")[1:][-1:]
     for part in (*after_hashes, *_ANNOUNCED.split(text)[1:][-1:], text):
+        if _AFTERTHOUGHT.match(part.strip()):
+            return _boxed(_trimmed(part.split()[0]))
         if (formula := _formula(part)) and not _REMARK.search(formula):
             return _boxed(formula)
     return _LOOSE_NUMBER.sub(" ", text)
@@ -182,7 +218,11 @@ def _reference_reading(text: str) -> str:
 
 def _standard(text: str) -> str:
     """Take the content of an `<answer>` tag, and rewrite Unicode notation as LaTeX."""
-    text = spaced_commas(tagged_answer(text) or text)
+    tagged = tagged_answer(text)
+    is_in_words = _WORD.search(tagged) and not re.search(r"[\d\\]", tagged)
+    if tagged and not (is_in_words and "\\boxed" in text):
+        text = tagged
+    text = spaced_commas(text)
     text = _SUPERSCRIPTS.sub(lambda run: f"^{{{unicodedata.normalize('NFKC', run[0])}}}", text)
     text = _VULGAR_FRACTION.sub(_as_fraction, text)
     text = _UNICODE_ROOT.sub(r"\\sqrt{\1}", standard_characters(text))
