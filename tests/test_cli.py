@@ -55,7 +55,7 @@ def write(file: Path, tree: Tree) -> str:
 
 
 @pytest.mark.parametrize("verb", LINES, ids=" ".join)
-def test_every_verb_has_help_with_an_example_that_can_be_read(
+def test_every_command_has_help_with_an_example_that_parses(
     verb: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli(*verb, "--help") == 0
@@ -137,7 +137,7 @@ def test_help_names_the_stages_of_verify(capsys):
         ("convert --model hf fapm A B", "convert fapm A B --model hf"),
     ],
 )
-def test_earlier_spellings_mean_the_same(
+def test_legacy_spellings_are_equivalent(
     before: str, now: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     called = []
@@ -160,7 +160,7 @@ def test_a_run_directory_called_train_can_be_submitted(tmp_path, monkeypatch, ca
         assert f"--job-name={name}\n" in capsys.readouterr().out
 
 
-def test_a_command_line_is_read_without_running_it() -> None:
+def test_a_command_line_is_validated_without_running_it() -> None:
     check_words("key", ["train", "nowhere.yaml", "steps=3"])
     check_words("key", ["eval", "--compare", "a"])
     for words, said in {
@@ -174,7 +174,7 @@ def test_a_command_line_is_read_without_running_it() -> None:
         assert said in str(caught.value)
 
 
-def test_completion_knows_verbs_and_kinds(
+def test_shell_completion_offers_commands_and_config_kinds(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("_MEGADISTILL_COMPLETE", "complete_bash")
@@ -212,7 +212,7 @@ def test_the_module_runs_as_a_command() -> None:
 
 
 @pytest.mark.parametrize("verb", [["train"], ["config", "show"], ["submit", "train"]], ids=" ".join)
-def test_a_wrong_configuration_is_one_message_and_code_two(
+def test_an_invalid_config_prints_one_message_and_exits_with_code_2(
     verb: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write(tmp_path / "run.yaml", camopd_tree(steps="soon", bogus=1))
@@ -236,7 +236,7 @@ def test_missing_models_are_found_before_anything_starts(
     assert not (tmp_path / "runs").exists()
 
 
-def test_work_on_exports_that_could_not_be_read_is_found_before_anything_starts(
+def test_an_invalid_on_export_command_is_reported_before_anything_starts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tree = camopd_tree(checkpoint={"on_export": {"verb": "evaluate", "config": "eval.yaml"}})
@@ -247,7 +247,7 @@ def test_work_on_exports_that_could_not_be_read_is_found_before_anything_starts(
 @pytest.mark.parametrize(
     "arguments", [[], ["dance"], ["train"], ["submit", "train"], ["convert", "jax", "a", "b"]]
 )
-def test_a_wrong_command_line_is_code_two_with_usage(
+def test_an_invalid_command_line_prints_usage_and_exits_with_code_2(
     arguments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli(*arguments) == 2
@@ -256,7 +256,7 @@ def test_a_wrong_command_line_is_code_two_with_usage(
     assert not re.search("[\u2500-\u257f]|Traceback", said)  # no boxes drawn
 
 
-def test_config_show_prints_what_would_run(
+def test_config_show_prints_the_resolved_config(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write(tmp_path / "run.yaml", camopd_tree())
@@ -287,7 +287,7 @@ def test_config_check_reports_every_problem_of_every_file(
     assert "gone.yaml: no such file" in printed.err
 
 
-def test_config_check_finds_a_layout_that_no_nodes_could_have(
+def test_config_check_finds_an_impossible_layout(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     tree = camopd_tree(parallel={"tp": 3}, device="auto", cluster={"nodes": 2, "gpus_per_node": 8})
@@ -307,7 +307,7 @@ def keys_of(said: str) -> list[str]:
     return list(dict.fromkeys(line.split(": ")[0].strip() for line in lines))
 
 
-def test_a_report_has_every_wrong_key_and_then_all_that_the_right_ones_say(
+def test_schema_errors_are_reported_before_preflight_errors_in_one_message(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = {"path": str(write_model(tmp_path / "model"))}
@@ -350,7 +350,7 @@ def test_a_report_has_every_wrong_key_and_then_all_that_the_right_ones_say(
         ({"rollout": 5}, ["rollout"]),
     ],
 )
-def test_what_follows_from_a_wrong_setting_is_not_reported(
+def test_cascading_errors_are_not_reported(
     changes: Tree, keys: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "run.yaml"
@@ -368,7 +368,7 @@ def test_what_follows_from_a_wrong_setting_is_not_reported(
         ({"cluster": {"nodes": "four", "rollout_nodes": 2}}, ["cluster.nodes"]),
     ],
 )
-def test_config_check_reports_causes_and_all_of_them(
+def test_config_check_reports_all_root_causes(
     changes: Tree, keys: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "run.yaml"
@@ -378,7 +378,7 @@ def test_config_check_reports_causes_and_all_of_them(
     assert [line.split(": ")[0].strip() for line in lines] == keys
 
 
-def test_config_check_looks_into_models_only_when_asked(
+def test_config_check_inspects_models_only_on_request(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = {"path": str(write_model_config(tmp_path / "model", model_type="mamba"))}
@@ -424,7 +424,7 @@ def test_config_check_reads_the_pools_of_a_run(
 
 
 @pytest.mark.parametrize("make", [sft_tree, raft_tree])
-def test_config_check_wants_an_answer_to_every_prompt_that_is_trained_on(
+def test_config_check_requires_an_answer_for_every_sft_prompt(
     make: Callable[..., Tree], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = {"path": str(write_model(tmp_path / "model"))}
@@ -490,7 +490,7 @@ def test_config_check_takes_overrides_for_all_its_files(
 
 
 @pytest.mark.parametrize("kind", ["eval", "refine", "prepare"])
-def test_config_check_opens_what_other_kinds_of_files_name(
+def test_config_check_opens_the_inputs_of_other_config_kinds(
     kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model, rows = write_model(tmp_path / "model"), tmp_path / "rows.jsonl"
@@ -554,7 +554,7 @@ def test_status_of_a_run(
     assert "done" in capsys.readouterr().out
 
 
-def test_status_of_a_run_that_never_starts_is_code_two(
+def test_watching_a_run_that_never_starts_exits_with_code_2(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     arguments = ["status", str(tmp_path / "later"), "--watch", "--give-up", "0"]
@@ -562,7 +562,7 @@ def test_status_of_a_run_that_never_starts_is_code_two(
     assert "nothing was written" in capsys.readouterr().err
 
 
-def test_report_writes_the_picture_where_it_is_told(
+def test_report_writes_the_plot_to_the_given_path(
     run: RunDir, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli("report", str(run.path)) == 0
@@ -573,7 +573,7 @@ def test_report_writes_the_picture_where_it_is_told(
 
 
 @pytest.mark.integration
-def test_a_locale_without_dashes_ends_no_command() -> None:
+def test_a_non_utf8_locale_does_not_crash_a_command() -> None:
     command = [sys.executable, "-m", "megadistill", "recipes", "list"]
     old = os.environ | {"PYTHONIOENCODING": "ascii", "COLUMNS": "80"}
     assert b"?" in subprocess.run(command, env=old, capture_output=True, check=True).stdout
@@ -593,7 +593,7 @@ def test_ctrl_c_ends_a_command_with_one_line(
     assert line.startswith("megadistill: interrupted")
 
 
-def test_what_the_system_refuses_is_one_line(
+def test_an_os_error_gives_a_one_line_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").touch()
@@ -623,7 +623,7 @@ def test_what_the_system_refuses_is_one_line(
 
 @pytest.mark.parametrize("is_full", [True, False])
 @pytest.mark.integration
-def test_an_output_that_takes_nothing_leaves_no_traceback(is_full: bool) -> None:
+def test_an_unwritable_stdout_gives_no_traceback(is_full: bool) -> None:
     command = [sys.executable, "-m", "megadistill", "config", "show", "configs/sft/roleplay.yaml"]
     as_users_have_it = os.environ | {"PYTHONUNBUFFERED": ""}
     reader, output = os.pipe()

@@ -33,7 +33,7 @@ def test_the_shell_in_the_apptainer_recipe_passes_its_linter(name: str) -> None:
     lint(["shellcheck", "--shell=sh", "-"], section(name))
 
 
-def test_both_make_the_same_image_from_the_locked_set() -> None:
+def test_docker_and_apptainer_use_the_same_base_image_and_locked_packages() -> None:
     base = re.search(r"^ARG BASE=(\S+)", DOCKERFILE, re.MULTILINE)
     assert base is not None
     assert f"From: {base[1]}\n" in DEFINITION

@@ -14,7 +14,7 @@ CONTRACTS = json.loads(TABLE.read_text(encoding="utf-8"))
 
 
 @pytest.mark.parametrize("package", CONTRACTS)
-def test_an_installed_release_takes_what_gpu_code_passes(package: str) -> None:
+def test_installed_libraries_accept_the_arguments_that_gpu_code_passes(package: str) -> None:
     functions: dict[str, str] = CONTRACTS[package]["functions"]
     root = next(iter(functions)).partition(".")[0]
     spec = PathFinder.find_spec(root, [*sys.path, str(PACKAGES)])

@@ -109,7 +109,7 @@ def test_the_student_is_measured_against_each_teacher_on_whole_sequences(tmp_pat
     ]
 
 
-def test_one_prompt_has_no_spread(tmp_path: Path) -> None:
+def test_a_single_prompt_has_zero_standard_error(tmp_path: Path) -> None:
     configs = {"x": HeldoutConfig(pool="general", teacher="base", prompts=1, max_tokens=2)}
     heldout = prepare(tmp_path / "heldout.json", FakeTeachers(), configs=configs)
     metrics = heldout.measure(FakeTrainer({"base": ((0.5,), (0.25,))}))
@@ -117,7 +117,7 @@ def test_one_prompt_has_no_spread(tmp_path: Path) -> None:
     assert metrics["heldout/x/forward_kl_stderr"] == 0.0
 
 
-def test_a_resumed_run_measures_on_the_same_texts_without_asking_again(tmp_path: Path) -> None:
+def test_a_resumed_run_reuses_its_heldout_texts(tmp_path: Path) -> None:
     file = tmp_path / "heldout.json"
     first, again = FakeTrainer(VALUES), FakeTrainer(VALUES)
     prepare(file, FakeTeachers()).measure(first)
@@ -128,7 +128,7 @@ def test_a_resumed_run_measures_on_the_same_texts_without_asking_again(tmp_path:
     assert metrics["heldout/domain/forward_kl"] == pytest.approx(2.0)
 
 
-def test_only_the_writer_keeps_the_texts(tmp_path: Path) -> None:
+def test_only_the_writer_rank_saves_the_texts(tmp_path: Path) -> None:
     file = tmp_path / "heldout.json"
     prepare(file, FakeTeachers(), rank=1)
     assert not file.exists()
@@ -170,14 +170,14 @@ def test_answers_are_measured_with_their_end_token() -> None:
     assert [found[-1] for found in ids] == [tokenizer.eos_token_id] * 2
 
 
-def test_held_out_answers_must_be_there() -> None:
+def test_missing_heldout_answers_are_an_error() -> None:
     pools = make_pools()
     configs = {"domain": AnswersConfig(pool="medical", prompts=2)}
     with pytest.raises(ValueError, match="has no answer"):
         answer_texts(configs, pools, make_tokenizer(["one"]))
 
 
-def test_runs_that_begin_alike_measure_their_start_once(tmp_path: Path) -> None:
+def test_runs_with_the_same_start_share_the_initial_measurement(tmp_path: Path) -> None:
     heldout = prepare(tmp_path / "heldout.json", FakeTeachers())
     heldout = replace(heldout, start_file=tmp_path / "shared/start.json")
     first = heldout.measure(FakeTrainer(VALUES), tmp_path / "first.json", at_start=True)

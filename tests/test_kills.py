@@ -26,7 +26,7 @@ from tests.convert.test_merging import make_tensors, write
 from tests.launch.configs import make_config
 
 
-def test_nodes_that_begin_at_once_merge_an_adapter_once(
+def test_concurrent_nodes_merge_an_adapter_only_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path / "cache"))
@@ -73,7 +73,7 @@ def convert(*words: str | Path, stage: Path, depends: str = "") -> Path:
     return folder.path
 
 
-def test_a_stage_that_converts_goes_on_after_a_kill_and_follows_what_it_needs(
+def test_a_convert_stage_resumes_after_a_kill_and_reruns_when_its_inputs_change(
     tmp_path: Path,
 ) -> None:
     models = [write(tmp_path / name, make_tensors(n)) for n, name in enumerate("ab")]
@@ -93,7 +93,7 @@ def test_a_stage_that_converts_goes_on_after_a_kill_and_follows_what_it_needs(
     assert (models[0] / "model.safetensors").exists()
 
 
-def test_livebench_goes_on_after_half_a_line(tmp_path: Path) -> None:
+def test_livebench_resumes_after_a_truncated_line(tmp_path: Path) -> None:
     """It reads its own files line by line when it resumes, and ends at one that is cut."""
     file = tmp_path / "livebench/data/live_bench/math/a/model_answer/sys.jsonl"
     file.parent.mkdir(parents=True)
@@ -102,7 +102,7 @@ def test_livebench_goes_on_after_half_a_line(tmp_path: Path) -> None:
     assert [json.loads(line)["question_id"] for line in file.open()] == ["1"]
 
 
-def test_figures_that_were_half_restored_are_restored(
+def test_an_interrupted_restore_of_results_is_completed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = make_config(runs_dir=str(tmp_path / "there"))
@@ -132,7 +132,7 @@ def test_figures_that_were_half_restored_are_restored(
     assert here.load_config() == run.load_config()
 
 
-def test_a_student_put_aside_on_another_disk_is_whole_or_absent(
+def test_moving_an_export_across_file_systems_is_atomic(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run that gets more steps keeps its last student as that of a step, here by copying it."""
@@ -167,7 +167,7 @@ def test_a_student_put_aside_on_another_disk_is_whole_or_absent(
     assert not (tmp_path / "out").exists()
 
 
-def test_a_shard_that_is_asked_to_stop_asks_for_no_answer_twice(tmp_path: Path) -> None:
+def test_an_interrupted_shard_does_not_request_answers_twice(tmp_path: Path) -> None:
     directory = tmp_path / "stage/shards/one/output"
     directory.mkdir(parents=True)
     labels = [{KEY: str(n)} for n in range(5)]

@@ -32,7 +32,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "metrics.jsonl"
 
 
-def test_metrics_are_one_json_line_a_step(file: Path) -> None:
+def test_metrics_are_one_json_line_per_step(file: Path) -> None:
     write_steps(file, range(3))
     lines = file.read_text().splitlines()
     assert [json.loads(line) for line in lines] == [
@@ -48,7 +48,7 @@ def test_a_line_is_on_disk_when_write_returns(file: Path) -> None:
     assert read_metrics(file) == [{"step": 0, "loss": 1.0, "branch": "start"}]
 
 
-def test_a_run_without_metrics_has_none(file: Path) -> None:
+def test_a_missing_metrics_file_reads_as_empty(file: Path) -> None:
     assert read_metrics(file) == []
 
 
@@ -59,21 +59,21 @@ def test_a_run_that_ends_before_it_has_measured_anything_leaves_no_file(file: Pa
 
 
 @pytest.mark.parametrize("torn", ['{"step": 3, "lo', '{"step": 3', "{", '"step"', "\0\0\0"])
-def test_a_torn_last_line_is_left_out(file: Path, torn: str) -> None:
+def test_an_incomplete_last_line_is_ignored(file: Path, torn: str) -> None:
     write_steps(file, range(3))
     with file.open("a") as stream:
         stream.write(torn)
     assert steps_in(file) == [0, 1, 2]
 
 
-def test_a_mark_before_the_first_line_hides_nothing(file: Path) -> None:
+def test_a_byte_order_mark_is_ignored(file: Path) -> None:
     write_steps(file, range(3))
     file.write_text(file.read_text(), encoding="utf-8-sig")
     assert steps_in(file) == [0, 1, 2]
 
 
 @pytest.mark.parametrize("step", ["1.5", "NaN", "null"])
-def test_a_step_that_is_none_is_named_with_its_file(file: Path, step: str) -> None:
+def test_an_invalid_step_is_reported_with_its_file(file: Path, step: str) -> None:
     file.write_text(f'{{"step": {step}}}\n')
     with pytest.raises(ValueError, match=r"metrics\.jsonl: .*damaged.*step is "):
         read_metrics(file)
@@ -87,20 +87,20 @@ def test_a_resumed_run_drops_the_lines_it_will_repeat(file: Path) -> None:
     assert steps_in(file) == [0, 1, 2, 3, 4]
 
 
-def test_a_run_that_starts_anew_keeps_nothing(file: Path) -> None:
+def test_a_fresh_start_discards_old_metrics(file: Path) -> None:
     write_steps(file, range(2))
     write_steps(file, range(1), steps_taken=0)
     assert steps_in(file) == [0]
 
 
-def test_numbers_come_back_exactly(file: Path) -> None:
+def test_floats_round_trip_exactly(file: Path) -> None:
     writer = MetricWriter(file, OFF, "tiny", 0)
     values = {"a": 0.1 + 0.2, "b": 1e-308, "c": math.inf, "d": -0.0}
     writer.write(0, values)
     assert read_metrics(file) == [{"step": 0, **values}]
 
 
-def test_not_a_number_survives(file: Path) -> None:
+def test_nan_round_trips(file: Path) -> None:
     MetricWriter(file, OFF, "tiny", 0).write(0, {"loss": math.nan})
     assert math.isnan(read_metrics(file)[0]["loss"])
 
@@ -114,7 +114,7 @@ def test_a_resumed_run_keeps_its_id_and_a_new_one_of_the_same_name_gets_another(
     assert wandb_id(tmp_path / "one" / "wandb-id", anew=True) != first
 
 
-def test_a_resume_that_fails_leaves_the_metrics_whole(
+def test_a_failed_resume_leaves_the_metrics_intact(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_steps(file, range(6))
@@ -129,7 +129,7 @@ def test_a_resume_that_fails_leaves_the_metrics_whole(
 
 
 @pytest.mark.integration
-def test_a_run_goes_on_where_weights_and_biases_lets_nobody_in(file: Path) -> None:
+def test_a_run_continues_when_wandb_login_fails(file: Path) -> None:
     code = (
         "import sys, pathlib, logging\n"
         "logging.basicConfig(format='%(message)s')\n"

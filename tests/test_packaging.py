@@ -11,14 +11,14 @@ import megadistill
 ROOT = Path(__file__).parents[1]
 
 
-def test_the_version_is_the_same_in_the_citation_and_heads_the_changes() -> None:
+def test_the_version_matches_the_citation_and_changelog() -> None:
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
     assert str(citation["version"]) == megadistill.__version__
     changes = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     assert re.search(r"^## (\d\S+)", changes, re.MULTILINE)[1] == megadistill.__version__
 
 
-def test_the_licence_is_the_one_that_the_metadata_name() -> None:
+def test_the_license_matches_the_metadata() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
     assert project["license"] == citation["license"] == "Apache-2.0"
@@ -35,7 +35,7 @@ INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
 BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
 
 
-def test_nothing_is_unpickled_or_run_that_the_security_page_says_is_not() -> None:
+def test_pickle_and_exec_are_used_only_where_the_security_page_says() -> None:
     package = ROOT / "megadistill"
     found = {
         str(file.relative_to(package))

@@ -74,7 +74,7 @@ def test_a_run_that_can_be_started_passes(models: Path) -> None:
     assert not problems(tree_on(models))
 
 
-def test_a_model_has_no_more_probable_ids_than_ids(models: Path) -> None:
+def test_top_k_cannot_exceed_the_vocabulary_size(models: Path) -> None:
     size = read_spec(models / "domain").vocab_size
     branches = {
         "general": {"pool": "general", "teacher": "general"},
@@ -88,7 +88,7 @@ def test_a_model_has_no_more_probable_ids_than_ids(models: Path) -> None:
             assert [line.startswith(expected) for line in problems(tree)] == [True] * (asked > size)
 
 
-def test_engines_that_cannot_deal_the_students_heads_are_named(models: Path) -> None:
+def test_an_engine_tp_size_that_does_not_divide_the_heads_is_reported(models: Path) -> None:
     """Four heads and two of keys: keys are there twice on four GPUs, but nothing is in thirds."""
     for tp in (1, 2, 4):
         assert not problems(tree_on(models, rollout={"tp": tp, "max_tokens": 16}))
@@ -96,7 +96,7 @@ def test_engines_that_cannot_deal_the_students_heads_are_named(models: Path) -> 
     assert_messages(lines, r"^rollout\.tp: \D*3\D+4 attention\D*2 key/value.*\(student\)")
 
 
-def test_engines_that_sleep_cannot_sample_ahead(models: Path) -> None:
+def test_colocated_engines_reject_asynchronous_rollouts(models: Path) -> None:
     rollout: Tree = {"placement": "colocated", "max_staleness": 1, "max_tokens": 16}
     lines = problems(tree_on(models, rollout=rollout))
     assert_messages(lines, r"^rollout\.max_staleness: \D*1\D+0 .*placement colocated")
@@ -105,7 +105,7 @@ def test_engines_that_sleep_cannot_sample_ahead(models: Path) -> None:
     assert "rollout.placement colocated" in str(problem_of(str(file), with_models=False))
 
 
-def test_samples_are_no_older_than_what_corrects_them_allows(models: Path) -> None:
+def test_staleness_is_limited_by_the_importance_correction(models: Path) -> None:
     stale: Tree = {"rollout": {"max_staleness": 3, "max_tokens": 16}}
     assert problems(tree_on(models, **stale)) == []
     branches = {
@@ -125,7 +125,7 @@ def test_samples_are_no_older_than_what_corrects_them_allows(models: Path) -> No
     )
 
 
-def test_a_model_that_is_not_in_the_cache_of_the_hub_is_named(models: Path) -> None:
+def test_a_model_that_is_not_in_the_cache_of_the_hub_is_reported(models: Path) -> None:
     (line,) = problems(tree_on(models, student={"path": "no-such-org/no-such-model"}))
     assert re.match(r"student\.path: .*'no-such-org/no-such-model'.*cache", line)
     assert "`hf download no-such-org/no-such-model`" in line
@@ -144,7 +144,7 @@ def test_a_model_in_the_cache_of_the_hub_is_checked(
     assert re.match(r"parallel\.pp: \D*3\D+4 layers.*\(student\)", lines[0])
 
 
-def test_files_of_prompts_that_do_not_exist_are_named(models: Path) -> None:
+def test_missing_prompt_files_are_reported(models: Path) -> None:
     tree = tree_on(models)
     pools = tree["data"]["pools"]
     (models / "here.jsonl").touch()
@@ -158,7 +158,7 @@ def test_files_of_prompts_that_do_not_exist_are_named(models: Path) -> None:
     assert "megadistill prepare" in line
 
 
-def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
+def test_missing_datasets_are_reported(models: Path) -> None:
     tree = tree_on(models)
     (models / "here.txt").touch()
     sources = [{"kind": "dataset", "path": path} for path in ("org/name", str(models), "./gone")]
@@ -173,7 +173,7 @@ def test_data_sets_that_are_not_here_are_named(models: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["cache:gone", "/nowhere/model", "~/gone", "a/b/c", "gone"])
-def test_a_model_that_does_not_exist_is_named(models: Path, path: str) -> None:
+def test_a_model_that_does_not_exist_is_reported(models: Path, path: str) -> None:
     (line,) = problems(tree_on(models, student={"path": path}))
     assert re.match(r"student\.path: .*not exist", line)
 
@@ -200,7 +200,7 @@ POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:00\nsize 1\n"
         ("config.json", None, "config.json: no such file"),
     ],
 )
-def test_what_the_roles_would_refuse_of_a_model_is_refused_before(
+def test_unusable_model_files_are_rejected_before_launch(
     models: Path, name: str, content: str | None, expected: str
 ) -> None:
     file = models / "domain" / name
@@ -214,7 +214,7 @@ def test_what_the_roles_would_refuse_of_a_model_is_refused_before(
     assert len(more) == (name not in ("chat_template.jinja", "tokenizer_config.json"))
 
 
-def test_chat_templates_of_older_and_of_training_files_are_templates(models: Path) -> None:
+def test_legacy_and_generation_tagged_chat_templates_are_accepted(models: Path) -> None:
     folder = models / "domain"
     (folder / "chat_template.jinja").write_text("{% generation %}a{% endgeneration %}")
     assert not problems(tree_on(models))
@@ -309,7 +309,7 @@ def test_a_pool_with_too_few_heldout_prompts_is_found_without_tokenizing(models:
         check_run(config(size + 1))
 
 
-def test_a_vocabulary_is_read_as_the_library_reads_it(tmp_path: Path) -> None:
+def test_the_vocabulary_matches_the_tokenizer_library(tmp_path: Path) -> None:
     for tokenizer in (make_tokenizer(["a b c"]), make_bpe_tokenizer(["<|im_end|>"]), unigram()):
         tokenizer.save_pretrained(tmp_path)
         assert read_vocabulary(tmp_path) == tokenizer.get_vocab()
@@ -322,7 +322,7 @@ def unigram() -> PreTrainedTokenizerFast:
     )
 
 
-def test_a_data_file_that_is_only_a_pointer_is_named(models: Path) -> None:
+def test_an_lfs_pointer_in_place_of_a_data_file_is_reported(models: Path) -> None:
     rows = models / "rows.jsonl"
     rows.write_text(POINTER)
     pool = {"sources": [{"kind": "file", "path": str(rows)}]}
@@ -332,14 +332,14 @@ def test_a_data_file_that_is_only_a_pointer_is_named(models: Path) -> None:
     assert re.match(f"{re.escape(str(rows))}: .*LFS pointer.*`git lfs pull`", line)
 
 
-def test_a_model_of_an_unknown_family_is_named(models: Path) -> None:
+def test_a_model_of_an_unknown_family_is_reported(models: Path) -> None:
     write_model_config(models / "general", model_type="mamba")
     (line,) = problems(tree_on(models))
     assert line.startswith("teachers.general.path:")
     assert "found 'mamba'" in line
 
 
-def test_a_directory_without_a_model_is_named(models: Path) -> None:
+def test_a_directory_without_a_model_is_reported(models: Path) -> None:
     (models / "general" / "config.json").unlink()
     (line,) = problems(tree_on(models))
     assert line.startswith("teachers.general.path:")
@@ -359,7 +359,7 @@ def test_parallel_sizes_must_divide_the_model(models: Path) -> None:
     )
 
 
-def test_experts_must_be_there_to_be_shared_out(models: Path) -> None:
+def test_expert_parallelism_requires_a_moe_model(models: Path) -> None:
     tree = tree_on(models, parallel={"dp": 2, "ep": 2})
     (line,) = problems(tree)
     assert line.startswith("parallel.ep: found 2, expected 1")
@@ -444,7 +444,7 @@ def test_disk_space_must_be_free_for_the_checkpoints_of_this_model(
     assert re.match(rf"runs_dir: \D*0\.0 GiB .*{re.escape(str(models))}(?!/)", line)
 
 
-def test_what_a_run_has_on_disk_already_is_not_asked_for_again(
+def test_the_disk_estimate_subtracts_existing_run_files(
     models: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tree = tree_on(models, runs_dir=str(models))
@@ -482,7 +482,7 @@ def test_models_with_one_tokenizer_pass(models: Path) -> None:
     assert common_tokenizer(config).encode("b") == [6]
 
 
-def test_a_teacher_that_reads_ids_otherwise_is_refused(models: Path) -> None:
+def test_a_teacher_with_different_token_ids_is_rejected(models: Path) -> None:
     """As many tokens, the same words but one: only the ids tell."""
     config = save_tokenizers(models, general="a b x", domain="a b c")
     with pytest.raises(
@@ -491,7 +491,7 @@ def test_a_teacher_that_reads_ids_otherwise_is_refused(models: Path) -> None:
         common_tokenizer(config)
 
 
-def test_a_teacher_with_the_same_words_in_another_order_is_refused(models: Path) -> None:
+def test_a_teacher_with_the_same_words_in_another_order_is_rejected(models: Path) -> None:
     config = save_tokenizers(models, general="a b c", domain="a b c")
     tokenizer = make_tokenizer(["a b c"])
     text = tokenizer.backend_tokenizer.to_str()
@@ -502,7 +502,7 @@ def test_a_teacher_with_the_same_words_in_another_order_is_refused(models: Path)
         common_tokenizer(config)
 
 
-def test_a_student_without_a_chat_template_is_refused(models: Path) -> None:
+def test_a_student_without_a_chat_template_is_rejected(models: Path) -> None:
     config = save_tokenizers(models, general="a", domain="a")
     for file in (models / "domain").glob("*chat_template*"):
         file.unlink()
@@ -510,7 +510,7 @@ def test_a_student_without_a_chat_template_is_refused(models: Path) -> None:
         common_tokenizer(config)
 
 
-def test_a_student_without_an_end_token_is_refused(models: Path) -> None:
+def test_a_student_without_an_end_token_is_rejected(models: Path) -> None:
     config = save_tokenizers(models, general="a", domain="a")
     tokenizer = make_tokenizer(["a"])
     tokenizer.eos_token = None
@@ -519,7 +519,7 @@ def test_a_student_without_an_end_token_is_refused(models: Path) -> None:
         common_tokenizer(config)
 
 
-def test_a_template_that_ends_turns_otherwise_than_the_tokenizer_is_told(
+def test_a_template_whose_turn_end_differs_from_eos_is_logged(
     models: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = save_tokenizers(models, general="a", domain="a")
@@ -533,7 +533,7 @@ def test_a_template_that_ends_turns_otherwise_than_the_tokenizer_is_told(
     assert re.search(r"student\.path: .*'<\|end\|>'.*'<\|system\|>'", caplog.text)
 
 
-def test_a_teacher_that_ends_its_turns_otherwise_is_refused(models: Path) -> None:
+def test_a_teacher_with_a_different_eos_token_is_rejected(models: Path) -> None:
     """The same words with the same ids, but what they are for differs."""
     config = save_tokenizers(models, general="a b", domain="a b")
     other = make_tokenizer(["a b"])
@@ -544,7 +544,7 @@ def test_a_teacher_that_ends_its_turns_otherwise_is_refused(models: Path) -> Non
 
 
 @pytest.mark.parametrize("kind", ["bos_token", "pad_token"])
-def test_a_teacher_that_pads_otherwise_is_told(
+def test_a_teacher_with_different_special_token_settings_is_logged(
     models: Path, kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -563,7 +563,7 @@ def with_added(*tokens: str) -> PreTrainedTokenizerFast:
 
 
 @pytest.mark.parametrize(("whose", "folder"), [("student", "domain"), ("teacher", "general")])
-def test_an_added_token_that_no_prompt_holds_is_told(
+def test_an_added_token_that_no_prompt_uses_is_logged(
     models: Path, whose: str, folder: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -611,12 +611,12 @@ def vocabulary_check(models: Path, logprobs_V: Sequence[float]) -> None:
     check_vocabularies(make_config(tree_on(models)), make_pools(), read)
 
 
-def test_probabilities_over_all_ids_that_add_up_to_one_pass(models: Path) -> None:
+def test_the_vocabulary_check_passes_when_probabilities_sum_to_one(models: Path) -> None:
     vocabulary_check(models, np.log([0.5, 0.3, 0.2, 1e-30]).tolist())
 
 
 @pytest.mark.parametrize("padding", [0.1, 0.25])  # the least, and not the least likely
-def test_padding_that_takes_probability_is_refused(models: Path, padding: float) -> None:
+def test_probability_mass_on_padding_ids_is_rejected(models: Path, padding: float) -> None:
     share = 1 - padding
     with pytest.raises(RuntimeError, match=r"student: padded vocabulary rows"):
         vocabulary_check(models, np.log([0.5 * share, 0.3 * share, 0.2 * share, padding]).tolist())
@@ -655,25 +655,25 @@ def equal_start(config: RunConfig, differences: Sequence[float]) -> list[str]:
     return asked
 
 
-def test_equal_scores_of_an_equal_start_pass(tmp_path: Path) -> None:
+def test_identical_models_with_equal_scores_pass(tmp_path: Path) -> None:
     assert equal_start(make_config(tree_on(tmp_path)), [0.0, 0.0]) == ["student", "domain"]
 
 
 @pytest.mark.parametrize("differences", [[0.0, 1e-6], [-1e-6, 0.0], [0.0, math.nan]])
-def test_any_difference_of_an_equal_start_is_refused(
+def test_any_score_difference_between_identical_models_is_rejected(
     tmp_path: Path, differences: list[float]
 ) -> None:
     with pytest.raises(RuntimeError, match=r"differ .* \(0 allowed\)"):
         equal_start(make_config(tree_on(tmp_path)), differences)
 
 
-def test_a_student_that_starts_elsewhere_may_differ(tmp_path: Path) -> None:
+def test_a_student_with_different_initial_weights_skips_the_equality_check(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     config = make_config(tree_on(tmp_path, student={"path": str(tmp_path / "other")}))
     assert equal_start(config, [0.5, 0.5]) == []
 
 
-def test_one_directory_under_two_names_is_an_equal_start(tmp_path: Path) -> None:
+def test_two_paths_to_one_directory_count_as_identical_models(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to("domain")
     for path in (tmp_path / "link", tmp_path / "general" / ".." / "domain"):
         (tmp_path / "general").mkdir(exist_ok=True)
@@ -708,12 +708,12 @@ def test_a_first_batch_within_the_limits_passes() -> None:
     ],
 )
 @pytest.mark.parametrize("value", [0.021, math.nan, math.inf])
-def test_a_first_batch_beyond_a_limit_is_refused(quantity: str, key: str, value: float) -> None:
+def test_a_first_batch_beyond_a_limit_is_rejected(quantity: str, key: str, value: float) -> None:
     with pytest.raises(RuntimeError, match=rf"branch 'general'. {quantity} is .* checks\.{key}"):
         check_first_batch(GOOD | {f"general/{quantity}": value}, LIMITS)
 
 
-def test_every_branch_of_a_first_batch_is_looked_at() -> None:
+def test_every_branch_of_the_first_batch_is_checked() -> None:
     with pytest.raises(RuntimeError, match="branch 'domain'"):
         check_first_batch(GOOD | {"domain/masked_fraction": 0.5}, LIMITS)
 
@@ -727,7 +727,7 @@ def test_enough_heldout_prompts_pass() -> None:
     check_pools(make_pools(num_heldout=3), make_config(heldout_tree(3)))
 
 
-def test_too_few_heldout_prompts_are_refused() -> None:
+def test_too_few_heldout_prompts_are_rejected() -> None:
     message = r"evaluate\.heldout\.medical\.prompts: \D*4\D*'medical'\D*3\b"
     with pytest.raises(ConfigError, match=message):
         check_pools(make_pools(num_heldout=3), make_config(heldout_tree(4)))
@@ -744,7 +744,7 @@ def test_a_run_is_described_by_its_pools(tmp_path: Path) -> None:
     )
 
 
-def test_an_export_that_another_run_made_is_refused(models: Path) -> None:
+def test_an_export_that_another_run_made_is_rejected(models: Path) -> None:
     (models / "old").mkdir()
     tree = tree_on(models, checkpoint={"export_dir": str(models / "old")})
     [problem] = problems(tree)

@@ -20,7 +20,7 @@ def test_the_folder_holds_the_files_of_the_checkout() -> None:
         assert (recipes.FOLDER / name).samefile(ROOT / name)
 
 
-def test_every_recipe_says_what_it_is() -> None:
+def test_every_recipe_has_a_description() -> None:
     found = recipes.recipes()
     assert {"configs/embedded/raft.yaml", "configs/clusters/_generic.yaml", "slurm/raft.sh"} <= {
         *found
@@ -62,7 +62,7 @@ def test_every_copied_configuration_is_valid_where_it_was_copied_to(
             assert problem_of(str(path), with_models=False) is None
 
 
-def test_a_folder_that_is_the_recipes_own_is_left_as_it_is(tmp_path: Path) -> None:
+def test_copying_a_recipe_onto_itself_is_a_no_op(tmp_path: Path) -> None:
     """As in a checkout, whose configurations the package links to."""
     (tmp_path / "configs").symlink_to(recipes.FOLDER / "configs")
     assert tmp_path / "configs/camopd/medical.yaml" in recipes.copy("camopd/medical", tmp_path)
@@ -78,7 +78,7 @@ def test_an_edited_file_is_not_overwritten(tmp_path: Path) -> None:
     assert edited.read_text() == "name: mine\n"
 
 
-def test_an_unknown_recipe_is_named_with_those_like_it(
+def test_an_unknown_recipe_suggests_similar_names(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli("recipes", "copy", "camopd/medicl", str(tmp_path)) == 2
@@ -165,7 +165,7 @@ def test_a_job_script_without_an_environment_says_what_to_do(tmp_path: Path) -> 
 
 
 @pytest.mark.integration
-def test_jobs_that_share_a_log_go_on_with_their_own_configurations(tmp_path: Path) -> None:
+def test_jobs_that_share_a_log_resume_with_their_own_configs(tmp_path: Path) -> None:
     log = tmp_path / "jane.doe" / "train"
     log.parent.mkdir()
     log.touch()

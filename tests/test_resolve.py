@@ -32,14 +32,14 @@ def test_a_name_may_pin_a_revision(cached: Path) -> None:
         resolve("model", "org/name@v1")
 
 
-def test_the_hub_is_told_of_a_base_without_its_revision(cached: Path) -> None:
+def test_model_card_metadata_omits_the_base_revision(cached: Path) -> None:
     bases = {"student": f"org/name@{SECOND}"}
     card = model_card(Origin(name="new", method="Made up.", bases=bases))
     assert "\nbase_model:\n- org/name\n" in card
     assert f"| org/name@{SECOND} | student |" in card
 
 
-def test_a_refused_download_names_the_http_status(tmp_path, monkeypatch):
+def test_a_rejected_download_names_the_http_status(tmp_path, monkeypatch):
     monkeypatch.setattr(mock_hub._Handler, "_response", lambda handler: (403, {}, b""))
     with mock_hub.serve([], tmp_path), pytest.raises(ValueError, match=r"org/model.*403"):
         resolve("model", "org/model")

@@ -68,7 +68,7 @@ def test_the_directory_holds_the_resolved_configuration(run: RunDir) -> None:
     assert run.load_config() == dated()
 
 
-def test_a_configuration_that_is_no_run_is_named_by_those_who_only_look(run: RunDir) -> None:
+def test_read_only_access_reports_an_invalid_run_config(run: RunDir) -> None:
     run.config_file.write_text("name: r\nunknown: 1\n")
     with pytest.raises(ConfigError) as caught:
         run.look_at_config()
@@ -77,7 +77,7 @@ def test_a_configuration_that_is_no_run_is_named_by_those_who_only_look(run: Run
     assert missing[0] == "  steps: Field required"
 
 
-def test_the_day_on_which_a_run_began_stays_the_date_of_its_prompts(
+def test_the_prompt_date_stays_fixed_at_the_run_start_date(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A resume on another day, or another node past midnight, reads it in the run directory."""
@@ -96,7 +96,7 @@ def test_the_day_on_which_a_run_began_stays_the_date_of_its_prompts(
         run.create(make_config(other))
 
 
-def test_only_the_owner_may_look_inside(run: RunDir) -> None:
+def test_run_directories_have_owner_only_permissions(run: RunDir) -> None:
     for directory in (run.path, *(path for path in run.path.iterdir() if path.is_dir())):
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700, directory
 
@@ -116,7 +116,7 @@ def test_only_the_effective_importance_bounds_are_compared(run: RunDir) -> None:
         run.create(make_config(tree))
 
 
-def test_other_settings_are_refused_and_named(run: RunDir) -> None:
+def test_changed_settings_are_rejected_and_listed(run: RunDir) -> None:
     tree = camopd_tree(seed=7, optimizer={"lr": 1e-3})
     tree["algorithm"]["general"]["mass"] = 0.6
     with pytest.raises(ValueError, match="other settings") as caught:
@@ -130,7 +130,7 @@ def test_other_settings_are_refused_and_named(run: RunDir) -> None:
     assert run.load_config() == dated()
 
 
-def test_a_run_that_failed_before_it_had_measured_anything_takes_any_settings(run: RunDir) -> None:
+def test_a_run_that_failed_before_its_first_metrics_accepts_new_settings(run: RunDir) -> None:
     run.metrics_file.unlink()
     run.data_file.write_text("{}")
     run.texts_file.write_text("{}")
@@ -140,12 +140,12 @@ def test_a_run_that_failed_before_it_had_measured_anything_takes_any_settings(ru
     assert not run.texts_file.exists()
 
 
-def test_a_changed_value_is_named_even_where_another_key_has_it() -> None:
+def test_a_changed_value_is_reported_even_if_another_key_has_the_same_value() -> None:
     old, new = {"a": {"size": 4}, "b": {"size": 8}}, {"a": {"size": 8}, "b": {"size": 8}}
     assert changed_values(leaves(old), leaves(new)) == {"a.size": "4 -> 8"}
 
 
-def test_added_and_removed_settings_are_named() -> None:
+def test_added_and_removed_settings_are_reported() -> None:
     changes = changed_values({"a": 1}, {"b": None})
     assert changes == {"a": "1 -> absent", "b": "absent -> None"}
 
@@ -163,7 +163,7 @@ def test_added_and_removed_settings_are_named() -> None:
     ],
     ids=lambda change: next(iter(change)),
 )
-def test_a_run_resumes_under_settings_that_do_not_touch_what_it_computes(
+def test_a_run_resumes_with_changed_settings_that_do_not_affect_results(
     run: RunDir, change: Tree
 ) -> None:
     run.write_progress({"step": 3, "done": False})
@@ -176,9 +176,7 @@ def test_a_run_resumes_under_settings_that_do_not_touch_what_it_computes(
 
 
 @pytest.mark.parametrize("done", [True, False])
-def test_a_run_with_its_last_student_takes_more_steps_and_keeps_that_one(
-    run: RunDir, done: bool
-) -> None:
+def test_extending_a_run_keeps_its_previous_final_export(run: RunDir, done: bool) -> None:
     """Not done, it was ended while it waited for its last checkpoint."""
     run.export.mkdir()
     (run.export / "model.safetensors").write_text("weights")
@@ -220,7 +218,7 @@ def test_a_run_of_an_older_version_resumes_with_the_defaults_of_newer_settings(
         ({"step": 4, "done": True}, {"steps": 9, "algorithm": EXPLORING}),
     ],
 )
-def test_more_steps_are_refused_where_they_would_change_the_run(
+def test_more_steps_are_rejected_where_they_would_change_the_run(
     tmp_path: Path, progress: Tree, change: Tree
 ) -> None:
     run = RunDir(tmp_path / "run")
@@ -231,7 +229,7 @@ def test_more_steps_are_refused_where_they_would_change_the_run(
         run.create(make_config(camopd_tree() | change))
 
 
-def test_the_token_is_secret_long_and_the_same_for_everybody(run: RunDir) -> None:
+def test_the_token_is_private_long_and_stable(run: RunDir) -> None:
     token = run.token()
     assert len(token) >= 32
     assert RunDir(run.path).token() == token
@@ -247,7 +245,7 @@ def test_the_token_is_secret_under_any_umask(run: RunDir) -> None:
     assert stat.S_IMODE((run.path / "control" / "token").stat().st_mode) == 0o600
 
 
-def test_a_new_attempt_clears_what_the_last_one_left(run: RunDir) -> None:
+def test_a_new_attempt_clears_the_previous_control_files(run: RunDir) -> None:
     assert run.begin_attempt() == 0
     token = run.token()
     run.engine_file(0).write_text("{}")
@@ -278,7 +276,7 @@ def test_progress_is_empty_before_the_first_step(run: RunDir) -> None:
         ('{"step": 3, "steps": null}', "steps: found 'None'"),
     ],
 )
-def test_damaged_progress_is_named(run: RunDir, text: str, found: str) -> None:
+def test_damaged_progress_is_reported(run: RunDir, text: str, found: str) -> None:
     run.progress_file.write_text(text)
     with pytest.raises(
         ValueError, match=rf"^{re.escape(str(run.progress_file))}: damaged, {found}"
@@ -286,25 +284,25 @@ def test_damaged_progress_is_named(run: RunDir, text: str, found: str) -> None:
         run.read_progress()
 
 
-def test_a_damaged_count_of_attempts_is_named(run: RunDir) -> None:
+def test_a_damaged_count_of_attempts_is_reported(run: RunDir) -> None:
     (run.path / "state" / "attempts.json").write_text('{"attempts": null}')
     with pytest.raises(ValueError, match=r"attempts.json: damaged, attempts: found 'None'"):
         _ = run.num_attempts
 
 
-def test_a_finished_checkpoint_is_whole(run: RunDir) -> None:
+def test_a_finished_checkpoint_is_complete(run: RunDir) -> None:
     directory = write_checkpoint(run, 10)
     assert run.whole_checkpoints() == [(10, directory)]
     assert directory.name == "step-000010"
 
 
-def test_whole_checkpoints_come_in_order_of_their_steps(run: RunDir) -> None:
+def test_complete_checkpoints_are_sorted_by_step(run: RunDir) -> None:
     for step in (30, 9, 1_000_000):
         write_checkpoint(run, step)
     assert steps(run) == [9, 30, 1_000_000]
 
 
-def test_a_checkpoint_that_a_user_has_put_aside_is_left_alone(run: RunDir) -> None:
+def test_a_checkpoint_renamed_by_the_user_is_ignored_and_kept(run: RunDir) -> None:
     aside = write_checkpoint(run, 10).rename(run.checkpoint(10).with_suffix(".damaged"))
     directory = write_checkpoint(run, 20)
     run.drop_old_checkpoints(keep=1)
@@ -312,7 +310,7 @@ def test_a_checkpoint_that_a_user_has_put_aside_is_left_alone(run: RunDir) -> No
     assert aside.exists()
 
 
-def test_a_checkpoint_is_not_whole_before_it_is_marked(run: RunDir) -> None:
+def test_a_checkpoint_is_incomplete_until_its_marker_is_written(run: RunDir) -> None:
     directory = run.new_checkpoint(10)
     (directory / "state.json").write_text("{}")
     assert not is_whole(directory)
@@ -321,20 +319,20 @@ def test_a_checkpoint_is_not_whole_before_it_is_marked(run: RunDir) -> None:
     assert is_whole(directory)
 
 
-def test_a_truncated_file_makes_a_checkpoint_torn(run: RunDir) -> None:
+def test_a_truncated_file_makes_a_checkpoint_incomplete(run: RunDir) -> None:
     directory = write_checkpoint(run, 10)
     os.truncate(directory / "weights" / "rank-0.bin", 99)
     assert steps(run) == []
 
 
-def test_a_missing_file_makes_a_checkpoint_torn(run: RunDir) -> None:
+def test_a_missing_file_makes_a_checkpoint_incomplete(run: RunDir) -> None:
     directory = write_checkpoint(run, 10)
     (directory / "weights" / "rank-0.bin").unlink()
     assert steps(run) == []
 
 
 @pytest.mark.parametrize("text", [b"", b'{"sizes": {"wei', b"\xff\xfe\x00", b"{}"])
-def test_a_torn_mark_makes_a_checkpoint_torn(run: RunDir, text: bytes) -> None:
+def test_a_corrupt_marker_makes_a_checkpoint_incomplete(run: RunDir, text: bytes) -> None:
     directory = write_checkpoint(run, 10)
     (directory / WHOLE).write_bytes(text)
     assert steps(run) == []
@@ -356,7 +354,7 @@ def test_writing_a_step_again_starts_from_an_empty_directory(run: RunDir) -> Non
     assert steps(run) == [10]
 
 
-def test_old_checkpoints_go_and_the_newest_stay(run: RunDir) -> None:
+def test_only_the_newest_checkpoints_are_kept(run: RunDir) -> None:
     for step in (1, 2, 3, 4):
         write_checkpoint(run, step)
     run.drop_old_checkpoints(keep=2)
@@ -364,7 +362,7 @@ def test_old_checkpoints_go_and_the_newest_stay(run: RunDir) -> None:
     assert not run.checkpoint(1).exists()
 
 
-def test_a_checkpoint_that_somebody_still_reads_goes_after_the_next_save(
+def test_a_checkpoint_in_use_is_deleted_after_the_next_save(
     run: RunDir, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for step in (1, 2):
@@ -381,7 +379,7 @@ def test_a_checkpoint_that_somebody_still_reads_goes_after_the_next_save(
     assert not run.checkpoint(1).exists()
 
 
-def test_torn_checkpoints_go_only_when_a_newer_one_is_whole(run: RunDir) -> None:
+def test_incomplete_checkpoints_are_deleted_only_if_a_newer_one_is_complete(run: RunDir) -> None:
     for step in (1, 2, 3, 4):
         write_checkpoint(run, step)
     (run.checkpoint(1) / WHOLE).unlink()
@@ -393,7 +391,7 @@ def test_torn_checkpoints_go_only_when_a_newer_one_is_whole(run: RunDir) -> None
     assert run.checkpoint(4).exists()
 
 
-def test_nothing_is_dropped_where_nothing_is_whole(run: RunDir) -> None:
+def test_nothing_is_deleted_without_a_complete_checkpoint(run: RunDir) -> None:
     (write_checkpoint(run, 1) / WHOLE).unlink()
     run.drop_old_checkpoints(keep=1)
     assert run.checkpoint(1).exists()
@@ -404,6 +402,6 @@ def test_rollout_files_are_numbered_by_step(run: RunDir) -> None:
 
 
 @pytest.mark.parametrize("change", [{"name": "other"}, {"batch": {"size": 5}}])
-def test_any_other_setting_is_another_run(run: RunDir, change: Tree) -> None:
+def test_changing_any_other_setting_is_rejected(run: RunDir, change: Tree) -> None:
     with pytest.raises(ValueError, match=next(iter(change))):
         run.create(make_config(camopd_tree(**change)))

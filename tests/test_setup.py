@@ -38,7 +38,7 @@ def pins(python: str, *names: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13"])
-def test_every_dependency_has_a_pin_that_it_allows(python: str) -> None:
+def test_every_dependency_has_a_compatible_pin(python: str) -> None:
     wanted = {
         ("torch", "cpu"): [*PROJECT["dependencies"], *EXTRAS["cpu"], *EXTRAS["eval"]],
         ("torch", "cpu", "dev"): [*EXTRAS["dev"], *EXTRAS["docs"]],
@@ -102,12 +102,14 @@ def test_the_emulator_shadows_no_package_of_the_environment(python: str) -> None
 
 
 @pytest.mark.parametrize(("python", "megatron"), [("3.11", "0.16.1"), ("3.13", "0.19.2")])
-def test_megatron_is_the_newest_that_a_python_has(python: str, megatron: str) -> None:
+def test_megatron_is_pinned_to_the_newest_release_for_each_python_version(
+    python: str, megatron: str
+) -> None:
     assert pins(python, "cpu")["megatron-core"] == megatron
 
 
 @pytest.mark.integration
-def test_the_sets_are_what_the_resolver_makes_of_the_dependencies() -> None:
+def test_the_lock_files_are_up_to_date() -> None:
     pytest.importorskip("uv")
     command = [sys.executable, str(ROOT / "tools" / "lock.py"), "--check"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240)
@@ -141,7 +143,7 @@ def write_command(file: Path, text: str) -> None:
 
 
 @pytest.mark.integration
-def test_without_a_python_set_up_names_the_command_that_makes_one(tmp_path: Path) -> None:
+def test_setup_suggests_an_install_command_when_python_is_missing(tmp_path: Path) -> None:
     done = set_up(tmp_path, tmp_path / "bin")
     assert done.returncode == 1
     assert "Install Python 3.11, 3.12 or 3.13 and set PYTHON" in done.stderr
@@ -149,7 +151,7 @@ def test_without_a_python_set_up_names_the_command_that_makes_one(tmp_path: Path
 
 
 @pytest.mark.integration
-def test_without_a_python_uv_makes_the_environment_where_it_is_there(tmp_path: Path) -> None:
+def test_setup_falls_back_to_uv_when_python_is_missing(tmp_path: Path) -> None:
     write_command(tmp_path / "bin/uv", 'echo "$@"; exit 7')
     done = set_up(tmp_path, tmp_path / "bin")
     assert done.returncode == 7
@@ -157,7 +159,7 @@ def test_without_a_python_uv_makes_the_environment_where_it_is_there(tmp_path: P
 
 
 @pytest.mark.integration
-def test_a_python_without_venv_is_said_to_lack_it(tmp_path: Path) -> None:
+def test_a_missing_venv_module_is_reported(tmp_path: Path) -> None:
     lacks = 'case "$2" in *ensurepip*) exit 1 ;; *print*) echo python3.12-venv ;; esac'
     write_command(tmp_path / "bin/python3.12", lacks)
     done = set_up(tmp_path, tmp_path / "bin")
@@ -166,7 +168,7 @@ def test_a_python_without_venv_is_said_to_lack_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_set_up_takes_the_newest_python_that_works(tmp_path: Path) -> None:
+def test_setup_uses_the_newest_working_python(tmp_path: Path) -> None:
     write_command(tmp_path / "bin/python3.13", "exit 127")  # as a shim without its interpreter
     is_venv = '[[ $1 != -m ]] || { echo "3.12 $*"; exit 7; }'
     write_command(tmp_path / "bin/python3.12", is_venv)
@@ -215,7 +217,9 @@ def write_toolkit(root: Path, release: str) -> None:
 
 
 @pytest.mark.integration
-def test_an_environment_keeps_its_kind(tmp_path: Path, pip_log: Path) -> None:
+def test_an_environment_cannot_switch_between_cpu_and_gpu_builds(
+    tmp_path: Path, pip_log: Path
+) -> None:
     """vLLM's CPU and CUDA builds install the same files."""
     venv, path = tmp_path / ".venv", tmp_path / "bin"
     for _ in range(2):

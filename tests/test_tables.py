@@ -36,7 +36,7 @@ def kinds(union: Any) -> set[str]:
     return {variant.model_fields["kind"].default for variant in variants(union)}
 
 
-def test_every_algorithm_of_the_configuration_is_tried_here() -> None:
+def test_every_algorithm_kind_has_a_test_case() -> None:
     assert {*TREES, "custom"} == kinds(algorithm.AlgorithmConfig)
 
 
@@ -63,12 +63,12 @@ def test_every_role_of_a_branch_has_a_score() -> None:
         ({"models": {"judge": {"kind": "endpoint", "tries": 0}}}, "models.judge.tries"),
     ],
 )
-def test_an_error_in_a_model_has_the_key_that_its_user_wrote(tree: Tree, key: str) -> None:
+def test_model_config_errors_use_the_key_as_the_user_wrote_it(tree: Tree, key: str) -> None:
     with pytest.raises(ConfigError, match=rf"\n  {key}: found "):
         parse(EvaluateConfig, tree)
 
 
-def test_every_kind_is_used_by_a_shipped_configuration_or_is_a_users_own() -> None:
+def test_every_kind_is_used_by_a_shipped_config_or_is_user_supplied() -> None:
     configs = Path(__file__).parents[1] / "configs"
     used = {found for path in configs.rglob("*.yaml") for found in kinds_in(path)}
     users_own = {"reasoning_gym", "file", "dataset", "custom"}

@@ -12,6 +12,6 @@ def test_a_unit_test_cannot_start_a_process(tmp_path):
 
 
 @pytest.mark.integration
-def test_an_integration_test_can(tmp_path):
+def test_an_integration_test_can_start_a_process(tmp_path):
     subprocess.run(["touch", tmp_path / "started"], check=True)
     assert (tmp_path / "started").exists()

@@ -92,7 +92,7 @@ def test_the_wheel_holds_every_file_of_the_package(built: Path) -> None:
     assert found == expected
 
 
-def test_the_sdist_has_licence_tests_and_tools(built: Path) -> None:
+def test_the_sdist_has_license_tests_and_tools(built: Path) -> None:
     (sdist,) = built.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         names = {name.partition("/")[2] for name in archive.getnames()}
@@ -119,9 +119,7 @@ def test_the_installed_command_copies_checks_and_tries_a_recipe(
     assert "2 trainer rank(s), 2 engine(s), 1 node(s)" in tried
 
 
-def test_the_installed_stand_in_for_sacct_can_be_run(
-    megadistill_of_wheel: Path, tmp_path: Path
-) -> None:
+def test_the_installed_sacct_shim_is_executable(megadistill_of_wheel: Path, tmp_path: Path) -> None:
     print_it = "from megadistill.launch.slurm import NO_ACCOUNTING; print(NO_ACCOUNTING)"
     found = run(megadistill_of_wheel.with_name("python"), "-c", print_it, cwd=tmp_path).strip()
     assert Path(found).is_relative_to(megadistill_of_wheel.parents[1])

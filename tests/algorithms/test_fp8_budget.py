@@ -8,7 +8,7 @@ from megadistill.config.schema import ChecksConfig
 from tests.tiny import decisions, float32, make_scored
 
 
-def test_errors_of_gaps_are_those_of_all_tokens() -> None:
+def test_gap_errors_are_pooled_over_all_tokens() -> None:
     exact = [float32(np.zeros(150)), float32(np.ones(50))]
     fp8 = [float32(np.full(150, -0.5)), float32(np.ones(50))]
     fp8[1][:2] = 9  # one token in a hundred may be anything
@@ -18,7 +18,7 @@ def test_errors_of_gaps_are_those_of_all_tokens() -> None:
     }
 
 
-def test_ranks_are_compared_within_a_branch() -> None:
+def test_rank_flips_are_counted_within_a_branch() -> None:
     branches = ["a", "a", "a", "b", "b"]
     exact = dict(enumerate([3.0, 2.0, 1.0, 5.0, 9.0]))
     assert rank_flips(branches, exact, exact) == 0
@@ -27,7 +27,7 @@ def test_ranks_are_compared_within_a_branch() -> None:
     assert rank_flips(["a", "b"], {0: 1.0, 1: 2.0}, {0: 2.0, 1: 1.0}) == 0
 
 
-def test_scores_are_ranked_as_the_algorithm_ranks_them() -> None:
+def test_rank_flips_use_the_scores_of_the_algorithm() -> None:
     """The preserving branch counts what the teacher prefers alone."""
     exact = [make_scored([0, 0], gap, branch="domain") for gap in ([-9.0, 0.1], [0.2, 0.0])]
     fp8 = [make_scored([0, 0], gap, branch="domain") for gap in ([-9.0, 0.3], [0.2, 0.0])]
@@ -36,7 +36,7 @@ def test_scores_are_ranked_as_the_algorithm_ranks_them() -> None:
     assert found["fp8/mean_gap_error"] == pytest.approx(0.05)
 
 
-def test_what_is_beyond_its_limit_is_named_with_the_setting() -> None:
+def test_an_exceeded_budget_reports_the_metric_and_the_config_key() -> None:
     errors = {"time/fp8": 99.0, "fp8/mean_gap_error": -0.05, "fp8/rank_flips": 0.1}
     limits = ChecksConfig(fp8_mean_gap_error=0.04, fp8_rank_flips=0.1)
     assert over_budget(errors, limits) == [

@@ -56,19 +56,19 @@ def test_scores_are_summed_in_double_precision() -> None:
 
 
 @pytest.mark.parametrize(("mass", "kept"), [(0.8, [0, 2, 4]), (0.6, [0, 2])])
-def test_selection_keeps_the_fewest_samples_that_hold_the_mass(
+def test_selection_keeps_the_fewest_samples_that_reach_the_target_mass(
     mass: float, kept: list[int]
 ) -> None:
     assert select_by_mass(W2_SCORES, mass) == kept
 
 
-def test_ten_equal_scores_keep_eight_in_spite_of_rounding() -> None:
+def test_selection_tolerates_rounding_errors_in_the_cumulative_mass() -> None:
     assert select_by_mass([0.1] * 10, 0.8) == list(range(8))
     # The reason for the tolerance: the plain sum of eight is below 0.8.
     assert np.cumsum([0.1] * 10)[7] < 0.8
 
 
-def test_all_of_the_mass_leaves_out_what_has_none() -> None:
+def test_selecting_the_full_mass_excludes_zero_scores() -> None:
     assert select_by_mass([5, 1, 0, 0], 1.0) == [0, 1]
     assert select_by_mass([5, 1, 1, 1], 1.0) == [0, 1, 2, 3]
 
@@ -159,7 +159,7 @@ def weights_of(
         ("none", [1] * 7),
     ],
 )
-def test_importance_weights_are_those_of_the_table(kind: str, expected: list[float]) -> None:
+def test_importance_weights_match_the_reference_table(kind: str, expected: list[float]) -> None:
     """At their default bounds."""
     weights_R, _ = weights_of(RATIOS, kind)
     np.testing.assert_allclose(weights_R, expected, atol=1e-6)
@@ -172,19 +172,19 @@ def test_only_mis_takes_masked_tokens_out_of_the_average() -> None:
         assert weights_of(RATIOS, kind)[1].tolist() == [1] * 7
 
 
-def test_mis_drops_a_response_with_one_hopeless_token() -> None:
+def test_mis_drops_a_response_with_one_ratio_below_the_veto_threshold() -> None:
     for array in weights_of([1.0, 0.99e-4, 1.0], "mis"):
         assert array.tolist() == [0, 0, 0]
     assert weights_of([1.0, 1.01e-4, 1.0], "mis")[1].tolist() == [1, 0, 1]
 
 
-def test_a_response_is_judged_by_its_geometric_mean_and_keeps_its_ratios() -> None:
+def test_sequence_masking_uses_the_geometric_mean_and_keeps_token_ratios() -> None:
     inside = [1.01, 0.99, 1.001]  # geometric mean 1.000298
     np.testing.assert_allclose(weights_of(inside, "sequence")[0], inside, rtol=1e-6)
     assert weights_of([1.01, 0.99, 1.02], "sequence")[0].tolist() == [0, 0, 0]  # 1.006583
 
 
-def test_the_bounds_themselves_are_inside() -> None:
+def test_importance_bounds_are_inclusive() -> None:
     bounds_R = float32(np.log([0.5, 2.0]))
     low, high = np.exp(bounds_R.astype(np.float64))
     config = ImportanceConfig(low=float(low), high=float(high))
@@ -207,13 +207,13 @@ def test_extreme_differences_are_masked_without_overflow() -> None:
     assert weights_R.tolist() == [0.0, 0.0, 0.0, 0.0]
 
 
-def test_a_floor_bounds_the_advantage_as_the_worked_example_says() -> None:
+def test_the_advantage_floor_matches_the_worked_example() -> None:
     """W8: lambda 0.3 is a floor of -0.847298."""
     found_R = advantage(float32([0.5, -0.2, -3.0]), AdvantageConfig(floor=0.3))
     np.testing.assert_allclose(found_R, [0.5, -0.2, -0.847298], atol=1e-6)
 
 
-def test_a_reference_extrapolates_from_it() -> None:
+def test_the_advantage_extrapolates_from_the_reference_model() -> None:
     """G-OPD: lambda log(T / ref) - log(student / ref), here with lambda 1.25."""
     student, teacher, reference = float32([-1.0, -2]), float32([-0.5, -3]), float32([-1.5, -1])
     found_R = advantage(
@@ -227,7 +227,7 @@ def test_a_reference_extrapolates_from_it() -> None:
     np.testing.assert_array_equal(plain_R, teacher - student)
 
 
-def test_a_baseline_centres_the_advantage() -> None:
+def test_a_baseline_centers_the_advantage() -> None:
     """With vOPD's baseline on W4's pair, the student's expected advantage is 0."""
     student, teacher = np.array([0.5, 0.3, 0.2]), np.array([0.2, 0.5, 0.3])
     gap_R = float32(np.log(teacher / student))
@@ -237,7 +237,7 @@ def test_a_baseline_centres_the_advantage() -> None:
     assert (student * shaped_R).sum() == pytest.approx(0, abs=1e-6)
 
 
-def test_a_return_is_the_token_and_the_mean_of_what_follows() -> None:
+def test_the_return_adds_the_mean_future_gap_to_each_token_gap() -> None:
     """MiniLLM, with the gaps of W1: (0.2, -1.5, 0, -2)."""
     shaped_R = advantage(float32([0.2, -1.5, 0, -2]), AdvantageConfig(future=True))
     expected = [0.2 - 3.5 / 3, -1.5 - 2 / 2, 0 - 2, -2]

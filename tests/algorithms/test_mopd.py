@@ -78,25 +78,25 @@ def random_batch(
     return batch
 
 
-def test_vanilla_loss_is_that_of_the_worked_example() -> None:
+def test_vanilla_loss_matches_the_worked_example() -> None:
     selection = make_mopd().select(W3)
     assert loss_of(selection, W3) == pytest.approx(-0.020704, abs=1e-6)
 
 
-def test_token_weights_are_those_of_the_worked_example() -> None:
+def test_token_weights_match_the_worked_example() -> None:
     first, second = make_mopd().select(W3).samples
     np.testing.assert_allclose(first.weights_R, [0.055259, -0.083333, 0.0], atol=1e-6)
     np.testing.assert_allclose(second.weights_R, [0.1, -0.175], atol=1e-6)
 
 
-def test_camopd_loss_is_that_of_the_worked_example() -> None:
+def test_camopd_loss_matches_the_worked_example() -> None:
     selection = make_camopd(general={"mass": 0.5, "scale": 2}).select(W3)
     assert selection.selected == [0]
     np.testing.assert_allclose(list(selection.scores.values()), [0.766667, 0.55], atol=1e-6)
     assert loss_of(selection, W3) == pytest.approx(-0.222816, abs=1e-6)
 
 
-def test_the_rollout_engines_word_may_decide_what_is_kept() -> None:
+def test_selection_can_use_rollout_logprobs() -> None:
     """W3 with a first response that the student itself would find as good as its teacher does."""
     first, second = W3
     agreed = replace(first, teacher=first.student)
@@ -111,7 +111,7 @@ def test_the_rollout_engines_word_may_decide_what_is_kept() -> None:
     assert selection.metrics["general/selection_rank_agreement"] == pytest.approx(1.0)
 
 
-def test_the_misreadings_are_what_they_are_called() -> None:
+def test_the_worked_example_distinguishes_three_incorrect_formulas() -> None:
     """Three wrong formulas give different numbers on W3, so that example tells them apart."""
     student = [item.student.logprobs_R.astype(np.float64) for item in W3]
     gap = [item.gap_R.astype(np.float64) for item in W3]
@@ -142,7 +142,7 @@ def test_gap_statistics_follow_the_on_policy_identity() -> None:
     assert metrics["general/gap_positive"] == pytest.approx(0.234341, abs=1e-6)
 
 
-def test_autograd_of_the_loss_is_the_closed_form() -> None:
+def test_autograd_matches_the_closed_form_gradient() -> None:
     """d loss / d log pi(y_t) = -(1/N) (1/T_i) w_t A_t, through a real softmax and back."""
     batch, logits_by_item = softmax_batch(seed=3)
     weights = [torch.from_numpy(sample.weights_R) for sample in make_mopd().select(batch).samples]
@@ -215,7 +215,7 @@ def closed_form(item: Scored, logits_RV: torch.Tensor, num_samples: int) -> Floa
 @pytest.mark.parametrize(
     ("num_general", "general_steps", "domain_steps"), [(1, 60, 60), (3, 90, 30), (5, 100, 20)]
 )
-def test_schedules_have_their_counts_and_order(
+def test_schedules_have_the_expected_step_counts_and_order(
     num_general: int, general_steps: int, domain_steps: int
 ) -> None:
     algorithm = make_camopd(schedule={"general": num_general, "domain": 1})
@@ -250,7 +250,7 @@ def test_a_mixed_step_draws_from_both_branches(share: float, draws: dict[str, in
     assert all(dict(algorithm.draws(step)) == draws for step in (0, 1, 7))
 
 
-def test_equal_models_have_no_domain_score_and_no_weight() -> None:
+def test_identical_models_give_zero_domain_scores_and_weights() -> None:
     batch = [
         make_scored(
             item.student.logprobs_R.tolist(),
@@ -285,14 +285,14 @@ def test_noise_between_two_engines_becomes_a_domain_score() -> None:
 
 @pytest.mark.parametrize("make", [make_mopd, make_camopd])
 @pytest.mark.parametrize("bad", [float("nan"), float("-inf")])
-def test_a_score_that_is_no_number_ends_the_run(make: Callable[[], Mopd], bad: float) -> None:
+def test_a_nan_score_raises_an_error(make: Callable[[], Mopd], bad: float) -> None:
     """Every comparison with NaN is false: the prefix sum would silently keep one sample."""
     batch = [*random_batch(12), make_scored([-1.0, -1.0], [-1.0, bad], prompt_id="broken")]
     with pytest.raises(FloatingPointError, match=r"branch general: .* prompt 'broken'"):
         make().select(batch)
 
 
-def test_a_batch_without_any_gap_is_said_to_be_kept(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_batch_with_all_zero_scores_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     make_camopd().select(random_batch(13))
     assert not caplog.records
     make_camopd().select([make_scored([-1.0], [-1.0], branch="domain")])
@@ -321,7 +321,7 @@ def pairs(selection: Selection) -> list[tuple[int, Sample]]:
     return list(zip(selection.selected, selection.samples, strict=True))
 
 
-def test_tied_samples_are_chosen_by_their_place_in_the_batch() -> None:
+def test_ties_are_broken_by_batch_position() -> None:
     batch = [make_scored([-1.0], [-0.5], prompt_id=f"p{index}") for index in range(4)]
     selection = make_camopd(general={"mass": 0.5}).select(batch)
     assert selection.selected == [0, 1]
@@ -337,7 +337,7 @@ def test_the_branch_scale_multiplies_all_weights(scale: float) -> None:
         np.testing.assert_allclose(many.weights_R, scale * one.weights_R, rtol=1e-6)
 
 
-def test_the_scale_of_one_branch_leaves_the_other_alone() -> None:
+def test_scaling_one_branch_does_not_affect_the_other() -> None:
     batch = random_batch(8, branch="domain")
     plain = make_camopd(general={"scale": 1.0}).select(batch)
     scaled = make_camopd(general={"scale": 5.0}).select(batch)
@@ -355,7 +355,7 @@ def test_camopd_without_selection_and_scaling_is_vanilla_on_its_branch() -> None
     assert loss_of(camopd, batch) == loss_of(vanilla, batch)
 
 
-def test_a_mixed_step_is_the_sum_of_both_branches_losses() -> None:
+def test_the_loss_of_a_mixed_step_is_the_sum_of_the_branch_losses() -> None:
     general, domain = random_batch(10, size=5), random_batch(11, branch="domain", size=3)
     mixed = [*domain[:1], *general, *domain[1:]]
     algorithm = make_mopd()
@@ -378,7 +378,7 @@ def test_samples_hold_prompt_and_response_and_score_the_response() -> None:
     assert sample.weights_R.dtype == np.float32
 
 
-def test_metrics_of_a_step_are_those_of_its_branch() -> None:
+def test_a_step_reports_metrics_only_for_its_branch() -> None:
     batch = [*W3, make_scored([-0.1] * 4, [-0.1] * 4, prompt_id="three")]
     capped = replace(batch[2], rollout=replace(batch[2].rollout, finish_reason="length"))
     metrics = make_camopd(general={"mass": 0.5}).select([*batch[:2], capped]).metrics
@@ -398,7 +398,7 @@ def test_metrics_of_a_step_are_those_of_its_branch() -> None:
     assert found == pytest.approx(expected, abs=1e-5)
 
 
-def test_the_configuration_names_the_algorithm() -> None:
+def test_the_config_selects_the_algorithm() -> None:
     assert made(camopd_tree()).draws(0) == {"general": 4}
     tree = camopd_tree()
     tree["algorithm"] = {
@@ -427,7 +427,9 @@ def test_importance_bounds_come_from_the_configuration() -> None:
         ({"advantage": {"floor": 0.3}}, "floored_fraction", 1 / 4),  # below -0.847298
     ],
 )
-def test_what_bounds_change_is_counted(settings: Tree, name: str, expected: float) -> None:
+def test_the_fraction_of_tokens_changed_by_a_bound_is_reported(
+    settings: Tree, name: str, expected: float
+) -> None:
     """Importance ratios (1, e^3, e^-2, 1) and gaps (0, -3, -0.5, 1)."""
     item = make_scored([-1.0] * 4, [-1.0, -4.0, -1.5, 0.0], rollout_R=[-1.0, -4.0, 1.0, -1.0])
     metrics = make_mopd(**settings).select([item]).metrics
@@ -436,14 +438,14 @@ def test_what_bounds_change_is_counted(settings: Tree, name: str, expected: floa
     assert not {f"general/{other}" for other in others} & metrics.keys()
 
 
-def test_sums_of_a_loss_are_means_of_the_step_and_of_each_branch() -> None:
+def test_loss_sums_are_reported_as_step_and_branch_means() -> None:
     sums = {"divergence/student_mass_sum": 3.0, "divergence/rows": 4.0}
     sums |= {"law/divergence/student_mass_sum": 2.0, "law/divergence/rows": 2.0}
     result = StepResult(loss=0, grad_norm=0, learning_rate=0, num_tokens=4, metrics=sums)
     assert make_mopd().observe(result) == {"student_mass": 0.75, "law/student_mass": 1.0}
 
 
-def test_a_branchs_top_k_overlap_is_that_of_the_two_sides_ids() -> None:
+def test_top_k_overlap_compares_student_and_teacher_token_ids() -> None:
     def top(ids: list[list[int]]) -> TopK:
         return TopK(
             ids_RK=np.array(ids, dtype=np.int32), logprobs_RK=float32(np.log([[0.5, 0.25]]))
@@ -457,7 +459,7 @@ def test_a_branchs_top_k_overlap_is_that_of_the_two_sides_ids() -> None:
     assert metrics["general/teacher_top_k_mass"] == pytest.approx(0.75)
 
 
-def test_a_token_mean_and_balanced_shares_normalise_as_they_say() -> None:
+def test_weights_follow_the_configured_normalization() -> None:
     """A response of three tokens in one branch, two of one token in the other."""
     batch = [
         make_scored([0.0] * 3, [1.0] * 3),
@@ -478,7 +480,7 @@ def test_a_token_mean_and_balanced_shares_normalise_as_they_say() -> None:
     assert domain == pytest.approx([1 / 3])
 
 
-def test_mis_divides_by_the_tokens_that_are_left() -> None:
+def test_mis_normalizes_by_the_number_of_unmasked_tokens() -> None:
     item = make_scored([-1.0, -1.0], [0.0, 0.0], rollout_R=[-1.0, -4.0])
     masked, shortened = (
         make_mopd(importance={"kind": kind}).select([item]).samples[0].weights_R.tolist()
@@ -488,7 +490,7 @@ def test_mis_divides_by_the_tokens_that_are_left() -> None:
     assert shortened == [1.0, 0.0]
 
 
-def test_relaxed_opd_divides_by_the_response_unless_told_otherwise() -> None:
+def test_relaxed_opd_normalizes_by_response_length_by_default() -> None:
     item = make_scored([0.0, 0.0], [1.0, 1.0])
     item = replace(item, student=replace(item.student, entropy_R=float32([0.1, 2.0])))
     tokens = {"kind": "entropy", "share": 0.5}
@@ -499,7 +501,7 @@ def test_relaxed_opd_divides_by_the_response_unless_told_otherwise() -> None:
         assert sample.weights_R.tolist() == [0.0, expected]
 
 
-def test_entropy_aware_opd_compares_where_the_teacher_is_unsure() -> None:
+def test_entropy_aware_opd_applies_the_divergence_where_teacher_entropy_is_high() -> None:
     ids = TopK(ids_RK=np.zeros((2, 16), dtype=np.int32), logprobs_RK=float32(np.zeros((2, 16))))
     item = make_scored([0.0, 0.0], [1.0, 2.0])
     teacher = replace(item.teacher, entropy_R=float32([0.7, 0.9]), top_k=ids)
@@ -512,7 +514,7 @@ def test_entropy_aware_opd_compares_where_the_teacher_is_unsure() -> None:
 
 
 @pytest.mark.parametrize("weighted", [False, True])
-def test_a_divergence_takes_the_importance_weight_where_it_shall(weighted: bool) -> None:
+def test_a_divergence_uses_importance_weights_only_when_configured(weighted: bool) -> None:
     item = make_scored([-1.0, -1.0], [0.0, 0.0], rollout_R=[-1.5, -4.0])
     hidden_RD = torch.zeros(2, 4)
     item = replace(item, teacher=replace(item.teacher, hidden_RD=hidden_RD))

@@ -66,9 +66,7 @@ def make_scored(prompt: Prompt, length: int = 3) -> Scored:
 
 @pytest.mark.parametrize("style", ["chat", "raw"])
 @pytest.mark.parametrize("context", ["answer", "none", "other"])
-def test_the_teacher_scores_the_very_tokens_that_the_student_wrote(
-    style: str, context: str
-) -> None:
+def test_the_teacher_scores_exactly_the_sampled_tokens(style: str, context: str) -> None:
     rollouts = [respond(QUESTIONS[0], 3), respond(QUESTIONS[1], 5)]
     spans = make_raft(teacher_prompt_style=style, context=context).teacher_spans(rollouts)
     for span, rollout in zip(spans, rollouts, strict=True):
@@ -80,7 +78,7 @@ def test_the_teacher_scores_the_very_tokens_that_the_student_wrote(
 
 
 @pytest.mark.parametrize("style", ["chat", "raw"])
-def test_few_words_stand_around_question_and_answer(style: str) -> None:
+def test_the_teacher_prompt_adds_few_tokens_to_the_question_and_answer(style: str) -> None:
     span = make_raft(teacher_prompt_style=style).teacher_spans([respond(QUESTIONS[1])])[0]
     added = len(span.token_ids_N) - span.num_scored - len(QUESTIONS[1].token_ids)
     assert 0 < added < TEACHER_WORDS / 2  # other tokenizers make more of a word than one token
@@ -92,7 +90,7 @@ def teacher_prompt(rollouts: list[Rollout], **settings: Any) -> str:
     return read(span.token_ids_N[: -span.num_scored])
 
 
-def test_no_response_of_a_prompt_is_taught_with_its_own_answer_by_another_ones() -> None:
+def test_other_context_uses_another_prompts_answer_with_several_responses_per_prompt() -> None:
     rollouts = [respond(question) for question in QUESTIONS for _ in range(3)]
     spans = make_raft(context="other").teacher_spans(rollouts)
     shown = [read(span.token_ids_N).split(" Answer the")[0] for span in spans]
@@ -114,19 +112,19 @@ def test_a_raw_prompt_has_no_chat_template() -> None:
     )
 
 
-def test_without_context_the_teacher_reads_what_the_student_reads() -> None:
+def test_without_context_the_teacher_gets_the_student_prompt() -> None:
     assert teacher_prompt([respond(QUESTIONS[0])], context="none") == (
         "<|user|> what is it <|end|> <|assistant|>"
     )
 
 
-def test_the_probe_shows_another_answer() -> None:
+def test_other_context_shows_the_answer_to_another_question() -> None:
     found = teacher_prompt([respond(question) for question in QUESTIONS], context="other")
     assert "knowledge: the other Answer" in found
     assert "what is it" in found
 
 
-def test_a_record_without_an_answer_is_refused() -> None:
+def test_a_record_without_an_answer_is_rejected() -> None:
     with pytest.raises(ValueError, match="record 'what is it' has no answer"):
         make_raft().teacher_spans([respond(replace(QUESTIONS[0], answer=None))])
 
@@ -149,13 +147,13 @@ def test_a_step_trains_on_every_response_and_every_answer() -> None:
     assert selection.metrics["domain/gap"] == 0.25
 
 
-def test_distillation_alone_trains_on_no_answer() -> None:
+def test_disabling_sft_skips_the_reference_answers() -> None:
     alone = make_raft(sft=False, balance="fixed")
     selection = alone.select([make_scored(QUESTIONS[0])])
     assert [sample.top_k is not None for sample in selection.samples] == [True]
 
 
-def test_distillation_alone_has_nothing_to_balance() -> None:
+def test_ema_balancing_without_sft_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"balance: found ema .*sft: false"):
         make_raft(sft=False)
 
@@ -175,7 +173,7 @@ def forbidden(_loss: Loss) -> dict[str, float]:
     raise AssertionError("this balance needs no extra forward pass")
 
 
-def test_exact_balance_is_the_worked_example() -> None:
+def test_exact_balance_matches_the_worked_example() -> None:
     raft = make_raft(lambda_mode="exact")
     found = []
     for sft, kl in zip(SFT_LOSSES, KL_LOSSES, strict=True):
@@ -208,17 +206,17 @@ def test_a_resumed_run_has_the_same_balance() -> None:
     assert balance_of(resumed.loss(forbidden)) == balance_of(whole.loss(forbidden))
 
 
-def test_a_fixed_balance_is_what_the_configuration_says() -> None:
+def test_a_fixed_balance_uses_the_configured_weight() -> None:
     assert balance_of(make_raft(balance="fixed", weight=0.1).loss(forbidden)) == 0.1
 
 
-def test_a_vanishing_distillation_loss_clamps_the_balance_and_says_so() -> None:
+def test_a_zero_distillation_loss_clamps_lambda_and_reports_it() -> None:
     raft = make_raft(lambda_max=7.0)
     assert balance_of(raft.loss(lambda _: {"raft/sft": 2.0, "divergence/loss": 0.0})) == 7.0
     assert raft.observe(result_of(2.0, 0.0))["raft/lambda_clamped"] == 1.0
 
 
-def test_what_is_logged_of_a_step() -> None:
+def test_step_metrics_include_both_losses_and_lambda() -> None:
     raft = make_raft(balance="fixed", weight=2.0)
     raft.loss(forbidden)
     assert raft.observe(result_of(2.0, 0.5)) == {
@@ -232,7 +230,7 @@ def test_what_is_logged_of_a_step() -> None:
     }
 
 
-def test_averages_are_corrected_for_their_start() -> None:
+def test_moving_averages_are_bias_corrected() -> None:
     moments = Moments().after(2.0, 0.5, 0.9).after(1.5, 0.4, 0.9)
     assert moments.sft / (1 - 0.9**2) == pytest.approx(1.736842, abs=1e-6)
     assert moments.kl / (1 - 0.9**2) == pytest.approx(0.447368, abs=1e-6)

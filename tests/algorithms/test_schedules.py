@@ -34,7 +34,7 @@ from tests.tiny import float32
 BRANCHES = ("general", "medical", "roleplay")
 
 
-def test_remaining_gap_times_velocity_gives_the_worked_shares() -> None:
+def test_velocity_shares_match_the_worked_example() -> None:
     """W11: remaining gaps (0.8, 0.5), velocities (0.02, 0.06)."""
     shares = shares_of([0.8 * 0.02, 0.5 * 0.06], temperature=0.5, floor=0.1)
     np.testing.assert_allclose(shares, [0.282249, 0.717751], atol=1e-6)
@@ -53,7 +53,7 @@ def test_shares_are_equal_where_no_gap_remains(scores: list[float]) -> None:
     assert shares_of(scores, temperature=0.5, floor=0.1) == [0.5, 0.5]
 
 
-def test_a_small_temperature_gives_all_to_the_first() -> None:
+def test_a_low_temperature_leaves_only_the_floor_to_all_but_the_top_branch() -> None:
     shares = shares_of([1.0, 0.5, -2.0], temperature=1e-4, floor=0.1)
     np.testing.assert_allclose(shares, np.array([1.0, 0.1, 0.1]) / 1.2)
 
@@ -70,7 +70,7 @@ def test_apportioned_prompts_add_up_and_are_near_their_share(
 
 
 @pytest.mark.parametrize(("total", "share"), [(5, 0.5), (7, 0.5), (5, 0.7), (10, 0.25), (24, 0.5)])
-def test_two_shares_are_what_rounding_one_of_them_gives(total: int, share: float) -> None:
+def test_apportioning_two_shares_is_equivalent_to_rounding(total: int, share: float) -> None:
     general = round(total * share)
     assert apportion(total, {"general": share, "domain": 1 - share}) == {
         "general": general,
@@ -134,7 +134,7 @@ def test_shares_are_equal_until_there_is_a_history_then_follow_the_fast_branch()
     assert all(sum(counts.values()) == 30 for counts in draws)
 
 
-def test_the_remaining_gap_and_velocity_are_those_of_the_formula() -> None:
+def test_remaining_gap_and_velocity_match_the_formula() -> None:
     schedule = make_velocity()
     gaps = [0.9**step for step in range(8)]
     for step in range(8):
@@ -152,7 +152,7 @@ def test_the_remaining_gap_and_velocity_are_those_of_the_formula() -> None:
 @pytest.mark.parametrize("stop", [3, 8, 13])
 @pytest.mark.parametrize("delay", [0, 1])
 @pytest.mark.parametrize("jitter", [0.0, 0.3])
-def test_a_schedule_that_is_resumed_draws_what_it_would_have_drawn(
+def test_a_resumed_schedule_matches_an_uninterrupted_one(
     stop: int, delay: int, jitter: float
 ) -> None:
     straight = make_velocity(delay=delay, jitter=jitter)
@@ -170,7 +170,7 @@ def test_a_schedule_that_is_resumed_draws_what_it_would_have_drawn(
     assert resumed.state() == straight.state()
 
 
-def test_prompts_that_are_drawn_ahead_are_those_that_the_step_draws() -> None:
+def test_prefetched_draws_match_the_draws_of_the_step() -> None:
     """With one step of look-ahead the draws of a step do not change once they were made."""
     schedule = make_velocity(delay=1)
     ahead: dict[int, dict[str, int]] = {}
@@ -183,9 +183,7 @@ def test_prompts_that_are_drawn_ahead_are_those_that_the_step_draws() -> None:
 @pytest.mark.parametrize(
     ("cosine", "expected"), [(0, 3), (-0.6, 5), (0.5, 2), (1, 1), (0.9, 1), (-1, 6)]
 )
-def test_the_more_the_branches_counteract_the_more_steps_recover(
-    cosine: float, expected: int
-) -> None:
+def test_stronger_counteraction_schedules_more_recovery_steps(cosine: float, expected: int) -> None:
     """Worked numbers of section 7.3; 1.5 rounds to even."""
     assert repeats_for(cosine, 3) == expected
 
@@ -215,7 +213,7 @@ def at_cosine(cosine: float) -> dict[str, FloatArray]:
     return {name: float32(gradient) for name, gradient in gradients.items()}
 
 
-def test_recovering_branches_take_turns_and_every_preserving_one_follows() -> None:
+def test_recovering_branches_alternate_and_are_followed_by_all_preserving_branches() -> None:
     assert order_of(make_counteraction(), range(15)) == "RSRpq" + "SRSpq" + "RSRpq"
     assert order_of(make_counteraction(names="Rp"), range(8)) == "RRRp" * 2
 
@@ -229,7 +227,7 @@ def test_recovering_branches_take_turns_and_every_preserving_one_follows() -> No
         (1, 5, "RSRpq" + "SRSpq" + "RSRSRpq"),  # the next block's first prompts are drawn
     ],
 )
-def test_a_new_number_holds_for_the_blocks_of_which_nothing_is_drawn(
+def test_a_new_repeat_count_applies_only_to_blocks_not_yet_drawn(
     delay: int, taken: int, expected: str
 ) -> None:
     schedule = make_counteraction(delay=delay)
@@ -243,7 +241,7 @@ def test_a_new_number_holds_for_the_blocks_of_which_nothing_is_drawn(
     assert order_of(resumed, range(taken, len(expected))) == expected[taken:]
 
 
-def test_what_is_learnt_names_every_pair_of_branches() -> None:
+def test_probe_metrics_cover_every_pair_of_branches() -> None:
     gradients = at_cosine(0.5)
     learnt = make_counteraction().learn(20, gradients)
     pairs = ("R_S", "R_p", "R_q", "S_p", "S_q", "p_q")
@@ -258,7 +256,7 @@ def test_what_is_learnt_names_every_pair_of_branches() -> None:
     assert schedule.repeats == 3, "nothing counteracts a gradient of zero"
 
 
-def test_jitter_varies_the_counts_and_repeats_itself() -> None:
+def test_jitter_varies_the_counts_deterministically() -> None:
     schedule, again = make_velocity(jitter=0.3), make_velocity(jitter=0.3)
     counts = [tuple(schedule.draws(step).values()) for step in range(20)]
     assert len(set(counts)) > 3
@@ -266,7 +264,7 @@ def test_jitter_varies_the_counts_and_repeats_itself() -> None:
     assert all(min(row) >= 6 and max(row) <= 15 for row in counts)
 
 
-def test_shares_in_any_unit_add_up_to_one() -> None:
+def test_shares_are_normalized_to_sum_to_one() -> None:
     assert MixedSchedule(shares={"a": 3, "b": 1}).first_shares("ab") == {"a": 0.75, "b": 0.25}
     assert MixedSchedule().first_shares("ab") == {"a": 0.5, "b": 0.5}
     assert MixedSchedule(shares={"c": 2.0}).first_shares("abc") == {"a": 0, "b": 0, "c": 1}

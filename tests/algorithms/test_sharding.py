@@ -144,7 +144,7 @@ def test_any_partition_gives_the_results_of_the_whole_batch(method, seed):
     assert all(other == first for other in others)
 
 
-def test_what_replicas_exchange_does_not_grow_with_the_tokens():
+def test_data_exchanged_between_replicas_does_not_grow_with_the_token_count():
     def gathered(max_length):
         def select(peers):
             algorithm = algorithm_of("mopd/relaxed_opd", late=True)
@@ -159,7 +159,7 @@ def test_what_replicas_exchange_does_not_grow_with_the_tokens():
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_a_sharded_quantile_is_bitwise_that_of_numpy(dtype):
+def test_a_sharded_quantile_is_bitwise_identical_to_numpy(dtype):
     rng = np.random.default_rng(0)
     cases = [(np.array([1, np.nan, 2]), 0.5), (np.array([-0.0, 0.0, 1e-42]), 0.9)]
     for size in (1, 2, 6, 11, 100_001):

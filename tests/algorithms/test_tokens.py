@@ -33,11 +33,11 @@ def with_entropy(entropy: list[float], side: str = "student") -> Scored:
     return replace(item, student=scores) if side == "student" else replace(item, teacher=scores)
 
 
-def test_every_token_counts_unless_a_rule_says_otherwise() -> None:
+def test_the_all_rule_gives_every_token_weight_one() -> None:
     assert weights({"kind": "all"}, scored([1.0, -1.0])) == [[1.0, 1.0]]
 
 
-def test_the_most_uncertain_tokens_of_the_branch_are_kept() -> None:
+def test_the_highest_entropy_tokens_of_the_branch_are_kept() -> None:
     """W8: the threshold is 1.36; over two responses it is that of both together."""
     assert weights({"kind": "entropy", "share": 0.2}, with_entropy(W8_ENTROPY)) == [[0, 1, 0, 0, 0]]
     halves = [with_entropy(W8_ENTROPY[:2]), with_entropy(W8_ENTROPY[2:])]
@@ -46,7 +46,7 @@ def test_the_most_uncertain_tokens_of_the_branch_are_kept() -> None:
     assert kept_R.tolist() == [0, 1, 0, 1, 0]
 
 
-def test_relaxed_opd_explores_by_the_floor_first() -> None:
+def test_relaxed_opd_masks_tokens_below_the_floor_during_exploration() -> None:
     """W8: gaps (0.5, -0.2, -3) with the floor of lambda = 0.3, -0.847298."""
     rule = {"kind": "entropy", "share": 0.2, "explore": 0.5}
     assert weights(rule, scored([0.5, -0.2, -3.0]), explores=True, floor=0.3) == [[1, 1, 0]]
@@ -56,7 +56,7 @@ def ids(rows: list[list[int]]) -> TopK:
     return TopK(ids_RK=np.array(rows, dtype=np.int32), logprobs_RK=float32(np.zeros_like(rows)))
 
 
-def test_a_token_is_accepted_where_the_teacher_knows_the_students_first_choice() -> None:
+def test_a_token_is_accepted_if_the_student_argmax_is_in_the_teacher_top_k() -> None:
     """W8: accepted (1, 0, 1) gives weights (1, 0.01, 1)."""
     item = scored([0.0] * 3)
     student = TokenScores(logprobs_R=item.student.logprobs_R, top_k=ids([[4, 9], [5, 1], [6, 1]]))
@@ -72,7 +72,7 @@ def test_a_token_is_accepted_where_the_teacher_knows_the_students_first_choice()
 
 
 @pytest.mark.parametrize("num_draws", [1, 5])
-def test_one_of_several_draws_is_accepted_as_often_as_if_they_were_drawn(num_draws: int) -> None:
+def test_the_sampled_acceptance_rate_matches_explicit_spec_k_sampling(num_draws: int) -> None:
     """SelecTKD's Spec-k by its definition on W4's pair, against one random number a token."""
     student, teacher = np.array([0.5, 0.3, 0.2]), np.array([0.2, 0.5, 0.3])
     generator = np.random.default_rng(0)
@@ -85,25 +85,25 @@ def test_one_of_several_draws_is_accepted_as_often_as_if_they_were_drawn(num_dra
     assert (found_R != accepted_in_draws(overlap_R, num_draws, [2])).any()
 
 
-def test_draws_of_equal_models_are_accepted_and_of_disjoint_ones_are_not() -> None:
+def test_sampled_acceptance_accepts_identical_models_and_rejects_disjoint_ones() -> None:
     rule = {"kind": "accepted", "rule": "sampled", "weight": 0.5}
     item = replace(scored([5.0, 5.0]), overlap_R=float32([1.0, 0.0]))
     assert weights(rule, item) == [[1.0, 0.5]]
 
 
-def test_a_prefix_is_the_first_tokens() -> None:
+def test_the_prefix_rule_keeps_the_first_tokens() -> None:
     assert weights({"kind": "prefix", "tokens": 2}, scored([0.0] * 3), scored([0.0])) == [
         [1, 1, 0],
         [1],
     ]
 
 
-def test_tokens_at_which_the_teacher_is_unsure() -> None:
+def test_the_teacher_entropy_rule_keeps_tokens_above_the_threshold() -> None:
     item = with_entropy([0.8, 0.81, 0.1], side="teacher")
     assert weights({"kind": "teacher_entropy", "above": 0.8}, item) == [[0, 1, 0]]
 
 
-def test_selectkds_worked_loss() -> None:
+def test_selectkd_loss_matches_the_worked_example() -> None:
     """W8: V = (1, .01, 1), A = (.4, -2, .1), log pi = (-.5, -1, -.1): 0.063333."""
     weights_R: FloatArray = float32([1, 0.01, 1])
     loss = -(weights_R * float32([0.4, -2, 0.1]) * float32([-0.5, -1, -0.1])).mean()

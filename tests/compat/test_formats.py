@@ -98,7 +98,7 @@ def test_every_new_directory_records_the_format(work, monkeypatch):
 
 
 @pytest.mark.parametrize("text", ["", "two", "-1"])
-def test_a_damaged_number_is_reported_and_not_overwritten(tmp_path, text):
+def test_a_corrupt_format_version_is_reported_and_not_overwritten(tmp_path, text):
     (tmp_path / "FORMAT").write_text(text)
     with pytest.raises(FormatError, match=f"{tmp_path}/FORMAT: damaged, found '{text}'"):
         write_format(tmp_path)

@@ -162,7 +162,7 @@ def test_the_key_of_a_command_shard_is_that_of_0_2():
         "verify.slurm start_twice",
     ],
 )
-def test_what_a_queued_job_unpickles_is_callable(reference):
+def test_objects_unpickled_by_queued_jobs_are_callable(reference):
     module, name = reference.split()
     assert callable(pickle.loads(f"cmegadistill.{module}\n{name}\n.".encode()))
 

@@ -140,7 +140,9 @@ def test_a_run_resumes_with_the_corrected_reading_and_the_same_split(resume, kin
     [("system", "s9", "s8"), ("reasoning", "hm", "mh"), ("weights", '"weight": 1', '"weight": 2')],
 )
 @pytest.mark.parametrize("was_resumed", [False, True])
-def test_a_change_of_what_the_release_did_not_read_is_still_refused(resume, old, new, was_resumed):
+def test_a_change_to_fields_that_the_old_release_ignored_is_still_rejected(
+    resume, old, new, was_resumed
+):
     if was_resumed:
         resume()
     file = Path("rows.jsonl")

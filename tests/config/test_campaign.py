@@ -21,7 +21,7 @@ def problems(given: dict[str, Any]) -> list[str]:
     return [line.strip() for line in rest]
 
 
-def test_stages_come_after_those_they_need() -> None:
+def test_stages_are_sorted_in_dependency_order() -> None:
     campaign = parse(
         CampaignConfig,
         tree(
@@ -34,7 +34,7 @@ def test_stages_come_after_those_they_need() -> None:
     assert parse(CampaignConfig, yaml.safe_load(dump(campaign))) == campaign
 
 
-def test_every_problem_is_told_at_once_with_its_key() -> None:
+def test_all_errors_are_reported_at_once_with_their_keys() -> None:
     found = problems(
         {
             **tree(
@@ -52,7 +52,7 @@ def test_every_problem_is_told_at_once_with_its_key() -> None:
     ]
 
 
-def test_needs_must_exist_and_not_go_in_circles() -> None:
+def test_unknown_and_cyclic_dependencies_are_rejected() -> None:
     found = problems(
         tree(
             a={"verb": "eval", "needs": ["b"]},
@@ -74,24 +74,24 @@ def test_needs_must_exist_and_not_go_in_circles() -> None:
         ({"verb": "eval", "args": ["{shard}"]}, "args: found {shard}.*`array`"),
     ],
 )
-def test_what_makes_no_sense_is_refused(stage: dict[str, Any], message: str) -> None:
+def test_invalid_stage_settings_are_rejected(stage: dict[str, Any], message: str) -> None:
     (found,) = problems(tree(only=stage))
     assert re.match(f"stages.only.{message}", found)
 
 
-def test_names_are_names_of_directories() -> None:
+def test_names_must_be_valid_directory_names() -> None:
     assert problems(tree(**{"../up": {"verb": "eval"}}))
     assert problems({**tree(), "name": "a/b"})
 
 
-def test_a_campaign_is_told_from_a_run(tmp_path: Path) -> None:
+def test_a_campaign_config_is_detected_and_loaded(tmp_path: Path) -> None:
     file = tmp_path / "c.yaml"
     file.write_text(yaml.safe_dump(tree(only={"verb": "eval"})))
     assert kind_of(file) == "campaign"
     assert load(CampaignConfig, file, ["stages.only.array=3"]).stages["only"].array == 3
 
 
-def test_a_profile_is_merged_and_its_mistakes_are_named(tmp_path: Path) -> None:
+def test_a_site_profile_is_merged_and_validated(tmp_path: Path) -> None:
     run, site = tmp_path / "run.yaml", tmp_path / "site.yaml"
     run.write_text("steps: 3\ncluster: {nodes: 2, environment: {A: a}}")
     site.write_text("cluster: {partition: gpu, environment: {B: b}}")

@@ -23,7 +23,7 @@ from tests.tiny import camopd_tree, make_config
         *[("=", "="), ("[a, {b: off}]", ["a", {"b": "off"}]), ("'12'", "12")],
     ],
 )
-def test_scalars_mean_what_the_core_schema_says(text: str, value: object) -> None:
+def test_scalars_follow_the_yaml_core_schema(text: str, value: object) -> None:
     found = read_yaml(text)
     assert found == value
     assert type(found) is type(value)
@@ -31,11 +31,11 @@ def test_scalars_mean_what_the_core_schema_says(text: str, value: object) -> Non
 
 
 @pytest.mark.parametrize("text", ["off", "1e-6", "1:30", "12", "true", "~", "0o17", "2026-11-28"])
-def test_texts_that_any_reader_would_take_for_something_else_are_quoted(text: str) -> None:
+def test_ambiguous_strings_are_quoted(text: str) -> None:
     assert yaml.safe_load(write_yaml(text)) == text == read_yaml(write_yaml(text))
 
 
-def test_a_key_that_stands_twice_is_refused_with_both_lines(tmp_path: Path) -> None:
+def test_a_duplicate_key_is_rejected_with_both_line_numbers(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text("steps: 3\nbatch:\n  size: 4\n  size: 8\n")
     with pytest.raises(ConfigError) as caught:
@@ -68,7 +68,7 @@ def test_changing_a_result_does_not_change_the_next() -> None:
     assert read_yaml("a: [1]") == {"a": [1]}
 
 
-def test_merged_keys_may_be_said_again() -> None:
+def test_merged_keys_can_be_overridden() -> None:
     text = "base: &base {a: 1, b: 2}\nmine: {<<: *base, b: 3}\nagain: {<<: *base}\n"
     expected = {"base": {"a": 1, "b": 2}, "mine": {"a": 1, "b": 3}, "again": {"a": 1, "b": 2}}
     assert read_yaml(text) == expected
@@ -96,7 +96,7 @@ def test_aliases_and_depth_are_bounded(text: str, problem: str) -> None:
         read_yaml(text)
 
 
-def test_the_documented_words_work_on_the_command_line(tmp_path: Path) -> None:
+def test_overrides_of_string_fields_are_not_parsed_as_booleans_or_numbers(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text(write_yaml(camopd_tree()))
     config = load(
@@ -133,7 +133,7 @@ def test_the_documented_words_work_on_the_command_line(tmp_path: Path) -> None:
         ],
     ],
 )
-def test_contradictions_and_names_that_lead_elsewhere_are_refused(
+def test_conflicting_settings_and_unsafe_names_are_rejected(
     change: dict[str, object], problem: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:

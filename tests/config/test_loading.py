@@ -118,7 +118,7 @@ def test_keys_inside_tagged_unions_are_written_as_in_yaml() -> None:
         ),
     ],
 )
-def test_a_problem_has_the_key_that_its_user_wrote(
+def test_errors_use_the_key_as_the_user_wrote_it(
     kind: type[RunConfig | EvaluateConfig | CampaignConfig], tree: Tree, key: str
 ) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -128,7 +128,7 @@ def test_a_problem_has_the_key_that_its_user_wrote(
     assert wrong == {key}
 
 
-def test_names_that_are_not_defined_are_listed_together() -> None:
+def test_undefined_names_are_reported_together() -> None:
     tree = camopd_tree(evaluate={"heldout": {"x": {"pool": "nowhere", "teacher": "nobody"}}})
     tree["algorithm"]["general"]["teacher"] = "nobody"
     assert error_lines(tree) == [
@@ -198,7 +198,7 @@ def test_on_policy_runs_need_rollout_engines() -> None:
     assert "camopd" in line
 
 
-def test_sft_refuses_rollout_engines_that_it_has_no_use_for() -> None:
+def test_sft_rejects_unused_rollout_engines() -> None:
     (line,) = error_lines(sft_tree(rollout={}))
     assert line.startswith("  rollout: ")
     assert "sft" in line
@@ -212,7 +212,7 @@ def test_heldout_measurements_need_rollout_engines() -> None:
     assert parse(RunConfig, tree | {"rollout": {"max_tokens": 8}}).rollout is not None
 
 
-def test_held_out_answers_have_a_pool_and_a_name_of_their_own() -> None:
+def test_heldout_answers_need_a_known_pool_and_a_unique_name() -> None:
     heldout = {"x": {"pool": "medical", "teacher": "domain"}}
     tree = camopd_tree(evaluate={"heldout": heldout, "answers": {"y": {"pool": "nowhere"}}})
     (line,) = error_lines(tree)
@@ -223,7 +223,7 @@ def test_held_out_answers_have_a_pool_and_a_name_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("change", [{"mass": 0.8}, {"mass": 0.5}, {"scale": 2.0}])
-def test_vanilla_mopd_refuses_selection_and_scaling(change: Tree) -> None:
+def test_vanilla_mopd_rejects_selection_and_scaling(change: Tree) -> None:
     tree = camopd_tree()
     tree["algorithm"] |= {"kind": "mopd"}
     tree["algorithm"]["general"] = {"pool": "general", "teacher": "general"} | change
@@ -288,7 +288,7 @@ def test_an_include_cycle_is_an_error(tmp_path: Path) -> None:
         load(RunConfig, tmp_path / "a.yaml")
 
 
-def test_one_file_may_be_included_twice_along_different_ways(tmp_path: Path) -> None:
+def test_diamond_includes_are_allowed(tmp_path: Path) -> None:
     write(tmp_path / "base.yaml", camopd_tree())
     write(tmp_path / "left.yaml", {"include": "base.yaml", "seed": 3})
     write(tmp_path / "right.yaml", {"include": "base.yaml", "name": "right"})
@@ -315,7 +315,7 @@ def test_a_missing_include_is_an_error_that_names_it(tmp_path: Path) -> None:
         ("words", '"words".*mapping.*'),
     ],
 )
-def test_a_file_that_is_no_mapping_is_an_error(tmp_path: Path, text: str, message: str) -> None:
+def test_a_file_that_is_not_a_mapping_is_an_error(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "bad.yaml"
     file.write_text(text, encoding="utf-8")
     with pytest.raises(ConfigError, match=f"{message}$") as caught:
@@ -331,20 +331,22 @@ def test_a_file_that_is_no_mapping_is_an_error(tmp_path: Path, text: str, messag
         ("data=7", "data"),
     ],
 )
-def test_a_section_that_is_no_mapping_is_named(tmp_path: Path, change: str, key: str) -> None:
+def test_a_section_that_is_not_a_mapping_is_reported_by_key(
+    tmp_path: Path, change: str, key: str
+) -> None:
     file = tmp_path / "run.yaml"
     file.write_text(yaml.safe_dump(camopd_tree()))
     with pytest.raises(ConfigError, match=f"{key}: .*mapping"):
         load(RunConfig, file, [change])
 
 
-def test_a_link_to_itself_is_an_error(tmp_path: Path) -> None:
+def test_a_symlink_loop_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "run.yaml").symlink_to("run.yaml")
     with pytest.raises(ConfigError, match=r"run\.yaml: cannot be read: Too many levels"):
         load(RunConfig, tmp_path / "run.yaml")
 
 
-def test_a_pipe_is_read_for_its_kind_and_its_settings(tmp_path: Path) -> None:
+def test_a_config_can_be_detected_and_loaded_from_a_pipe(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     text = yaml.safe_dump(camopd_tree())
@@ -417,7 +419,7 @@ def test_a_bad_override_is_an_error(tmp_path: Path, override: str, message: str)
 
 
 @pytest.mark.parametrize("tree", [camopd_tree(), sft_tree()], ids=["camopd", "sft"])
-def test_a_dumped_configuration_loads_as_the_same(tmp_path: Path, tree: Tree) -> None:
+def test_a_config_round_trips_through_dump_and_load(tmp_path: Path, tree: Tree) -> None:
     tree = tree | {"optimizer": {"lr": 1.25e-7}, "runs_dir": "läufe"}
     config = parse(RunConfig, tree)
     file = tmp_path / "dumped.yaml"
@@ -426,7 +428,7 @@ def test_a_dumped_configuration_loads_as_the_same(tmp_path: Path, tree: Tree) ->
     assert dump(load(RunConfig, file)) == dump(config)
 
 
-def test_the_directory_of_runs_may_begin_with_home_or_a_variable(
+def test_runs_dir_expands_home_and_environment_variables(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("SCRATCH", str(tmp_path))
@@ -456,7 +458,7 @@ def test_the_schema_is_json_and_describes_fields() -> None:
 
 
 @pytest.mark.integration
-def test_importing_the_configuration_takes_a_second_or_two_and_no_torch() -> None:
+def test_importing_the_config_is_fast_and_does_not_import_torch() -> None:
     code = (
         "import sys, megadistill.config;"
         "heavy = {'torch', 'transformers', 'megatron', 'vllm', 'datasets'} & set(sys.modules);"
@@ -473,12 +475,14 @@ def test_importing_the_configuration_takes_a_second_or_two_and_no_torch() -> Non
     assert any(used_s() < 2.0 for _ in range(3))
 
 
-def test_cache_paths_lie_below_the_cache(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_cache_paths_resolve_inside_the_cache_directory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path))
     assert resolve_path("cache:model") == str(tmp_path / "model")
 
 
-def test_without_a_setting_the_cache_is_in_the_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cache_defaults_to_the_home_directory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MEGADISTILL_CACHE")
     monkeypatch.setenv("HOME", "/somewhere")
     assert cache_dir() == Path("/somewhere/.cache/megadistill")
@@ -505,14 +509,14 @@ def test_paths_are_expanded_and_hub_names_are_not(
 SCHEDULE = {"schedule": {"general": 5, "domain": 1}}
 
 
-def test_an_override_of_one_alias_leaves_the_other(tmp_path: Path) -> None:
+def test_overriding_one_yaml_alias_does_not_change_the_other(tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text("one: &shared {path: a}\ntwo: *shared\n")
     assert read_tree(file, ["one.path=b"]) == {"one": {"path": "b"}, "two": {"path": "a"}}
 
 
 @pytest.mark.parametrize("include", ["", "3", "[1]"])
-def test_an_include_that_names_no_file_is_refused(include: str, tmp_path: Path) -> None:
+def test_an_include_that_is_not_a_file_name_is_rejected(include: str, tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text(f"include: {include}\n")
     with pytest.raises(ConfigError, match=r"run\.yaml: include: found .*, expected a file"):
@@ -520,7 +524,7 @@ def test_an_include_that_names_no_file_is_refused(include: str, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("override", [".batch=3", "batch..size=3", "=3"])
-def test_an_override_without_a_key_is_refused(override: str, tmp_path: Path) -> None:
+def test_an_override_without_a_key_is_rejected(override: str, tmp_path: Path) -> None:
     file = tmp_path / "run.yaml"
     file.write_text("batch: {size: 1}\n")
     with pytest.raises(ConfigError, match=r"expected key\.path=value"):
@@ -538,7 +542,7 @@ def family_tree(**settings: Any) -> Tree:
     return camopd_tree(algorithm=algorithm, batch={"size": 8})
 
 
-def test_the_two_branches_of_01_are_branches_with_shares() -> None:
+def test_the_legacy_two_branch_syntax_equals_branches_with_shares() -> None:
     general = {"pool": "general", "teacher": "general"}
     domain = {"pool": "medical", "teacher": "domain"}
     two = {"kind": "mopd", "general": general, "domain": domain}
@@ -559,12 +563,12 @@ def test_the_two_branches_of_01_are_branches_with_shares() -> None:
 
 
 @pytest.mark.parametrize("seed", [-1, 2**32])
-def test_a_seed_is_one_that_every_generator_takes(seed: int) -> None:
+def test_an_out_of_range_seed_is_rejected(seed: int) -> None:
     (line,) = error_lines(family_tree() | {"seed": seed})
     assert line.startswith(f"  seed: found {seed}, expected")
 
 
-def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
+def test_a_mixed_batch_needs_at_least_one_prompt_per_branch() -> None:
     for schedule in ({"kind": "mixed"}, {"kind": "gap"}, {"kind": "velocity"}):
         tree = family_tree(schedule=schedule) | {"batch": {"size": 1}}
         with pytest.raises(ConfigError, match=r"batch\.size: found 1"):
@@ -663,18 +667,20 @@ def test_a_step_has_a_prompt_of_every_branch_that_it_mixes() -> None:
         ),
     ],
 )
-def test_decisions_that_do_not_fit_together_are_one_line(settings: Tree, expected: str) -> None:
+def test_incompatible_algorithm_settings_give_a_one_line_error(
+    settings: Tree, expected: str
+) -> None:
     (line,) = error_lines(family_tree(**settings))
     assert re.match(f"  algorithm.{expected}", line), line
 
 
-def test_a_weight_that_nothing_reads_is_refused() -> None:
+def test_an_unused_raft_weight_is_rejected() -> None:
     raft = {"kind": "raft", "pool": "medical", "teacher": "general", "weight": 0.5}
     (line,) = error_lines(camopd_tree(algorithm=raft))
     assert line.startswith("  algorithm.weight: found 0.5")
 
 
-def test_graphs_are_kept_where_nothing_loses_them() -> None:
+def test_kept_graph_selection_rejects_incompatible_settings() -> None:
     algorithm = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
     parallel = {"pp": 2, "ep": 2, "recompute": "full"}
     lora = {"rank": 8, "alpha": 16, "dropout": 0.1}
@@ -692,14 +698,14 @@ def test_graphs_are_kept_where_nothing_loses_them() -> None:
     )
 
 
-def test_a_kept_graph_with_recorded_experts_computes_nothing_again() -> None:
+def test_kept_graph_with_routing_replay_rejects_recomputation() -> None:
     algorithm = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
     changes = {"parallel": {"recompute": "selective"}, "rollout": {"replay_routing": True}}
     (line,) = error_lines(camopd_tree(algorithm=algorithm, **changes))
     assert re.match(r"  parallel\.recompute: .*selective .*kept_graph.*rollout\.", line), line
 
 
-def test_the_student_is_scored_apart_only_where_the_step_comes_too_late() -> None:
+def test_the_student_gets_a_separate_scoring_pass_only_when_needed() -> None:
     branches = {name: {"pool": name, "teacher": "general"} for name in ("general", "medical")}
     vanilla: Tree = {"kind": "mopd", "branches": branches}
     dropout = {"path": "student", "lora": {"rank": 8, "alpha": 16, "dropout": 0.1}}
@@ -721,13 +727,13 @@ def test_a_probe_needs_branches() -> None:
     assert line.startswith("  evaluate.probe: sft")
 
 
-def test_several_responses_are_for_those_who_sample_them() -> None:
+def test_multiple_responses_require_an_on_policy_algorithm() -> None:
     assert parse(RunConfig, family_tree() | {"batch": {"responses": 4}}).batch.responses == 4
     (line,) = error_lines(sft_tree(batch={"responses": 2}))
     assert line.startswith("  batch.responses: found 2")
 
 
-def test_a_misspelt_setting_is_answered_by_the_nearest_of_its_section() -> None:
+def test_a_misspelled_key_suggests_the_closest_key_in_its_section() -> None:
     tree = camopd_tree(bach={"size": 8}, optimizer={"lr": 1e-6, "zzz": 1})
     tree["data"]["heldout_fracton"] = 0.1
     with pytest.raises(ConfigError) as caught:
@@ -750,23 +756,23 @@ def test_a_misspelt_setting_is_answered_by_the_nearest_of_its_section() -> None:
         ({"experts": True}, "experts: .*true.*false"),
     ],
 )
-def test_adapters_that_cannot_be_had_are_one_line(settings: Tree, expected: str) -> None:
+def test_invalid_lora_settings_give_a_one_line_error(settings: Tree, expected: str) -> None:
     lora = {"rank": 8, "alpha": 16} | settings
     (line,) = error_lines(camopd_tree(student={"path": "student", "lora": lora}))
     assert re.match(f"  student.lora.{expected}", line), line
 
 
-def test_a_file_of_another_kind_is_one_line() -> None:
+def test_a_config_of_the_wrong_kind_gives_a_one_line_error() -> None:
     with pytest.raises(ConfigError, match=r"^config: .*another kind"):
         parse(StudyConfig, camopd_tree())
 
 
-def test_a_pair_with_one_value_is_told(tmp_path: Path) -> None:
+def test_a_pair_with_only_one_value_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"\n  trade\.1: expected another value$"):
         parse(StudyConfig, study_tree(tmp_path, trade=["general/forward_kl"]))
 
 
-def test_targets_of_adapters_are_groups_and_names() -> None:
+def test_lora_targets_accept_groups_and_module_names() -> None:
     lora = {"rank": 8, "alpha": 16, "targets": ["q_proj", "attention"]}
     student = parse(RunConfig, camopd_tree(student={"path": "student", "lora": lora})).student
     assert student.lora is not None

@@ -36,7 +36,7 @@ def classes_below(kind: Any, found: set[type[Config]]) -> set[type[Config]]:
     return found
 
 
-def test_every_class_is_frozen_and_refuses_unknown_keys() -> None:
+def test_every_class_is_frozen_and_rejects_unknown_keys() -> None:
     for kind in tree_classes():
         assert kind.model_config["frozen"], kind
         assert kind.model_config["extra"] == "forbid", kind
@@ -74,13 +74,13 @@ def test_the_committed_schemas_are_up_to_date(kind: KindName) -> None:
 @pytest.mark.parametrize(
     "file", sorted(CONFIGS.rglob("*.yaml")), ids=lambda path: str(path.relative_to(CONFIGS))
 )
-def test_every_shipped_file_names_its_schema_and_keeps_to_it(file: Path) -> None:
+def test_every_shipped_config_declares_and_satisfies_its_schema(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     assert text.startswith(f"# yaml-language-server: $schema=../schemas/{kind_of(file)}.json\n")
     assert errors(file, text) == []
 
 
-def test_an_editor_is_told_of_wrong_keys_and_values() -> None:
+def test_the_json_schema_flags_invalid_keys_and_values() -> None:
     file = CONFIGS / "camopd/mine.yaml"
     head = "# yaml-language-server: $schema=../schemas/run.json\ninclude: medical.yaml\n"
     assert errors(file, head + "algorithm: {kind: camopd, general: {scale: 3}}\n") == []

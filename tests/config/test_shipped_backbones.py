@@ -50,7 +50,7 @@ BACKBONES: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", BACKBONES)
-def test_the_models_that_raft_was_shown_on_are_taken(name: str, tmp_path: Path) -> None:
+def test_the_backbones_of_the_raft_paper_are_supported(name: str, tmp_path: Path) -> None:
     model = write_model(tmp_path / "model", vocab_size=600, **BACKBONES[name])
     rows = tmp_path / "refined.jsonl"
     row = {"question": "a b", "answer": "c", "original": "b"}

@@ -23,9 +23,7 @@ KIND_OF: dict[str, KindName] = {
 
 
 @pytest.mark.parametrize("path", CAMPAIGNS, ids=lambda path: path.name)
-def test_stages_load_and_runs_have_their_own_names(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stages_load_and_run_names_are_unique(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(ROOT)
     stages = load(CampaignConfig, path).stages
     loaded = {

@@ -33,7 +33,7 @@ def texts(tree: Any, key: str = "") -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", ALL, ids=lambda path: str(path.relative_to(CONFIGS)))
-def test_a_file_that_is_read_is_made_by_a_shipped_configuration_or_by_the_command_above(
+def test_every_input_file_comes_from_a_shipped_config_or_a_documented_command(
     path: Path,
 ) -> None:
     written = path.read_text(encoding="utf-8")

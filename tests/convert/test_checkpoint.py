@@ -22,7 +22,7 @@ def write(model_dir: Path, directory: Path, max_file_bytes: float = 5e9) -> Path
     return directory
 
 
-def test_every_parameter_comes_back(model_dir: Path, tmp_path: Path) -> None:
+def test_every_parameter_round_trips(model_dir: Path, tmp_path: Path) -> None:
     spec, hf = read_spec(model_dir), SafetensorsReader(model_dir)
     reader = CheckpointReader(write(model_dir, tmp_path / "checkpoint"))
     for entry in entries(spec):
@@ -53,7 +53,7 @@ def test_layers_are_stacked_under_the_keys_of_megatron(
     }
 
 
-def test_files_keep_to_their_size(models: dict[str, Path], tmp_path: Path) -> None:
+def test_checkpoint_files_respect_the_size_limit(models: dict[str, Path], tmp_path: Path) -> None:
     directory = write(models["llama-tied"], tmp_path / "checkpoint", max_file_bytes=20_000)
     sizes = [file.stat().st_size for file in directory.glob("*.distcp")]
     assert len(sizes) > 3
@@ -62,7 +62,7 @@ def test_files_keep_to_their_size(models: dict[str, Path], tmp_path: Path) -> No
         CheckpointReader(directory).read(entry.megatron)
 
 
-def test_missing_parameters_and_checkpoints_are_named(
+def test_missing_parameters_and_checkpoints_are_reported(
     models: dict[str, Path], tmp_path: Path
 ) -> None:
     with pytest.raises(ValueError, match=r"no \.metadata"):
@@ -73,7 +73,9 @@ def test_missing_parameters_and_checkpoints_are_named(
             reader.read(name)
 
 
-def test_a_checkpoint_with_a_hole_is_refused(models: dict[str, Path], tmp_path: Path) -> None:
+def test_a_checkpoint_with_a_missing_chunk_is_rejected(
+    models: dict[str, Path], tmp_path: Path
+) -> None:
     directory = write(models["llama-tied"], tmp_path / "checkpoint")
     metadata = FileSystemReader(directory).read_metadata()
     stack = metadata.state_dict_metadata["decoder.layers.mlp.linear_fc2.weight"]
@@ -115,7 +117,7 @@ class _Attribute:
         return getattr, self._found
 
 
-def test_of_attributes_metadata_may_name_members_of_enumerations(tmp_path: Path) -> None:
+def test_metadata_may_use_getattr_only_for_enum_members(tmp_path: Path) -> None:
     file = tmp_path / ".metadata"
     member = _Attribute(WriteItemType, "TENSOR")
     file.write_bytes(pickle.dumps(Metadata({}, planner_data=member, storage_data={})))
@@ -127,7 +129,9 @@ def test_of_attributes_metadata_may_name_members_of_enumerations(tmp_path: Path)
         SafeFileSystemReader(tmp_path).read_metadata()
 
 
-def test_metadata_cannot_lead_out_of_the_directory(models: dict[str, Path], tmp_path: Path) -> None:
+def test_metadata_paths_cannot_escape_the_directory(
+    models: dict[str, Path], tmp_path: Path
+) -> None:
     directory = write(models["llama-tied"], tmp_path / "checkpoint")
     metadata = FileSystemReader(directory).read_metadata()
     next(iter(metadata.storage_data.values())).relative_path = "../elsewhere"

@@ -26,7 +26,7 @@ def run_tool(name: str, *arguments: object, monkeypatch: pytest.MonkeyPatch) -> 
     return ended.value.code
 
 
-def test_there_and_back_is_bit_identical(model_dir: Path, tmp_path: Path) -> None:
+def test_a_round_trip_is_bitwise_identical(model_dir: Path, tmp_path: Path) -> None:
     hf_to_megatron(model_dir, tmp_path / "megatron", max_file_bytes=30_000)
     megatron_to_hf(tmp_path / "megatron", tmp_path / "hf", max_shard_bytes=30_000)
     assert len(list((tmp_path / "hf").glob("*.safetensors"))) > 1
@@ -35,7 +35,7 @@ def test_there_and_back_is_bit_identical(model_dir: Path, tmp_path: Path) -> Non
     assert settings[0] == settings[1]
 
 
-def test_no_bit_is_lost_where_parts_of_one_tensor_have_several_dtypes(
+def test_fusing_tensors_of_mixed_dtypes_is_lossless(
     models: dict[str, Path], tmp_path: Path
 ) -> None:
     """One projection of one layer in fp32: its fused tensor, and the stack of layers, hold all of it."""
@@ -72,7 +72,7 @@ def test_transformers_loads_the_result(models: dict[str, Path], tmp_path: Path) 
     assert_same(found, expected)
 
 
-def test_the_tools_convert(
+def test_the_conversion_scripts_convert_in_both_directions(
     models: dict[str, Path],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -88,7 +88,7 @@ def test_the_tools_convert(
     assert_same(read_all(back), read_all(source))
 
 
-def test_the_tools_end_with_the_reason(
+def test_the_conversion_scripts_exit_with_an_error_message(
     models: dict[str, Path],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -117,7 +117,7 @@ def test_parameters_that_the_config_omits_are_not_dropped(
         megatron_to_hf(checkpoint, tmp_path / "hf")
 
 
-def test_a_failed_conversion_leaves_nothing(models: dict[str, Path], tmp_path: Path) -> None:
+def test_a_failed_conversion_leaves_no_output(models: dict[str, Path], tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     shutil.copytree(models["llama-tied"], broken)
     config = json.loads((broken / "config.json").read_text())
@@ -139,7 +139,9 @@ def test_a_checkpoint_without_configuration_needs_a_model(
         megatron_to_hf(checkpoint, tmp_path / "hf")
 
 
-def test_a_checkpoint_of_a_newer_format_is_refused(models: dict[str, Path], tmp_path: Path) -> None:
+def test_a_checkpoint_of_a_newer_format_is_rejected(
+    models: dict[str, Path], tmp_path: Path
+) -> None:
     checkpoint = hf_to_megatron(models["llama-tied"], tmp_path / "megatron")
     (checkpoint / WHOLE).write_text('{"format": 99}')
     with pytest.raises(FormatError, match=r"megatron: .*\b99\b"):
@@ -147,7 +149,7 @@ def test_a_checkpoint_of_a_newer_format_is_refused(models: dict[str, Path], tmp_
     assert not (tmp_path / "hf").exists()
 
 
-def test_a_checkpoint_of_another_model_is_refused(models: dict[str, Path], tmp_path: Path) -> None:
+def test_a_checkpoint_of_another_model_is_rejected(models: dict[str, Path], tmp_path: Path) -> None:
     checkpoint = hf_to_megatron(models["llama-tied"], tmp_path / "megatron")
     with pytest.raises(ValueError, match=r"no parameter .*linear_qkv.bias among"):
         megatron_to_hf(checkpoint, tmp_path / "hf", model=models["qwen2-tied"])

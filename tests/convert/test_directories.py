@@ -134,7 +134,7 @@ def model(models: dict[str, Path], tmp_path: Path) -> Path:
         ),
     ],
 )
-def test_weights_that_would_be_misread_are_refused(
+def test_weights_that_would_be_misread_are_rejected(
     model: Path, tmp_path: Path, change: Change, expected: str
 ) -> None:
     change(model)
@@ -163,7 +163,7 @@ def test_weights_that_would_be_misread_are_refused(
         ),
     ],
 )
-def test_tokenizers_that_would_be_misread_are_refused(
+def test_tokenizers_that_would_be_misread_are_rejected(
     model: Path, change: Change, expected: str
 ) -> None:
     change(model)
@@ -244,14 +244,14 @@ def test_a_quantized_model_is_rejected_unless_it_is_declared_and_only_served(
             use(model)
 
 
-def test_a_tokenizer_that_the_library_refuses_is_named(model: Path) -> None:
+def test_a_tokenizer_that_fails_to_load_is_reported_with_its_path(model: Path) -> None:
     settings("tokenizer.json", model={"type": "New", "vocab": {"a": 0}})(model)
     check_model(model)  # which does not load it
     with pytest.raises(ValueError, match=f"{model}: .*tokenizer.* read: "):
         load_tokenizer(model)
 
 
-def test_what_is_only_unusual_is_read_as_transformers_reads_it(model: Path, tmp_path: Path) -> None:
+def test_unusual_but_valid_models_are_read_as_in_transformers(model: Path, tmp_path: Path) -> None:
     """A tied model that stores its head, buffers, both names of the dtype, several ends, templates."""
     embedding = read_all(model)[EMBEDDING]
     buffers = {"model__layers__0__self_attn__rotary_emb__cos_cached": torch.ones(2)}

@@ -43,7 +43,7 @@ def config(**changes: Any) -> dict[str, Any]:
     return {**settings, **changes}
 
 
-def test_every_number_is_read() -> None:
+def test_every_field_of_the_model_spec_is_parsed() -> None:
     assert parse_spec(config(tie_word_embeddings=True)) == ModelSpec(
         family="llama",
         num_layers=4,
@@ -141,7 +141,7 @@ def test_rope_settings_are_read_in_both_forms() -> None:
         ({"sliding_window": 32}, r"sliding_window: \D*32\D+0\b"),
     ],
 )
-def test_unsupported_settings_are_named(changes: dict[str, Any], message: str) -> None:
+def test_unsupported_settings_are_reported(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_spec(config(**changes))
 
@@ -169,9 +169,7 @@ def test_windows_are_read_layer_by_layer() -> None:
 
 @pytest.mark.parametrize("said", [{}, {"use_sliding_window": True}], ids=str)
 @pytest.mark.parametrize("family", ["qwen2", "qwen3"])
-def test_windows_of_which_little_is_said_are_those_of_transformers(
-    family: str, said: dict[str, Any]
-) -> None:
+def test_sliding_window_defaults_match_transformers(family: str, said: dict[str, Any]) -> None:
     lean = config(model_type=family, num_hidden_layers=30, sliding_window=32, **said)
     whole = AutoConfig.for_model(**lean).to_dict()
     assert parse_spec(lean).attention == parse_spec(whole).attention
@@ -183,7 +181,7 @@ def test_a_layer_may_have_no_rotary_embedding() -> None:
         assert [layer.rotary is None for layer in spec.attention] == [False, False, False, True]
 
 
-def test_windowed_layers_may_have_a_rotary_embedding_of_their_own() -> None:
+def test_sliding_window_layers_can_have_separate_rope_settings() -> None:
     """As written before transformers 5, and since."""
     yarn = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
     old = {"rope_scaling": yarn, "sliding_window": 32}
@@ -206,7 +204,7 @@ def test_windowed_layers_may_have_a_rotary_embedding_of_their_own() -> None:
     assert [rotary.theta for rotary in gemma.rotaries] == [10_000.0, 500_000.0]
 
 
-def test_longrope_follows_the_context_of_the_run() -> None:
+def test_longrope_depends_on_the_context_length_of_the_run() -> None:
     factors = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4}
     settings = {"rope_scaling": {"type": "longrope", **factors}}
     spec = parse_spec(config(**settings, original_max_position_embeddings=16))
@@ -226,12 +224,12 @@ def test_errors_name_the_file(tmp_path: Path) -> None:
         read_spec(tmp_path)
 
 
-def test_the_vocabulary_is_padded_to_the_ranks() -> None:
+def test_the_vocabulary_is_padded_to_a_multiple_of_the_tp_size() -> None:
     spec = parse_spec(config())
     assert [padded_vocab(spec, tp) for tp in (1, 2, 3, 4)] == [51, 52, 51, 52]
 
 
-def test_ranks_must_share_heads_and_feed_forward_rows() -> None:
+def test_heads_and_ffn_size_must_be_divisible_by_the_tp_size() -> None:
     spec, two = parse_spec(config()), ParallelConfig(tp=2)
     assert not [*parallel_problems(spec, two, gpu=False)]
     problems = parallel_problems(spec, ParallelConfig(tp=4), gpu=False)
@@ -248,7 +246,7 @@ def test_ranks_must_share_heads_and_feed_forward_rows() -> None:
 
 
 @pytest.mark.parametrize("change", [{"rms_norm_eps": None}, {"rope_scaling": "linear"}])
-def test_a_setting_of_another_type_is_an_error_that_names_the_file(
+def test_a_setting_of_the_wrong_type_is_an_error_that_names_the_file(
     tmp_path: Path, change: dict[str, Any]
 ) -> None:
     (tmp_path / "config.json").write_text(json.dumps(config(**change)))

@@ -59,7 +59,7 @@ def test_a_full_header_starts_a_new_shard(tmp_path: Path) -> None:
     assert [int(found[name]) for name in names] == list(range(300))
 
 
-def test_views_and_odd_offsets_are_written_right(tmp_path: Path) -> None:
+def test_views_and_unaligned_offsets_are_written_correctly(tmp_path: Path) -> None:
     base = torch.arange(12, dtype=torch.float32).reshape(3, 4)
     expected = {"bytes": torch.tensor([1, 2, 3], dtype=torch.uint8), "view": base.T[1:]}
     with writing_model(tmp_path / "model") as writer:
@@ -68,7 +68,7 @@ def test_views_and_odd_offsets_are_written_right(tmp_path: Path) -> None:
     assert_same(read_all(tmp_path / "model"), expected)
 
 
-def test_a_failed_write_leaves_nothing(tmp_path: Path) -> None:
+def test_a_failed_write_leaves_no_files(tmp_path: Path) -> None:
     def fail() -> None:
         with writing_model(tmp_path / "model") as writer:
             writer.write("a", TENSORS["a"])
@@ -102,7 +102,7 @@ def test_metadata_is_copied_with_the_right_dtype(tmp_path: Path) -> None:
     assert config == {"torch_dtype": "bfloat16", "model_type": "llama"}
 
 
-def test_a_model_that_is_written_asks_for_no_code_of_its_own(tmp_path: Path) -> None:
+def test_an_exported_model_does_not_require_remote_code(tmp_path: Path) -> None:
     """Phi's `config.json` names Python files, which `trust_remote_code=True` would look for."""
     source = tmp_path / "source"
     AutoConfig.for_model("llama").save_pretrained(source)
@@ -120,7 +120,7 @@ def test_the_dtype_is_read_without_data(tmp_path: Path) -> None:
     assert [reader.dtype(name) for name in TENSORS] == [t.dtype for t in TENSORS.values()]
 
 
-def test_readers_say_what_is_missing(tmp_path: Path) -> None:
+def test_readers_report_missing_files_and_tensors(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=f"found neither {INDEX_FILE} nor"):
         SafetensorsReader(tmp_path)
     directory = write(tmp_path / "model", max_shard_bytes=20)
@@ -131,7 +131,7 @@ def test_readers_say_what_is_missing(tmp_path: Path) -> None:
         SafetensorsReader(directory)
 
 
-def test_a_file_that_is_cut_or_only_a_pointer_is_named(tmp_path: Path) -> None:
+def test_a_truncated_file_or_lfs_pointer_is_reported(tmp_path: Path) -> None:
     with writing_model(tmp_path / "model") as writer:
         writer.write("weight", torch.zeros(8, 8))
     file = tmp_path / "model" / SINGLE_FILE
@@ -144,7 +144,7 @@ def test_a_file_that_is_cut_or_only_a_pointer_is_named(tmp_path: Path) -> None:
         SafetensorsReader(tmp_path / "model")
 
 
-def test_an_index_may_not_lead_out_of_the_directory(tmp_path: Path) -> None:
+def test_index_paths_cannot_escape_the_directory(tmp_path: Path) -> None:
     write(tmp_path / "other")
     (tmp_path / "model").mkdir()
     index = {"weight_map": {"a": f"../other/{SINGLE_FILE}"}}
@@ -162,7 +162,7 @@ def test_models_are_found_by_path_and_by_cache_name(
     assert resolve("model", "cache:small") == tmp_path / "small"
 
 
-def test_models_that_are_not_here_say_what_to_run(tmp_path: Path) -> None:
+def test_a_missing_model_error_suggests_the_download_command(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"model: .*absent'"):
         resolve("model", str(tmp_path / "absent"))
     with pytest.raises(ValueError, match="`hf download no-such-org/no-such-model`"):

@@ -54,7 +54,9 @@ def global_name(name: str, first_layer: int) -> str:
 
 
 @pytest.mark.parametrize(("tp", "pp"), [*itertools.product((1, 2), (1, 2))])
-def test_shards_gather_to_the_same_bits(model_dir: Path, tp: int, pp: int) -> None:
+def test_gathered_shards_are_bitwise_identical_to_the_original(
+    model_dir: Path, tp: int, pp: int
+) -> None:
     spec, tensors = read_spec(model_dir), read_all(model_dir)
     ranks = shards(spec, tensors, tp=tp, pp=pp)
     gathered: Shards = {}
@@ -116,7 +118,7 @@ def test_layers_are_numbered_from_zero_in_every_stage(models: dict[str, Path]) -
     assert f"decoder.layers.2.{name}" not in last
 
 
-def test_queries_stand_before_the_key_and_value_they_share() -> None:
+def test_fused_qkv_is_interleaved_by_query_group() -> None:
     spec = parse_spec(config(hidden_size=2, head_dim=1))  # 4 heads, 2 of them a kv head
     query, key, value = torch.tensor([0, 1, 2, 3]), torch.tensor([10, 11]), torch.tensor([20, 21])
     layout = QueryKeyValue()
@@ -127,7 +129,7 @@ def test_queries_stand_before_the_key_and_value_they_share() -> None:
         assert torch.equal(part, expected)
 
 
-def test_gate_and_up_are_cut_separately() -> None:
+def test_gate_and_up_are_sharded_separately() -> None:
     full = torch.tensor([0, 1, 2, 3, 10, 11, 12, 13])
     pieces = [GateUp().shard(full, 2, rank) for rank in range(2)]
     assert [piece.tolist() for piece in pieces] == [[0, 1, 10, 11], [2, 3, 12, 13]]
@@ -144,28 +146,28 @@ def test_vocabulary_padding_is_zero_and_dropped() -> None:
     assert torch.equal(kept, full)
 
 
-def test_the_table_has_the_names_of_transformers(model_dir: Path) -> None:
+def test_mapped_tensor_names_match_transformers(model_dir: Path) -> None:
     spec = read_spec(model_dir)
     assert set(hf_names(spec)) == set(read_all(model_dir))
     check_names(spec, hf_names(spec))
     check_names(spec, [*hf_names(spec), "model.layers.0.self_attn.rotary_emb.inv_freq"])
 
 
-def test_missing_and_unexpected_tensors_are_named(models: dict[str, Path]) -> None:
+def test_missing_and_unexpected_tensors_are_reported(models: dict[str, Path]) -> None:
     spec = read_spec(models["llama-untied"])
     names = [name for name in hf_names(spec) if name != "lm_head.weight"]
     with pytest.raises(ValueError, match=r"1 missing \['lm_head.weight'\], 1 unexpected \['x'\]"):
         check_names(spec, [*names, "x"])
 
 
-def test_a_tensor_of_another_shape_is_refused(models: dict[str, Path]) -> None:
+def test_a_tensor_with_the_wrong_shape_is_rejected(models: dict[str, Path]) -> None:
     spec, tensors = read_spec(models["llama-tied"]), read_all(models["llama-tied"])
     tensors["model.embed_tokens.weight"] = torch.zeros(50, 32)
     with pytest.raises(ValueError, match=r"embed_tokens.weight: .*\(50, 32\)"):
         shards(spec, tensors, tp=1, pp=1)
 
 
-def test_unknown_parameters_are_refused() -> None:
+def test_unknown_parameters_are_rejected() -> None:
     spec = parse_spec(config())
     for name in ("decoder.layers.4.mlp.linear_fc2.weight", "decoder.layers.0.x", "x"):
         with pytest.raises(ValueError, match=r"parameter.* llama\D* 4 layers"):
@@ -173,7 +175,7 @@ def test_unknown_parameters_are_refused() -> None:
     assert [entry.megatron for entry in outer_entries(spec)][-1] == "output_layer.weight"
 
 
-def test_the_number_of_parameters_is_that_of_the_tensors(model_dir: Path) -> None:
+def test_the_parameter_count_matches_the_tensor_shapes(model_dir: Path) -> None:
     spec = read_spec(model_dir)
     numbers = [torch.Size(entry.shape(spec)).numel() for entry in entries(spec)]
     assert spec.num_parameters == sum(numbers)

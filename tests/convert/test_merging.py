@@ -75,7 +75,7 @@ def test_ties_equals_its_definition(tmp_path: Path, keep: float, scale: float) -
     assert not torch.equal(flat(tmp_path / "out"), flat(base))
 
 
-def test_a_taken_target_is_told_before_models_are_read(
+def test_an_existing_output_is_rejected_before_models_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base, models = tuned(tmp_path)
@@ -84,18 +84,18 @@ def test_a_taken_target_is_told_before_models_are_read(
         merge_ties(models, base, base)
 
 
-def test_one_tuned_model_with_all_its_changes_is_itself(tmp_path: Path) -> None:
+def test_ties_of_one_model_without_trimming_returns_that_model(tmp_path: Path) -> None:
     base, (model,) = tuned(tmp_path, 1)
     merge_ties([model], base, tmp_path / "out", keep=1.0)
     torch.testing.assert_close(flat(tmp_path / "out"), flat(model), atol=1e-6, rtol=0)
 
 
-def test_the_larger_mass_wins_not_the_larger_number_of_models() -> None:
+def test_ties_elects_signs_by_magnitude_not_by_majority() -> None:
     changes = torch.tensor([[3.0, 1.0, 0.0, 1.0], [-1.0, 3.0, 0.0, -1.0], [-1.0, 0.0, 0.0, 0.0]])
     assert elected_mean(changes).tolist() == [3.0, 2.0, 0.0, 0.0]
 
 
-def test_the_mean_is_weighted_in_the_types_of_the_first(tmp_path: Path) -> None:
+def test_a_linear_merge_is_a_weighted_mean_in_the_dtypes_of_the_first_model(tmp_path: Path) -> None:
     first, second = make_tensors(1), make_tensors(2)
     first["layer.weight"] = first["layer.weight"].bfloat16()
     models = [write(tmp_path / "a", first), write(tmp_path / "b", second)]
@@ -110,7 +110,7 @@ def test_the_mean_is_weighted_in_the_types_of_the_first(tmp_path: Path) -> None:
     assert torch.equal(found["norm.weight"], half.float())
 
 
-def test_models_in_several_files_merge_by_one_command(
+def test_the_merge_command_handles_sharded_models(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In other orders and shards, a tensor in several blocks."""
@@ -139,7 +139,7 @@ def test_models_in_several_files_merge_by_one_command(
     assert set(SafetensorsReader(tmp_path / "mean").names) == set(SHAPES)
 
 
-def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
+def test_mismatched_merge_inputs_are_reported(tmp_path: Path) -> None:
     first = write(tmp_path / "first", make_tensors(1))
     tall = write(tmp_path / "tall", {**make_tensors(2), "layer.weight": torch.ones(17, 8)})
     more = write(tmp_path / "more", {**make_tensors(2), "lm_head.weight": torch.ones(2)})
@@ -164,7 +164,7 @@ def test_what_does_not_fit_is_named(tmp_path: Path) -> None:
     assert not out.exists()
 
 
-def test_codes_of_quantised_weights_are_not_merged(tmp_path: Path) -> None:
+def test_quantized_models_are_rejected(tmp_path: Path) -> None:
     _, models = tuned(tmp_path, 2)
     (models[1] / "config.json").write_text('{"quantization_config": {"bits": 4}}')
     with pytest.raises(ValueError, match=r"config\.json: quantization_config: found {'bits': 4}"):
@@ -172,7 +172,7 @@ def test_codes_of_quantised_weights_are_not_merged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [float("nan"), float("inf")])
-def test_what_is_no_number_is_not_merged(tmp_path: Path, number: float) -> None:
+def test_non_finite_weights_are_rejected(tmp_path: Path, number: float) -> None:
     base, (good, bad) = tuned(tmp_path, 2)
     tensors = load_file(bad / "model.safetensors")
     tensors["layer.weight"][3, 2] = number
@@ -188,7 +188,7 @@ def test_what_is_no_number_is_not_merged(tmp_path: Path, number: float) -> None:
     assert not out.exists()
 
 
-def test_a_sum_that_the_type_does_not_hold_is_not_written(tmp_path: Path) -> None:
+def test_a_merge_that_overflows_the_dtype_is_rejected(tmp_path: Path) -> None:
     base = write(tmp_path / "base", {"norm.weight": torch.zeros(8).half()})
     model = write(tmp_path / "model", {"norm.weight": torch.full((8,), 6e4).half()})
     with pytest.raises(ValueError, match=r"^norm\.weight: .*NaN.* merged"):
@@ -196,7 +196,7 @@ def test_a_sum_that_the_type_does_not_hold_is_not_written(tmp_path: Path) -> Non
     assert not (tmp_path / "out").exists()
 
 
-def test_models_of_equal_shapes_that_compute_otherwise_are_not_merged(tmp_path: Path) -> None:
+def test_models_with_equal_shapes_but_different_configs_are_rejected(tmp_path: Path) -> None:
     models = [write(tmp_path / name, make_tensors(1)) for name in ("first", "second")]
     settings = models[1] / "config.json"
     out = tmp_path / "out"
@@ -235,7 +235,7 @@ YARN = {"rope_type": "yarn", "factor": 8.0, "original_max_position_embeddings": 
         ({"model_type": "olmo3", "rope_theta": 5e5, "rope_scaling": YARN}, {"rope_theta": 1e6}),
     ],
 )
-def test_rotary_embeddings_are_compared_however_they_are_written(
+def test_rope_settings_are_compared_across_config_formats(
     tmp_path: Path, settings: dict[str, Any], other: dict[str, float]
 ) -> None:
     """As the hub's files say it, and as transformers 5 writes the same model."""
@@ -249,7 +249,7 @@ def test_rotary_embeddings_are_compared_however_they_are_written(
         merge_linear(models, tmp_path / "none")
 
 
-def test_models_whose_ids_are_other_tokens_are_not_merged(tmp_path: Path) -> None:
+def test_models_with_conflicting_token_ids_are_rejected(tmp_path: Path) -> None:
     """A token that only one of them knows does no harm: its row is the embedding's all the same."""
     models = [write(tmp_path / name, make_tensors(1)) for name in ("first", "second")]
     for model, vocabulary in zip(models, ({"a": 0, "b": 1}, {"b": 0, "a": 1, "c": 2}), strict=True):
@@ -261,7 +261,7 @@ def test_models_whose_ids_are_other_tokens_are_not_merged(tmp_path: Path) -> Non
     assert merge_linear(models, tmp_path / "out").exists()
 
 
-def test_a_type_that_is_not_written_is_named(tmp_path: Path) -> None:
+def test_an_unsupported_dtype_is_reported(tmp_path: Path) -> None:
     tensors = {"norm.weight": torch.ones(8).to(torch.float8_e5m2)}
     models = [write(tmp_path / name, tensors) for name in ("a", "b")]
     with pytest.raises(ValueError, match=r"norm\.weight .*F8_E5M2"):
@@ -269,7 +269,7 @@ def test_a_type_that_is_not_written_is_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", ["--keep", "--scale"])
-def test_what_only_ties_reads_needs_its_base(
+def test_ties_options_require_a_base_model(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str
 ) -> None:
     model = str(write(tmp_path / "a", make_tensors(1)))
@@ -280,7 +280,7 @@ def test_what_only_ties_reads_needs_its_base(
     assert not (tmp_path / "out").exists()
 
 
-def test_ties_takes_no_weights(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_ties_rejects_the_weight_option(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = str(write(tmp_path / "a", make_tensors(1)))
     words = ["convert", "merge", model, model, str(tmp_path / "out"), "--model", model]
     with pytest.raises(SystemExit) as ended:

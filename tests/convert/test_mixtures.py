@@ -17,7 +17,7 @@ MIXTURE: dict[str, Any] = {
 }
 
 
-def test_a_mixture_is_read_by_either_name_of_its_size() -> None:
+def test_both_config_keys_for_the_expert_count_are_accepted() -> None:
     expected = MixtureSpec(num_experts=8, top_k=2, ffn_size=16, renormalized=True)
     spec = parse_spec(config(**MIXTURE))
     assert spec.mixture == expected
@@ -43,18 +43,18 @@ def test_a_mixture_is_read_by_either_name_of_its_size() -> None:
         ),
     ],
 )
-def test_other_mixtures_are_refused_by_name(changes: dict[str, Any], message: str) -> None:
+def test_unsupported_moe_settings_are_rejected(changes: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         parse_spec(config(**MIXTURE | changes))
 
 
-def test_a_single_expert_is_one_where_its_weight_is_the_routers() -> None:
+def test_top_1_routing_is_accepted_without_renormalization() -> None:
     spec = parse_spec(config(**MIXTURE | {"num_experts_per_tok": 1, "norm_topk_prob": False}))
     assert spec.mixture is not None
     assert spec.mixture.top_k == 1
 
 
-def test_layouts_that_cannot_share_experts_out_are_named() -> None:
+def test_layouts_that_cannot_shard_the_experts_are_reported() -> None:
     mixture = parse_spec(config(**MIXTURE)).mixture
     assert mixture is not None
     assert not [*layout_problems(mixture, ParallelConfig(tp=2, ep=4, sequence_parallel=True))]

@@ -25,7 +25,7 @@ def model(models: dict[str, Path], tmp_path: Path) -> Path:
     return made
 
 
-def test_a_card_repeats_what_the_cards_of_its_bases_say(model: Path, tmp_path: Path) -> None:
+def test_a_model_card_inherits_metadata_from_its_base_models(model: Path, tmp_path: Path) -> None:
     other = tmp_path / "other"
     other.mkdir()
     for content, licence in (
@@ -60,7 +60,7 @@ def test_conversions_and_merges_have_cards(model: Path, tmp_path: Path) -> None:
     assert "/model | merged 2, weight 3 | apache-2.0 |" in (merged / CARD_FILE).read_text()
 
 
-def test_a_push_says_what_it_would_do_or_what_it_lacks(
+def test_a_push_dry_run_lists_the_files_or_reports_missing_requirements(
     model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     *files, total = push_model(model, "org/name", dry_run=True)
@@ -114,7 +114,7 @@ def hub(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("hub")
-def test_what_the_hub_refuses_is_one_line(model: Path) -> None:
+def test_a_hub_failure_gives_a_one_line_error(model: Path) -> None:
     with pytest.raises(ValueError, match=r"/org/name: .*403") as caught:
         push_model(model, "org/name")
     assert "\n" not in str(caught.value)

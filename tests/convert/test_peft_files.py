@@ -76,9 +76,7 @@ def adapter(base: Path, directory: Path, **settings: Any) -> dict[str, torch.Ten
     ],
     ids=str,
 )
-def test_an_adapter_of_peft_is_merged_as_peft_does(
-    base: Path, tmp_path: Path, settings: dict[str, Any]
-) -> None:
+def test_adapter_merging_matches_peft(base: Path, tmp_path: Path, settings: dict[str, Any]) -> None:
     expected = adapter(base, tmp_path / "adapter", **settings)
     found = read_all(merge_adapter(tmp_path / "adapter", tmp_path / "merged"))
     assert found.keys() == expected.keys()
@@ -101,7 +99,7 @@ def test_an_adapter_of_peft_is_merged_as_peft_does(
 @pytest.mark.filterwarnings(
     "ignore:Model has `tie_word_embeddings=True`", "ignore:Input and output"
 )
-def test_where_embedding_and_head_are_one_only_what_was_trained_changes(
+def test_merging_into_a_tied_model_unties_it_and_matches_peft(
     models: dict[str, Path], tmp_path: Path, saved: list[str], tying: bool
 ) -> None:
     tied = in_fp32(models["llama-tied"], tmp_path / "tied")
@@ -120,9 +118,7 @@ def test_an_adapter_of_the_head_is_merged(base: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_peft_loads_what_we_write_and_the_directory_is_a_model_of_ours(
-    base: Path, tmp_path: Path
-) -> None:
+def test_exported_adapters_load_in_peft_and_in_megadistill(base: Path, tmp_path: Path) -> None:
     lora = LoraConfig(rank=3, alpha=5, targets=("k_proj", "o_proj", "gate_proj"))
     spec = read_spec(base)
     spec = replace(spec, adapters=AdapterSpec(rank=3, scale=5 / 3, modules=lora.modules))
@@ -157,7 +153,7 @@ def test_peft_loads_what_we_write_and_the_directory_is_a_model_of_ours(
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_what_an_adapter_asks_for_beyond_that_is_refused_by_name(
+def test_unsupported_adapter_settings_are_rejected(
     base: Path, tmp_path: Path, change: dict[str, Any], message: str
 ) -> None:
     write_adapter(tmp_path, [], LoraConfig(rank=1, alpha=1), str(base))
@@ -167,9 +163,7 @@ def test_what_an_adapter_asks_for_beyond_that_is_refused_by_name(
         merge_adapter(tmp_path, tmp_path / "merged")
 
 
-def test_the_chats_of_an_adapter_are_those_that_it_was_trained_on(
-    base: Path, tmp_path: Path
-) -> None:
+def test_the_merged_model_uses_the_chat_template_of_the_adapter(base: Path, tmp_path: Path) -> None:
     """A base that has a template of its own, in a file, which would win over the adapter's setting."""
     model = shutil.copytree(base, tmp_path / "base")
     make_tokenizer(["a b"]).save_pretrained(model)
@@ -187,12 +181,12 @@ def test_the_chats_of_an_adapter_are_those_that_it_was_trained_on(
     assert (merged / "generation_config.json").is_file()
 
 
-def test_a_model_is_no_adapter(base: Path, tmp_path: Path) -> None:
+def test_a_directory_without_an_adapter_config_is_rejected(base: Path, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"no adapter_config\.json"):
         merge_adapter(base, tmp_path / "merged")
 
 
-def test_tensors_without_a_place_in_the_base_are_refused(base: Path, tmp_path: Path) -> None:
+def test_adapter_tensors_that_match_no_base_module_are_rejected(base: Path, tmp_path: Path) -> None:
     adapter(base, tmp_path)
     tensors = load_file(tmp_path / ADAPTER_WEIGHTS)
     save_file(
@@ -288,7 +282,7 @@ def test_a_qlora_adapter_is_merged_into_the_base_that_the_user_names(
         resolve("model", f"{base}::{base}")
 
 
-def test_targets_that_a_family_lacks_are_answered_with_those_that_may_be_named(
+def test_an_unsupported_lora_target_lists_the_valid_targets(
     models: dict[str, Path],
 ) -> None:
     """Phi holds projections together, which no configuration names."""

@@ -35,7 +35,7 @@ def write(directory: Path, matrix: torch.Tensor, **more: torch.Tensor) -> Path:
     return directory
 
 
-def test_a_model_is_pruned_by_one_command(tmp_path: Path) -> None:
+def test_the_prune_command_writes_a_pruned_model(tmp_path: Path) -> None:
     matrix = torch.randn(8, 16, generator=torch.Generator().manual_seed(0)).bfloat16()
     base = write(tmp_path / "base", matrix)
     tuned = write(tmp_path / "tuned", matrix + 0.125)
@@ -50,7 +50,7 @@ def test_a_model_is_pruned_by_one_command(tmp_path: Path) -> None:
     assert torch.equal(found["norm.weight"], matrix[0] + 0.125)
 
 
-def test_what_is_no_number_is_named(tmp_path: Path) -> None:
+def test_non_finite_weights_are_reported(tmp_path: Path) -> None:
     good = write(tmp_path / "good", torch.ones(2, 2))
     bad = write(tmp_path / "bad", torch.tensor([[1.0, float("nan")], [1.0, 1.0]]))
     for tuned, base in ((bad, good), (good, bad)):

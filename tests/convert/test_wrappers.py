@@ -197,7 +197,7 @@ def test_our_adapter_for_a_wrapper_loads_in_peft_and_leaves_the_encoder_alone(tm
         ("gemma4_shared", {"recompute": "full"}, "parallel.recompute.*shared keys"),
     ],
 )
-def test_an_unsupported_layout_is_named(name, layout, problem, saved):
+def test_an_unsupported_layout_is_reported(name, layout, problem, saved):
     (found,) = parallel_problems(read_spec(saved[name]), ParallelConfig(**layout), gpu=False)
     assert re.search(problem, found)
 
@@ -221,7 +221,7 @@ def test_fp8_needs_an_aligned_delta_net_projection(saved):
         ("qwen3_5", {"model_type": "gpt_oss"}, r"gpt_oss', expected one of gemma3, .{,250}$"),
     ],
 )
-def test_an_unsupported_setting_is_named(name, changes, problem, saved):
+def test_an_unsupported_setting_is_reported(name, changes, problem, saved):
     with pytest.raises(ValueError, match=problem):
         parse_spec(json.loads((saved[name] / "config.json").read_text()) | changes)
 

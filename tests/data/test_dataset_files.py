@@ -41,7 +41,7 @@ def read(folder, **settings):
     ],
     ids=range(7),
 )
-def test_a_file_that_would_crash_or_be_misread_is_named(folder, name, content, message):
+def test_a_file_that_would_crash_or_be_misread_is_reported(folder, name, content, message):
     (folder / name).write_bytes(content)
     with pytest.raises(ValueError, match=message):
         read(folder)

@@ -32,7 +32,9 @@ ENCODINGS: dict[str, Callable[[str], bytes]] = {
 
 @pytest.mark.parametrize("encoding", ENCODINGS)
 @pytest.mark.parametrize("kind", ["jsonl", "json", "array.json", "csv"])
-def test_text_is_read_however_it_is_encoded(tmp_path: Path, kind: str, encoding: str) -> None:
+def test_text_files_are_read_in_every_supported_encoding(
+    tmp_path: Path, kind: str, encoding: str
+) -> None:
     array = json.dumps(ROWS, indent=1, ensure_ascii=False)
     text = {"csv": TABLE, "array.json": array}.get(kind, LINES)
     file = tmp_path / f"rows.{kind}"
@@ -55,7 +57,7 @@ def test_compressed_text_is_read(tmp_path: Path, kind: str, suffix: str) -> None
 
 
 @pytest.mark.parametrize("suffix", [".gz", ".zst"])
-def test_a_compressed_file_that_is_cut_or_is_none_is_named(tmp_path: Path, suffix: str) -> None:
+def test_a_truncated_or_invalid_compressed_file_is_reported(tmp_path: Path, suffix: str) -> None:
     file = tmp_path / f"rows.jsonl{suffix}"
     text = LINES.encode() * 5000
     packed = gzip.compress(text) if suffix == ".gz" else pa.compress(text, "zstd", asbytes=True)
@@ -66,7 +68,7 @@ def test_a_compressed_file_that_is_cut_or_is_none_is_named(tmp_path: Path, suffi
 
 
 @pytest.mark.parametrize("kind", ["jsonl", "csv"])
-def test_a_row_of_windows_text_is_named_with_its_byte(tmp_path: Path, kind: str) -> None:
+def test_a_non_utf8_row_is_reported_with_the_invalid_byte(tmp_path: Path, kind: str) -> None:
     file = tmp_path / f"rows.{kind}"
     text = {"jsonl": '{"prompt": "fine"}\n{"prompt": "café"}\n', "csv": "prompt\nfine\ncafé\n"}
     file.write_bytes(text[kind].encode("cp1252"))
@@ -77,14 +79,14 @@ def test_a_row_of_windows_text_is_named_with_its_byte(tmp_path: Path, kind: str)
         _ = second.values
 
 
-def test_an_array_of_windows_text_is_named(tmp_path: Path) -> None:
+def test_a_non_utf8_json_array_is_reported_with_the_row(tmp_path: Path) -> None:
     file = tmp_path / "rows.json"
     file.write_bytes('[{"prompt": "fine"}, {"prompt": "café"}]'.encode("cp1252"))
     with pytest.raises(ValueError, match=r"rows\.json: row 2 .*UTF-8.*0xe9"):
         [row.values for row in read_rows(file)]
 
 
-def test_half_a_character_is_named(tmp_path: Path) -> None:
+def test_a_lone_surrogate_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     file.write_text('{"prompt": "fine \\ud83c\\udf47"}\n{"prompt": "\\ud83d"}\n')
     first, second = read_rows(file)
@@ -94,7 +96,7 @@ def test_half_a_character_is_named(tmp_path: Path) -> None:
     assert error.value.reason == "not_unicode"
 
 
-def test_cells_behind_the_last_column_may_be_blank(tmp_path: Path) -> None:
+def test_extra_csv_cells_are_allowed_only_if_blank(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text("prompt,answer\na,b,\nc,d,e\n")
     first, second = read_rows(file)
@@ -110,7 +112,7 @@ def test_a_stray_quote_does_not_swallow_the_rest_of_a_table(tmp_path: Path) -> N
         list(read_rows(file))
 
 
-def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
+def test_duplicate_column_names_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "rows.csv"
     file.write_text("prompt,answer,prompt,,\na,b,c,,\n")
     with pytest.raises(ValueError, match=r"rows\.csv: .*columns .*'prompt'"):
@@ -118,7 +120,7 @@ def test_two_columns_of_one_name_are_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["prompt\na\n" + "b" * 20, 'prompt\na\n"' + "b\n" * 20 + '"\n'])
-def test_no_more_of_a_table_is_read_than_is_allowed(tmp_path: Path, text: str) -> None:
+def test_csv_rows_over_the_size_limit_are_rejected(tmp_path: Path, text: str) -> None:
     file = tmp_path / "rows.csv"
     file.write_text(text)
     with pytest.raises(ValueError, match=r"rows\.csv: row 2 is longer than 0 MiB \(some_key\)"):
@@ -215,7 +217,7 @@ def test_metadata_lock_files_and_copies_are_not_data(tmp_path, caplog):
     assert "['a.tsv', 'source.xlsx']" in caplog.text
 
 
-def test_test_files_among_training_files_are_named(tmp_path, caplog):
+def test_test_files_among_training_files_are_reported(tmp_path, caplog):
     for name in ("latest.jsonl", "train.jsonl"):
         (tmp_path / name).write_text(LINES)
     files_of(Location("data", str(tmp_path)))
@@ -225,7 +227,7 @@ def test_test_files_among_training_files_are_named(tmp_path, caplog):
     assert "qa_test.jsonl" in caplog.text
 
 
-def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Path) -> None:
+def test_directories_globs_and_packaged_datasets_expand_to_sorted_files(tmp_path: Path) -> None:
     for name in ("b.jsonl", "b.card.json", "a.csv", "c.jsonl.gz", "notes.txt"):
         (tmp_path / name).write_text("")
     assert [file.name for file in files_of(Location("data", str(tmp_path)))] == [
@@ -254,14 +256,14 @@ def test_directories_patterns_and_packaged_sets_are_files_in_order(tmp_path: Pat
         ),
     ],
 )
-def test_a_path_without_data_is_named(tmp_path: Path, name: str, message: str) -> None:
+def test_a_path_without_data_is_reported(tmp_path: Path, name: str, message: str) -> None:
     (tmp_path / "empty").mkdir()
     (tmp_path / "rows.txt").write_text("x")
     with pytest.raises(ValueError, match=message):
         files_of(Location("data", str(tmp_path / name)), key="input.path")
 
 
-def test_a_file_in_the_place_of_a_directory_is_called_one(
+def test_a_file_given_instead_of_a_directory_is_reported_as_such(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where its relative path looks like a name of the hub."""
@@ -284,6 +286,6 @@ def test_a_file_in_the_place_of_a_directory_is_called_one(
         ("dataset", "org/none", "dataset: found 'org/none', .*hf download --repo-type dataset org"),
     ],
 )
-def test_names_without_anything_say_what_to_do(kind: str, name: str, message: str) -> None:
+def test_unresolvable_names_give_an_actionable_error(kind: str, name: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         resolve(kind, name, download=False)  # type: ignore[arg-type]

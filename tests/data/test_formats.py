@@ -61,14 +61,14 @@ SAME_CHAT = {
 
 @pytest.mark.parametrize("reader", READERS)
 @pytest.mark.parametrize("notation", SAME_CHAT)
-def test_a_chat_is_the_same_prompt_however_it_is_written(notation: str, reader: str) -> None:
+def test_all_chat_formats_give_the_same_prompt(notation: str, reader: str) -> None:
     record = record_of({"messages": SAME_CHAT[notation]}, READERS[reader])
     assert record.messages == ({"role": "system", "content": "Be brief."}, USER)
     assert (record.id, record.answer) == ("rows-7", "Because.")
 
 
 @pytest.mark.parametrize("reader", READERS)
-def test_a_chat_in_a_cell_of_a_table_keeps_its_answer_apart(tmp_path: Path, reader: str) -> None:
+def test_a_chat_in_a_csv_cell_is_split_into_prompt_and_answer(tmp_path: Path, reader: str) -> None:
     with (tmp_path / "a.csv").open("w", newline="") as stream:
         writer = csv.writer(stream)
         writer.writerows([["messages"], [json.dumps([USER, ANSWER])]])
@@ -81,7 +81,7 @@ def test_a_prompt_that_only_looks_like_a_list_is_text() -> None:
         assert record_of({"messages": text}, POOL).messages[0]["content"] == text
 
 
-def test_refinement_finds_conversations_by_themselves() -> None:
+def test_refinement_detects_conversation_columns_automatically() -> None:
     record = record_of({"id": 3, "conversations": SHAREGPT}, REFINE)
     assert (record.id, record.answer) == ("3", "Because.")
     row = {"messages": "", "question": "Why?", "answer": "So."}
@@ -96,7 +96,7 @@ def test_a_chat_keeps_its_tool_calls_and_results(reader: str) -> None:
     assert (record.answer, record.answer_fields) == ("", {"tool_calls": CALLS})
 
 
-def test_only_a_pool_goes_on_from_a_question_behind_an_answer() -> None:
+def test_only_pools_keep_a_trailing_user_turn_after_an_answer() -> None:
     turns = {"messages": [USER, ANSWER, USER]}
     assert record_of(turns, POOL).messages == (USER, ANSWER, USER)
     assert record_of(turns, PREPARE).messages == (USER,)
@@ -124,7 +124,7 @@ def test_only_a_pool_goes_on_from_a_question_behind_an_answer() -> None:
     ],
 )
 @pytest.mark.parametrize("reader", READERS)
-def test_a_bad_chat_is_refused_with_its_place_and_a_reason(
+def test_an_invalid_chat_is_rejected_with_its_row_and_reason(
     turns: list[Any], reason: str, why: str, reader: str
 ) -> None:
     with pytest.raises(BadRowError, match=f"^rows.jsonl: row 7 .*{why}") as error:
@@ -137,14 +137,14 @@ def test_a_bad_chat_is_refused_with_its_place_and_a_reason(
     [RowsSource(prompt="question", answer="answer"), RowConfig(format="pairs"), REFINE],
     ids=["pool", "prepare", "refine"],
 )
-def test_a_binary_answer_is_refused(fields: RowConfig | RowsSource) -> None:
+def test_a_binary_answer_is_rejected(fields: RowConfig | RowsSource) -> None:
     with pytest.raises(BadRowError, match="row 7 has a bytes in 'answer', expected text") as error:
         record_of({"question": "q", "answer": b"a"}, fields)
     assert error.value.reason == "not_text"
 
 
 @pytest.mark.parametrize("absent", [None, float("nan")])
-def test_null_and_nan_are_no_answer(absent: float | None) -> None:
+def test_null_and_nan_count_as_missing_answers(absent: float | None) -> None:
     row = {"question": "q", "answer": absent}
     assert record_of(row, RowsSource(prompt="question", answer="answer")).answer is None
     for fields in (RowConfig(format="pairs"), REFINE):
@@ -153,7 +153,7 @@ def test_null_and_nan_are_no_answer(absent: float | None) -> None:
         assert error.value.reason == "missing_fields"
 
 
-def test_what_pandas_writes_for_nothing_is_no_answer(tmp_path: Path) -> None:
+def test_a_nan_in_parquet_counts_as_a_missing_answer(tmp_path: Path) -> None:
     table = pa.table({"question": ["q"], "answer": pa.array([float("nan")])})
     pq.write_table(table, tmp_path / "a.parquet")
     assert (
@@ -182,7 +182,7 @@ OPTIONS = {"A": "yes", "B": "no", "C": "3"}
         str(np.array(["yes", "no", 3, None], dtype=object)),
     ],
 )
-def test_options_are_the_same_however_they_are_written(value: Any) -> None:
+def test_all_option_formats_give_the_same_options(value: Any) -> None:
     assert read_options(value) == OPTIONS
     row = {"question": "q", "options": value, "answer": "B"}
     record = record_of(row, RowConfig(format="choices"))
@@ -191,7 +191,7 @@ def test_options_are_the_same_however_they_are_written(value: Any) -> None:
     assert pool.question == "q\nA. yes\nB. no\nC. 3"
 
 
-def test_options_of_a_table_made_of_objects(tmp_path: Path) -> None:
+def test_options_can_be_a_list_of_key_value_objects(tmp_path: Path) -> None:
     options = [{"key": "A", "value": "yes"}, {"key": "B", "value": "no"}]
     rows = [{"question": "q", "options": options, "answer": "no"}]
     pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
@@ -211,7 +211,7 @@ def test_options_of_a_table_made_of_objects(tmp_path: Path) -> None:
         ("yes|no", "bad_options"),
     ],
 )
-def test_options_that_are_none_are_refused(value: Any, reason: str) -> None:
+def test_invalid_options_are_rejected(value: Any, reason: str) -> None:
     row = {"question": "q", "options": value, "answer": "A"}
     with pytest.raises(BadRowError) as error:
         record_of(row, RowConfig(format="choices"))
@@ -237,7 +237,7 @@ def test_a_pool_reads_every_format_that_prepare_knows() -> None:
 
 
 @pytest.mark.parametrize("name", [None, "", " ", float("nan"), ["x"]])
-def test_a_row_without_a_name_is_named_by_its_file_and_number(name: Any) -> None:
+def test_a_missing_id_defaults_to_the_file_name_and_row_number(name: Any) -> None:
     assert record_of({"id": name, "messages": "x"}, POOL).id == "rows-7"
 
 
@@ -251,7 +251,7 @@ def test_a_row_without_a_name_is_named_by_its_file_and_number(name: Any) -> None
         ({"words": "Why?"}, "no field 'question'"),
     ],
 )
-def test_an_incomplete_row_is_refused_with_the_field_that_it_lacks(values, expected):
+def test_an_incomplete_row_is_rejected_with_the_field_that_it_lacks(values, expected):
     with pytest.raises(BadRowError, match=expected) as error:
         record_of(values, REFINE)
     assert error.value.reason == "missing_fields"

@@ -143,7 +143,7 @@ def test_the_system_prompt_and_the_history_precede_the_question(layout, fields):
         RowConfig(format="choices", context="page"),
     ],
 )
-def test_sidecar_fields_apply_when_the_fields_are_named(fields):
+def test_sidecar_fields_apply_when_the_fields_are_reported(fields):
     row = {"question": "Tide?", "options": ["low", "high"], "answer": "B. high", "page": "Noon."}
     row |= {"system": "Be brief.", "history": HISTORY, "reasoning": "The moon.", "tools": [TOOL]}
     record = record_of(row | {"enable_thinking": "True"}, fields)
@@ -321,7 +321,7 @@ def test_the_text_and_the_thought_before_a_call_stay_in_its_turn():
         ({"chosen": "High.", "rejected": "Low."}, "empty_question", "'chosen'"),
     ],
 )
-def test_a_malformed_field_is_named(row, reason, pattern):
+def test_a_malformed_field_is_reported(row, reason, pattern):
     with pytest.raises(BadRowError, match=f"row 1 .*{pattern}") as error:
         record_of(row)
     assert error.value.reason == reason
@@ -489,7 +489,7 @@ def test_a_bad_label_is_understood_as_spreadsheets_write_it(row):
         ({"is_correct": True, "question_id": "7", "prompt_tokens": 9}, None),
     ],
 )
-def test_short_fields_that_affect_the_answer_are_named(fields, word, tmp_path, caplog):
+def test_short_fields_that_affect_the_answer_are_reported(fields, word, tmp_path, caplog):
     read(write(tmp_path / "rows.jsonl", {"prompt": "Tide?", "completion": "Low."} | fields))
     assert word in caplog.text if word else not caplog.text
 

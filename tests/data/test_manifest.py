@@ -59,14 +59,14 @@ def world(tmp_path: Path, request: pytest.FixtureRequest) -> World:
     return world
 
 
-def test_a_run_whose_files_are_as_they_were_resumes(world: World) -> None:
+def test_a_run_resumes_if_its_prompts_are_unchanged(world: World) -> None:
     world.start()
     world.write(WORDS[:40])  # one more row, beyond the limit: no prompt differs
     world.start()
     assert not world.events()
 
 
-def test_marks_that_nobody_can_read_are_named_and_kept(world: World) -> None:
+def test_a_corrupt_manifest_is_reported_and_not_overwritten(world: World) -> None:
     marks = world.run.path / "state" / "data.json"
     marks.write_text("{nope")
     with pytest.raises(ValueError, match=r"state/data\.json: .*JSON"):
@@ -74,7 +74,7 @@ def test_marks_that_nobody_can_read_are_named_and_kept(world: World) -> None:
     assert marks.read_text() == "{nope"
 
 
-def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: World) -> None:
+def test_a_prepended_row_is_rejected_with_a_summary_of_the_changes(world: World) -> None:
     before = world.file.stat().st_size
     world.write(["word39", *WORDS[:38]])
     with pytest.raises(ValueError, match=r"data\.accept_changes=true") as e:
@@ -90,7 +90,7 @@ def test_a_row_put_in_front_of_the_others_is_refused_with_what_changed(world: Wo
     world.start()
 
 
-def test_one_changed_word_is_refused(world: World) -> None:
+def test_one_changed_word_is_rejected(world: World) -> None:
     world.write(["word7", *WORDS[1:39]])
     with pytest.raises(ValueError, match=r"data\.pools\.general: .* -> "):
         world.start()
@@ -105,7 +105,7 @@ def test_one_changed_word_is_refused(world: World) -> None:
     ],
     ids=["reasoning", "weight", "tool_calls"],
 )
-def test_a_change_of_only_an_answers_other_fields_is_refused(world: World, fields) -> None:
+def test_a_change_of_only_an_answers_other_fields_is_rejected(world: World, fields) -> None:
     def write(**others: object) -> None:
         answer = {"role": "assistant", "content": "word1", **others}
         world.write([[{"role": "user", "content": word}, answer] for word in WORDS[:39]])
@@ -135,7 +135,7 @@ def test_an_earlier_turn_that_is_trained_is_part_of_the_fingerprint(world: World
     assert len({fingerprint(), fingerprint(content="word3"), fingerprint(weight=2)}) == 3
 
 
-def test_another_template_and_another_vocabulary_are_refused(world: World) -> None:
+def test_a_changed_template_or_vocabulary_is_rejected(world: World) -> None:
     world.tokenizer.chat_template = CHAT_TEMPLATE + " "
     with pytest.raises(ValueError, match=r"the chat template: [0-9a-f]{16} -> [0-9a-f]{16}\n"):
         world.start()
@@ -144,7 +144,7 @@ def test_another_template_and_another_vocabulary_are_refused(world: World) -> No
         world.start()
 
 
-def test_another_day_in_the_template_is_refused(world: World) -> None:
+def test_a_changed_template_date_is_rejected(world: World) -> None:
     world.tokenizer.chat_template = "{{ strftime_now('word%d') }} " + CHAT_TEMPLATE
     (world.run.path / "state" / "data.json").unlink()
     world.start(date="2026-03-01")
@@ -152,7 +152,7 @@ def test_another_day_in_the_template_is_refused(world: World) -> None:
         world.start(date="2026-03-12")
 
 
-def test_other_prompts_are_accepted_by_a_word_that_is_kept(
+def test_accept_changes_allows_new_prompts_and_records_an_event(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     world.write(WORDS[1:39])
@@ -166,7 +166,7 @@ def test_other_prompts_are_accepted_by_a_word_that_is_kept(
     assert len(world.events()) == 1
 
 
-def test_a_run_of_an_older_version_takes_the_prompts_that_it_finds(world: World) -> None:
+def test_a_run_without_a_manifest_accepts_the_current_prompts(world: World) -> None:
     (world.run.path / "state" / "data.json").unlink()
     world.write(WORDS[5:20])
     world.start()

@@ -93,7 +93,7 @@ def test_micro_batch_holds_inputs_and_the_rows_that_predict_scored_tokens() -> N
     assert batch.teachers == batch.branches == {}
 
 
-def test_recorded_experts_follow_their_tokens() -> None:
+def test_recorded_routing_stays_aligned_with_its_tokens() -> None:
     """Also of the last token, which nobody reads; where nothing is recorded, the router chooses."""
     routing = np.arange(8, dtype=np.uint16).reshape(4, 1, 2)
     samples = [sample(3, 1), sample(4, 2)]
@@ -104,7 +104,7 @@ def test_recorded_experts_follow_their_tokens() -> None:
     assert batch.routing_TLE.squeeze(1).tolist() == chosen
 
 
-def test_weights_follow_their_rows() -> None:
+def test_weights_stay_aligned_with_their_rows() -> None:
     samples = [sample(9, 3, [1, 2, 3]), sample(3, 1, [4]), sample(5, 4, [5, 6, 7, 8])]
     batches = micro_batches(samples, [0, 1, 2], PackingRules(max_tokens=8))
     found = {
@@ -128,14 +128,14 @@ def test_spans_without_scored_tokens_are_left_out() -> None:
 
 
 @pytest.mark.parametrize("num_scored", [4, 5, -1])
-def test_a_scored_first_token_is_refused(num_scored: int) -> None:
+def test_a_scored_first_token_is_rejected(num_scored: int) -> None:
     with pytest.raises(ValueError, match="num_scored"):
         micro_batches([sample(4, num_scored)], [0], PackingRules(max_tokens=16))
 
 
 @pytest.mark.parametrize("cp", [2, 3])
 @pytest.mark.parametrize("multiple", [1, 4])
-def test_context_parallel_ranks_share_tokens_and_rows(cp: int, multiple: int) -> None:
+def test_context_parallel_ranks_partition_tokens_and_rows(cp: int, multiple: int) -> None:
     samples = [sample(11, 7, range(7)), sample(30, 29, range(29))]
     by_rank = [
         micro_batches(
@@ -169,7 +169,7 @@ def test_context_parallel_ranks_share_tokens_and_rows(cp: int, multiple: int) ->
         assert [weighted[token] for token in tokens[first:]] == samples[index].weights_R.tolist()
 
 
-def test_rows_know_the_branch_of_their_sample() -> None:
+def test_rows_record_the_branch_of_their_sample() -> None:
     samples = [sample(4, 2), sample(9, 5), sample(3, 1)]
     samples = [replace(one, branch=name) for one, name in zip(samples, "aba", strict=True)]
     whole = micro_batches(samples, [0, 1, 2], PackingRules(max_tokens=64))
@@ -239,7 +239,7 @@ def test_two_teachers_share_a_micro_batch() -> None:
 
 
 @pytest.mark.parametrize("cp", [2, 3])
-def test_context_parallel_ranks_share_a_teachers_rows(cp: int) -> None:
+def test_context_parallel_ranks_partition_the_teacher_rows(cp: int) -> None:
     samples = [taught(11, 7, "a", 2, 3), taught(30, 29, "b", 5, 2)]
     found: dict[str, list[int]] = {"a": [], "b": []}
     for rank in range(cp):

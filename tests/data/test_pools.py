@@ -77,7 +77,7 @@ def test_a_pass_takes_every_prompt_once(size: int, pass_index: int) -> None:
     assert sorted(ids(drawn)) == sorted(f"p{index}" for index in range(size))
 
 
-def test_every_pass_has_its_own_order() -> None:
+def test_every_epoch_has_a_different_order() -> None:
     pool = pool_of(20)
     orders = {tuple(ids(pool.draw(20 * index, 20))) for index in range(10)}
     assert len(orders) == 10
@@ -177,7 +177,7 @@ def test_a_chat_of_which_only_an_answer_would_fit_is_dropped(tmp_path: Path) -> 
     assert pool.num_dropped == 1
 
 
-def test_records_of_one_text_lie_on_one_side_of_the_split(tmp_path: Path) -> None:
+def test_duplicate_prompts_land_in_the_same_split(tmp_path: Path) -> None:
     texts = [f"word{index % 20}" for index in range(60)]
     pool = pool_from(tmp_path, texts, heldout_fraction=0.3)
     train, heldout = (
@@ -189,7 +189,7 @@ def test_records_of_one_text_lie_on_one_side_of_the_split(tmp_path: Path) -> Non
     assert len(pool.train) + len(pool.heldout) == 60
 
 
-def test_answers_that_are_too_long_are_dropped_where_they_are_trained_on(tmp_path: Path) -> None:
+def test_overlong_answers_are_dropped_only_when_used_for_training(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     rows = [{"prompt": "a a", "answer": "b " * count} for count in (1, 2, 9)]
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -260,7 +260,7 @@ def test_the_thinking_switch_reaches_the_template(
     assert tokenizer.decode(list(pool.train[0].token_ids)) == expected
 
 
-def test_an_answer_ends_with_the_end_token() -> None:
+def test_an_answer_ends_with_the_eos_token() -> None:
     tokenizer = make_tokenizer(["forty two"])
     found = answer_ids(make_prompt(answer="forty two"), tokenizer)
     assert tokenizer.decode(found) == "forty two <|end|>"
@@ -271,7 +271,7 @@ def test_a_record_without_an_answer_cannot_be_trained_on() -> None:
         answer_ids(make_prompt("x"), make_tokenizer(["a"]))
 
 
-def test_a_tokenizer_without_an_end_token_is_an_error() -> None:
+def test_a_tokenizer_without_an_eos_token_is_an_error() -> None:
     tokenizer: PreTrainedTokenizerFast = make_tokenizer(["a"])
     tokenizer.eos_token = None
     tokenizer.chat_template = "{% for m in messages %}{{ m['content'] }} {% endfor %}"
@@ -280,7 +280,7 @@ def test_a_tokenizer_without_an_end_token_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("field", ["prompt", "answer"])
-def test_a_record_that_can_only_be_read_as_a_control_token_is_refused_or_counted(
+def test_a_record_with_an_unescapable_special_token_is_rejected_or_counted(
     tmp_path: Path, field: str
 ) -> None:
     """The word-level tokenizer has no other tokens for the text of its control tokens."""
@@ -300,7 +300,7 @@ def test_a_record_that_can_only_be_read_as_a_control_token_is_refused_or_counted
     assert (pool.num_unusable, pool.num_dropped) == (1, 0)
 
 
-def test_a_chat_that_its_template_refuses_is_named(tmp_path: Path) -> None:
+def test_a_chat_rejected_by_the_template_is_reported(tmp_path: Path) -> None:
     tokenizer = make_tokenizer(["a"])
     tokenizer.chat_template = "{{ raise_exception('roles must alternate') }}"
     (tmp_path / "rows.jsonl").write_text('{"id": "x", "prompt": "a"}\n')
@@ -311,7 +311,7 @@ def test_a_chat_that_its_template_refuses_is_named(tmp_path: Path) -> None:
         make_pools(config, tokenizer, 0, ["mine"])
 
 
-def test_the_date_of_a_prompt_is_the_configurations(tmp_path: Path) -> None:
+def test_the_template_date_comes_from_the_config(tmp_path: Path) -> None:
     tokenizer = make_tokenizer(["Today: 05 Mar 2024"])
     tokenizer.chat_template = "Today: {{ strftime_now('%d %b %Y') }}"
     (tmp_path / "rows.jsonl").write_text('{"prompt": "a"}\n')
@@ -321,7 +321,7 @@ def test_the_date_of_a_prompt_is_the_configurations(tmp_path: Path) -> None:
     assert tokenizer.decode(list(prompt.token_ids)) == "Today: 05 Mar 2024"
 
 
-def test_the_seed_of_a_pool_is_the_runs(tmp_path: Path) -> None:
+def test_a_pool_uses_the_run_seed(tmp_path: Path) -> None:
     pool = pool_from(tmp_path, [f"word{index}" for index in range(9)])
     other = replace(pool, seed=1)
     assert pool.seed == 0

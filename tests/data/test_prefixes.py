@@ -57,7 +57,7 @@ def test_a_prefix_ends_where_recorded_experts_differ() -> None:
     assert batch.routing_TLE.flatten().tolist() == [0, 1, 2, 3, 4, 7, 3, 4, -1]
 
 
-def test_responses_to_a_prompt_stay_together_as_far_as_they_fit() -> None:
+def test_responses_to_a_prompt_are_packed_together_when_they_fit() -> None:
     spans = [span([prompt] * 4, [9, 9]) for prompt in (1, 1, 2, 3, 2, 3)]
     assert shares(spans, 3, RULES) == [[0, 1], [2, 4], [3, 5]]
     batches = packed(spans, replace(RULES, max_tokens=10))
@@ -65,11 +65,11 @@ def test_responses_to_a_prompt_stay_together_as_far_as_they_fit() -> None:
     assert len(packed(spans, replace(RULES, max_tokens=9))) == 6
 
 
-def test_groups_are_parted_where_they_would_burden_one_rank() -> None:
+def test_prompt_groups_are_split_to_balance_ranks() -> None:
     spans = [span([prompt] * 2, [9] * 20) for prompt in (1, 1, 2, 2, 3, 3)]
     assert [len(own) for own in shares(spans, 2, RULES)] == [3, 3]
 
 
-def test_no_rank_is_idle_for_the_sake_of_one_prompt() -> None:
+def test_a_single_prompt_group_is_split_so_that_no_rank_is_idle() -> None:
     spans = [span([1, 2, 3], [response]) for response in range(4)]
     assert shares(spans, 2, RULES) == [[0, 1], [2, 3]]

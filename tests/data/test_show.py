@@ -83,7 +83,7 @@ def test_prompts_for_sampling_are_shown_without_answers_or_teachers(settings, tm
     assert "medical" not in text
 
 
-def test_an_unknown_pool_is_named_with_the_known_ones(settings, tmp_path, capsys):
+def test_an_unknown_pool_is_reported_with_the_known_ones(settings, tmp_path, capsys):
     code, text = show(tmp_path, capsys, sft_tree(**settings), "--pool other")
     assert code != 0
     assert all(word in text for word in ("--pool", "'other'", "medical"))

@@ -45,7 +45,7 @@ def packaged_rows(name: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
-def test_the_medical_set_is_whole_and_well_formed() -> None:
+def test_the_medical_dataset_is_complete_and_well_formed() -> None:
     rows = packaged_rows("medical_questions.jsonl")
     assert len(rows) == 320
     for row in rows:
@@ -66,7 +66,7 @@ def test_medical_questions_differ_and_their_answers_are_balanced() -> None:
     assert len({row["topic"] for row in rows}) >= 10
 
 
-def test_the_general_set_is_whole_varied_and_without_duplicates() -> None:
+def test_the_general_dataset_is_complete_varied_and_free_of_duplicates() -> None:
     rows = packaged_rows("general_prompts.jsonl")
     assert len(rows) == 320
     assert all(set(row) == {"id", "category", "prompt"} for row in rows)
@@ -133,13 +133,13 @@ def test_ids_of_a_file_are_kept(tmp_path: Path) -> None:
     assert read(FileSource(path=path))[0].id == "17"
 
 
-def test_fields_of_a_file_may_have_other_names(tmp_path: Path) -> None:
+def test_column_names_are_configurable(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "a.jsonl", {"q": "x", "a": 4})
     (record,) = read(FileSource(path=path, prompt="q", answer="a"))
     assert (record.messages, record.answer) == (({"role": "user", "content": "x"},), "4")
 
 
-def test_an_empty_answer_is_no_answer(tmp_path: Path) -> None:
+def test_a_null_answer_counts_as_missing(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "a.jsonl", {"prompt": "x", "answer": None})
     assert read(FileSource(path=path, answer="answer"))[0].answer is None
 
@@ -152,7 +152,7 @@ def test_options_are_lines_below_the_question(tmp_path: Path) -> None:
     assert medical.messages == medical_messages("x?", {"A": "yes", "B": "no"})
 
 
-def test_chat_messages_are_taken_as_they_are(tmp_path: Path) -> None:
+def test_chat_messages_are_passed_through_unchanged(tmp_path: Path) -> None:
     turns = [{"role": "system", "content": "s"}, {"role": "user", "content": "u"}]
     rows = {"prompt": [{**turn, "mood": "happy"} for turn in turns]}
     path = write_rows(tmp_path / "a.jsonl", rows)
@@ -160,7 +160,7 @@ def test_chat_messages_are_taken_as_they_are(tmp_path: Path) -> None:
     assert list(record.messages) == turns
 
 
-def test_what_the_assistant_says_last_is_the_answer(tmp_path: Path) -> None:
+def test_the_final_assistant_turn_is_the_answer(tmp_path: Path) -> None:
     asked = [{"role": "user", "content": "u"}]
     chat = [*asked, {"role": "assistant", "content": "a"}, *asked]
     answered = {"role": "assistant", "content": "b"}
@@ -172,7 +172,7 @@ def test_what_the_assistant_says_last_is_the_answer(tmp_path: Path) -> None:
     assert read(FileSource(path=path, answer="answer"))[0].answer == "other"
 
 
-def test_a_run_reads_what_prepare_reads(tmp_path: Path) -> None:
+def test_training_sources_support_the_row_formats_of_prepare(tmp_path: Path) -> None:
     row = {"question": "Which?", "opa": "w", "opb": "x", "opc": "y", "opd": "z", "cop": 1}
     path = write_rows(tmp_path / "a.jsonl", row)
     (record,) = read(FileSource(path=path, row=RowConfig(format="medmcqa")), medical=True)
@@ -187,7 +187,7 @@ def test_several_files_are_one_source(tmp_path: Path) -> None:
         assert [record.id for record in read(FileSource(path=path))] == ["a-1", "b-1"]
 
 
-def test_files_of_one_name_give_their_rows_names_of_their_own(tmp_path: Path) -> None:
+def test_files_with_the_same_name_get_distinct_row_ids(tmp_path: Path) -> None:
     for name in ("train/data.jsonl", "test/data.jsonl", "test/data.csv"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         write_rows(tmp_path / name, {"prompt": name})
@@ -200,14 +200,14 @@ def test_files_of_one_name_give_their_rows_names_of_their_own(tmp_path: Path) ->
     ]
 
 
-def test_a_row_may_lack_answer_and_options_but_not_all_rows(tmp_path: Path) -> None:
+def test_answers_and_options_may_be_missing_in_some_rows_but_not_in_all(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "rows.jsonl", {"prompt": "x", "answer": "1"}, {"prompt": "y"})
     assert [one.answer for one in read(FileSource(path=path, answer="answer"))] == ["1", None]
     with pytest.raises(ValueError, match=r"rows\.jsonl: no row .*'response'"):
         read(FileSource(path=path, answer="response"))
 
 
-def test_rows_that_name_their_teacher_feed_a_pool_each(tmp_path: Path) -> None:
+def test_a_where_filter_splits_rows_into_pools_by_teacher(tmp_path: Path) -> None:
     rows = [
         {"prompt": f"question {index}", "teacher": ("law", "medical")[index % 2], "part": 1}
         for index in range(6)
@@ -221,7 +221,7 @@ def test_rows_that_name_their_teacher_feed_a_pool_each(tmp_path: Path) -> None:
     assert len(read(FileSource(path=path, where={"teacher": "law", "part": "1"}))) == 3
 
 
-def test_a_value_that_no_row_has_is_an_error_with_those_there_are(tmp_path: Path) -> None:
+def test_a_where_filter_without_matches_lists_the_available_values(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "all.jsonl", {"prompt": "a", "teacher": "law"}, {"prompt": "b"})
     with pytest.raises(ValueError, match=r"all\.jsonl: where: no row .*'med'.*teacher: \['law'\]$"):
         read(FileSource(path=path, where={"teacher": "med"}))
@@ -229,7 +229,7 @@ def test_a_value_that_no_row_has_is_an_error_with_those_there_are(tmp_path: Path
         read(FileSource(path=path, where={"tutor": "med"}))
 
 
-def test_a_row_is_chosen_by_truth_values_and_numbers_as_json_writes_them(tmp_path: Path) -> None:
+def test_a_where_filter_matches_booleans_and_numbers_in_json_notation(tmp_path: Path) -> None:
     rows = [{"prompt": str(n), "kept": n % 2 == 0, "half": n / 2, "no": None} for n in range(4)]
     path = write_rows(tmp_path / "all.jsonl", *rows)
     for where, expected in [
@@ -282,7 +282,7 @@ def test_every_kind_of_file_gives_the_same_records(tmp_path: Path) -> None:
     ]
 
 
-def test_an_empty_cell_is_no_answer_and_one_too_many_is_named(tmp_path: Path) -> None:
+def test_an_empty_cell_is_a_missing_answer_and_an_extra_cell_is_an_error(tmp_path: Path) -> None:
     file = tmp_path / "a.csv"
     file.write_text("prompt,answer\none,\n")
     assert read(FileSource(path=str(file), answer="answer"))[0].answer is None
@@ -291,7 +291,7 @@ def test_an_empty_cell_is_no_answer_and_one_too_many_is_named(tmp_path: Path) ->
         read(FileSource(path=str(file), answer="answer"))
 
 
-def test_rows_of_one_parquet_file_may_have_other_options(tmp_path: Path) -> None:
+def test_parquet_rows_can_have_different_option_keys(tmp_path: Path) -> None:
     options = [{"A": "a", "B": "b"}, {"A": "c", "B": "d", "C": "e"}]
     rows = [{"prompt": "x?", "options": some} for some in options]
     pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
@@ -317,7 +317,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_data_set_of_the_hub_is_read_at_its_revision(hub: Path) -> None:
+def test_a_hub_dataset_is_read_at_the_given_revision(hub: Path) -> None:
     records = read(DatasetSource(path="org/name", answer=None))
     assert [record.messages[0]["content"] for record in records] == ["new", "one", "two"]
     assert records[0].id == "org/name/train-1"
@@ -327,7 +327,7 @@ def test_a_data_set_of_the_hub_is_read_at_its_revision(hub: Path) -> None:
         read(DatasetSource(path="org/name", revision="c" * 40))
 
 
-def test_a_data_set_in_a_directory_has_subsets_and_splits(hub: Path) -> None:
+def test_a_local_dataset_supports_subsets_and_splits(hub: Path) -> None:
     folder = hub / "mine"
     folder.mkdir()
     for name in ("easy", "hard"):
@@ -346,7 +346,7 @@ def test_a_data_set_in_a_directory_has_subsets_and_splits(hub: Path) -> None:
     assert len({record.id for record in records}) == 6
 
 
-def test_a_data_set_that_was_saved_is_read_as_a_file_is(hub: Path) -> None:
+def test_a_dataset_saved_to_disk_gives_the_same_records_as_a_file(hub: Path) -> None:
     made = Dataset.from_list(ROWS)
     made.save_to_disk(hub / "one")
     DatasetDict({"train": made, "test": made.select([1])}).save_to_disk(hub / "splits")
@@ -378,9 +378,7 @@ def test_a_data_set_that_was_saved_is_read_as_a_file_is(hub: Path) -> None:
         ({"path": "BAD"}, "data ?set .*bad: cannot be read: .*: .*JSON"),
     ],
 )
-def test_a_data_set_that_cannot_be_read_is_named(
-    hub: Path, source: dict[str, Any], message: str
-) -> None:
+def test_an_unreadable_dataset_is_reported(hub: Path, source: dict[str, Any], message: str) -> None:
     for name in ("rows", "bad"):
         (hub / name).mkdir()
     write_rows(hub / "rows" / "train.jsonl", *ROWS)
@@ -392,12 +390,12 @@ def test_a_data_set_that_cannot_be_read_is_named(
         read(DatasetSource(**(source | {"path": paths.get(path, path)})))
 
 
-def test_a_slice_is_no_split() -> None:
+def test_slice_syntax_in_a_split_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"split: found 'train\[:10\]', .*`limit`"):
         DatasetSource(path="org/name", split="train[:10]")
 
 
-def test_rows_are_counted_to_the_last_of_them(tmp_path: Path) -> None:
+def test_the_row_count_is_the_number_of_the_last_row(tmp_path: Path) -> None:
     blank_between = "".join(f"{json.dumps(row)}\n\n" for row in ROWS)
     for name in ("a.jsonl", "a.json"):
         (tmp_path / name).write_text(blank_between)
@@ -428,26 +426,26 @@ def test_rows_are_counted_to_the_last_of_them(tmp_path: Path) -> None:
         (["x"], "row 2 is a list"),
     ],
 )
-def test_a_bad_row_is_named_with_its_file(tmp_path: Path, bad_row: Any, message: str) -> None:
+def test_a_bad_row_is_reported_with_its_file(tmp_path: Path, bad_row: Any, message: str) -> None:
     good = {"prompt": "fine", "a": "1", "o": {"A": "yes"}}
     path = write_rows(tmp_path / "rows.jsonl", good, bad_row)
     with pytest.raises(ValueError, match=rf"rows\.jsonl: {message}"):
         read(FileSource(path=path, answer="a", options="o"))
 
 
-def test_a_row_that_is_not_json_is_named(tmp_path: Path) -> None:
+def test_a_row_that_is_not_json_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "rows.jsonl"
     file.write_text('{"prompt": "x"}\n{"prompt": \n')
     with pytest.raises(ValueError, match=r"rows\.jsonl: row 2 is not JSON"):
         read(FileSource(path=str(file)))
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"path: .*gone\.jsonl'.*not exist"):
         read(FileSource(path=str(tmp_path / "gone.jsonl")))
 
 
-def test_reasoning_tasks_are_shared_out_evenly_and_repeatable() -> None:
+def test_reasoning_tasks_are_sampled_evenly_and_deterministically() -> None:
     pytest.importorskip("reasoning_gym")
     source = ReasoningGymSource(tasks=["basic_arithmetic", "leg_counting"], size=5, seed=3)
     records = read(source)
@@ -461,7 +459,7 @@ def test_reasoning_tasks_are_shared_out_evenly_and_repeatable() -> None:
     assert [record.messages for record in other] != [record.messages for record in records[:3]]
 
 
-def test_without_names_every_reasoning_task_is_asked_that_needs_no_others(
+def test_all_standalone_reasoning_tasks_are_used_by_default(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     pytest.importorskip("reasoning_gym")

@@ -155,7 +155,7 @@ def test_a_title_that_could_be_the_header_is_kept_with_a_warning(tmp_path, caplo
         ("rows.ods", "", r"rows\.ods.*Save it as \.xlsx"),
     ],
 )
-def test_a_file_of_another_type_is_named(tmp_path, name, text, message):
+def test_a_file_of_another_type_is_reported(tmp_path, name, text, message):
     with pytest.raises(ValueError, match=message):
         read(write(tmp_path, text, name))
 

@@ -344,7 +344,7 @@ def test_a_call_that_the_template_would_omit_is_never_trained_as_an_empty_answer
         ("gemma", [{"role": "system", "content": "S"}, *TWO_TURNS], None),
     ],
 )
-def test_what_a_template_leaves_out_is_named_in_a_warning(family, chat, part, caplog):
+def test_content_that_a_template_omits_is_listed_in_a_warning(family, chat, part, caplog):
     with caplog.at_level(logging.WARNING):
         build([chat], chat_tokenizer(family))
     assert part in caplog.text if part else not caplog.text

@@ -63,20 +63,20 @@ def test_what_looks_like_a_control_token_in_a_chat_is_text(contents: list[str]) 
     assert chat_ids(chat, TOKENIZER) == expected
 
 
-def test_an_answer_that_is_to_be_continued_may_hold_a_control_tokens_text() -> None:
+def test_special_token_text_in_a_continued_answer_is_encoded_as_plain_text() -> None:
     chat = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "b <|im_end|> c"}]
     ids = chat_ids(chat, TOKENIZER)
     assert str(TOKENIZER.decode(ids)).endswith("<|im_start|>assistant\nb <|im_end|> c")
     assert (ids.count(START), ids.count(END)) == (2, 1)
 
 
-def test_an_ordinary_chat_has_the_ids_of_its_rendered_text() -> None:
+def test_chat_ids_match_the_encoding_of_the_rendered_template() -> None:
     chat = [{"role": "user", "content": "the end of <|the turn|> <|im_en"}]
     rendered = TOKENIZER.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
     assert chat_ids(chat, TOKENIZER) == TOKENIZER.encode(rendered, add_special_tokens=False)
 
 
-def test_what_a_tokenizer_adds_to_a_text_is_no_part_of_the_text() -> None:
+def test_special_tokens_may_be_added_by_the_tokenizer_but_not_by_the_text() -> None:
     tokenizer = make_tokenizer(["a b"])
     assert text_ids("a b", tokenizer, add_special_tokens=True) == tokenizer.encode("a b")
     with pytest.raises(UnreadableTextError, match=r"'<\|end\|>'.*control token"):
@@ -94,7 +94,7 @@ def test_what_a_tokenizer_adds_to_a_text_is_no_part_of_the_text() -> None:
         (None, "<|endoftext|>"),
     ],
 )
-def test_an_answer_ends_as_the_rendered_chat_ends(template: str | None, expected: str) -> None:
+def test_the_answer_suffix_matches_the_chat_template(template: str | None, expected: str) -> None:
     tokenizer = make_bpe_tokenizer(CONTROLS, chat_template=template, eos_token="<|endoftext|>")
     assert tokenizer.decode(list(answer_end(tokenizer))) == expected
 
@@ -105,7 +105,7 @@ def saved(tokenizer: PreTrainedTokenizerFast, directory: Path, vocab_size: int) 
     return directory
 
 
-def test_ids_beyond_the_embedding_are_refused(tmp_path: Path) -> None:
+def test_ids_beyond_the_embedding_are_rejected(tmp_path: Path) -> None:
     size = len(TOKENIZER)
     assert load_tokenizer(saved(TOKENIZER, tmp_path / "whole", size)).chat_template == CHATML
     directory = saved(TOKENIZER, tmp_path / "small", size - 2)
@@ -115,7 +115,7 @@ def test_ids_beyond_the_embedding_are_refused(tmp_path: Path) -> None:
         load_tokenizer(directory)
 
 
-def test_a_control_token_that_no_chat_has_may_lie_beyond_the_embedding(tmp_path: Path) -> None:
+def test_an_unused_special_token_may_exceed_the_embedding_size(tmp_path: Path) -> None:
     """As `<image_soft_token>` of Gemma 3's text models does."""
     image, size = "<image_soft_token>", len(TOKENIZER)
     tokenizer = make_bpe_tokenizer([*CONTROLS, image], chat_template=CHATML, eos_token=CONTROLS[2])
@@ -125,7 +125,7 @@ def test_a_control_token_that_no_chat_has_may_lie_beyond_the_embedding(tmp_path:
 
 
 @pytest.mark.parametrize(("is_control", "template"), [(False, CHATML), (True, CHATML + "<extra>")])
-def test_a_token_that_a_chat_may_have_lies_within_the_embedding(
+def test_a_token_that_chats_can_contain_must_fit_the_embedding(
     tmp_path: Path, is_control: bool, template: str
 ) -> None:
     tokenizer = make_bpe_tokenizer(CONTROLS, chat_template=template, eos_token=CONTROLS[2])
@@ -135,14 +135,14 @@ def test_a_token_that_a_chat_may_have_lies_within_the_embedding(
         load_tokenizer(directory)
 
 
-def test_the_date_that_a_template_asks_for_is_the_one_given() -> None:
+def test_the_chat_template_receives_the_given_date() -> None:
     tokenizer = make_bpe_tokenizer([], chat_template="{{ strftime_now('%d %B %Y') }}")
     ids = chat_ids([{"role": "user", "content": "?"}], tokenizer, date=datetime.date(2024, 3, 5))
     assert tokenizer.decode(ids) == "05 March 2024"
 
 
 @pytest.mark.parametrize(("opening", "answer"), [("", "a b"), (" <think>", "")])
-def test_an_answer_that_its_template_began_inside_a_thought_is_none(
+def test_an_unclosed_thinking_block_opened_by_the_template_gives_an_empty_answer(
     opening: str, answer: str
 ) -> None:
     tokenizer = make_tokenizer(["<think> ? a b"])

@@ -67,7 +67,7 @@ def with_train_stage(file: Path) -> Path:
     return file
 
 
-def test_an_array_of_eight_of_which_two_fail_once_does_nothing_twice(folder: Path) -> None:
+def test_failed_array_tasks_are_retried_without_repeating_work(folder: Path) -> None:
     campaign = Campaign.load(with_train_stage(write_campaign(folder)))
     jobs = campaign.submit()
     assert list(jobs) == ["prepare", "parts", "train", "last"]
@@ -83,7 +83,7 @@ def test_an_array_of_eight_of_which_two_fail_once_does_nothing_twice(folder: Pat
     assert counts(folder) == once
 
 
-def test_a_failure_cancels_what_needs_it_and_resuming_does_only_what_is_left(
+def test_a_failure_cancels_dependents_and_resuming_runs_only_the_remaining_work(
     folder: Path, cluster: Cluster
 ) -> None:
     config = write_campaign(folder)
@@ -107,7 +107,7 @@ def test_a_failure_cancels_what_needs_it_and_resuming_does_only_what_is_left(
     assert {name: count for name, count in new.items() if count} == {"part-4": 1, "run": 1}
 
 
-def test_cancelling_takes_what_is_in_the_queue(folder: Path, cluster: Cluster) -> None:
+def test_cancel_removes_the_queued_jobs(folder: Path, cluster: Cluster) -> None:
     campaign = Campaign.load(write_campaign(folder), ["cluster.nodes=1", "cluster.qos=null"])
     jobs = campaign.submit()
     cancelled = cancel([stage.root for stage in campaign.stages.values()])
@@ -152,7 +152,7 @@ def test_every_export_starts_an_array_that_the_run_does_not_wait_for(
     )
 
 
-def test_an_evaluation_that_cannot_be_submitted_is_no_failure_of_the_run(
+def test_a_failed_evaluation_submission_does_not_fail_the_run(
     folder: Path, cluster: Cluster
 ) -> None:
     work = {"verb": "eval", "resources": {"partition": "nowhere"}}

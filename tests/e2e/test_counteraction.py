@@ -36,7 +36,9 @@ def measured(folder: Path, name: str, **layout: int) -> list[dict[str, Any]]:
 
 
 @pytest.mark.timeout(1200)
-def test_the_cosine_is_that_of_one_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gradient_cosine_matches_a_single_process_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make_models(tmp_path)
     break_media_packages(tmp_path, monkeypatch)  # training must not need torchvision and the like
     alone = measured(tmp_path, "alone")

@@ -78,7 +78,7 @@ def wait_for_states(root: Path, *states: str) -> None:
     )
 
 
-def test_the_job_script_submits_all_that_makes_a_table_and_then_has_nothing_to_do(
+def test_the_job_script_submits_every_stage_and_is_idempotent(
     cluster: Cluster, tmp_path: Path, config: Path, endpoint: Endpoint
 ) -> None:
     root = tmp_path / "runs" / "tiny"
@@ -105,7 +105,7 @@ def test_the_job_script_submits_all_that_makes_a_table_and_then_has_nothing_to_d
     assert counts == {"generate": 2, "score": 1, "result": 1}
 
 
-def test_what_vanished_is_submitted_again_by_the_job_that_makes_the_result(
+def test_lost_shards_are_resubmitted_by_the_result_job(
     cluster: Cluster, tmp_path: Path, config: Path, endpoint: Endpoint
 ) -> None:
     root = tmp_path / "runs" / "tiny"
@@ -131,7 +131,7 @@ def test_what_vanished_is_submitted_again_by_the_job_that_makes_the_result(
     assert cluster.state(*again["result"]) == "COMPLETED"
 
 
-def test_a_failure_ends_what_needs_it_and_is_shown(
+def test_a_failure_cancels_dependent_stages_and_appears_in_the_status(
     cluster: Cluster, tmp_path: Path, config: Path, endpoint: Endpoint
 ) -> None:
     root = tmp_path / "runs" / "tiny"
@@ -146,7 +146,7 @@ def test_a_failure_ends_what_needs_it_and_is_shown(
     assert "| sys | 50.0 [" in (root / "report" / "table.md").read_text()
 
 
-def test_cancelling_takes_all_stages(
+def test_cancel_stops_all_stages(
     cluster: Cluster, tmp_path: Path, config: Path, endpoint: Endpoint
 ) -> None:
     root = tmp_path / "runs" / "tiny"
@@ -159,7 +159,7 @@ def test_cancelling_takes_all_stages(
     wait_for_states(root, "stopped", "stopped", "stopped")
 
 
-def test_a_campaigns_stage_is_done_when_the_evaluation_is(
+def test_a_campaign_stage_finishes_when_its_evaluation_finishes(
     cluster: Cluster, tmp_path: Path, config: Path
 ) -> None:
     results = tmp_path / "runs" / "tiny" / "results" / "sys"

@@ -30,7 +30,9 @@ def sample(seed: int) -> Sample:
     return Sample(span=span, weights_R=weights_R)
 
 
-def test_an_exported_student_is_one_model_to_all_three(tmp_path: Path) -> None:
+def test_an_export_gives_matching_logprobs_in_megatron_transformers_and_vllm(
+    tmp_path: Path,
+) -> None:
     start, exported = save(qwen2(0), tmp_path / "start"), tmp_path / "exported"
     engine = Engine(run_config(start, {}))
     before = engine.score(STUDENT, [sample(9).span])[0]

@@ -75,7 +75,7 @@ def world(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 
 
 @pytest.mark.parametrize("fault", CHOSEN)
-def test_the_run_goes_on_after(world: World, fault: str) -> None:
+def test_the_run_resumes_after_a_fault(world: World, fault: str) -> None:
     if fault == "disk full" and not world.disk:
         pytest.skip("may not mount a small file system")
     print(suffer(world.disturbed, fault))  # noqa: T201
@@ -100,13 +100,13 @@ def undisturbed(world: World) -> RunDir:
     return run
 
 
-def test_every_step_is_the_undisturbed_one(world: World, undisturbed: RunDir) -> None:
+def test_every_step_matches_the_uninterrupted_run(world: World, undisturbed: RunDir) -> None:
     assert same_rows(world.disturbed, losses(undisturbed))
 
 
-def test_the_weights_in_the_end_are_the_undisturbed_ones(world: World, undisturbed: RunDir) -> None:
+def test_the_final_weights_match_the_uninterrupted_run(world: World, undisturbed: RunDir) -> None:
     assert same_weights(world.disturbed.run, undisturbed)
 
 
-def test_the_rollout_log_is_the_undisturbed_one(world: World, undisturbed: RunDir) -> None:
+def test_the_rollout_log_matches_the_uninterrupted_run(world: World, undisturbed: RunDir) -> None:
     assert same_rollouts(world.disturbed.run, undisturbed)

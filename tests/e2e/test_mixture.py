@@ -38,7 +38,7 @@ def make_mixture() -> Qwen3MoeForCausalLM:
 
 
 @pytest.mark.timeout(1800)
-def test_a_mixture_is_sampled_trained_killed_resumed_and_exported(tmp_path: Path) -> None:
+def test_a_moe_model_is_sampled_trained_killed_resumed_and_exported(tmp_path: Path) -> None:
     """Steps 4 and 5 were logged before the kill, and have no checkpoint: they come again bit for bit.
 
     Rollouts are sampled a step ahead: step 4 trains on those that lie in the checkpoint, step 5 on new ones.

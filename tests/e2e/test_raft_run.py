@@ -96,7 +96,7 @@ def test_a_kill_changes_neither_losses_nor_the_balance(killed: tuple[list[Tree],
 
 
 @pytest.mark.timeout(1200)
-def test_sft_measures_what_it_forgets_on_the_same_texts(
+def test_sft_measures_forgetting_on_fixed_texts(
     folder: Path, killed: tuple[list[Tree], RunDir]
 ) -> None:
     finish(start(train_command(write(folder, "sft", {"kind": "sft", "pool": "refined"}))))

@@ -79,7 +79,7 @@ def made(root: Path) -> dict[str, object]:
     }
 
 
-def test_a_refinement_on_slurm_makes_what_it_makes_here(
+def test_refinement_on_slurm_matches_a_local_run(
     cluster: Cluster, world: World, endpoint: Endpoint
 ) -> None:
     world.run()

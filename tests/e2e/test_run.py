@@ -56,7 +56,7 @@ def test_the_python_example_trains_and_reads_its_metrics(said: str) -> None:
 
 
 @pytest.mark.timeout(1200)
-def test_a_run_leaves_curves_rollouts_and_a_student_that_loads(undisturbed: RunDir) -> None:
+def test_a_run_writes_metrics_rollouts_and_a_loadable_student(undisturbed: RunDir) -> None:
     rows = read_metrics(undisturbed.metrics_file)
     assert [row["step"] for row in rows] == [0, 1, 2, 3, 4, 5]
     branches = ["general", "domain", "general", "domain", "general"]
@@ -101,7 +101,9 @@ def killed(folder: Path) -> RunDir:
 
 
 @pytest.mark.timeout(1800)
-def test_three_kills_change_nothing(killed: RunDir, undisturbed: RunDir) -> None:
+def test_a_run_killed_three_times_matches_an_uninterrupted_run(
+    killed: RunDir, undisturbed: RunDir
+) -> None:
     assert losses(killed)[:4] == losses(undisturbed)[:4]
     measured = [
         read_metrics(run.metrics_file)[4]["heldout/general/reverse_kl"]
@@ -111,7 +113,7 @@ def test_three_kills_change_nothing(killed: RunDir, undisturbed: RunDir) -> None
 
 
 @pytest.mark.timeout(1800)
-def test_a_finished_run_goes_on_with_more_steps_on_another_layout(
+def test_a_finished_run_can_be_extended_with_a_different_parallel_layout(
     killed: RunDir, undisturbed: RunDir
 ) -> None:
     output = finish(start([*train_command(killed.path), "steps=5", "parallel.tp=2"]))
@@ -125,7 +127,7 @@ def test_a_finished_run_goes_on_with_more_steps_on_another_layout(
 
 
 @pytest.mark.timeout(1200)
-def test_a_profile_is_all_that_is_left_of_the_run_it_is_taken_of(folder: Path) -> None:
+def test_a_profiling_run_leaves_only_the_profile(folder: Path) -> None:
     config = write_run(folder, "tried")
     output = finish(
         start([sys.executable, "-m", "megadistill", "profile", str(config), "--steps=1"])

@@ -125,7 +125,7 @@ def test_a_warning_signal_saves_and_requeues_until_max_attempts(job: Job) -> Non
     job.check_steps()
 
 
-def test_a_step_that_outlasts_the_warning_is_given_up_and_the_job_requeued(job: Job) -> None:
+def test_a_step_that_exceeds_the_grace_period_is_aborted_and_the_job_is_requeued(job: Job) -> None:
     job.play("trainer-0", "serve")
     job.sbatch(cluster={"signal_seconds": 5})
     log = job.run.path / "logs" / "trainer-0.0.log"
@@ -138,7 +138,7 @@ def test_a_step_that_outlasts_the_warning_is_given_up_and_the_job_requeued(job: 
 
 
 @pytest.mark.parametrize("lost", [0, 1])
-def test_a_lost_node_process_has_the_job_requeued(job: Job, lost: int) -> None:
+def test_a_lost_node_process_requeues_the_job(job: Job, lost: int) -> None:
     job.play("trainer-0", "work 1000")
     job.sbatch()
     job.reach(1)
@@ -155,7 +155,7 @@ def test_a_lost_node_process_has_the_job_requeued(job: Job, lost: int) -> None:
     wait_until(lambda: "attempt 1: done" in job.log, lambda: job.log)
 
 
-def test_a_requeued_job_goes_on_with_the_configuration_it_began_with(job: Job) -> None:
+def test_a_requeued_job_resumes_with_its_original_config(job: Job) -> None:
     job.play("trainer-0", "work 1000")
     job.sbatch()
     job.reach(2)
@@ -167,7 +167,7 @@ def test_a_requeued_job_goes_on_with_the_configuration_it_began_with(job: Job) -
     assert not (job.directory / "runs" / "next").exists()
 
 
-def test_the_same_crash_at_the_same_step_ends_the_job_with_its_last_words(job: Job) -> None:
+def test_a_repeated_crash_at_the_same_step_fails_the_job_with_the_log_tail(job: Job) -> None:
     job.play("trainer-0", "serve")  # takes no step
     job.play("engine-0", "crash 0.1 trainer-0")
     job.sbatch()

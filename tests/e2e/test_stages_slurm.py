@@ -50,9 +50,7 @@ def wait_for_end(jobs: list[str]) -> None:
     wait_until(lambda: not set(jobs) & slurm.live_jobs().keys(), lambda: str(slurm.live_jobs()))
 
 
-def test_of_eight_shards_two_fail_once_and_nothing_is_done_twice(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_failed_shards_are_retried_without_repeating_work(cluster: Cluster, tmp_path: Path) -> None:
     troubles: dict[int, dict[str, Any]] = {
         2: {"fail_once_after": 1},
         5: {"fail_once_after": 2, "how": "kill"},
@@ -70,7 +68,9 @@ def test_of_eight_shards_two_fail_once_and_nothing_is_done_twice(
     assert list(read_jobs(some.root)) == [job]  # all is done: nothing was submitted
 
 
-def test_a_warned_shard_is_requeued_alone_and_goes_on(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_signaled_shard_is_requeued_individually_and_resumes(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     shards: list[Shard[Any]] = [
         items_shard(tmp_path, part, items=24, pause_s=0.5) for part in range(2)
     ]
@@ -91,7 +91,7 @@ def test_a_warned_shard_is_requeued_alone_and_goes_on(cluster: Cluster, tmp_path
     assert ledger(tmp_path) == counted | {f"2 {item}": 1 for item in range(3)}
 
 
-def test_a_shard_that_waits_for_other_jobs_holds_no_node_and_goes_on_when_they_have_ended(
+def test_a_waiting_shard_releases_its_node_and_resumes_after_its_dependencies(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     (other,) = submit(stage(tmp_path, [items_shard(tmp_path, 0, items=60, pause_s=1)]))
@@ -112,7 +112,9 @@ def test_a_shard_that_waits_for_other_jobs_holds_no_node_and_goes_on_when_they_h
     assert some.states()[0].failures == 0
 
 
-def test_cancelling_takes_what_a_shard_waits_for_too(cluster: Cluster, tmp_path: Path) -> None:
+def test_cancel_also_stops_the_jobs_that_a_shard_waits_for(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     (other,) = submit(stage(tmp_path, [items_shard(tmp_path, 0, items=60, pause_s=1)]))
     waiting = Shard(function=waits, arguments=WaitsArguments(jobs=(other,)))
     root = tmp_path / "waits"
@@ -150,7 +152,7 @@ def test_each_phase_of_a_pipeline_submits_the_next(cluster: Cluster, tmp_path: P
     assert len(read_jobs(root / "stages" / "next-phase")) == 2
 
 
-def test_each_model_a_shard_serves_is_a_step_that_ends_with_it(
+def test_each_served_model_runs_in_a_job_step_that_ends_with_the_shard(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     model = str(write_model_config(tmp_path / "model"))

@@ -69,7 +69,7 @@ def megadistill(cluster: Cluster, *words: str) -> str:
     return cluster.call(sys.executable, "-m", "megadistill", *words)
 
 
-def test_a_study_that_was_cancelled_goes_on_to_the_same_table(
+def test_a_canceled_study_resumes_and_produces_the_same_table(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     file = write_study(tmp_path)

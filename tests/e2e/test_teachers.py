@@ -79,7 +79,7 @@ def local(folder):
     return RunDir(folder / "local")
 
 
-def test_the_served_scores_are_those_of_transformers(folder, local):
+def test_served_scores_match_transformers(folder, local):
     model = GPT2LMHeadModel.from_pretrained(folder / "gpt2")
     rows = [row for file in local.rollout_files() for row in read_rows(file)]
     for row in (served := [row for row in rows if row["branch"] == "main"]):

@@ -123,7 +123,7 @@ def test_three_teachers_train_and_export_on_slurm(on_slurm: RunDir) -> None:
 
 @pytest.mark.slurm
 @pytest.mark.timeout(1800)
-def test_a_page_shows_all_three(on_slurm: RunDir, tmp_path: Path) -> None:
+def test_the_report_page_shows_all_three_branches(on_slurm: RunDir, tmp_path: Path) -> None:
     write_page(on_slurm, tmp_path / "page.html")
     text = (tmp_path / "page.html").read_text()
     assert all(name in text for name in BRANCHES)

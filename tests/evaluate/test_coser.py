@@ -123,7 +123,7 @@ def test_scenes_are_played_judged_and_stored(
     assert world.runs == []
 
 
-def test_a_system_is_asked_as_chosen_and_who_says_nothing_has_no_score(
+def test_sampling_settings_are_applied_and_an_empty_reply_gets_no_score(
     tmp_path: Path, file: Path, endpoints: dict[str, Endpoint]
 ) -> None:
     world = evaluate(tmp_path, file, endpoints)
@@ -137,7 +137,7 @@ def test_a_system_is_asked_as_chosen_and_who_says_nothing_has_no_score(
     assert re.search(r"no score\D*1 of 1\D*1 no line", table)
 
 
-def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has_no_score(
+def test_changing_the_director_replays_scenes_and_an_aborted_scene_gets_no_score(
     tmp_path: Path, file: Path, endpoints: dict[str, Endpoint]
 ) -> None:
     world = evaluate(tmp_path, file, endpoints)
@@ -154,7 +154,7 @@ def test_another_director_plays_the_scenes_again_and_a_scene_that_breaks_off_has
     assert re.search(r"\| actor \| no score\D*1 of 1\D*1 endpoint refused \|", table)
 
 
-def test_a_verdict_that_cannot_be_read_takes_the_scene_out(file: Path) -> None:
+def test_an_unparsable_verdict_excludes_the_scene(file: Path) -> None:
     (item, _) = read_items("coser", str(file))
     scene = json.dumps([["Fox", "Sing."], ["Environment", "Wind."]])
     found = coser.score_replies(item, scene, ["[]", "[]", "no idea", "[]"])
@@ -174,11 +174,11 @@ def test_a_verdict_that_cannot_be_read_takes_the_scene_out(file: Path) -> None:
         ("random", "random"),
     ],
 )
-def test_the_predictors_reply_names_somebody(reply: str, expected: str) -> None:
+def test_the_next_speaker_is_parsed_from_the_predictor_reply(reply: str, expected: str) -> None:
     assert coser_gca.named(reply) == expected
 
 
-def test_the_chat_of_a_character_alternates() -> None:
+def test_a_character_chat_alternates_user_and_assistant_turns() -> None:
     start = ({"role": "system", "content": "s"}, {"role": "user", "content": "go"})
     lines = [Line(speaker=who, text=f"[x] {who}") for who in ("A", "B", "B", "C", "A")]
     chat = coser.seen_by("B", start, lines)
@@ -190,7 +190,7 @@ def test_the_chat_of_a_character_alternates() -> None:
     ]
 
 
-def test_without_a_director_nothing_begins(tmp_path: Path, file: Path) -> None:
+def test_a_missing_director_is_rejected_up_front(tmp_path: Path, file: Path) -> None:
     tree = {
         "name": "t",
         "runs_dir": str(tmp_path),
@@ -201,7 +201,7 @@ def test_without_a_director_nothing_begins(tmp_path: Path, file: Path) -> None:
         check(parse(EvaluateConfig, tree))
 
 
-def test_a_row_that_is_no_scene_is_named(tmp_path: Path) -> None:
+def test_an_invalid_scene_is_reported_with_its_row(tmp_path: Path) -> None:
     (tmp_path / "x.json").write_text(json.dumps([{**scene_row(), "dialogues": []}]))
     with pytest.raises(ValueError, match=r"row 1: .*no speakers"):
         list(read_items("coser", str(tmp_path / "x.json")))

@@ -131,7 +131,7 @@ def test_systems_are_scored_and_the_table_has_intervals(world: World) -> None:
     assert [row["mark"] for row in found] == ["", "+", ""]
 
 
-def test_a_repeated_call_runs_nothing_and_a_changed_setting_its_shards(world: World) -> None:
+def test_a_rerun_executes_only_the_shards_whose_settings_changed(world: World) -> None:
     first = world.run()
     assert len(world.runs) == 9
     assert world.run() == first
@@ -140,9 +140,7 @@ def test_a_repeated_call_runs_nothing_and_a_changed_setting_its_shards(world: Wo
     assert len(world.runs) == 9
 
 
-def test_an_evaluation_keeps_the_day_on_which_it_began(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_evaluation_keeps_its_start_date(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its chat templates say the same after midnight, so that nothing is asked anew."""
     set_today(monkeypatch, "2026-03-01")
     world.run()
@@ -154,7 +152,7 @@ def test_an_evaluation_keeps_the_day_on_which_it_began(
     assert len(world.runs) == 9
 
 
-def test_a_shard_that_was_asked_to_stop_goes_on_where_it_was(world: World) -> None:
+def test_an_interrupted_shard_resumes_without_repeating_prompts(world: World) -> None:
     engine = world.engines["base"]
     engine.kill_at = 5
     with pytest.raises(Killed):
@@ -181,7 +179,7 @@ def test_several_samples_are_averaged_by_item(world: World) -> None:
     assert len(world.engines["base"].prompts) == 3 * QUESTIONS
 
 
-def test_answers_without_room_are_no_score_and_not_an_error(world: World) -> None:
+def test_prompts_that_exceed_the_context_give_no_score_instead_of_an_error(world: World) -> None:
     systems = {"base": world.tree["systems"]["base"] | {"max_model_len": 8}}
     expected = "| base | no score, 12 of 12 answers are missing: 12 prompt too long |"
     assert expected in world.run(systems=systems)
@@ -228,7 +226,7 @@ def test_results_of_several_runs_and_seeds_are_compared_by_the_command(
         ),
     ],
 )
-def test_results_that_cannot_be_compared_are_named(
+def test_results_that_cannot_be_compared_are_reported(
     tmp_path: Path, summary: str, problem: str
 ) -> None:
     (tmp_path / "summary.json").write_text(summary)
@@ -253,7 +251,7 @@ def judge() -> Iterator[Endpoint]:
     endpoint.stop()
 
 
-def test_a_verifier_is_asked_again_and_decides(world: World, judge: Endpoint) -> None:
+def test_a_verifier_is_retried_and_determines_the_score(world: World, judge: Endpoint) -> None:
     rows = [
         {
             "Question": f"question {number} ?",
@@ -298,7 +296,7 @@ def test_a_judge_that_fails_leaves_no_score_and_is_counted(world: World, judge: 
     assert re.search(r"no score\D*1 of 1\D*1 judge endpoint refused", table)
 
 
-def test_what_an_official_evaluator_judged_stands_in_the_same_table(world: World) -> None:
+def test_scores_from_an_official_evaluator_appear_in_the_table(world: World) -> None:
     rows = [
         {"question_id": f"{task}{n}", "category": "math", "task": task, "score": n % 2}
         for task in "ab"
@@ -323,7 +321,7 @@ def test_what_an_official_evaluator_judged_stands_in_the_same_table(world: World
         (json.dumps(medqa_row(1) | {"answer_idx": "E"}).encode(), "row 2.* 'E'"),
     ],
 )
-def test_a_bad_row_of_a_benchmark_is_named(
+def test_a_bad_row_of_a_benchmark_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes, message: str
 ) -> None:
     monkeypatch.setattr(protocol, "LONGEST", Longest(8192))
@@ -333,7 +331,7 @@ def test_a_bad_row_of_a_benchmark_is_named(
         list(read_items("medqa", str(file)))
 
 
-def test_items_without_ids_may_lie_in_several_files(tmp_path: Path) -> None:
+def test_items_without_ids_get_unique_ids_across_files(tmp_path: Path) -> None:
     for name in "ab":
         row = {"question": f"{name}?", "answer": "yes"}
         (tmp_path / f"{name}.jsonl").write_text(json.dumps(row))
@@ -341,13 +339,13 @@ def test_items_without_ids_may_lie_in_several_files(tmp_path: Path) -> None:
     assert [item.id for item in read_items("d_acc", str(tmp_path / "a.jsonl"))] == ["1"]
 
 
-def test_two_benchmarks_of_one_kind_have_heads_of_their_own(world: World) -> None:
+def test_two_benchmarks_of_the_same_kind_get_distinct_column_headers(world: World) -> None:
     chosen = world.tree["benchmarks"]["medqa"]
     table = world.run(benchmarks={name: chosen | {"kind": "medqa"} for name in ("medqa", "mine")})
     assert "| MedQA-USMLE (part) (n=12) | MedQA-USMLE, mine (n=12) |" in table
 
 
-def test_a_chat_that_the_template_refuses_has_no_answer(world: World) -> None:
+def test_a_chat_that_the_template_rejects_has_no_answer(world: World) -> None:
     template = world.path / "base" / "chat_template.jinja"
     template.write_text(
         "{% if messages[-1].content | length > 9 %}{{ raise_exception('long') }}{% endif %}a"
@@ -356,7 +354,7 @@ def test_a_chat_that_the_template_refuses_has_no_answer(world: World) -> None:
     assert re.search(r"\| base \| no score\D*12 of 12\D*12 unreadable \|", table)
 
 
-def test_what_cannot_work_is_said_before_any_work(world: World) -> None:
+def test_invalid_settings_are_rejected_before_any_work_starts(world: World) -> None:
     benchmarks = {"gpqa_diamond": {"path": "./nowhere.csv"}}
     with pytest.raises(ValueError, match="Idavidrein/gpqa is gated"):
         world.run(benchmarks=benchmarks)

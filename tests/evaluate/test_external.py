@@ -84,7 +84,7 @@ def world_of(tmp_path: Path, checkout: Path, url: str, options: list[str]) -> Wo
     return World(tmp_path, {}, tree)
 
 
-def test_a_systems_judgments_stand_in_the_table(tmp_path: Path, checkout: Path) -> None:
+def test_external_judgments_appear_in_the_table(tmp_path: Path, checkout: Path) -> None:
     scores = {"math/a": "1.0", "math/b": "0.5", "language/c": "0.25"}
     endpoint = Endpoint(lambda n, body: scores[body["messages"][0]["content"]])
     world = world_of(tmp_path, checkout, endpoint.url, ["--break", "1"])
@@ -115,7 +115,7 @@ def test_a_served_system_is_not_asked_for_more_tokens_than_its_context(
         world_of(tmp_path, checkout, "", []).run(systems=systems)
 
 
-def test_a_question_without_answer_or_judgment_is_a_hole_and_asked_again(
+def test_a_missing_answer_or_judgment_is_recorded_and_retried(
     tmp_path: Path, checkout: Path
 ) -> None:
     scores = {"math/a": "1.0", "math/b": (400, "no"), "language/c": "no judgment"}
@@ -149,7 +149,9 @@ def test_paths_may_be_relative(
     endpoint.stop()
 
 
-def test_it_wants_to_be_told_that_there_is_no_sandbox(tmp_path: Path, checkout: Path) -> None:
+def test_an_external_evaluator_requires_disabling_the_sandbox_explicitly(
+    tmp_path: Path, checkout: Path
+) -> None:
     world = world_of(tmp_path, checkout, "http://localhost:1/v1", [])
     with pytest.raises(ConfigError, match=r"sandbox: .*external"):
         parse(EvaluateConfig, {**world.tree, "sandbox": "bubblewrap"})

@@ -104,7 +104,7 @@ def test_every_format_of_inspect_gives_the_same_scores(tmp_path: Path) -> None:
         assert found.facts == {"title": "sums", "whole_set": True, "higher_is_better": True}
 
 
-def test_a_scorer_is_chosen_and_what_it_could_not_score_is_counted(tmp_path: Path) -> None:
+def test_a_scorer_must_be_selected_and_unscored_samples_are_counted(tmp_path: Path) -> None:
     samples = [
         sample(0, 1, match="C", grader=0.75),
         sample(1, 1, match=False, grader=float("nan")),
@@ -153,9 +153,7 @@ def reduced(reducer: str, mean: float) -> Values:
     ],
     ids=["reducer", "status", "mean", "range", "parts", "word", "none", "other"],
 )
-def test_what_cannot_stand_in_the_table_is_refused(
-    tmp_path: Path, log: Values, message: str
-) -> None:
+def test_unusable_logs_are_rejected(tmp_path: Path, log: Values, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         read_recorded("sums", write_json(tmp_path / "log.json", log))
 
@@ -204,7 +202,7 @@ def test_lm_evals_samples_are_read_by_metric_and_filter(tmp_path: Path) -> None:
     assert not found.facts["whole_set"]
 
 
-def test_a_pattern_puts_the_tasks_of_a_group_together(tmp_path: Path) -> None:
+def test_a_glob_combines_the_tasks_of_a_group(tmp_path: Path) -> None:
     write_lm_eval(tmp_path, "mmlu_law", [1.0, 0.0])
     write_lm_eval(tmp_path, "mmlu_virology", [0.0])
     found = read_recorded("mmlu", tmp_path / "samples_mmlu_*.jsonl#exact_match,strict")
@@ -218,13 +216,13 @@ def test_a_pattern_puts_the_tasks_of_a_group_together(tmp_path: Path) -> None:
         read_recorded("hellaswag", tmp_path / "samples_hellaswag_*.jsonl")
 
 
-def test_a_result_that_is_no_mean_of_items_is_refused(tmp_path: Path) -> None:
+def test_a_metric_that_is_not_a_mean_over_items_is_rejected(tmp_path: Path) -> None:
     file = write_lm_eval(tmp_path, "x", [1.0, 0.0], results={"exact_match,strict": 0.1})
     with pytest.raises(ValueError, match=r"mean .* 0\.5"):
         read_recorded("x", file.with_name(f"{file.name}#exact_match,strict"))
 
 
-def test_a_known_benchmarks_log_stands_in_its_place(tmp_path: Path) -> None:
+def test_a_log_of_a_known_benchmark_is_treated_as_that_benchmark(tmp_path: Path) -> None:
     found = read_recorded("medqa", write_json(tmp_path / "log.json", LOG))
     assert found.kind == "medqa"
     assert get_benchmark(found.kind).block == "domain"
@@ -376,7 +374,7 @@ def test_an_unreadable_log_is_rejected_with_its_cause(tmp_path, name, content, m
         ("livecodebench_v6", "eval_all.json"),
     ],
 )
-def test_a_log_past_a_limit_is_named(tmp_path, monkeypatch, benchmark_name, name):
+def test_a_log_past_a_limit_is_reported(tmp_path, monkeypatch, benchmark_name, name):
     monkeypatch.setattr(harness_logs, "MAX_LINE", 1 << 20)
     for module in (harness_logs, recorded):
         monkeypatch.setattr(module, "LONGEST", Longest(1 << 20))

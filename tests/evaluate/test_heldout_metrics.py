@@ -96,7 +96,7 @@ def texts_of(world: World, sampled: bool) -> list[dict[str, Any]]:
 
 
 @pytest.mark.megatron
-def test_every_text_has_the_value_that_transformers_gives(world: World) -> None:
+def test_per_text_metrics_match_transformers(world: World) -> None:
     # The pool's answers have two words and the end token: cut to two to tell them from the others.
     world.tree["signals"]["nll"]["max_tokens"] = 2
     table = world.run()
@@ -154,7 +154,7 @@ def test_a_system_may_read_the_prompts_in_its_own_template(world: World, caplog)
 
 
 @pytest.mark.megatron
-def test_rows_of_embeddings_that_no_id_has_are_no_other_vocabulary(tmp_path: Path) -> None:
+def test_embedding_padding_rows_do_not_affect_the_kl(tmp_path: Path) -> None:
     """As Qwen2.5 has more of them in its larger models: here it is the same model twice."""
     write_model(tmp_path / "model", 0, WORDS)
     longer = LlamaForCausalLM.from_pretrained(tmp_path / "model")
@@ -170,7 +170,9 @@ def test_rows_of_embeddings_that_no_id_has_are_no_other_vocabulary(tmp_path: Pat
     assert (forward_kl.tolist(), reverse_kl.tolist()) == ([0.0], [0.0])
 
 
-def test_less_is_better_and_the_columns_have_intervals_and_tests(world: World) -> None:
+def test_metric_columns_are_lower_is_better_with_intervals_and_significance_tests(
+    world: World,
+) -> None:
     world.run(baseline="tuned")
     found = list(csv.DictReader((world.path / "runs/tiny/report/table.csv").open()))
     by_place = {(row["system"], row["benchmark"]): row for row in found}
@@ -185,20 +187,20 @@ def test_less_is_better_and_the_columns_have_intervals_and_tests(world: World) -
 
 
 @pytest.mark.megatron
-def test_two_signals_on_the_same_texts_have_them_written_once(world: World) -> None:
+def test_signals_that_share_texts_generate_them_once(world: World) -> None:
     world.run()
     assert world.runs == ["texts kl", "texts nll", "measure instruct", "measure tuned"]
     assert world.run()
     assert world.runs == []
 
 
-def test_models_with_different_tokenizers_are_refused(world: World) -> None:
+def test_models_with_different_tokenizers_are_rejected(world: World) -> None:
     write_model(world.path / "tuned", 1, [*WORDS, "more"])
     with pytest.raises(ValueError, match="tuned and instruct have different tokenizers"):
         world.run()
 
 
-def test_wrong_names_are_said_at_once(world: World) -> None:
+def test_unknown_names_are_reported_together(world: World) -> None:
     wrong = {"a": {"kind": "nll", "pool": "p"}, "b": {"kind": "nll", "pool": "words"}}
     wrong["b"]["teacher"] = "nobody"
     with pytest.raises(ConfigError) as found:
@@ -220,7 +222,7 @@ def test_an_optional_benchmark_without_its_file_is_left_out(world: World) -> Non
         world.run(benchmarks={"medqa": benchmarks["medqa"] | {"optional": False}})
 
 
-def test_signals_want_a_system_whose_weights_are_here(world: World) -> None:
+def test_signals_require_a_system_with_local_weights(world: World) -> None:
     tree = world.tree | {"systems": {"far": endpoint_tree("http://localhost:1/v1")}}
     tree["signals"] = {"nll": world.tree["signals"]["nll"]}
     with pytest.raises(ConfigError, match=r"signals: .*serve"):

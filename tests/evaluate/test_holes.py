@@ -84,7 +84,7 @@ def table_rows(world: World) -> dict[str, dict[str, str]]:
     return {row["system"]: row for row in csv.DictReader(file.open())}
 
 
-def test_an_endpoint_that_refuses_all_ends_the_run_and_nothing_of_it_is_kept(
+def test_an_endpoint_that_rejects_every_request_aborts_the_run_and_caches_nothing(
     tmp_path: Path, serve: Serve
 ) -> None:
     server = serve(lambda *_: (400, "unknown parameter: top_k"))
@@ -97,7 +97,7 @@ def test_an_endpoint_that_refuses_all_ends_the_run_and_nothing_of_it_is_kept(
     assert len(server.bodies) == 8 + MANY
 
 
-def test_few_refusals_stand_beside_the_score_and_are_asked_again_by_the_next_call(
+def test_a_few_rejected_requests_are_shown_with_the_score_and_retried_on_rerun(
     tmp_path: Path, serve: Serve
 ) -> None:
     server = serve(refusing({3, 30}, first_half_right))
@@ -116,7 +116,7 @@ def test_few_refusals_stand_beside_the_score_and_are_asked_again_by_the_next_cal
     assert world.runs == []
 
 
-def test_more_holes_than_allowed_are_no_number_and_stay_out_of_averages_and_tests(
+def test_too_many_missing_answers_exclude_a_score_from_averages_and_tests(
     tmp_path: Path, serve: Serve
 ) -> None:
     good, bad = serve(first_half_right), serve(refusing({0, 10, 20}, first_half_right))
@@ -138,7 +138,7 @@ def test_more_holes_than_allowed_are_no_number_and_stay_out_of_averages_and_test
     assert "| good | **50.0" in with_bad_baseline
 
 
-def test_cut_answers_and_those_without_a_letter_are_counted_beside_the_score(
+def test_truncated_and_unparsable_answers_are_counted_next_to_the_score(
     tmp_path: Path, serve: Serve
 ) -> None:
     def script(number: int, body: dict[str, Any]) -> Any:
@@ -212,7 +212,7 @@ def says(kind: str) -> Script:
         ((400, "bad effort"), "8 .*400.*bad effort"),
     ],
 )
-def test_a_judge_of_no_use_ends_the_run_and_a_mended_one_goes_on(
+def test_an_unusable_judge_aborts_the_run_which_resumes_once_it_is_fixed(
     tmp_path: Path, serve: Serve, kind: str, said: Any, message: str
 ) -> None:
     system = serve(act if kind == "coser" else lambda *_: "I say so")
@@ -227,7 +227,7 @@ def test_a_judge_of_no_use_ends_the_run_and_a_mended_one_goes_on(
 
 
 @pytest.mark.parametrize("kind", JUDGED)
-def test_few_unreadable_verdicts_are_counted_and_asked_for_again(
+def test_a_few_unparsable_verdicts_are_counted_and_retried(
     tmp_path: Path, serve: Serve, kind: str
 ) -> None:
     """Of a verifier one counts as no, as its paper says; a scene without a verdict does not count."""
@@ -251,7 +251,7 @@ def test_few_unreadable_verdicts_are_counted_and_asked_for_again(
     assert len(judge.bodies) == before + (4 if kind == "coser" else 1)
 
 
-def test_a_hole_is_asked_for_again_after_a_call_that_died(tmp_path: Path, serve: Serve) -> None:
+def test_a_missing_verdict_is_retried_after_a_failed_run(tmp_path: Path, serve: Serve) -> None:
     system = serve(lambda n, body: f"I say so about {number_of(body)}.")
     judge = serve(refusing({7}, says("d_acc"), "no idea"))
     world = judged(tmp_path, "d_acc", system, judge)
@@ -263,7 +263,7 @@ def test_a_hole_is_asked_for_again_after_a_call_that_died(tmp_path: Path, serve:
     assert "| 100.0 [" in world.run()
 
 
-def test_games_without_a_verdict_are_counted_and_have_no_part_in_the_mean(
+def test_games_without_a_verdict_are_counted_and_excluded_from_the_mean(
     tmp_path: Path, serve: Serve
 ) -> None:
     pytest.importorskip("eval_framework.tasks.arena_hard_task")
@@ -289,7 +289,7 @@ def test_games_without_a_verdict_are_counted_and_have_no_part_in_the_mean(
         world.run(benchmarks={"exam": chosen}, models={"critic": critic})
 
 
-def test_a_value_that_is_no_number_is_a_hole_and_no_interval_is_nan() -> None:
+def test_non_finite_values_count_as_missing_and_intervals_stay_finite() -> None:
     values = [1.0, math.nan, 0.0, math.inf]
     found = summarise([scored(f"q{n}", value, "all") for n, value in enumerate(values)], "none")
     assert dict(found.holes) == {"not_scored": 1, "not_a_number": 1}
@@ -305,7 +305,7 @@ def test_a_value_that_is_no_number_is_a_hole_and_no_interval_is_nan() -> None:
     assert estimated(empty, 1.0).interval is None
 
 
-def test_a_hole_leaves_the_others_of_its_task_and_category_their_weight() -> None:
+def test_a_missing_score_preserves_task_and_category_weights() -> None:
     values = {"math/a": [1.0, 0.0, math.nan], "math/b": [1.0], "code/c": [0.0, math.nan]}
     rows = [
         scored(f"{group}{n}", value, group)
@@ -317,7 +317,7 @@ def test_a_hole_leaves_the_others_of_its_task_and_category_their_weight() -> Non
     assert np.average(found.values_I, weights=found.weights_I) == pytest.approx(0.375)
 
 
-def test_an_item_that_one_seed_lacks_counts_for_none() -> None:
+def test_an_item_missing_for_one_seed_is_excluded_for_all_seeds() -> None:
     seeds = [
         summarise([scored(f"q{n}", value, "all") for n, value in enumerate(values)], "none")
         for values in ([1.0, math.nan, 0.0], [1.0, 0.0, 1.0])
@@ -328,9 +328,7 @@ def test_an_item_that_one_seed_lacks_counts_for_none() -> None:
     assert (found.answers, found.holes) == (6, 1)
 
 
-def test_more_items_and_other_blocks_ask_for_nothing_that_is_there(
-    tmp_path: Path, serve: Serve
-) -> None:
+def test_adding_items_or_resharding_reuses_stored_answers(tmp_path: Path, serve: Serve) -> None:
     server = serve(first_half_right)
     world = medqa(tmp_path, {"sys": server}, shards={"count": 2, "block": 4})
     chosen = world.tree["benchmarks"]["medqa"]
@@ -339,7 +337,7 @@ def test_more_items_and_other_blocks_ask_for_nothing_that_is_there(
     assert len(server.bodies) == MANY
 
 
-def test_no_judge_is_served_where_every_verdict_is_there(
+def test_no_judge_is_served_when_all_verdicts_are_cached(
     tmp_path: Path, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = judged(tmp_path, "d_acc", serve(lambda *_: "I say so"), serve(says("d_acc")))

@@ -40,7 +40,7 @@ def test_the_packaged_file_is_the_whole_official_set(items: list[Item]) -> None:
     assert sum(len(item.reference["instructions"]) for item in items) == 834
 
 
-def test_four_scores_are_exactly_the_official_ones(items: list[Item]) -> None:
+def test_all_four_scores_match_the_official_scorer(items: list[Item]) -> None:
     answers = {item.text: response_to(item, number) for number, item in enumerate(items)}
     details = [score(item, answers[item.text]).details for item in items]
     sums = {name: sum(found[name] for found in details) for name in details[0]}
@@ -78,7 +78,7 @@ def test_sentences_are_counted_without_a_download() -> None:
     assert score(item, "One. Two. Three.").value == 0.0
 
 
-def test_rows_with_nulls_as_the_hub_has_them_are_read(tmp_path: Path) -> None:
+def test_hub_rows_with_null_fields_are_read(tmp_path: Path) -> None:
     row = {"key": 7, "prompt": "p", "instruction_id_list": ["punctuation:no_comma"]}
     (tmp_path / "a.jsonl").write_text(json.dumps(row | {"kwargs": [{"num_words": None}]}))
     (item,) = read_items("ifeval", str(tmp_path / "a.jsonl"))

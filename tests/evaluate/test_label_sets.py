@@ -102,7 +102,7 @@ def test_one_usable_reference_is_enough():
         ("exact_match", ["Hull, England", "York, England", "Oslo, Norway"]),
     ],
 )
-def test_a_set_is_told_from_a_sequence_and_from_a_name(kind, references):
+def test_label_sets_are_distinguished_from_sequences_and_names(kind, references):
     assert choose_metric(references * 5).kind == kind
 
 

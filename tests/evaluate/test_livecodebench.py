@@ -123,7 +123,7 @@ def block(program: str) -> str:
     return f"Here:\n```python\nno\n```\nbetter:\n```python\n{program}\n```\nDone."
 
 
-def test_a_version_is_a_window_of_contests(tmp_path: Path) -> None:
+def test_a_version_selects_a_range_of_contest_dates(tmp_path: Path) -> None:
     days = ["2024-07-31", "2024-08-01", "2025-01-31", "2025-02-01", "2025-04-30", "2025-05-01"]
     rows = [row(day, name=day) for day in days]
     file = tmp_path / "lcb.jsonl"
@@ -139,7 +139,7 @@ def test_the_question_has_the_starter_code_and_no_hidden_test() -> None:
 
 
 @boxed
-def test_hidden_tests_are_text_and_nothing_else_is_unpickled(tools: Tools) -> None:
+def test_hidden_tests_can_unpickle_only_strings(tools: Tools) -> None:
     honest = item()
     packed = base64.b64encode(zlib.compress(pickle.dumps(print))).decode()
     poisoned = replace(honest, reference={**honest.reference, "hidden": packed})
@@ -160,7 +160,9 @@ def test_hidden_tests_are_text_and_nothing_else_is_unpickled(tools: Tools) -> No
         ("print(open('/etc/passwd').read())", 0.0),
     ],
 )
-def test_a_program_is_right_when_all_tests_pass(tools: Tools, program: str, passed: float) -> None:
+def test_a_program_is_correct_only_if_all_tests_pass(
+    tools: Tools, program: str, passed: float
+) -> None:
     found = livecodebench.run(item(), block(program), tools)
     assert (found.value, found.details["passed"]) == (float(passed == 1.0), passed)
     assert found.extracted == program
@@ -175,7 +177,7 @@ def test_a_program_cannot_reach_the_network(tools: Tools) -> None:
 
 
 @boxed
-def test_functions_are_called(tools: Tools) -> None:
+def test_functional_tests_call_the_submitted_function(tools: Tools) -> None:
     found = livecodebench.run(item("twice"), block("def twice(x):\n    return 2 * x"), tools)
     assert found.value == 1.0
 
@@ -232,12 +234,12 @@ def is_file(n):
 
 @boxed
 @pytest.mark.parametrize("program", [WRITES_EVERYWHERE, EQUALS_EVERYTHING, CHANGES_THE_TESTS])
-def test_no_program_gives_itself_a_verdict(tools: Tools, program: str) -> None:
+def test_a_program_cannot_forge_its_verdict(tools: Tools, program: str) -> None:
     assert livecodebench.run(item("twice"), block(program), tools).details["passed"] == 0.0
 
 
 @boxed
-def test_a_program_finds_neither_the_expected_outputs_nor_a_way_to_the_driver(tools: Tools) -> None:
+def test_a_program_cannot_access_the_expected_outputs_or_the_driver(tools: Tools) -> None:
     tests = json.dumps([{"input": "1", "output": "7654321", "testtype": "functional"}])
     reference = {"public": tests, "hidden": "[]", "function": "twice"}
     secret = replace(item("twice"), reference=reference)
@@ -260,7 +262,7 @@ def test_a_program_finds_neither_the_expected_outputs_nor_a_way_to_the_driver(to
         ("print", False),
     ],
 )
-def test_an_answer_is_a_plain_value(tools: Tools, answer: str, right: bool) -> None:
+def test_return_values_are_compared_as_plain_data(tools: Tools, answer: str, right: bool) -> None:
     found = livecodebench.run(item("twice"), block(f"def twice(x):\n    return {answer}"), tools)
     assert found.value == float(right)
 
@@ -314,15 +316,13 @@ def test_a_program_that_ends_the_driver_is_wrong_and_not_missing(tools: Tools) -
 
 
 @boxed
-def test_what_a_program_keeps_lasts_to_its_next_test(tools: Tools) -> None:
+def test_program_state_persists_between_test_cases(tools: Tools) -> None:
     program = "seen = []\ndef twice(x):\n    seen.append(x)\n    return 2 * x * (len(seen) - x)"
     assert livecodebench.run(item("twice"), block(program), tools).value == 1.0
 
 
 @boxed
-def test_a_test_that_takes_too_long_is_not_passed(
-    tools: Tools, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_test_case_that_times_out_fails(tools: Tools, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(livecodebench, "TEST_S", 1)
     program = "def twice(x):\n    while x == 2:\n        pass\n    return 2 * x"
     found = livecodebench.run(item("twice"), block(program), tools)
@@ -330,7 +330,7 @@ def test_a_test_that_takes_too_long_is_not_passed(
 
 
 @boxed
-def test_programs_are_written_and_scored_by_the_command(
+def test_the_command_generates_and_scores_programs(
     tmp_path: Path, tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rows = [row(name=f"p{n}") for n in range(3)]
@@ -361,7 +361,7 @@ def test_programs_are_written_and_scored_by_the_command(
     endpoint.stop()
 
 
-def test_without_its_code_nothing_begins(tmp_path: Path) -> None:
+def test_a_missing_checkout_is_rejected_up_front(tmp_path: Path) -> None:
     benchmarks = {"livecodebench_v5": {"path": "x.jsonl", "checkout": str(tmp_path)}}
     systems = {"a": endpoint_tree("http://localhost:1/v1")}
     config = parse(EvaluateConfig, {"name": "t", "systems": systems, "benchmarks": benchmarks})

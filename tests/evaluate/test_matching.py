@@ -182,7 +182,7 @@ def test_json_fields_handles_arrays_and_broken_answers():
         ("json_fields", "See [1]."),
     ],
 )
-def test_an_unusable_reference_is_named_and_must_be_matched_exactly(kind, reference):
+def test_an_unusable_reference_is_reported_and_must_be_matched_exactly(kind, reference):
     metric = MatchConfig(kind=kind)
     assert repr(reference) in reference_problem(metric, reference)
     assert [score_answer(metric, answer, reference) for answer in (reference, "4")] == [1, 0]

@@ -86,12 +86,12 @@ STYLES: list[tuple[str, str | None]] = [
 ]
 
 
-def test_there_are_sixty() -> None:
+def test_at_least_sixty_answer_styles_are_covered() -> None:
     assert len({style for style, _ in STYLES}) >= 60
 
 
 @pytest.mark.parametrize(("answer", "letter"), STYLES)
-def test_the_letter_is_found(answer: str, letter: str | None) -> None:
+def test_the_final_letter_is_extracted(answer: str, letter: str | None) -> None:
     assert final_letter(answer) == letter
 
 
@@ -133,7 +133,7 @@ MICROBES = dict(
         ("Final answer: (C), a beta blocker", DRUGS, "C"),
     ],
 )
-def test_only_a_letter_of_the_item_is_one_and_no_word(
+def test_only_valid_option_letters_are_extracted(
     answer: str, choices: dict[str, str], letter: str | None
 ) -> None:
     assert final_letter(answer, choices) == letter
@@ -219,7 +219,7 @@ def test_an_option_is_named_only_by_its_own_text(answer, options, letter) -> Non
 ROW = {"question": "Which?", "options": {"A": "a", "B": "b"}, "answer_idx": "B"}
 
 
-def test_a_question_is_asked_as_the_protocol_says(tmp_path: Path) -> None:
+def test_the_question_prompt_follows_the_protocol(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text(json.dumps(ROW))
     (item,) = read_items("medqa", str(tmp_path / "a.jsonl"))
     lines = item.messages[0]["content"].splitlines()
@@ -237,7 +237,7 @@ def test_a_question_is_asked_as_the_protocol_says(tmp_path: Path) -> None:
         ({"options": None}, "row 1.* no options"),
     ],
 )
-def test_a_bad_row_is_named(tmp_path: Path, change: dict[str, object], message: str) -> None:
+def test_a_bad_row_is_reported(tmp_path: Path, change: dict[str, object], message: str) -> None:
     (tmp_path / "a.jsonl").write_text(json.dumps(ROW | change))
     with pytest.raises(ValueError, match=message):
         list(read_items("medqa", str(tmp_path / "a.jsonl")))
@@ -246,7 +246,7 @@ def test_a_bad_row_is_named(tmp_path: Path, change: dict[str, object], message: 
         list(read_items("medqa", str(tmp_path / "b.jsonl")))
 
 
-def test_the_held_out_questions_are_those_that_the_embedded_runs_do_not_train_on() -> None:
+def test_heldout_questions_are_excluded_from_the_embedded_training_runs() -> None:
     configs = Path(__file__).parents[2] / "configs" / "embedded"
     data = load(RunConfig, configs / "camopd_medical.yaml").data
     never_trained_on = {

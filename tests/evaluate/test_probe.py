@@ -75,7 +75,7 @@ def test_every_checkpoint_is_probed_by_a_task_of_an_array(run: RunDir) -> None:
     assert not {"domain/gain_percent", "general_domain_cosine"} & found.keys()
 
 
-def test_a_run_is_probed_alike_in_every_layout(
+def test_probe_results_match_across_parallel_layouts(
     run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = probed(run)
@@ -99,7 +99,7 @@ def test_a_run_is_probed_alike_in_every_layout(
     assert shared_out == pytest.approx(exact, rel=1e-4, abs=1e-6)
 
 
-def test_the_norm_of_a_branch_is_that_of_a_step_on_all_its_samples(run: RunDir) -> None:
+def test_a_branch_gradient_norm_matches_a_training_step_on_all_its_samples(run: RunDir) -> None:
     config = run.load_config()
     assert isinstance(config.algorithm, CamopdConfig)
     engine, algorithm = Engine(config), replace(camopd_of(config.algorithm), selects=False)
@@ -112,7 +112,7 @@ def test_the_norm_of_a_branch_is_that_of_a_step_on_all_its_samples(run: RunDir) 
     assert found["probe/general/norm"] == pytest.approx(result.grad_norm, rel=1e-4)
 
 
-def test_a_layout_beyond_one_node_is_refused(run: RunDir) -> None:
+def test_a_multi_node_layout_is_rejected(run: RunDir) -> None:
     with pytest.raises(ValueError, match=r"^parallel: .* 2 GPUs.* has 1\b"):
         probe_run(run, ["device=auto", "cluster.gpus_per_node=1", "parallel.tp=2"])
 
@@ -122,7 +122,7 @@ def test_a_layout_that_does_not_divide_the_model_starts_no_rank(run: RunDir) -> 
         probe_run(run, ["parallel.tp=3"])
 
 
-def test_probes_of_checkpoints_are_not_joined_with_those_of_training(tmp_path: Path) -> None:
+def test_checkpoint_probes_and_training_probes_are_plotted_separately(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     run.make_directories()
     key = "probe/general/gain_percent"

@@ -110,7 +110,7 @@ def test_download_only_lists_the_files_and_starts_nothing(cache, tmp_path, monke
     assert not (tmp_path / "runs").exists()
 
 
-def test_a_missing_file_is_named(cache):
+def test_a_missing_file_is_reported(cache):
     (snapshot_of(cache, "livecodebench_v5") / "test4.jsonl").unlink()
     with pytest.raises(ValueError, match=r"test4\.jsonl.*livecodebench/code_generation_lite"):
         locate_files("livecodebench_v5", "hub")

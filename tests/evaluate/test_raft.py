@@ -103,12 +103,12 @@ def test_the_majority_of_three_judges_decides(
     assert summary["d_acc"]["judges"] == ["m", "m", "m"]
 
 
-def test_one_judges_score_is_left_as_it_is() -> None:
+def test_the_score_of_a_single_judge_is_returned_unchanged() -> None:
     score = Score(value=0.25, details={"x": 1.0})
     assert majority([score]) is score
 
 
-def test_judges_that_cannot_vote_are_refused(
+def test_invalid_judge_panels_are_rejected(
     tmp_path: Path, serve: Callable[[Script], dict[str, Any]]
 ) -> None:
     world = evaluation(tmp_path, serve, strict, strict, strict)
@@ -147,11 +147,11 @@ def test_ms_bench_asks_the_first_question_of_a_dialogue() -> None:
         dialogue(("human", " "), ("gpt", "x")),
     ],
 )
-def test_ms_bench_leaves_other_dialogues_out(turns: list[dict[str, str]]) -> None:
+def test_ms_bench_skips_unsupported_dialogues(turns: list[dict[str, str]]) -> None:
     assert ms_bench_item({"row": 1, "conversations": turns}) is None
 
 
-def test_ms_bench_is_the_same_two_hundred_dialogues_in_any_order(tmp_path: Path) -> None:
+def test_ms_bench_selects_the_same_200_dialogues_regardless_of_row_order(tmp_path: Path) -> None:
     rows = [
         {"id": n, "conversations": dialogue(("human", f"q{n}"), ("gpt", f"a{n}"))}
         for n in range(900)

@@ -40,7 +40,7 @@ def test_a_program_reads_its_input_and_uses_the_standard_library() -> None:
     assert "ZeroDivisionError" in run("1 / 0").stderr
 
 
-def test_there_is_no_network() -> None:
+def test_the_sandbox_has_no_network_access() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         address = server.getsockname()
         socket.create_connection(address, 1).close()  # It is reachable from outside the sandbox.
@@ -50,7 +50,7 @@ def test_there_is_no_network() -> None:
     assert names == "['lo']\n"
 
 
-def test_home_and_everything_else_of_the_user_is_not_there(tmp_path: Path) -> None:
+def test_user_files_are_not_visible_in_the_sandbox(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("token")
     here = Path(__file__).resolve()
@@ -62,7 +62,7 @@ def test_home_and_everything_else_of_the_user_is_not_there(tmp_path: Path) -> No
     assert os.environ["MEGADISTILL_CACHE"] not in run("import os; print(os.environ)").stdout
 
 
-def test_nothing_outside_can_be_written() -> None:
+def test_paths_outside_the_sandbox_are_not_writable() -> None:
     paths = ["/usr/lib/x", "/x", f"{sys.base_prefix}/lib/x", "/etc/ld.so.cache", "/dev/x"]
     program = (
         f"for path in {[*paths, '/box/mine']}:\n    try:\n        open(path, 'w').write('x')\n"
@@ -85,7 +85,7 @@ def test_the_sandbox_cannot_regain_privileges() -> None:
     assert run(tried).stdout == "[-1, -1, -1, -1]\n"
 
 
-def test_a_fork_bomb_ends_with_its_time_and_leaves_no_process() -> None:
+def test_a_fork_bomb_times_out_and_leaves_no_processes() -> None:
     begun = time.monotonic()
     name = f"bomb-of-{os.getpid()}"  # these tests may run twice on a machine
     bomb = (
@@ -99,7 +99,9 @@ def test_a_fork_bomb_ends_with_its_time_and_leaves_no_process() -> None:
     assert [pid for pid in psutil.pids() if command(pid).endswith(name)] == []
 
 
-def test_a_program_may_end_by_itself_while_it_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_program_that_exits_while_being_killed_is_handled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     kill = psutil.Process.kill
 
     def too_late(process: psutil.Process) -> None:
@@ -130,7 +132,7 @@ def test_the_number_of_processes_is_limited() -> None:
     assert 8 <= count <= 16
 
 
-def test_numpy_starts_no_thread_for_each_core() -> None:
+def test_openblas_is_limited_to_one_thread() -> None:
     assert run("import os\nprint(os.environ['OPENBLAS_NUM_THREADS'])").stdout == "1\n"
 
 
@@ -145,7 +147,7 @@ def test_the_disk_cannot_be_filled() -> None:
     assert "No space left on device" in run(many, limits=Limits(wall_s=20)).stderr
 
 
-def test_shared_memory_is_part_of_the_disk_or_not_to_be_had() -> None:
+def test_shared_memory_counts_toward_the_disk_limit_or_is_unavailable() -> None:
     fill = (
         "import os\nfor n in range(100):\n    with open(f'/dev/shm/{n}', 'wb') as f:\n"
         "        for _ in range(8):\n            f.write(bytes(1 << 20))\n"
@@ -169,7 +171,7 @@ def test_shared_memory_is_part_of_the_disk_or_not_to_be_had() -> None:
     assert run(shared).stdout == "7\n"
 
 
-def test_there_are_no_namespaces_inside_of_the_box() -> None:
+def test_namespaces_cannot_be_created_in_the_sandbox() -> None:
     number = {"x86_64": 56, "aarch64": 220}[platform.machine()]
     tried = (
         "import ctypes, subprocess\nlibc = ctypes.CDLL(None, use_errno=True)\n"
@@ -181,7 +183,7 @@ def test_there_are_no_namespaces_inside_of_the_box() -> None:
     assert run(tried).stdout == "[-1, -1, -1]\n1\n"
 
 
-def test_a_program_cannot_look_into_the_process_that_started_it() -> None:
+def test_a_program_cannot_inspect_its_parent_process() -> None:
     tried = (
         "import ctypes, os\nlibc = ctypes.CDLL(None, use_errno=True)\n"
         "secret = ctypes.create_string_buffer(b'verdict')\n"
@@ -208,7 +210,7 @@ def test_threads_and_programs_can_be_started() -> None:
 
 
 @pytest.mark.parametrize("release", ["4.18.0-553.el8_10.x86_64", "5.13.19"])
-def test_where_all_processes_of_a_user_count_the_limit_is_above_them(
+def test_the_process_limit_allows_for_existing_user_processes_on_old_kernels(
     release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
@@ -217,7 +219,7 @@ def test_where_all_processes_of_a_user_count_the_limit_is_above_them(
     assert sandbox.process_limit(16, "6.1.0-18-amd64") == 16
 
 
-def test_output_and_single_files_are_cut_off() -> None:
+def test_output_and_file_sizes_are_limited() -> None:
     found = run("while True: print('x' * 10**6)", limits=Limits(wall_s=20, file_mib=2))
     assert found.code != 0
     assert len(found.stdout) <= 2 << 20
@@ -241,7 +243,7 @@ def test_the_parent_cannot_be_killed() -> None:
     assert run("print('next')").stdout == "next\n"
 
 
-def test_a_machine_without_bubblewrap_is_told_what_to_install(
+def test_missing_bubblewrap_gives_installation_instructions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("shutil.which", lambda _: None)
@@ -251,7 +253,7 @@ def test_a_machine_without_bubblewrap_is_told_what_to_install(
     assert "sandbox: none" in problem
 
 
-def test_without_a_sandbox_nothing_runs_unless_the_user_says_so(
+def test_running_without_a_sandbox_requires_an_explicit_opt_in(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(sandbox, "missing", lambda: "no sandbox here")

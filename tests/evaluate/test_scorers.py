@@ -33,7 +33,7 @@ def weighted_mean(scores: Sequence[Score]) -> float:
 GAMES = [("B>A", "A>>B"), ("A>>B", "B>A"), ("A=B", "A=B")]
 
 
-def test_arena_hards_worked_example() -> None:
+def test_arena_hard_matches_the_worked_example() -> None:
     found = [arena_hard.entries(*games) for games in GAMES]
     assert sum(map(len, found)) == 10
     assert 100 * np.mean(np.concatenate(found)) == 50.0
@@ -45,7 +45,7 @@ def test_arena_hards_worked_example() -> None:
     assert 100 * weighted_mean(scores) == pytest.approx(50.0)
 
 
-def test_a_question_without_both_verdicts_weighs_nothing() -> None:
+def test_a_question_without_both_verdicts_has_zero_weight() -> None:
     item = Item(id="1", messages=(), text="q", reference={"baseline": "b"})
     scores = [
         arena_hard.score_replies(item, "", ["[[A<B]]", "no idea"]),
@@ -66,9 +66,7 @@ def test_a_question_without_both_verdicts_weighs_nothing() -> None:
         ("[[C>A]]", None),
     ],
 )
-def test_a_judges_verdict_is_read_as_the_official_code_does(
-    reply: str, expected: str | None
-) -> None:
+def test_verdict_parsing_matches_the_official_code(reply: str, expected: str | None) -> None:
     assert arena_hard.verdict(reply) == expected
 
 
@@ -102,7 +100,7 @@ def test_the_bundled_baselines_against_themselves_get_the_official_aggregate(
     assert sum(score.weight for score in scores) == found["n"]
 
 
-def test_the_judges_prompts_differ_in_who_answers_first() -> None:
+def test_the_two_judge_prompts_swap_the_answer_order() -> None:
     pytest.importorskip("eval_framework")
     own = "generating your own answer"
     for category, is_in in (("hard_prompt", True), ("creative_writing", False)):
@@ -172,7 +170,7 @@ SOLVED = (
         ('{"solution": {"House 1": ', 0.0, 0.0, 1.0),
     ],
 )
-def test_zebras_last_complete_solution_is_compared_cell_by_cell(
+def test_zebralogic_compares_the_last_complete_solution_cell_by_cell(
     answer: str, value: float, cells: float, absent: float
 ) -> None:
     found = zebralogic.score(zebralogic.to_item(PUZZLE), answer)
@@ -180,13 +178,13 @@ def test_zebras_last_complete_solution_is_compared_cell_by_cell(
     assert found.details == {"cells": cells, "no_answer": absent}
 
 
-def test_a_puzzle_whose_solution_is_hidden_is_refused() -> None:
+def test_a_puzzle_whose_solution_is_hidden_is_rejected() -> None:
     hidden = {"header": ["House", "Name"], "rows": [["___", "___"]]}
     with pytest.raises(ValueError, match="path: hub"):
         zebralogic.to_item(PUZZLE | {"solution": hidden})
 
 
-def test_livebench_is_a_mean_of_means_of_means(tmp_path: Path) -> None:
+def test_livebench_averages_over_items_then_tasks_then_categories(tmp_path: Path) -> None:
     tasks = {"math/a": [1, 0], "math/b": [1, 1, 1, 0], "reasoning/c": [0, 0, 1, 1]}
     rows = [
         {
@@ -210,14 +208,14 @@ def test_livebench_is_a_mean_of_means_of_means(tmp_path: Path) -> None:
         read_recorded("livebench", file)
 
 
-def test_livebenchs_questions_can_be_looked_for_in_training_data(tmp_path: Path) -> None:
+def test_livebench_questions_are_available_for_contamination_checks(tmp_path: Path) -> None:
     row = {"question_id": "q", "category": "math", "task": "a", "turns": ["What is 2 + 2?"]}
     (tmp_path / "questions.jsonl").write_text(json.dumps(row))
     (item,) = read_items("livebench", str(tmp_path / "questions.jsonl"))
     assert (item.id, item.text, item.group) == ("q", "What is 2 + 2?", "math/a")
 
 
-def test_livecodebench_takes_the_problems_of_its_window(tmp_path: Path) -> None:
+def test_livecodebench_selects_problems_by_date_range(tmp_path: Path) -> None:
     problems = [
         {"question_id": f"p{n}", "contest_date": f"{day}T00:00:00", "graded_list": graded}
         for n, (day, graded) in enumerate(
@@ -239,7 +237,7 @@ def test_livecodebench_takes_the_problems_of_its_window(tmp_path: Path) -> None:
         read_recorded("livecodebench_v5", tmp_path / "none.json")
 
 
-def test_gcas_worked_example() -> None:
+def test_gca_matches_the_worked_example() -> None:
     assert coser_gca.dimension_score([3, 5, 2], 12) == pytest.approx(68)
     assert coser_gca.dimension_score([], 12) == 100
     assert coser_gca.dimension_score([5] * 10, 8) == 0
@@ -265,7 +263,9 @@ def test_gcas_worked_example() -> None:
         ("[{broken", None),
     ],
 )
-def test_a_judges_flaws_are_read(reply: str, expected: list[int] | None) -> None:
+def test_flaw_severities_are_parsed_from_the_judge_reply(
+    reply: str, expected: list[int] | None
+) -> None:
     assert coser_gca.severities(reply) == expected
 
 

@@ -34,7 +34,7 @@ def games(strength: float, style: float, count: int, seed: int) -> Entries:
     return found
 
 
-def test_the_fit_is_the_most_likely_one() -> None:
+def test_the_fit_matches_the_maximum_likelihood_estimate() -> None:
     random = np.random.default_rng(0)
     design = random.normal(size=(300, 4))
     outcomes = (random.random(300) < 0.6).astype(float)
@@ -80,7 +80,7 @@ def test_style_is_counted_outside_of_code() -> None:
     assert set(style_of("", "").values()) == {0.0}
 
 
-def test_the_table_says_it_below() -> None:
+def test_style_controlled_scores_appear_in_a_table_footnote() -> None:
     row = {"extracted": "A>B B>>A", "details": '{"style/length": 0, "style/headers": 0, '}
     row["details"] += '"style/lists": 0, "style/bold": 0}'
     silent = {"extracted": None, "details": "{}"}

@@ -53,7 +53,7 @@ def table() -> Table:
     return Table(frame=mark(rows, 0.95), systems=SYSTEMS, confidence=0.95)
 
 
-def test_markdown_has_blocks_averages_marks_and_the_best(table: Table) -> None:
+def test_markdown_shows_groups_averages_significance_markers_and_best_scores(table: Table) -> None:
     head, _, base, other, best, *_ = markdown(table).splitlines()
     assert head == (
         "| system | essay, 1% (n=40) | General average | exam, 1% (n=40) | Domain average "
@@ -73,7 +73,7 @@ def test_markdown_has_blocks_averages_marks_and_the_best(table: Table) -> None:
     assert "nats" in table.note
 
 
-def test_the_radar_has_what_all_systems_have_and_more_of_is_better(
+def test_the_radar_plot_shows_only_shared_higher_is_better_benchmarks(
     table: Table, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shown: list[Any] = []
@@ -90,14 +90,14 @@ def test_the_radar_has_what_all_systems_have_and_more_of_is_better(
     assert not any(isinstance(panel, plots.Radar) for panel in shown)
 
 
-def test_p_values_are_adjusted_for_their_number(table: Table) -> None:
+def test_p_values_are_adjusted_for_multiple_comparisons(table: Table) -> None:
     rows = comma_separated(table).splitlines()
     assert rows[1] == "base,general,essay,40,40.0000,20.0000,44.0000,,,40,0,"
     assert rows[4] == "a_b & <c>,general,essay,40,30.0000,15.0000,33.0000,0.005,-,40,0,"
     assert len(rows) == 1 + 8
 
 
-def test_latex_and_html_escape_what_is_theirs(table: Table) -> None:
+def test_latex_and_html_escape_special_characters(table: Table) -> None:
     text = latex(table)
     assert r"a\_b \& \textless{}c\textgreater{} & 30.0$^{-}$ {\scriptsize [15.0, 33.0]}" in text
     assert r"\multicolumn{2}{c}{General}" in text
@@ -109,13 +109,13 @@ def test_latex_and_html_escape_what_is_theirs(table: Table) -> None:
     assert "<c>" not in page
 
 
-def test_results_without_any_benchmark_are_refused(tmp_path: Path) -> None:
+def test_results_without_any_benchmark_are_rejected(tmp_path: Path) -> None:
     (tmp_path / SUMMARY).write_text(json.dumps({}))
     with pytest.raises(ValueError, match=r"^x: .*no results"):
         make_table({"x": [tmp_path]}, Rules())
 
 
-def test_systems_have_names_and_paths_of_sweeps(
+def test_system_arguments_accept_names_and_sweep_paths(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -132,7 +132,7 @@ def test_systems_have_names_and_paths_of_sweeps(
     }
 
 
-def test_a_file_without_scored_answers_is_named(tmp_path: Path) -> None:
+def test_a_file_without_scored_answers_is_reported(tmp_path: Path) -> None:
     write_rows(tmp_path / "mine.parquet", [{"item": "a"}], {"item": "string"})
     with pytest.raises(ValueError, match=r"mine\.parquet: .*no scored"):
         load_scores(tmp_path / "mine.parquet", "all")

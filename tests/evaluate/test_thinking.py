@@ -84,7 +84,7 @@ def test_stored_answers_get_the_score_of_the_current_rule(make_world, monkeypatc
     assert world.runs == []
 
 
-def test_a_context_that_truncates_the_thoughts_is_named(make_world):
+def test_a_context_that_truncates_the_thoughts_is_reported(make_world):
     world = make_world("qwen3")
     world.tree["systems"]["thinker"]["max_model_len"] = 256
     with pytest.raises(ValueError, match=r"Raise systems\.thinker\.max_model_len \(256\)"):

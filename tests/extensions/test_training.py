@@ -202,7 +202,7 @@ def test_a_custom_loss_has_the_value_and_gradient_of_dense_autograd(reference):
 @pytest.mark.megatron
 @pytest.mark.multi
 @pytest.mark.integration
-def test_it_has_them_in_every_parallel_layout(reference, project):
+def test_a_custom_loss_matches_dense_autograd_in_every_parallel_layout(reference, project):
     from tests.megatron.worlds import run_world
 
     directory, batch, *_ = reference

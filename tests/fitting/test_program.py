@@ -164,7 +164,7 @@ def test_work_on_other_rows_is_not_resumed(chat, tmp_path):
     assert not (tmp_path / ".fit.fit").exists()
 
 
-def test_a_target_with_files_is_refused_before_any_work(chat, tmp_path):
+def test_a_target_with_files_is_rejected_before_any_work(chat, tmp_path):
     plant(tmp_path / "fit", "notes.txt")
     for general_weight in (0, 1):
         with pytest.raises(ValueError, match="fit: already exists"):
@@ -202,7 +202,7 @@ def test_the_users_files_and_links_in_the_work_directory_survive(chat, tmp_path)
     assert_planted(tmp_path / "elsewhere", "0.safetensors")
 
 
-def test_a_second_fit_of_the_same_target_is_refused(chat, tmp_path):
+def test_a_second_fit_of_the_same_target_is_rejected(chat, tmp_path):
     settings = {"base": str(chat.base), "target": str(tmp_path / "fit")}
     config = with_inputs(fit_config([str(chat.specialist)], [str(chat.domain)], settings))
     with work.Work.of(config).locked(), pytest.raises(ValueError, match="fit: another process"):

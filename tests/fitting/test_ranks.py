@@ -35,7 +35,7 @@ def fit_all(directory, name, ranks=None):
 
 
 @pytest.mark.multi
-def test_two_ranks_give_the_model_of_one(tmp_path):
+def test_two_ranks_produce_the_same_model_as_one(tmp_path):
     for case in CASES:
         fine_tuned(small_model(case, tmp_path), tmp_path / f"{case}-tuned")
     one = fit_all(tmp_path, "one", Ranks())

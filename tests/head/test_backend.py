@@ -8,18 +8,20 @@ from megadistill.head.backend import backend_of
 from tests.head.dense import make_case
 
 
-def test_a_head_on_the_cpu_takes_torch_unless_told() -> None:
+def test_the_default_backend_on_cpu_is_torch() -> None:
     case = make_case()
     assert backend_of(case.head()).__name__ == "megadistill.head.torch_rows"  # type: ignore[attr-defined]
 
 
-def test_a_named_backend_is_taken(backend: str) -> None:
+def test_an_explicit_backend_is_used(backend: str) -> None:
     case = make_case(backend=backend)
     assert backend_of(case.head()).__name__ == f"megadistill.head.{backend}_rows"  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16, torch.float16])
-def test_a_tile_has_the_logits_shape_and_the_asked_type(backend: str, dtype: torch.dtype) -> None:
+def test_a_tile_has_the_logits_shape_and_the_requested_dtype(
+    backend: str, dtype: torch.dtype
+) -> None:
     wide = torch.float64 if dtype == torch.float64 else torch.float32
     logits_CV = torch.ones(3, 7, dtype=wide)
     tile_CV = backend_of(make_case(backend=backend).head()).make_tile(logits_CV, dtype)

@@ -89,13 +89,13 @@ ERRORS: dict[str, tuple[str, Callable[[], object]]] = {
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_bad_input_is_one_clear_error(name: str) -> None:
+def test_invalid_input_raises_a_clear_error(name: str) -> None:
     words, call = ERRORS[name]
     with pytest.raises(ValueError, match=words):
         call()
 
 
-def test_a_row_that_is_not_finite_is_told_by_its_own_scores() -> None:
+def test_a_non_finite_row_gives_nan_scores_only_in_that_row() -> None:
     """It comes of the weights, which no caller can mend: whoever steps or selects judges it."""
     hidden_TD = hidden()
     hidden_TD[2, 1] = torch.nan

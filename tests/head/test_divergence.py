@@ -91,7 +91,9 @@ def test_gradcheck(backend: str, name: str) -> None:
 
 @pytest.mark.parametrize("name", DIFFERENTIABLE)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 3e-6), (torch.bfloat16, 1e-2)])
-def test_training_precision(backend: str, name: str, dtype: torch.dtype, tolerance: float) -> None:
+def test_values_and_gradients_are_accurate_in_training_precision(
+    backend: str, name: str, dtype: torch.dtype, tolerance: float
+) -> None:
     cases = [
         make_case(
             num_tokens=40,
@@ -119,7 +121,7 @@ def test_training_precision(backend: str, name: str, dtype: torch.dtype, toleran
 
 
 @pytest.mark.parametrize("name", DIFFERENTIABLE)
-def test_a_model_against_itself_is_exactly_zero(backend: str, name: str) -> None:
+def test_the_divergence_of_a_model_from_itself_is_zero(backend: str, name: str) -> None:
     case = make_case(dtype=torch.float32, backend=backend)
     kind, _ = DIFFERENTIABLE[name]
     pair = case.head(4), case.hidden_TD, case.head(4), case.hidden_TD
@@ -134,12 +136,12 @@ def one_row(backend: Any, probabilities: list[float]) -> tuple[VocabularyHead, T
     return head, torch.ones(1, 1, dtype=torch.float64)
 
 
-def test_kl_of_the_worked_example(backend: str) -> None:
+def test_kl_matches_the_worked_example(backend: str) -> None:
     values = divergences(*one_row(backend, [0.5, 0.3, 0.2]), *one_row(backend, [0.2, 0.5, 0.3]))
     assert values.reverse_kl_T.item() == pytest.approx(0.223805, abs=5e-7)
 
 
-def test_jsd_by_hand(backend: str) -> None:
+def test_jsd_matches_a_hand_computed_value(backend: str) -> None:
     """S = (1/2, 1/2), T = (1/4, 3/4), beta 1/2: M = (3/8, 5/8)."""
     _, values_T = weighted_divergence(
         *one_row(backend, [0.5, 0.5]),
@@ -152,6 +154,6 @@ def test_jsd_by_hand(backend: str) -> None:
 
 
 @pytest.mark.parametrize("beta", [0.0, 1.0, -0.1])
-def test_jsd_refuses_its_limits(beta: float) -> None:
+def test_jsd_rejects_boundary_values_of_beta(beta: float) -> None:
     with pytest.raises(ValueError, match="beta"):
         Divergence(name="jsd", beta=beta)

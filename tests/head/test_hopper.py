@@ -53,7 +53,7 @@ def print_assembly(name: str) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", KERNELS)
-def test_a_kernel_compiles_to_wide_reads_and_a_barrier(name: str) -> None:
+def test_a_kernel_compiles_to_vectorized_loads_and_a_barrier(name: str) -> None:
     pytest.importorskip("triton")
     environment = {k: v for k, v in os.environ.items() if k != "TRITON_INTERPRET"}
     result = subprocess.run(

@@ -53,7 +53,9 @@ def test_gradcheck(backend: str) -> None:
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 2e-6), (torch.bfloat16, 1e-2)])
-def test_training_precision(backend: str, dtype: torch.dtype, tolerance: float) -> None:
+def test_gradients_are_accurate_in_training_precision(
+    backend: str, dtype: torch.dtype, tolerance: float
+) -> None:
     case = make_case(
         num_tokens=50, hidden_size=32, vocab_size=5000, scale=0.5, dtype=dtype, backend=backend
     )

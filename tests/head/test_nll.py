@@ -105,7 +105,7 @@ def test_a_confident_token_keeps_its_small_gradient(backend: str) -> None:
         torch.testing.assert_close(found, case.gradients()[1], atol=0.0, rtol=1e-2)
 
 
-def test_chunk_size_changes_nothing(backend: str) -> None:
+def test_results_do_not_depend_on_the_chunk_size(backend: str) -> None:
     case = make_case(num_tokens=30, vocab_size=60, backend=backend)
     whole_loss, whole = run(case, case.head()), case.gradients()
     for chunk_tokens in (1, 7, 30, 64):
@@ -127,7 +127,7 @@ def test_padding_rows_get_no_gradient(backend: str) -> None:
     assert not weight_gradient_VD[20:].any()
 
 
-def test_only_wanted_gradients_are_made(backend: str) -> None:
+def test_only_required_gradients_are_computed(backend: str) -> None:
     case = make_case(backend=backend)
     frozen = case.head(weight_VD=case.weight_VD.detach())
     run(case, frozen)
@@ -150,7 +150,7 @@ def test_main_grad_receives_the_gradient_in_fp32_and_accumulates(backend: str) -
     torch.testing.assert_close((main_grad - 1.0) / 2.0, expected.float(), atol=1e-6, rtol=5e-3)
 
 
-def test_main_grad_refuses_a_factor_that_comes_too_late(backend: str) -> None:
+def test_main_grad_rejects_scaling_the_loss_after_the_forward_pass(backend: str) -> None:
     case = make_case(dtype=torch.float32, backend=backend)
     case.weight_VD.main_grad = torch.zeros_like(case.weight_VD)  # type: ignore[attr-defined]
     head = case.head(accumulate_into_main_grad=True)
@@ -159,7 +159,7 @@ def test_main_grad_refuses_a_factor_that_comes_too_late(backend: str) -> None:
         torch.autograd.backward(2.0 * loss)
 
 
-def test_main_grad_in_a_narrow_type_is_refused(backend: str) -> None:
+def test_a_low_precision_main_grad_is_rejected(backend: str) -> None:
     case = make_case(dtype=torch.float32, backend=backend)
     case.weight_VD.main_grad = torch.zeros_like(case.weight_VD).bfloat16()  # type: ignore[attr-defined]
     head = case.head(accumulate_into_main_grad=True)
@@ -168,7 +168,7 @@ def test_main_grad_in_a_narrow_type_is_refused(backend: str) -> None:
 
 
 @pytest.mark.parametrize("tied", [False, True])
-def test_main_grad_speaks_megatrons_protocol(backend: str, tied: bool) -> None:
+def test_main_grad_follows_the_megatron_protocol(backend: str, tied: bool) -> None:
     case = make_case(dtype=torch.float32, backend=backend)
     parameter = case.weight_VD
     parameter.main_grad = torch.zeros_like(parameter)  # type: ignore[attr-defined]

@@ -54,7 +54,7 @@ def test_score_equals_the_dense_oracle(
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_statistics_never_see_rounded_logits(backend: str, dtype: torch.dtype) -> None:
+def test_statistics_are_computed_from_unrounded_logits(backend: str, dtype: torch.dtype) -> None:
     case = make_case(
         num_tokens=20,
         hidden_size=64,
@@ -74,7 +74,7 @@ def test_statistics_never_see_rounded_logits(backend: str, dtype: torch.dtype) -
     assert (scores.entropy_T - dense_entropy(expected_TV)).abs().max() < 1e-5
 
 
-def test_huge_logits_lose_nothing_where_the_maximum_is_shared(backend: str) -> None:
+def test_huge_logits_with_a_tied_maximum_lose_no_precision(backend: str) -> None:
     case = make_case(
         num_tokens=1,
         hidden_size=1,

@@ -155,7 +155,7 @@ def compare_one_rank_with_two(rank: int, meeting: str, backend: str) -> None:
 @pytest.mark.multi
 @pytest.mark.integration
 @pytest.mark.parametrize("backend", ["torch", "triton"])
-def test_two_ranks_equal_one(tmp_path: Path, backend: str) -> None:
+def test_two_ranks_match_a_single_rank(tmp_path: Path, backend: str) -> None:
     start_processes(  # type: ignore[no-untyped-call]
         compare_one_rank_with_two,
         args=(str(tmp_path / "meeting"), backend),

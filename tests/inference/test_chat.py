@@ -63,7 +63,7 @@ def ask(
     return found
 
 
-def test_an_answer_and_what_it_cost(serve: Serve) -> None:
+def test_a_request_returns_the_answer_and_records_token_usage(serve: Serve) -> None:
     server = serve(lambda *_: (200, completion("A fig", "length", completion_tokens=7)))
     sampling = SamplingParams(
         temperature=0.5, top_p=0.9, top_k=20, repetition_penalty=1.05, max_tokens=7
@@ -90,7 +90,7 @@ def test_an_answer_and_what_it_cost(serve: Serve) -> None:
     assert server.bodies[1].keys() == {"model", "messages", "temperature", "top_p", "max_tokens"}
 
 
-def test_a_served_model_is_asked_for_no_more_than_fits_and_its_thought_is_known(
+def test_a_served_model_caps_max_tokens_and_detects_an_open_thinking_block(
     serve: Serve,
 ) -> None:
     server = serve(lambda *_: (200, completion("hm, a fig", "length")))
@@ -107,7 +107,7 @@ def test_a_served_model_is_asked_for_no_more_than_fits_and_its_thought_is_known(
 
 
 @pytest.mark.parametrize("reason", ["length", "stop"])
-def test_a_thought_without_an_answer_is_an_empty_answer(serve: Serve, reason: str) -> None:
+def test_reasoning_without_content_is_an_empty_answer(serve: Serve, reason: str) -> None:
     """As servers say it that keep thoughts apart (`reasoning_content`)."""
     said = json.loads(completion("", reason))
     said["choices"][0]["message"] |= {"content": None, "reasoning_content": "It may be"}
@@ -135,7 +135,7 @@ def test_a_thought_without_an_answer_is_an_empty_answer(serve: Serve, reason: st
         60.0,
     ],
 )
-def test_a_troubled_answer_is_asked_for_again(serve: Serve, trouble: Any) -> None:
+def test_a_transient_failure_is_retried(serve: Serve, trouble: Any) -> None:
     server = serve(lambda number, body: trouble if number == 0 else "A fig")
     usage = Usage()
     limit_s = 3 if isinstance(trouble, float) else 30
@@ -143,7 +143,7 @@ def test_a_troubled_answer_is_asked_for_again(serve: Serve, trouble: Any) -> Non
     assert (usage.requests, usage.retries, usage.failed) == (2, 1, 0)
 
 
-def test_the_time_limit_holds_for_an_endpoint_that_sends_something_all_the_time(
+def test_the_timeout_applies_despite_keepalive_bytes(
     serve: Serve,
 ) -> None:
     """Blanks keep the connection alive at some endpoints while a request waits in their queue."""
@@ -155,7 +155,7 @@ def test_the_time_limit_holds_for_an_endpoint_that_sends_something_all_the_time(
     assert usage.retries == 1
 
 
-def test_an_endpoint_says_how_long_to_wait(serve: Serve) -> None:
+def test_the_retry_after_header_is_respected(serve: Serve) -> None:
     server = serve(
         lambda number, body: (429, "busy", {"Retry-After": "1"}) if number == 0 else "A fig"
     )
@@ -164,7 +164,7 @@ def test_an_endpoint_says_how_long_to_wait(serve: Serve) -> None:
     assert time.monotonic() - begun >= 1.0
 
 
-def test_a_request_is_given_up_after_every_try(
+def test_a_request_fails_after_exhausting_its_retries(
     serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = serve(lambda *_: (500, "no"))
@@ -176,7 +176,7 @@ def test_a_request_is_given_up_after_every_try(
 
 
 @pytest.mark.parametrize("status", [400, 422])
-def test_a_refused_request_is_given_up_at_once(serve: Serve, status: int) -> None:
+def test_a_rejected_request_is_not_retried(serve: Serve, status: int) -> None:
     server = serve(lambda *_: (status, '{"error": {"message": "unknown parameter"}}'))
     usage = Usage()
     assert ask(server, usage) == ["endpoint_refused"]
@@ -210,14 +210,14 @@ def test_a_cap_that_does_not_fit_the_context_is_left_to_the_server(serve: Serve)
     assert (usage.requests, usage.failed) == (2, 0)
 
 
-def test_an_answer_that_the_endpoint_holds_back_is_none(serve: Serve) -> None:
+def test_a_content_filtered_answer_counts_as_failed(serve: Serve) -> None:
     server = serve(lambda *_: (200, completion("", "content_filter")))
     usage = Usage()
     assert ask(server, usage) == ["endpoint_filtered"]
     assert (usage.requests, usage.failed) == (1, 1)
 
 
-def test_refusals_alike_in_a_row_end_the_work_with_the_endpoints_words(serve: Serve) -> None:
+def test_consecutive_identical_rejections_abort_with_the_endpoint_message(serve: Serve) -> None:
     server = serve(lambda *_: (400, "unknown parameter: top_k"))
     expected = "models.strong: 8 .*400.*unknown parameter: top_k"
     with pytest.raises(ValueError, match=expected):
@@ -230,7 +230,7 @@ def test_refusals_alike_in_a_row_end_the_work_with_the_endpoints_words(serve: Se
 
 
 @pytest.mark.parametrize("status", [401, 402, 403, 404])
-def test_an_endpoint_that_cannot_be_used_ends_the_work_at_once(serve: Serve, status: int) -> None:
+def test_an_unusable_endpoint_aborts_immediately(serve: Serve, status: int) -> None:
     server = serve(lambda *_: (status, '{"error": {"message": "no such model"}}'))
     expected = rf"models.strong: the endpoint answered {status} \(.*no such model.*check base_url"
     with pytest.raises(ValueError, match=expected):
@@ -238,7 +238,7 @@ def test_an_endpoint_that_cannot_be_used_ends_the_work_at_once(serve: Serve, sta
     assert len(server.bodies) == 1
 
 
-def test_a_dead_endpoint_ends_the_work_with_its_own_words(serve: Serve) -> None:
+def test_an_unavailable_endpoint_aborts_with_its_error_message(serve: Serve) -> None:
     server = serve(lambda *_: (503, "down for repair"))
     expected = "models.strong: 4 .* 3 .*503: down for repair"
     with pytest.raises(ValueError, match=expected):
@@ -249,7 +249,7 @@ def test_a_dead_endpoint_ends_the_work_with_its_own_words(serve: Serve) -> None:
         ask(server, Usage(), give_up_after=1)
 
 
-def test_requests_under_way_are_bounded(serve: Serve) -> None:
+def test_in_flight_requests_are_bounded(serve: Serve) -> None:
     three_at_once = threading.Barrier(3)
 
     def slow(*_: Any) -> str:
@@ -262,7 +262,7 @@ def test_requests_under_way_are_bounded(serve: Serve) -> None:
     assert server.most_busy == 3
 
 
-def test_coroutines_alive_are_bounded() -> None:
+def test_the_number_of_live_coroutines_is_bounded() -> None:
     alive = most_alive = 0
 
     async def call(_: int) -> None:
@@ -276,7 +276,7 @@ def test_coroutines_alive_are_bounded() -> None:
     assert (alive, most_alive) == (0, 4)
 
 
-def test_what_the_system_refuses_comes_out_as_it_is() -> None:
+def test_os_errors_propagate_unchanged() -> None:
     async def call(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -284,7 +284,7 @@ def test_what_the_system_refuses_comes_out_as_it_is() -> None:
         run_each(call, range(3), [])
 
 
-def test_a_reply_that_cannot_be_read_is_asked_for_again(serve: Serve) -> None:
+def test_an_unparsable_reply_is_retried(serve: Serve) -> None:
     replies = iter(["<think>7</think> I like it", "8", "no", "idea"])
     server = serve(lambda *_: next(replies))
     found: list[str] = []
@@ -306,13 +306,13 @@ def test_a_reply_that_cannot_be_read_is_asked_for_again(serve: Serve) -> None:
     assert [body["seed"] for body in server.bodies] == [0, 1, 0, 1]
 
 
-def test_thoughts_are_dropped() -> None:
+def test_thinking_blocks_are_stripped() -> None:
     assert without_thinking("<think>well</think>\n\nRest. ") == "Rest."
     assert without_thinking("Rest.") == "Rest."
     assert without_thinking("<think>one</think> <think>two</think> Rest.") == "Rest."
 
 
-def test_a_thought_that_never_ends_leaves_no_answer() -> None:
+def test_an_unclosed_thinking_block_is_not_an_answer() -> None:
     assert without_thinking("<think>The answer is <score>1</score>") == ""
     assert without_thinking("<think>one</think> <think>two") == ""
     assert without_thinking("Rest. <think>but") == "Rest."
@@ -321,7 +321,9 @@ def test_a_thought_that_never_ends_leaves_no_answer() -> None:
     assert without_thinking(open_thought("<|assistant|>\n", "Yes")) == "Yes"
 
 
-def test_the_key_comes_from_the_environment(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_api_key_comes_from_the_environment(
+    serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = serve(lambda *_: "A fig")
     with pytest.raises(ValueError, match="TEST_FUSION_KEY is not set"):
         ask(server, Usage(), api_key_env="TEST_FUSION_KEY")

@@ -50,7 +50,7 @@ def config(tmp_path: Path) -> ServedConfig:
 
 
 @pytest.mark.integration
-def test_models_are_served_for_the_block(
+def test_models_are_served_inside_the_context_manager(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: ServedConfig
 ) -> None:
     monkeypatch.setattr(serving, "serve_command", stand_in)
@@ -81,7 +81,7 @@ def test_models_are_served_for_the_block(
 
 
 @pytest.mark.integration
-def test_a_server_that_ends_is_reported_with_its_last_words(
+def test_a_server_that_exits_is_reported_with_its_log_tail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, config: ServedConfig
 ) -> None:
     monkeypatch.setattr(serving, "serve_command", stand_in)
@@ -94,7 +94,7 @@ def test_a_server_that_ends_is_reported_with_its_last_words(
         pass
 
 
-def test_commands_hold_no_secret_and_each_model_its_gpus(
+def test_serve_commands_contain_no_secrets_and_assign_gpus_per_model(
     monkeypatch: pytest.MonkeyPatch, config: ServedConfig
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
@@ -116,7 +116,7 @@ def test_commands_hold_no_secret_and_each_model_its_gpus(
 
 @pytest.mark.vllm
 @pytest.mark.slow
-def test_vllms_own_command_line_starts_under_its_name() -> None:
+def test_the_serve_wrapper_starts_the_vllm_cli() -> None:
     command = [sys.executable, "-m", "megadistill.inference.vllm_serve", "--help"]
     environment = {**os.environ, **vllm_environment(1, gpu=False)}
     ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

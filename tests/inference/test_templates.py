@@ -8,7 +8,7 @@ from megadistill.inference import templates
 from megadistill.inference.templates import load_template
 
 
-def test_values_are_put_in_as_they_are(tmp_path: Path) -> None:
+def test_values_are_substituted_verbatim(tmp_path: Path) -> None:
     file = tmp_path / "t.txt"
     file.write_text("=== system ===\nBe {brief}.\n=== user ===\n{question}: {answer}\n")
     template = load_template(str(file), ("question", "answer"))
@@ -20,7 +20,7 @@ def test_values_are_put_in_as_they_are(tmp_path: Path) -> None:
     assert load_template(str(file), ("question",)).hash != before
 
 
-def test_mistakes_are_named(tmp_path: Path) -> None:
+def test_invalid_templates_are_reported(tmp_path: Path) -> None:
     file = tmp_path / "t.txt"
     file.write_text("{question}")
     with pytest.raises(ValueError, match=r"t.txt: .*=== user ==="):
@@ -33,14 +33,14 @@ def test_mistakes_are_named(tmp_path: Path) -> None:
         load_template(str(file), ("question",))
 
 
-def test_a_byte_order_mark_hides_no_turn(tmp_path: Path) -> None:
+def test_a_byte_order_mark_does_not_hide_the_first_turn(tmp_path: Path) -> None:
     file = tmp_path / "t.txt"
     file.write_text("=== system ===\nBe brief.\n=== user ===\n{question}", encoding="utf-8-sig")
     assert len(load_template(str(file), ("question",)).turns) == 2
 
 
 @pytest.mark.parametrize("name", ["rewrite-v1", "rewrite-maths-v1", "fuse-v1", "judge-v1"])
-def test_packaged_templates_are_whole(name: str) -> None:
+def test_all_packaged_templates_load(name: str) -> None:
     names = {
         "fuse": ("question", "answer", "rewrite"),
         "judge": ("question", "answer", "candidate"),

@@ -44,7 +44,7 @@ def decoded(name, prompt, response):
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-def test_what_a_template_renders_is_split_into_its_thought_and_answer(name):
+def test_a_rendered_response_is_split_into_thought_and_answer(name):
     text = decoded(name, *exchange(name, THOUGHT, "At noon."))
     assert split_thought(text) == SplitText(THOUGHT, "At noon.", is_unfinished=False)
     assert not [t for t in FAMILIES[name].special if t in text and "think>" not in t]
@@ -52,7 +52,7 @@ def test_what_a_template_renders_is_split_into_its_thought_and_answer(name):
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-def test_a_response_that_is_cut_inside_its_thought_has_no_answer(name):
+def test_a_response_truncated_inside_its_thought_has_no_answer(name):
     prompt, response = exchange(name, THOUGHT, "At noon.")
     text = decoded(name, prompt, response.partition(" No,")[0])
     assert split_thought(text) == SplitText("Is it at dawn?", "", is_unfinished=True)

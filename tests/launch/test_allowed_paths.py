@@ -30,7 +30,7 @@ def test_runs_and_exports_stay_below_the_allowed_roots(
     open_run(config, ["runs_dir=/anywhere"])
 
 
-def test_the_directory_of_a_run_counts_not_where_its_configuration_would_have_it(
+def test_allowed_roots_apply_to_the_actual_run_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("allowed", "elsewhere"):
@@ -41,7 +41,7 @@ def test_the_directory_of_a_run_counts_not_where_its_configuration_would_have_it
         open_run(tmp_path / "elsewhere", ())
 
 
-def test_preparations_and_refinements_stay_there_too(
+def test_allowed_roots_also_apply_to_prepare_and_refine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("MEGADISTILL_ROOTS", "/nowhere")

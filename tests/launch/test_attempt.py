@@ -88,7 +88,9 @@ def failure(node: int, what: str, when: float) -> Failure:
 
 
 @pytest.mark.integration
-def test_place_comes_from_slurms_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_node_context_comes_from_slurm_variables(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     make_command(tmp_path, "scontrol", 'echo "$3" >"$0.asked"; printf "n1\\nn2\\n"')
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     found = slurm_context(SLURM)
@@ -129,7 +131,7 @@ def test_a_heterogeneous_jobs_nodes_come_in_the_order_of_its_components(
         slurm_context({**HETEROGENEOUS, "SLURM_HET_SIZE": "3"})
 
 
-def test_in_a_container_the_job_script_stands_in_for_scontrol(
+def test_in_a_container_the_job_script_replaces_scontrol(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -148,7 +150,7 @@ def test_a_task_of_an_array_is_requeued_alone() -> None:
     assert own_job({"SLURM_JOB_ID": "41", **array}) == "41_7"
 
 
-def test_a_place_outside_srun_or_beside_another_task_is_refused() -> None:
+def test_running_outside_srun_or_with_multiple_tasks_per_node_is_rejected() -> None:
     with pytest.raises(ValueError, match=r"SLURM_STEP_ID: .*srun"):
         slurm_context({"SLURM_JOB_ID": "41"})
     with pytest.raises(ValueError, match=r"SLURM_LOCALID: \D*1.*--ntasks-per-node=1"):
@@ -166,7 +168,7 @@ def test_rendezvous_ports_differ_by_job_and_attempt() -> None:
 PLAN = layout(make_config(parallel={"dp": 2}), 2, 0)
 
 
-def test_the_other_nodes_find_the_launch_of_node_0_and_no_older_one(run: RunDir) -> None:
+def test_other_nodes_wait_for_the_current_launch_and_ignore_stale_ones(run: RunDir) -> None:
     old = begin_launch(run, context(0, "before"), PLAN)
     with pytest.raises(RuntimeError, match=r"node 1 \(beta\): .*0 s .*node 0 \(alph"):
         await_launch(run, context(1), timeout_s=0.2)
@@ -179,7 +181,7 @@ def test_the_other_nodes_find_the_launch_of_node_0_and_no_older_one(run: RunDir)
     assert json.loads(launch_file(run).read_text())["launch_id"] == "now"
 
 
-def test_files_by_which_nodes_met_are_kept_while_one_may_still_read_them(run: RunDir) -> None:
+def test_rendezvous_files_are_kept_while_a_node_may_still_read_them(run: RunDir) -> None:
     """A node may be about to read how its attempt ended, also when two have followed quickly."""
     for number in range(3):
         begin_launch(run, context(0, str(number)), PLAN)
@@ -205,19 +207,19 @@ def test_a_run_has_one_owner_at_a_time(run: RunDir) -> None:
         pass
 
 
-def test_a_run_at_work_cannot_be_submitted_by_its_directory_either(run: RunDir) -> None:
+def test_an_active_run_cannot_be_resubmitted_by_directory(run: RunDir) -> None:
     with sole_owner(run, wait_s=0), pytest.raises(ValueError, match="in use"):
         create_run(run, run.load_config())
 
 
-def test_a_restart_beyond_max_attempts_is_refused() -> None:
+def test_a_restart_beyond_max_attempts_is_rejected() -> None:
     config = make_config(cluster={"max_attempts": 2})
     check_restarts(config, replace(context(0), restarts=2))
     with pytest.raises(ValueError, match=r"cluster\.max_attempts: .*restart 3"):
         check_restarts(config, replace(context(0), restarts=3))
 
 
-def test_notices_and_verdicts_survive_the_way(tmp_path: Path) -> None:
+def test_heartbeats_and_outcomes_round_trip(tmp_path: Path) -> None:
     one, two = Heartbeats(directory=tmp_path, node=1), Heartbeats(directory=tmp_path, node=2)
     assert two.read(1) is None
     assert two.silent_s(1) is None
@@ -230,7 +232,7 @@ def test_notices_and_verdicts_survive_the_way(tmp_path: Path) -> None:
     assert two.read_outcome() == end
 
 
-def test_a_pause_of_all_nodes_is_nobodys_silence(
+def test_a_pause_of_all_nodes_does_not_trigger_a_heartbeat_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The file system hangs for five minutes, and node 1 goes on a little before node 0."""
@@ -256,17 +258,17 @@ def test_the_earliest_failure_of_all_nodes_is_the_cause(attempt: Attempt) -> Non
     assert (end.status, end.message) == ("failed", "first")
 
 
-def test_a_node_that_never_appears_is_given_up(attempt: Attempt) -> None:
+def test_a_node_that_never_starts_times_out(attempt: Attempt) -> None:
     said = attempt.until(Heartbeat()).message
     assert re.fullmatch(r"node 1 \(beta\) .*start.* \d+ s", said)
 
 
-def test_a_node_that_stops_changing_its_notice_is_given_up(attempt: Attempt) -> None:
+def test_a_node_with_a_stale_heartbeat_times_out(attempt: Attempt) -> None:
     attempt.theirs.post(Heartbeat(), every_s=0)
     assert re.match(r"node 1 \(beta\) .*heartbeat", attempt.until(Heartbeat()).message)
 
 
-def test_trainers_that_do_not_end_with_the_others_are_a_failure(
+def test_trainers_that_do_not_exit_with_the_others_fail_the_attempt(
     run: RunDir, attempt: Attempt
 ) -> None:
     attempt.referee.timeouts = replace(QUICK, silence_s=60)
@@ -283,7 +285,7 @@ def test_trainers_that_ignore_a_stop_request_are_a_failure(run: RunDir, attempt:
     assert run.stop_file.read_text() == "SIGUSR1"
 
 
-def test_the_verdict_follows_the_progress_once_all_trainers_have_ended(
+def test_the_outcome_depends_on_progress_once_all_trainers_have_exited(
     run: RunDir, attempt: Attempt
 ) -> None:
     attempt.referee.timeouts = replace(QUICK, silence_s=60)
@@ -299,7 +301,7 @@ def test_the_verdict_follows_the_progress_once_all_trainers_have_ended(
     assert attempt.until(done).status == "done"
 
 
-def test_a_member_gives_up_without_node_0(tmp_path: Path) -> None:
+def test_a_follower_times_out_without_node_0(tmp_path: Path) -> None:
     heartbeats = Heartbeats(directory=tmp_path, node=1)
     member = Follower(context=context(1), heartbeats=heartbeats, timeouts=QUICK)
     assert member.outcome(Heartbeat()) is None

@@ -20,7 +20,7 @@ def failure(what: str, detail: str = "", node: int = 1) -> Failure:
     return Failure(node=node, what=f"{what} on node {node} (host{node})", when=0.0, detail=detail)
 
 
-def test_the_place_and_numbers_do_not_make_another_error() -> None:
+def test_error_matching_ignores_ranks_and_numbers() -> None:
     one = failure("trainer-1 ended with exit code 1", "12:01 step 7\nValueError: at 0x7fab, 3.5", 1)
     two = failure("trainer-0 ended with exit code 1", "13:02 x\nValueError: at 0x12, 4.25\n\n", 2)
     assert error_text(one) == error_text(two)
@@ -28,7 +28,7 @@ def test_the_place_and_numbers_do_not_make_another_error() -> None:
     assert error_text(failure("engine-0 was killed by SIGKILL")) != error_text(one)
 
 
-def test_the_same_error_is_recognised_at_the_same_step_only(run: RunDir) -> None:
+def test_an_error_counts_as_repeated_only_at_the_same_step(run: RunDir) -> None:
     crash, kill = failure("trainer-0 ended with exit code 1"), failure("trainer-0 was killed")
     assert note_failure(run, 0, crash) is None
     assert note_failure(run, 1, kill) is None

@@ -60,7 +60,7 @@ def test_a_submitted_run_is_queued(run: RunDir, monkeypatch: pytest.MonkeyPatch)
     assert run_state(run) == ("queued", "job 7 is PENDING (Resources)")
 
 
-def test_the_newest_job_is_asked_for(run: RunDir) -> None:
+def test_the_newest_job_is_queried(run: RunDir) -> None:
     folder = run.path / "jobs" / "20260101-000000-abc"
     folder.mkdir(parents=True)
     (folder / "12_submitted.pkl").touch()
@@ -79,7 +79,7 @@ def test_a_run_goes_from_starting_to_running_to_stopping(run: RunDir) -> None:
 
 
 @pytest.mark.parametrize(("status", "state"), [("stopped", "stopped"), ("failed", "failed")])
-def test_an_ended_attempt_is_the_state_of_the_run(run: RunDir, status: str, state: str) -> None:
+def test_the_run_state_reflects_the_ended_attempt(run: RunDir, status: str, state: str) -> None:
     begin(run)
     write_end(run, 0, {"status": status, "message": "so it was", "failure": None})
     assert run_state(run) == (state, "so it was")
@@ -91,7 +91,7 @@ def test_a_finished_run_is_done(run: RunDir) -> None:
     assert run_state(run) == ("done", "")
 
 
-def test_nodes_that_have_gone_quiet_are_silent(run: RunDir) -> None:
+def test_nodes_with_stale_heartbeats_are_reported_as_silent(run: RunDir) -> None:
     begin(run)
     assert [node.state for node in read_nodes(run)] == ["running"]
     silence(run)
@@ -112,7 +112,7 @@ def test_nodes_that_have_gone_quiet_are_silent(run: RunDir) -> None:
         (None, 2000, "silent"),
     ],
 )
-def test_a_trainer_that_hangs_is_seen_though_its_node_lives(
+def test_a_hung_trainer_is_detected_on_a_live_node(
     run: RunDir, step_s: float | None, quiet_s: float, state: str
 ) -> None:
     begin(run)
@@ -130,7 +130,7 @@ def test_a_trainer_that_hangs_is_seen_though_its_node_lives(
     assert ("trainers" in why) == (state == "silent")
 
 
-def test_what_earlier_attempts_ended_by_is_kept_when_the_next_begins(run: RunDir) -> None:
+def test_outcomes_of_earlier_attempts_are_preserved(run: RunDir) -> None:
     context, plan = local_context(), layout(run.load_config(), 1, 0)
     begin_launch(run, context, plan)
     run.write_progress({"step": 2, "steps": 4, "phase": "general", "done": False})
@@ -148,7 +148,7 @@ def test_what_earlier_attempts_ended_by_is_kept_when_the_next_begins(run: RunDir
     assert [one.step for one in found] == [2, 2, 2, None]
 
 
-def test_an_attempt_that_failed_and_was_requeued_has_failed(run: RunDir) -> None:
+def test_a_failed_and_requeued_attempt_is_reported_as_failed(run: RunDir) -> None:
     message = "engine-0 ended with exit code 3"
     past = {"attempt": 0, "status": "failed", "message": message, "step": 3}
     (run.path / "state" / "attempts.jsonl").write_text(json.dumps(past | {"later": 1}) + "\n")
@@ -170,14 +170,14 @@ def test_each_attempt_has_an_outcome_and_a_reason(run: RunDir) -> None:
     assert last_error(run) == "attempt 0 at step 2: trainer-3 was killed"
 
 
-def test_a_stages_run_is_shown_to_be_at_work_here(run: RunDir, tmp_path: Path) -> None:
+def test_a_stage_with_an_active_local_run_is_shown_as_running(run: RunDir, tmp_path: Path) -> None:
     stage = StageRecord(name="train", root=tmp_path / "stage", run=run.path, steps=4)
     assert stage.state({}).status == "not submitted"
     begin(run)
     assert stage.state({}).status == "running"
 
 
-def test_the_work_on_every_export_is_counted(tmp_path: Path) -> None:
+def test_evaluation_progress_is_reported_per_export(tmp_path: Path) -> None:
     work = {"verb": "eval", "config": "eval.yaml", "tries": 2}
     run = make_run(tmp_path / "tiny", camopd_tree(checkpoint={"on_export": work}))
     for export, shards in (("step-000012", "b"), ("step-000002", "bdf"), ("step-000010", "d")):

@@ -107,7 +107,7 @@ def run_cli(*words: str) -> int:
 
 @pytest.mark.integration
 @pytest.mark.timeout(1800)
-def test_a_campaign_runs_here_and_does_nothing_twice(
+def test_a_local_campaign_runs_each_stage_once(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_campaign(folder)
@@ -134,7 +134,7 @@ def test_a_campaign_runs_here_and_does_nothing_twice(
 
 
 @pytest.mark.integration
-def test_a_failed_stage_keeps_back_only_what_needs_it(
+def test_a_failed_stage_blocks_only_its_dependents(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stages = {
@@ -165,7 +165,7 @@ def test_requesting_memory_does_not_repeat_a_stage(folder: Path) -> None:
     assert digest(gpus_per_node=1) != digest()
 
 
-def test_a_stage_is_what_it_does_and_what_it_depends_on(folder: Path) -> None:
+def test_a_stage_digest_depends_on_its_command_and_dependencies(folder: Path) -> None:
     def digests(**changed: Any) -> dict[str, str]:
         campaign = Campaign.load(write_campaign(folder, **changed))
         return {name: stage.digest for name, stage in campaign.plans.items()}
@@ -180,7 +180,7 @@ def test_a_stage_is_what_it_does_and_what_it_depends_on(folder: Path) -> None:
     assert all(after[name] != before[name] for name in before)
 
 
-def test_a_train_stage_is_its_run_whose_inputs_must_not_change(folder: Path) -> None:
+def test_a_train_stage_maps_to_a_run_and_rejects_changed_inputs(folder: Path) -> None:
     (folder / "train.yaml").write_text(
         yaml.safe_dump(settings(runs_dir=str(folder / "runs"), cluster={"nodes": 2}))
     )
@@ -229,7 +229,7 @@ def train_stage(folder: Path, *args: str, **changed: Any) -> Campaign:
     return Campaign.load(write_campaign(folder, stages={"train": stage}))
 
 
-def test_a_finished_run_stays_done_when_only_how_it_computes_changes(folder: Path) -> None:
+def test_a_finished_run_stays_done_when_only_execution_settings_change(folder: Path) -> None:
     campaign = train_stage(folder)
     campaign.begin()
     gang = campaign.stages["train"]
@@ -246,7 +246,7 @@ def test_a_finished_run_stays_done_when_only_how_it_computes_changes(folder: Pat
 
 
 @pytest.mark.integration
-def test_a_changed_run_is_refused_before_anything_is_written_or_looked_for_in_the_queue(
+def test_a_changed_run_is_rejected_before_writing_files_or_querying_slurm(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its job may be at work for the old settings."""
@@ -263,7 +263,7 @@ def test_a_changed_run_is_refused_before_anything_is_written_or_looked_for_in_th
     assert (campaign.root / "campaign.yaml").read_text() == before
 
 
-def test_what_a_run_computes_has_each_part_that_changes_it() -> None:
+def test_the_run_identity_includes_every_setting_that_affects_results() -> None:
     lora = {"rank": 16, "alpha": 32}
     student = {"path": "student"}
     every: list[dict[str, Any]] = [
@@ -280,7 +280,7 @@ def test_what_a_run_computes_has_each_part_that_changes_it() -> None:
 
 
 @pytest.mark.integration
-def test_a_run_here_is_saved_when_the_campaign_is_interrupted(
+def test_a_local_run_is_saved_when_the_campaign_is_interrupted(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gang = train_stage(folder).stages["train"]
@@ -303,7 +303,7 @@ def test_a_run_here_is_saved_when_the_campaign_is_interrupted(
     assert saved.exists()
 
 
-def test_text_that_looks_like_a_number_stays_text_in_the_copy_of_a_configuration(
+def test_numeric_looking_strings_stay_strings_in_the_copied_config(
     folder: Path,
 ) -> None:
     (folder / "eval.yaml").write_text('systems: {"1e-5": {path: "1e-5"}}')
@@ -314,7 +314,7 @@ def test_text_that_looks_like_a_number_stays_text_in_the_copy_of_a_configuration
     assert read_tree(copy) == {"systems": {"1e-5": {"path": "1e-5"}}}
 
 
-def test_jobs_that_an_evaluation_submits_go_to_the_campaigns_site(folder: Path) -> None:
+def test_evaluation_jobs_inherit_the_cluster_settings_of_the_campaign(folder: Path) -> None:
     (folder / "eval.yaml").write_text("cluster: {gpus_per_node: 1, time_minutes: 60}")
     stage = {"verb": "eval", "config": str(folder / "eval.yaml")}
     site = {"partition": "hopper", "modules": ["cuda"], "time_minutes": 30}
@@ -324,7 +324,7 @@ def test_jobs_that_an_evaluation_submits_go_to_the_campaigns_site(folder: Path) 
     assert read_tree(copy) == {"cluster": {"partition": "hopper", "modules": ["cuda"], **own}}
 
 
-def test_a_command_line_that_cannot_be_read_is_refused_before_anything_starts(
+def test_an_invalid_command_line_is_rejected_before_anything_starts(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stages = {"odd": {"verb": "convert", "args": ["jax", "a", "b"]}}
@@ -337,7 +337,7 @@ def test_a_command_line_that_cannot_be_read_is_refused_before_anything_starts(
     assert "stages.odd.inputs: found 'nowhere'" in capsys.readouterr().err
 
 
-def test_a_stage_takes_the_sites_settings_and_its_own_resources() -> None:
+def test_a_stage_merges_site_settings_with_its_own_resources() -> None:
     site = ClusterConfig(partition="a", account="me", nodes=9, modules=["cuda"])
     own = ClusterConfig(nodes=4, gpus_per_node=8)
     merged = inherit(own, site)
@@ -348,7 +348,7 @@ def test_a_stage_takes_the_sites_settings_and_its_own_resources() -> None:
     assert not with_resources(merged, work).exclusive
 
 
-def test_placeholders_are_words_not_shell(folder: Path) -> None:
+def test_placeholders_are_substituted_without_shell_expansion(folder: Path) -> None:
     stages = {"array": {"verb": "eval", "args": ["part={shard}/{shards}", "$(id) {x}"], "array": 2}}
     campaign = Campaign.load(write_campaign(folder, stages=stages))
     assert campaign.commands()["array"] == [
@@ -358,7 +358,7 @@ def test_placeholders_are_words_not_shell(folder: Path) -> None:
     assert os.environ["MEGADISTILL_TEST_LEDGER"]
 
 
-def test_a_sweep_is_an_array_of_runs_with_names_of_their_own(folder: Path) -> None:
+def test_a_sweep_is_an_array_of_uniquely_named_runs(folder: Path) -> None:
     stages = {
         "sweep": {
             "verb": "train",
@@ -405,7 +405,7 @@ def test_status_and_resume_work_from_any_directory(
 
 
 @pytest.mark.integration
-def test_when_slurm_does_not_answer_the_files_do(
+def test_status_falls_back_to_files_when_slurm_is_unavailable(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     Campaign.load(write_campaign(folder)).begin()
@@ -426,7 +426,7 @@ def test_when_slurm_does_not_answer_the_files_do(
 
 
 @pytest.mark.integration
-def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
+def test_resuming_without_slurm_reports_the_remaining_work_in_one_line(
     folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     campaign = Campaign.load(write_campaign(folder))
@@ -454,7 +454,7 @@ def test_to_resume_without_the_queue_is_one_line_that_says_what_is_left(
 
 
 @pytest.mark.integration
-def test_a_campaign_of_which_slurm_takes_no_job_leaves_no_directory(
+def test_a_campaign_rejected_by_slurm_leaves_no_directory(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_campaign(refusing)
@@ -470,7 +470,7 @@ def test_a_campaign_of_which_slurm_takes_no_job_leaves_no_directory(
 
 
 @pytest.mark.integration
-def test_a_stage_that_submits_jobs_from_a_container_is_named(
+def test_a_stage_that_submits_jobs_from_a_container_is_reported(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (refusing / "eval.yaml").write_text("cluster: {time_minutes: 60}")
@@ -484,7 +484,7 @@ def test_a_stage_that_submits_jobs_from_a_container_is_named(
     assert re.match("table: .*submit.*container", capsys.readouterr().out)
 
 
-def test_a_directory_without_stages_is_named(
+def test_a_directory_without_stages_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_cli("campaign", "status", str(tmp_path)) == 2
@@ -493,7 +493,7 @@ def test_a_directory_without_stages_is_named(
 
 
 @pytest.mark.parametrize("text", ["{nope", "[]", "{}", '{"stages": 3}'])
-def test_stages_that_nobody_can_read_are_one_line(
+def test_a_corrupt_stages_file_gives_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str
 ) -> None:
     (tmp_path / "stages.json").write_text(text)

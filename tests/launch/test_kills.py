@@ -30,7 +30,7 @@ from tests.launch.test_stages import ROOT, items_shard, ledger, stage
 from tests.launch.test_submit import make_command
 
 
-def test_a_run_begins_though_a_lost_machine_left_files_of_the_attempt_empty(tmp_path: Path) -> None:
+def test_a_run_starts_despite_empty_attempt_files_after_a_power_failure(tmp_path: Path) -> None:
     """Heartbeats are not flushed: after a power failure the name may be there without the content."""
     config = make_config(runs_dir=str(tmp_path))
     run = RunDir.of(config)
@@ -44,7 +44,7 @@ def test_a_run_begins_though_a_lost_machine_left_files_of_the_attempt_empty(tmp_
 
 
 @pytest.mark.integration
-def test_two_calls_at_once_submit_everything_once(
+def test_concurrent_calls_submit_each_job_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slurm = FakeSlurm(monkeypatch)
@@ -64,7 +64,7 @@ def test_two_calls_at_once_submit_everything_once(
 
 
 @pytest.mark.integration
-def test_a_job_is_known_though_its_submission_was_killed_before_it_was_noted(
+def test_a_job_is_recovered_if_submission_dies_before_recording_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_command(tmp_path, "sbatch", f'echo x >>{tmp_path}/asked; echo "Submitted batch job 7"')
@@ -86,7 +86,7 @@ def test_a_job_is_known_though_its_submission_was_killed_before_it_was_noted(
 
 
 @pytest.mark.integration
-def test_a_job_that_waits_is_released_when_the_controller_answers_again(
+def test_a_held_job_is_released_when_the_controller_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     away = "slurm_suspend error: Unable to contact slurm controller (connect failure)"
@@ -144,7 +144,7 @@ Campaign.load(sys.argv[1]).stages["train"].run_here()
 
 
 @pytest.mark.integration
-def test_a_killed_campaign_leaves_no_run_at_work_that_would_refuse_the_next(
+def test_a_killed_campaign_leaves_no_active_run_that_blocks_a_restart(
     tmp_path: Path,
 ) -> None:
     tree = settings(runs_dir=str(tmp_path / "runs"))
@@ -172,7 +172,7 @@ def test_a_killed_campaign_leaves_no_run_at_work_that_would_refuse_the_next(
         time.sleep(0.1)
 
 
-def test_what_needs_a_stage_waits_for_its_shards_that_were_submitted_again(
+def test_dependent_stages_wait_for_resubmitted_shards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An array of which a task has failed ends badly, and Slurm cancels what was to follow it."""
@@ -195,7 +195,7 @@ def test_what_needs_a_stage_waits_for_its_shards_that_were_submitted_again(
     assert jobs["sum"] == ["5"]
 
 
-def test_the_newest_job_of_a_run_is_found_whatever_the_clock_of_who_submitted_it(
+def test_the_newest_job_is_found_despite_clock_differences(
     tmp_path: Path,
 ) -> None:
     """The hour before the end of summer time comes twice, and login nodes may have other time zones."""
@@ -206,7 +206,7 @@ def test_the_newest_job_of_a_run_is_found_whatever_the_clock_of_who_submitted_it
     assert attempts._newest_job(RunDir(tmp_path)) == (8, False)
 
 
-def test_a_file_that_is_linked_again_leaves_no_other_name(tmp_path: Path) -> None:
+def test_relinking_a_file_leaves_no_temporary_files(tmp_path: Path) -> None:
     (tmp_path / "made").write_text("1")
     (tmp_path / "results").mkdir()
     for _ in range(2):

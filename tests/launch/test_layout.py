@@ -208,7 +208,7 @@ def test_the_layout_of_a_heterogeneous_job(
         ),
     ],
 )
-def test_a_second_component_that_fits_nothing_is_refused(
+def test_an_unusable_second_job_component_is_rejected(
     changed: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ValueError, match=message):
@@ -295,9 +295,7 @@ def test_a_layout_is_described_node_by_node() -> None:
         (1, "trainer 0-1 on core 0-1, 2-3, engine 0 on core 4-5"),
     ],
 )
-def test_a_nodes_cores_are_shared_out_among_roles_that_work_at_once(
-    staleness: int, expected: str
-) -> None:
+def test_cores_are_divided_among_concurrent_roles(staleness: int, expected: str) -> None:
     rollout = {"threads": 0, "max_staleness": staleness}
     config = make_config(parallel={"dp": 2, "threads": 0}, rollout=rollout)
     (node,) = layout(config, 1, 0, cores=range(6)).nodes
@@ -307,6 +305,6 @@ def test_a_nodes_cores_are_shared_out_among_roles_that_work_at_once(
     assert re.match(r"trainer 0-1 on CPU \(\D*share\D*\)", unknown.describe())
 
 
-def test_roles_of_a_given_number_of_threads_go_where_there_is_room() -> None:
+def test_roles_with_an_explicit_thread_count_are_not_pinned() -> None:
     (node,) = layout(make_config(parallel={"dp": 2}), 1, 0, cores=range(6)).nodes
     assert [(role.threads, role.cores) for role in node.roles] == [(1, ())] * 3

@@ -103,7 +103,7 @@ def test_ranks_engines_and_weights_find_the_network_between_the_nodes(
 
 
 @pytest.mark.integration
-def test_an_interface_that_leads_nowhere_fails_the_run_instead_of_hanging_it(
+def test_an_unreachable_interface_fails_the_run_instead_of_hanging_it(
     nodes: list[int], tmp_path: Path
 ) -> None:
     config = write_config(tmp_path, cluster={"rollout_nodes": 1})

@@ -178,7 +178,7 @@ def test_a_run_ends_when_its_trainers_are_done(job: Job) -> None:
     assert not is_alive(job.pid("engine-0"))
 
 
-def test_a_trainer_keeps_to_its_share_of_the_cores(job: Job) -> None:
+def test_a_trainer_is_pinned_to_its_share_of_the_cores(job: Job) -> None:
     job.configure(parallel={"dp": 2, "threads": 0})
     job.play("trainer-0", "work 3 trainer-1 engine-0")
     job.start()
@@ -189,7 +189,7 @@ def test_a_trainer_keeps_to_its_share_of_the_cores(job: Job) -> None:
     assert job.seen("trainer-1")["OMP_NUM_THREADS"] == str(len(every) - len(every) // 2)
 
 
-def test_gpu_roles_see_their_share_of_the_gpus_on_offer(job: Job) -> None:
+def test_gpu_roles_see_their_share_of_the_visible_gpus(job: Job) -> None:
     job.configure(
         rollout={"engines": 1, "tp": 2, "placement": "split"}, cluster={"gpus_per_node": 4}
     )
@@ -201,7 +201,7 @@ def test_gpu_roles_see_their_share_of_the_gpus_on_offer(job: Job) -> None:
     assert job.seen("engine-0")["CUDA_VISIBLE_DEVICES"] == "5,6"
 
 
-def test_an_engine_that_reads_the_first_trainers_memory_sees_its_gpu(job: Job) -> None:
+def test_an_ipc_engine_sees_the_gpu_of_the_first_trainer(job: Job) -> None:
     rollout = {"engines": 2, "placement": "colocated", "publish": "ipc"}
     job.configure(rollout=rollout, cluster={"gpus_per_node": 2})
     job.play("trainer-0", "work 3 trainer-1 engine-0 engine-1")
@@ -211,7 +211,7 @@ def test_an_engine_that_reads_the_first_trainers_memory_sees_its_gpu(job: Job) -
     assert job.seen("engine-1")["CUDA_VISIBLE_DEVICES"] == "4,3"
 
 
-def test_too_few_gpus_on_offer_are_refused_by_key(job: Job) -> None:
+def test_too_few_visible_gpus_are_reported_with_the_config_key(job: Job) -> None:
     job.configure(rollout={"placement": "colocated"}, cluster={"gpus_per_node": 4})
     job.start(CUDA_VISIBLE_DEVICES="3,4")
     code, output = job.finish()
@@ -219,7 +219,7 @@ def test_too_few_gpus_on_offer_are_refused_by_key(job: Job) -> None:
     assert re.search(r"cluster\.gpus_per_node: .*GPU 3\D*2", output)
 
 
-def test_a_crash_names_the_culprit_and_ends_the_others(job: Job) -> None:
+def test_a_crash_reports_the_failed_role_and_stops_the_others(job: Job) -> None:
     job.configure(parallel={"dp": 2})
     job.play("trainer-0", "work 1000")
     job.play("engine-0", "crash 0.2 trainer-0 trainer-1")
@@ -231,7 +231,7 @@ def test_a_crash_names_the_culprit_and_ends_the_others(job: Job) -> None:
     assert not any(is_alive(job.pid(role)) for role in ("trainer-0", "trainer-1", "engine-0"))
 
 
-def test_a_users_mistake_is_told_in_its_own_words_alone(job: Job) -> None:
+def test_a_user_error_is_reported_with_only_its_message(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "blame 0")
     job.start()
@@ -251,7 +251,7 @@ def test_a_role_killed_by_a_signal_is_a_failure(job: Job) -> None:
     assert "trainer-0 was killed by SIGKILL" in output
 
 
-def test_trainers_that_leave_before_the_end_are_a_failure(job: Job) -> None:
+def test_trainers_that_exit_early_fail_the_run(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "work 0")
     job.start()
@@ -261,7 +261,7 @@ def test_trainers_that_leave_before_the_end_are_a_failure(job: Job) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_has_the_run_saved_and_is_no_failure(job: Job, number: signal.Signals) -> None:
+def test_a_signal_saves_the_run_without_failing_it(job: Job, number: signal.Signals) -> None:
     job.configure()
     job.play("trainer-0", "work 1000")
     job.start()
@@ -300,7 +300,7 @@ def test_no_process_outlives_a_killed_node(job: Job) -> None:
     wait_until(lambda: not any(is_alive(pid) for pid in pids))
 
 
-def test_a_stubborn_engine_and_its_child_are_killed_at_the_end(job: Job) -> None:
+def test_an_engine_that_ignores_sigterm_is_killed_with_its_child(job: Job) -> None:
     job.configure()
     job.play("engine-0", "stubborn")
     job.play("trainer-0", "work 5 engine-0")
@@ -322,7 +322,7 @@ def test_nodes_end_together_when_the_run_is_done(job: Job) -> None:
     assert job.seen("trainer-1")["MASTER_PORT"] == job.seen("trainer-0")["MASTER_PORT"]
 
 
-def test_a_crash_on_another_node_ends_all_and_node_0_tells_why(job: Job) -> None:
+def test_a_crash_on_another_node_stops_all_nodes_and_node_0_reports_the_cause(job: Job) -> None:
     job.configure(parallel={"dp": 2})
     job.play("trainer-0", "work 1000")
     job.play("trainer-1", "crash 0.2 trainer-0")
@@ -347,7 +347,7 @@ def test_a_signal_to_any_node_stops_the_run(job: Job) -> None:
 
 
 @pytest.mark.parametrize("silent", [0, 1])
-def test_a_node_that_falls_silent_is_given_up(job: Job, silent: int) -> None:
+def test_a_node_without_heartbeats_times_out(job: Job, silent: int) -> None:
     job.configure(parallel={"dp": 2})
     job.play("trainer-0", "work 1000")
     job.start(num_nodes=2, FAKE_SILENCE_S="4")
@@ -373,7 +373,7 @@ def test_two_jobs_cannot_work_on_one_run(job: Job) -> None:
     assert job.nodes[0].poll() is None
 
 
-def test_a_start_that_is_refused_leaves_the_run_as_it_is(job: Job) -> None:
+def test_a_rejected_start_leaves_the_run_unchanged(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "work 1000")
     job.start()
@@ -389,7 +389,7 @@ def test_a_start_that_is_refused_leaves_the_run_as_it_is(job: Job) -> None:
     assert job.run.config_file.read_text() == before
 
 
-def test_a_run_that_is_done_answers_at_once_and_goes_on_when_it_gets_more_steps(job: Job) -> None:
+def test_a_finished_run_exits_immediately_and_resumes_when_given_more_steps(job: Job) -> None:
     job.configure(steps=2)
     job.play("trainer-0", "work 2")
     job.start()
@@ -406,7 +406,7 @@ def test_a_run_that_is_done_answers_at_once_and_goes_on_when_it_gets_more_steps(
     assert job.run.read_progress().step == 4
 
 
-def test_a_run_that_is_deleted_while_at_work_ends_with_one_line(job: Job) -> None:
+def test_deleting_an_active_run_gives_a_one_line_error(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "work 1000 engine-0")
     job.start()
@@ -419,7 +419,7 @@ def test_a_run_that_is_deleted_while_at_work_ends_with_one_line(job: Job) -> Non
     assert not any(is_alive(pid) for pid in pids)
 
 
-def test_a_gone_terminal_does_not_keep_a_run_from_being_saved(job: Job) -> None:
+def test_a_run_is_saved_after_its_terminal_closes(job: Job) -> None:
     job.configure()
     job.play("trainer-0", "work 1000")
     terminal, other_end = os.openpty()

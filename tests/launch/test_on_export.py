@@ -50,14 +50,14 @@ def left(run: RunDir) -> list[int]:
     return sorted(int(path.name.removeprefix("step-")) for path in run.exports.iterdir())
 
 
-def test_only_the_newest_exports_are_left(run: RunDir) -> None:
+def test_only_the_newest_exports_are_kept(run: RunDir) -> None:
     write_exports(run, 10, 20, 30, 40)
     (run.exports / ".step-000005.deleted").mkdir()  # a kill came between rename and deletion
     watch(run).look()
     assert left(run) == [30, 40]
 
 
-def test_a_copy_that_a_user_has_put_aside_is_left_alone(run: RunDir) -> None:
+def test_a_user_copy_of_an_export_is_not_deleted(run: RunDir) -> None:
     write_exports(run, 10, 20, 30)
     aside = run.exports / "step-000010-best"
     aside.mkdir()
@@ -68,7 +68,7 @@ def test_a_copy_that_a_user_has_put_aside_is_left_alone(run: RunDir) -> None:
     assert run.step_exports() == [run.step_export(20), run.step_export(30)]
 
 
-def test_exports_whose_work_is_done_go_before_older_ones(run: RunDir) -> None:
+def test_evaluated_exports_are_deleted_before_older_pending_ones(run: RunDir) -> None:
     write_exports(run, 10, 20, 30)
     for step in (10, 20, 30):
         submitted(run, step, done=step == 20)
@@ -86,7 +86,7 @@ def test_a_step_that_is_exported_again_can_be_deleted_again(run: RunDir) -> None
     assert left(run) == [20, 30]
 
 
-def test_a_run_that_gets_more_steps_has_its_new_student_evaluated_and_the_old_one_once(
+def test_extending_a_run_evaluates_the_new_export_without_repeating_the_old_one(
     run: RunDir,
 ) -> None:
     exports = watch(run, WorkConfig(verb="eval"))
@@ -102,7 +102,7 @@ def test_a_run_that_gets_more_steps_has_its_new_student_evaluated_and_the_old_on
 
 
 @pytest.mark.integration
-def test_an_export_is_measured_as_the_configuration_was_when_its_work_was_submitted(
+def test_an_export_is_evaluated_with_the_config_from_submission_time(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     FakeSlurm(monkeypatch)
@@ -117,7 +117,7 @@ def test_an_export_is_measured_as_the_configuration_was_when_its_work_was_submit
     assert read_tree(config) == {"name": "1e-5"}
 
 
-def test_an_export_that_goes_before_its_work_is_done_is_named(run: RunDir) -> None:
+def test_deleting_an_export_with_pending_work_is_logged(run: RunDir) -> None:
     write_exports(run, 10, 20, 30)
     for step in (10, 20, 30):
         submitted(run, step, done=False)
@@ -138,7 +138,7 @@ def test_an_export_is_not_deleted_while_its_work_is_being_submitted(run: RunDir)
 
 
 @pytest.mark.integration
-def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
+def test_missing_slurm_is_logged_once_per_export(run: RunDir) -> None:
     write_exports(run, 10)
     exports = watch(run, WorkConfig(verb="eval"))
     exports.look()
@@ -147,7 +147,7 @@ def test_without_slurm_the_run_says_so_once_an_export(run: RunDir) -> None:
     assert not exports.is_at_work(run.step_export(10))
 
 
-def test_a_look_costs_nothing_between_two(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_for_exports_is_rate_limited(run: RunDir, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(on_export, "LOOK_EVERY_S", 3600)
     exports = watch(run, keep=1)
     exports.look()
@@ -158,7 +158,7 @@ def test_a_look_costs_nothing_between_two(run: RunDir, monkeypatch: pytest.Monke
     assert left(run) == [20]
 
 
-def test_the_watch_follows_the_configuration(tmp_path: Path) -> None:
+def test_the_export_watcher_uses_the_configured_settings(tmp_path: Path) -> None:
     work = {"verb": "eval", "config": "eval.yaml"}
     config = make_config(
         steps=20,

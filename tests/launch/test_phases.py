@@ -201,7 +201,7 @@ def test_stopping_waits_for_the_save_and_a_rerun_resumes(tmp_path, monkeypatch, 
     assert again.spent_s() > 0.05
 
 
-def test_a_second_driver_is_refused_and_status_shows_the_first(tmp_path, capsys):
+def test_a_second_driver_is_rejected_and_status_shows_the_first(tmp_path, capsys):
     def program():
         yield from one_phase(items_stage(tmp_path, 0))
         with pytest.raises(ValueError, match=f"{tmp_path}: another process"):

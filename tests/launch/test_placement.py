@@ -133,7 +133,7 @@ def test_further_options_are_passed_on_and_replace_ours() -> None:
         ("--array=0-3", "--array"),
     ],
 )
-def test_an_option_that_cannot_work_is_refused(option: str, hint: str) -> None:
+def test_an_option_that_cannot_work_is_rejected(option: str, hint: str) -> None:
     for section in ({"sbatch_options": [option]}, {"cpu_jobs": {"sbatch_options": [option]}}):
         with pytest.raises(ConfigError, match=f"sbatch_options.*{hint}"):
             make_config(cluster=section)

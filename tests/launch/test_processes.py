@@ -17,7 +17,7 @@ pytestmark = pytest.mark.integration
 SLEEP = [sys.executable, "-S", "-c", "import time; print('up', flush=True); time.sleep(600)"]
 
 
-def test_slurms_signals_reach_neither_roles_nor_guard_not_even_while_they_start(
+def test_roles_and_the_guard_ignore_slurm_signals_even_during_startup(
     tmp_path: Path,
 ) -> None:
     processes = Processes()
@@ -33,7 +33,7 @@ def test_slurms_signals_reach_neither_roles_nor_guard_not_even_while_they_start(
     processes.close()
 
 
-def test_a_role_has_its_cores_from_its_first_moment(
+def test_cpu_affinity_is_set_before_a_role_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log, every = tmp_path / "log", os.sched_getaffinity(0)
@@ -56,7 +56,7 @@ def test_a_role_has_its_cores_from_its_first_moment(
     assert os.sched_getaffinity(0) == every
 
 
-def test_exits_come_in_their_order_with_the_last_lines(tmp_path: Path) -> None:
+def test_exits_are_reported_in_order_with_the_log_tail(tmp_path: Path) -> None:
     processes = Processes()
     go = tmp_path / "go"
     for name, awaited in (("late", go), ("early", tmp_path)):
@@ -84,7 +84,7 @@ def test_a_log_is_followed_as_it_grows(tmp_path: Path, capsys: pytest.CaptureFix
     assert capsys.readouterr().out == "one\ntwo\n"
 
 
-def test_a_role_that_is_ended_for_anothers_failure_says_where_it_stood(tmp_path: Path) -> None:
+def test_a_role_stopped_after_a_peer_failure_dumps_its_stack(tmp_path: Path) -> None:
     log, stacks = tmp_path / "log", tmp_path / "stacks"
     code = (
         "import pathlib, time\n"
@@ -104,7 +104,7 @@ def test_a_role_that_is_ended_for_anothers_failure_says_where_it_stood(tmp_path:
     assert "in wait_for_the_others" in stacks.read_text()
 
 
-def test_a_process_that_outlives_sigkill_is_given_up(
+def test_a_process_that_survives_sigkill_is_abandoned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     running = Processes()

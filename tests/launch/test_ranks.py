@@ -11,7 +11,7 @@ from tests.launch.configs import make_config
 pytestmark = pytest.mark.integration
 
 
-def test_ranks_that_share_the_cores_out_have_their_part_of_them(tmp_path: Path) -> None:
+def test_the_thread_count_of_each_rank_matches_its_cores(tmp_path: Path) -> None:
     code = "import os; print(os.environ['OMP_NUM_THREADS'], len(os.sched_getaffinity(0)))"
     config = make_config(parallel={"threads": 0, "dp": 2})
     run_ranks(config, [sys.executable, "-S", "-c", code], tmp_path)

@@ -47,7 +47,7 @@ def test_a_job_leaves_nothing_in_the_scratch_directory(
     assert [path.name for path in tmp_path.iterdir()] == ["megadistill-42"]
 
 
-def test_gpus_modules_scratch_and_variables(tmp_path: Path) -> None:
+def test_the_job_script_sets_gpus_modules_scratch_and_environment_variables(tmp_path: Path) -> None:
     lines = job_script(tmp_path, profile("_generic")).splitlines()
     for line in (
         "#SBATCH --gpus-per-node=h100:8",

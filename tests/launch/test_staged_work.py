@@ -52,7 +52,7 @@ def run(work: StagedWork, **options: bool) -> str:
     return work.carry_out(lambda: finish(work), **options)
 
 
-def test_stages_run_here_in_order_and_make_a_result_once(
+def test_local_stages_run_in_order_and_only_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(make_work(tmp_path)) == "6"
@@ -71,7 +71,7 @@ def test_stages_run_here_in_order_and_make_a_result_once(
     ]
 
 
-def test_a_stage_that_fails_keeps_back_what_reads_it_and_there_is_no_result(
+def test_a_failed_stage_blocks_its_dependents_and_the_result(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     work = make_work(tmp_path)
@@ -89,7 +89,7 @@ def test_a_stage_that_fails_keeps_back_what_reads_it_and_there_is_no_result(
     assert "bad luck, always" in found["items"].detail
 
 
-def test_a_shard_is_named_by_the_names_of_those_it_reads_before_they_have_run(
+def test_a_shard_key_derives_from_its_input_keys_before_they_have_run(
     tmp_path: Path,
 ) -> None:
     before = make_work(tmp_path)
@@ -128,7 +128,7 @@ class FakeSlurm:
 CLUSTER = ClusterConfig(exclusive=True, cpus_per_node=8, gpus_per_node=4)
 
 
-def test_all_stages_are_submitted_at_once_and_a_job_for_the_result(
+def test_all_stages_and_the_result_job_are_submitted_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slurm = FakeSlurm(monkeypatch)
@@ -171,7 +171,7 @@ def as_shard(directory: Path, patch: pytest.MonkeyPatch) -> ShardFolder:
     return own
 
 
-def test_in_a_shard_what_vanished_is_submitted_again_so_often_and_waited_for(
+def test_a_shard_resubmits_lost_jobs_up_to_a_limit_and_waits_for_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slurm = FakeSlurm(monkeypatch)
@@ -189,7 +189,7 @@ def test_in_a_shard_what_vanished_is_submitted_again_so_often_and_waited_for(
     assert run(make_work(tmp_path, CLUSTER)) == "6"
 
 
-def test_in_a_shard_that_goes_on_failures_stand(
+def test_a_resumed_shard_does_not_reset_failures(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slurm = FakeSlurm(monkeypatch)
@@ -209,14 +209,16 @@ def test_in_a_shard_that_goes_on_failures_stand(
     assert len(slurm.arrays) == 6
 
 
-def test_jobs_noted_by_an_older_version_are_not_taken_for_arrays(tmp_path: Path) -> None:
+def test_legacy_job_records_are_not_treated_as_arrays(tmp_path: Path) -> None:
     (tmp_path / "jobs.json").write_text('{"jobs": ["12"]}')
     (tmp_path / "shards" / "current").mkdir(parents=True)
     assert read_jobs(tmp_path) == {"12": []}
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-def test_what_slurm_refuses_leaves_no_new_directory(refusing: Path, is_new: bool) -> None:
+def test_a_submission_rejected_by_slurm_leaves_no_new_directory(
+    refusing: Path, is_new: bool
+) -> None:
     tree = {
         "name": "sums",
         "runs_dir": str(refusing),

@@ -56,7 +56,7 @@ def run(directory: Path, shards: list[Shard[Any]], **limits: int) -> ShardedStag
 
 
 @pytest.mark.integration
-def test_shards_that_fail_once_complete_and_nothing_is_done_twice(tmp_path: Path) -> None:
+def test_failed_shards_are_retried_without_repeating_work(tmp_path: Path) -> None:
     shards: list[Shard[Any]] = [items_shard(tmp_path, part) for part in range(2)]
     shards.append(items_shard(tmp_path, 2, fail_once_after=2))
     shards.append(items_shard(tmp_path, 3, fail_once_after=1, how="kill"))
@@ -71,7 +71,7 @@ def test_shards_that_fail_once_complete_and_nothing_is_done_twice(tmp_path: Path
 
 
 @pytest.mark.integration
-def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path) -> None:
+def test_a_shard_that_always_fails_is_reported_without_affecting_others(tmp_path: Path) -> None:
     arguments = LedgerArguments(ledger=tmp_path / "bad")
     bad = Shard(function=always_fails, arguments=arguments, label="bad")
     result = run(tmp_path, [bad, items_shard(tmp_path, 0)], tries=2, concurrency=1)
@@ -88,7 +88,7 @@ def test_a_shard_that_always_fails_is_reported_and_harms_no_other(tmp_path: Path
 
 @pytest.mark.integration
 @pytest.mark.timeout(120)
-def test_a_shard_at_work_is_heard_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_running_shard_reports_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asked, said = tmp_path / "asked", []
 
     def hear(line: str) -> None:
@@ -108,7 +108,7 @@ def test_a_shard_at_work_is_heard_of(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert said[-1] == f"{shard.name}: done"
 
 
-def test_a_shard_is_named_by_what_it_computes_not_by_how(tmp_path: Path) -> None:
+def test_a_shard_key_ignores_execution_settings(tmp_path: Path) -> None:
     one = items_shard(tmp_path, 3)
     assert one.name == f"part 3 [{one.key}]"
     assert one.key == items_shard(tmp_path, 3, pause_s=9.0).key
@@ -121,7 +121,7 @@ def test_a_shard_is_named_by_what_it_computes_not_by_how(tmp_path: Path) -> None
 
 
 @pytest.mark.integration
-def test_a_shard_is_told_what_it_was_made_with_or_says_what_is_wrong(tmp_path: Path) -> None:
+def test_shard_arguments_are_stored_and_validated_on_load(tmp_path: Path) -> None:
     found = run(tmp_path, [items_shard(tmp_path, 0, pause_s=0.25)])
     (folder,) = found.folders.values()
     values = folder.read()
@@ -135,7 +135,7 @@ def test_a_shard_is_told_what_it_was_made_with_or_says_what_is_wrong(tmp_path: P
 
 
 @pytest.mark.integration
-def test_directories_are_for_their_owner_only(tmp_path: Path) -> None:
+def test_directories_have_owner_only_permissions(tmp_path: Path) -> None:
     result = run(tmp_path, [items_shard(tmp_path, 0)])
     output = result.outputs[0]
     for directory in (output, output.parent, output.parents[1], output.parents[2]):
@@ -143,7 +143,7 @@ def test_directories_are_for_their_owner_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_shards_share_the_gpus_on_offer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shards_share_the_visible_gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
     shards: list[Shard[Any]] = [
         Shard(
@@ -175,7 +175,7 @@ def test_no_more_shards_run_at_once_than_there_are_gpus(
     assert [(directory / "gpus").read_text() for directory in result.outputs] == ["5", "5"]
 
 
-def test_gpus_are_counted_where_nvidia_smi_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_gpu_count_is_zero_when_nvidia_smi_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     def hang(command: list[str], **_: Any) -> None:
         raise subprocess.TimeoutExpired(command, 60)
 
@@ -192,7 +192,7 @@ def test_gpus_are_counted_where_nvidia_smi_hangs(monkeypatch: pytest.MonkeyPatch
         ("4:memory:/slurm/uid_0/job_41/step_0/task_0", "memory.oom_control"),
     ],
 )
-def test_slurms_group_tells_whether_memory_ran_out(
+def test_oom_kills_are_detected_from_the_slurm_cgroup(
     line: str, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, kind, group = line.split(":")
@@ -223,7 +223,7 @@ def test_a_command_shard_is_a_megadistill_command_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_shard_that_is_done_is_not_run_by_hand_either(tmp_path: Path) -> None:
+def test_running_a_finished_shard_manually_does_nothing(tmp_path: Path) -> None:
     result = run(tmp_path, [items_shard(tmp_path, 0)])
     run_shard(result.outputs[0].parent)
     assert ledger(tmp_path) == {f"0 {item}": 1 for item in range(3)}
@@ -249,7 +249,7 @@ def test_two_processes_do_not_work_on_one_shard(
 
 
 @pytest.mark.integration
-def test_a_killed_stage_leaves_no_process_and_goes_on(tmp_path: Path) -> None:
+def test_a_killed_stage_leaves_no_processes_and_can_resume(tmp_path: Path) -> None:
     shards: list[Shard[Any]] = [
         items_shard(tmp_path, part, items=4, pause_s=0.5) for part in range(2)
     ]
@@ -300,7 +300,7 @@ class FakeArray:
 
 
 @pytest.mark.parametrize(("room", "sizes"), [(4, [3, 3, 2, 2]), (1, [10]), (1000, [1] * 10)])
-def test_more_shards_than_an_array_may_have_share_its_tasks(
+def test_shards_beyond_the_array_size_limit_share_tasks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room: int, sizes: list[int]
 ) -> None:
     monkeypatch.setattr(stages, "array_room", lambda _: room)

@@ -74,7 +74,7 @@ def test_a_cpu_run_asks_for_no_gpu_and_may_share_its_node(tmp_path: Path) -> Non
     assert sbatch_parameters("run", cluster, tmp_path)["mem"] == "48G"
 
 
-def test_what_cannot_be_submitted_is_refused_by_name(tmp_path: Path) -> None:
+def test_invalid_submission_settings_are_rejected_with_their_key(tmp_path: Path) -> None:
     config = write_config(tmp_path)
     with pytest.raises(ValueError, match=r"cluster\.qos: found 'a.nb', expected one line"):
         submit(config, ['cluster.qos="a\\nb"'], dry_run=True)
@@ -88,7 +88,7 @@ def test_launch_imports_without_torch() -> None:
     subprocess.run([sys.executable, "-c", code], check=True, cwd=ROOT)
 
 
-def test_a_task_ends_in_submitits_terms(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exit_codes_map_to_submitit_results(monkeypatch: pytest.MonkeyPatch) -> None:
     def leave(code: int) -> None:
         raise SystemExit(code)
 
@@ -106,7 +106,7 @@ def make_command(directory: Path, name: str, body: str) -> None:
 
 
 @pytest.mark.integration
-def test_a_users_output_settings_hide_no_job(
+def test_user_output_format_variables_do_not_hide_jobs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_command(tmp_path, "squeue", 'env >"$0.env"; echo "41 41 PENDING"')
@@ -120,7 +120,7 @@ def test_a_users_output_settings_hide_no_job(
     assert "SLURM_CONF=/etc/slurm.conf" in seen
 
 
-def test_a_job_inherits_no_word_that_would_win_over_its_script(
+def test_a_job_does_not_inherit_variables_that_override_its_script(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for name in list(os.environ):
@@ -144,7 +144,7 @@ def test_a_job_inherits_no_word_that_would_win_over_its_script(
 
 
 @pytest.mark.integration
-def test_the_stand_in_for_sacct_is_used_only_where_sacct_fails(
+def test_the_sacct_shim_is_used_only_when_sacct_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = f"{tmp_path}:/usr/bin:/bin"
@@ -161,7 +161,7 @@ def test_the_stand_in_for_sacct_is_used_only_where_sacct_fails(
 
 
 @pytest.mark.integration
-def test_the_stand_in_answers_what_submitit_asks(
+def test_the_sacct_shim_prints_the_format_that_submitit_expects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     states = ["7|RUNNING|node1", "8_0|SIGNALING|n[1-2]", "8_1|REQUEUE_HOLD|", "17|FAILED|n1"]
@@ -190,7 +190,7 @@ def test_a_queued_run_is_submitted_from_its_own_directory(tmp_path: Path) -> Non
 
 
 @pytest.mark.integration
-def test_where_there_is_no_cluster_the_queue_is_one_message(
+def test_an_unavailable_squeue_gives_a_single_error_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -206,7 +206,7 @@ REFUSED = "sbatch: error: invalid partition specified: nowhere"
 
 
 @pytest.mark.integration
-def test_what_slurm_refuses_is_its_own_line_and_leaves_no_run(
+def test_a_slurm_rejection_is_reported_verbatim_and_leaves_no_run(
     refusing: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_config(refusing)
@@ -223,7 +223,7 @@ def test_what_slurm_refuses_is_its_own_line_and_leaves_no_run(
 
 
 @pytest.mark.integration
-def test_without_slurm_a_submission_is_refused_in_one_line(
+def test_without_slurm_a_submission_is_rejected_in_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -237,7 +237,7 @@ CONFIG = "SLURM_VERSION           = 23.11.4\\nMaxArraySize            = {size}\\
 
 @pytest.mark.parametrize(("size", "room"), [(1001, 1000), (5, 4), (0, 1)])
 @pytest.mark.integration
-def test_how_many_tasks_an_array_may_have_is_asked_of_the_cluster(
+def test_the_maximum_array_size_is_queried_from_slurm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, size: int, room: int
 ) -> None:
     make_command(tmp_path, "scontrol", f"[[ $2 == config ]] && printf '{CONFIG.format(size=size)}'")
@@ -246,7 +246,7 @@ def test_how_many_tasks_an_array_may_have_is_asked_of_the_cluster(
 
 
 @pytest.mark.integration
-def test_where_the_cluster_does_not_say_an_array_has_what_slurm_takes_by_default(
+def test_the_maximum_array_size_falls_back_to_the_slurm_default(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     make_command(tmp_path, "scontrol", "exit 1")
@@ -255,7 +255,7 @@ def test_where_the_cluster_does_not_say_an_array_has_what_slurm_takes_by_default
 
 
 @pytest.mark.integration
-def test_a_queue_that_does_not_answer_is_said_at_once_and_waited_for(
+def test_an_unresponsive_squeue_is_logged_once_and_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     asked = f"echo >>{tmp_path}/asked; (( $(wc -l <{tmp_path}/asked) > 2 )) || exit 1"

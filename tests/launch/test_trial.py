@@ -11,7 +11,7 @@ from megadistill.rundir import RunDir
 pytestmark = pytest.mark.integration
 
 
-def test_a_run_that_ends_too_soon_is_an_error_that_the_command_line_shows(tmp_path: Path) -> None:
+def test_a_trial_that_exits_early_raises_a_user_facing_error(tmp_path: Path) -> None:
     begun = Trial(run=RunDir(tmp_path), process=subprocess.Popen(["false"]))
     with pytest.raises(ValueError, match=r"exit code 1\b"):
         begun.until(lambda: False)

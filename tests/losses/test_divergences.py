@@ -65,7 +65,9 @@ def gradients_of(loss: Tensor, case: Case) -> tuple[Tensor, Tensor]:
 
 
 @pytest.mark.parametrize("how", FULL)
-def test_over_all_ids_with_two_teachers(how: dict[str, Any]) -> None:
+def test_full_vocabulary_loss_with_two_teachers_matches_the_dense_reference(
+    how: dict[str, Any],
+) -> None:
     """Teachers of other widths than the student; rows of weight 0 are not even made."""
     batch = rows.with_teachers(rows.bare_rows(STUDENT))
     loss, sums = full_vocabulary(STUDENT.head(chunk_tokens=4), STUDENT.hidden_TD, batch, **how)
@@ -80,7 +82,9 @@ def test_over_all_ids_with_two_teachers(how: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(("how", "side"), SUPPORTS)
-def test_over_the_ids_of_teacher_or_student(how: dict[str, Any], side: str) -> None:
+def test_top_k_loss_over_teacher_or_student_ids_matches_the_dense_reference(
+    how: dict[str, Any], side: str
+) -> None:
     batch, (values_T, student_T, teacher_T) = dense_support(how, side)
     loss, sums = top_k(STUDENT.head(chunk_tokens=4), STUDENT.hidden_TD, batch, **how)
     found = gradients_of(loss, STUDENT)
@@ -95,7 +99,7 @@ def test_over_the_ids_of_teacher_or_student(how: dict[str, Any], side: str) -> N
     assert int(sums["divergence/rows"]) == int(counting.sum())
 
 
-def test_sums_are_those_of_each_branch_too() -> None:
+def test_loss_sums_are_also_reported_per_branch() -> None:
     """Two branches in one micro-batch, with top-K, full-vocabulary and sampled-token losses."""
     branches = {"a": torch.arange(rows.NUM_ROWS) < 5}
     branches["b"] = ~branches["a"]
@@ -124,8 +128,10 @@ def test_sums_are_those_of_each_branch_too() -> None:
 @pytest.mark.parametrize(
     ("direction", "kind"), [("forward", "forward_kl"), ("reverse", "reverse_kl")]
 )
-def test_a_support_of_all_ids_is_the_full_vocabulary(direction: str, kind: str, tail: bool) -> None:
-    """T2-3: K = |V|; a tail without mass adds nothing."""
+def test_top_k_over_all_ids_equals_the_full_vocabulary_loss(
+    direction: str, kind: str, tail: bool
+) -> None:
+    """With K = |V|, the tail has no mass and adds nothing."""
     how: dict[str, Any] = {"direction": direction, "tail": tail, "temperature": 1.5}
     batch, _ = dense_support(how, "teacher", STUDENT.vocab_size)
     loss, _ = top_k(STUDENT.head(), STUDENT.hidden_TD, batch, **how)
@@ -157,7 +163,7 @@ LOSSES: tuple[Loss, ...] = (top_k, partial(full_vocabulary, divergence="forward_
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_where_nothing_counts_the_loss_is_zero_and_still_has_a_graph(loss: Loss) -> None:
+def test_a_fully_masked_loss_is_zero_and_still_differentiable(loss: Loss) -> None:
     """Every rank runs the backward pass, with its collectives, in every micro-batch."""
     batch = rows.bare_rows(STUDENT)
     total, sums = loss(STUDENT.head(), STUDENT.hidden_TD, batch)

@@ -62,7 +62,7 @@ def test_loss_and_gradient_equal_the_dense_definition(balance: float) -> None:
     assert 0 < metrics["divergence/student_mass_sum"] < metrics["divergence/rows"]
 
 
-def test_without_a_teacher_it_is_cross_entropy() -> None:
+def test_the_loss_reduces_to_cross_entropy_without_a_teacher() -> None:
     loss, metrics = answer_conditioned(
         STUDENT.head(),
         STUDENT.hidden_TD,
@@ -76,7 +76,7 @@ def test_without_a_teacher_it_is_cross_entropy() -> None:
 
 
 @pytest.mark.parametrize("tail_bucket", [False, True])
-def test_a_student_equal_to_its_teacher_has_nothing_to_learn(tail_bucket: bool) -> None:
+def test_distillation_loss_is_zero_when_the_student_equals_the_teacher(tail_bucket: bool) -> None:
     batch = make_batch()
     assert batch.top_ids_WK is not None
     own_TV = dense_logprobs(STUDENT, TEMPERATURE).detach()

@@ -37,7 +37,7 @@ def rows_with_logprobs(logprobs: list[float]) -> tuple[VocabularyHead, Tensor]:
     return VocabularyHead(weight_VD=weight_VD, vocab_size=2), hidden_WD
 
 
-def test_policy_gradient_of_the_worked_example() -> None:
+def test_policy_gradient_matches_the_worked_example() -> None:
     weights: list[float] = []
     for train, rollout, teacher, length in zip(TRAIN, ROLLOUT, TEACHER, LENGTHS, strict=True):
         ratio = float(torch.tensor(train - rollout, dtype=torch.float64).exp())
@@ -68,7 +68,7 @@ def test_the_metrics_of_sft_leave_out_the_context_between_answers():
     assert metrics["train/logprob_sum"].item() == pytest.approx(TRAIN[0] + TRAIN[3])
 
 
-def test_cross_entropy_is_torchs() -> None:
+def test_cross_entropy_matches_torch() -> None:
     case = make_case()
     batch = batch_of(case.targets_T, torch.full((13,), 1 / 13))
     loss, metrics = policy_gradient(case.head(), case.hidden_TD, batch)

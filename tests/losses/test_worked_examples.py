@@ -61,11 +61,11 @@ def full(**how: Any) -> Tensor:
         ({"divergence": "jsd", "beta": 1.0}, 0.223812),
     ],
 )
-def test_gkd_values(how: dict[str, Any], expected: float) -> None:
+def test_gkd_matches_the_worked_example(how: dict[str, Any], expected: float) -> None:
     assert full(**how)[0].item() == pytest.approx(expected, abs=1.5e-5)
 
 
-def test_the_policy_gradient_samples_the_reverse_kl() -> None:
+def test_the_expected_policy_gradient_equals_the_reverse_kl_gradient() -> None:
     """W4: E_{y ~ student} of the sampled token's gradient, with weight Delta(y), is the KL's."""
     student, row = one_row(torch.tensor(STUDENT_PROBS).double().log())
     for target, (p, q) in enumerate(zip(STUDENT_PROBS, TEACHER_PROBS, strict=True)):
@@ -91,7 +91,7 @@ def supported(tail: bool, moved: float = 0.0) -> tuple[Tensor, dict[str, Tensor]
     return loss.detach(), sums, student.weight_VD.grad[:, 0]
 
 
-def test_raft_s_worked_example_with_its_gradient() -> None:
+def test_raft_loss_and_gradient_match_the_worked_example() -> None:
     loss, sums, gradient_V = supported(tail=False)
     assert loss.item() == pytest.approx(0.232186, abs=5e-7)
     assert sums["divergence/nats_sum"].item() == pytest.approx(0.103194, abs=5e-7)
@@ -101,7 +101,7 @@ def test_raft_s_worked_example_with_its_gradient() -> None:
     assert gradient_V.tolist() == pytest.approx(expected, abs=5e-7)
 
 
-def test_a_tail_by_hand() -> None:
+def test_the_loss_with_a_tail_bucket_matches_a_hand_computed_value() -> None:
     """Four events: the three ids of W6 unnormalised, and the rest of each distribution."""
     loss, _, _ = supported(tail=True)
     q = torch.tensor([0.504583, 0.259062, 0.133007, 0.103348])

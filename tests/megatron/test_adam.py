@@ -27,7 +27,9 @@ def take_steps(
 @pytest.mark.parametrize(
     ("adam_w_mode", "oracle"), [(True, torch.optim.AdamW), (False, torch.optim.Adam)]
 )
-def test_it_steps_as_torch_does(adam_w_mode: bool, oracle: type[torch.optim.Optimizer]) -> None:
+def test_optimizer_steps_match_torch(
+    adam_w_mode: bool, oracle: type[torch.optim.Optimizer]
+) -> None:
     settings: dict[str, Any] = {"lr": 1e-2, "weight_decay": 0.1, "betas": (0.8, 0.95), "eps": 1e-6}
     ours, theirs = parameters(), parameters()
     take_steps(
@@ -38,7 +40,7 @@ def test_it_steps_as_torch_does(adam_w_mode: bool, oracle: type[torch.optim.Opti
         torch.testing.assert_close(a, b, rtol=1e-6, atol=1e-7)
 
 
-def test_a_loaded_state_goes_on_bit_for_bit() -> None:
+def test_resuming_from_a_state_dict_is_bitwise_identical() -> None:
     whole, first = parameters(), parameters()
     take_steps(GroupStepAdam([{"params": whole}], lr=1e-2), whole, 3, seed=1)
     stopped = GroupStepAdam([{"params": first}], lr=1e-2)
@@ -55,7 +57,7 @@ def test_a_loaded_state_goes_on_bit_for_bit() -> None:
     assert all(torch.equal(a, b) for a, b in zip(first, second, strict=True))
 
 
-def test_parameters_without_gradient_stay() -> None:
+def test_parameters_without_gradients_are_unchanged() -> None:
     params = parameters()
     optimizer = GroupStepAdam([{"params": params}], lr=1e-2)
     before = params[1].detach().clone()

@@ -42,7 +42,7 @@ def opened(model: Path, lora: LoraConfig, **teachers: Path) -> Iterator[Engine]:
         engine.close()
 
 
-def test_a_teacher_with_the_students_files_is_the_student_without_adapters(
+def test_a_teacher_that_shares_the_base_weights_is_the_student_without_adapters(
     model: Path, tmp_path: Path
 ) -> None:
     """To the bit what it is when it is loaded beside it, also when the student has moved on."""
@@ -71,7 +71,7 @@ def test_a_teacher_with_the_students_files_is_the_student_without_adapters(
     assert kl.min() > 0
 
 
-def test_a_teacher_with_the_students_files_chooses_its_own_experts(tmp_path: Path) -> None:
+def test_a_teacher_that_shares_the_base_weights_uses_its_own_routing(tmp_path: Path) -> None:
     (case,) = (case for case in oracle.CASES if case.name == "qwen3_moe")
     model = oracle.write_model(case, tmp_path)
     settings = json.loads((model / "config.json").read_text())
@@ -89,7 +89,7 @@ def test_a_teacher_with_the_students_files_chooses_its_own_experts(tmp_path: Pat
     engine.close()
 
 
-def test_adapters_of_mlps_learn_whatever_is_computed_again(model: Path) -> None:
+def test_mlp_adapters_train_under_activation_recomputation(model: Path) -> None:
     lora = LoraConfig(rank=4, alpha=8, targets=("mlp",))
     losses = {}
     for recompute in ("none", "selective"):
@@ -100,7 +100,7 @@ def test_adapters_of_mlps_learn_whatever_is_computed_again(model: Path) -> None:
     assert losses["selective"] == pytest.approx(losses["none"], rel=1e-6)
 
 
-def test_dropout_is_for_training_alone_and_a_resumed_run_repeats_it(
+def test_dropout_applies_only_in_training_and_is_reproduced_after_resume(
     model: Path, tmp_path: Path
 ) -> None:
     lora = LoraConfig(rank=4, alpha=8, dropout=0.5, targets=("v_proj", "down_proj"))
@@ -120,7 +120,7 @@ def test_dropout_is_for_training_alone_and_a_resumed_run_repeats_it(
         assert [engine.step(SAMPLES, nll, learning_rate=0.0).loss for _ in range(2)] == losses
 
 
-def test_an_adapter_reads_the_very_norm_that_its_layer_does(tmp_path: Path) -> None:
+def test_an_adapter_gets_the_same_normalized_input_as_its_layer(tmp_path: Path) -> None:
     """Gemma multiplies by one more than the weight, a sum that bf16 would round."""
     (case,) = (case for case in oracle.CASES if case.name == "gemma3_tied")
     with opened(oracle.write_model(case, tmp_path), LoraConfig(rank=4, alpha=8)) as engine:

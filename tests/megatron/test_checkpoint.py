@@ -14,7 +14,7 @@ from tests.megatron.ranks import run_config
 pytestmark = [pytest.mark.megatron, pytest.mark.timeout(1200)]
 
 
-def test_one_process_goes_on_bit_for_bit(models: Path, tmp_path: Path) -> None:
+def test_a_single_process_resume_is_bitwise_identical(models: Path, tmp_path: Path) -> None:
     for name in ("llama_tied", "llama_tied.reference"):
         (tmp_path / name).symlink_to(models / name)
     resuming.save_and_go_on(tmp_path, "llama_tied", "bf16", {})
@@ -32,7 +32,7 @@ def test_checkpoint_of_an_untrained_engine_loads(models: Path, tmp_path: Path) -
     engine.close()
 
 
-def test_a_run_moves_between_cpus_and_gpus(models: Path, tmp_path: Path) -> None:
+def test_checkpoints_are_portable_between_cpu_and_gpu(models: Path, tmp_path: Path) -> None:
     """Whose optimizers and random states differ in what they keep."""
     engine = Engine(run_config(models / "llama_tied", {}))
     optimizer = engine._student.optimizer
@@ -49,16 +49,14 @@ def test_a_run_moves_between_cpus_and_gpus(models: Path, tmp_path: Path) -> None
     engine.close()
 
 
-def test_a_directory_without_checkpoint_is_refused(models: Path, tmp_path: Path) -> None:
+def test_a_directory_without_checkpoint_is_rejected(models: Path, tmp_path: Path) -> None:
     engine = Engine(run_config(models / "llama_tied", {}))
     with pytest.raises(ValueError, match=r"metadata\.json"):
         engine.load(tmp_path)
     engine.close()
 
 
-def test_a_checkpoint_that_cannot_be_finished_ends_the_run_with_the_reason(
-    models: Path, tmp_path: Path
-) -> None:
+def test_a_failed_checkpoint_write_raises_with_the_cause(models: Path, tmp_path: Path) -> None:
     def fail(_: object) -> None:
         raise OSError("no space left on device")
 

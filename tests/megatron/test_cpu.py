@@ -10,7 +10,7 @@ pytestmark = [
 ]
 
 
-def test_cuda_means_the_cpu_within() -> None:
+def test_emulated_cuda_maps_to_the_cpu() -> None:
     with emulated_cuda():
         made = torch.zeros(2, device="cuda", pin_memory=True)
         assert made.is_cpu
@@ -24,7 +24,7 @@ def test_cuda_means_the_cpu_within() -> None:
             stream.wait_stream(stream)
 
 
-def test_torch_is_as_before_afterwards() -> None:
+def test_torch_is_restored_after_emulation() -> None:
     originals = [getattr(owner, name) for owner, name, _ in cpu._STAND_INS]
     with emulated_cuda(), emulated_cuda():
         pass
@@ -34,13 +34,13 @@ def test_torch_is_as_before_afterwards() -> None:
         torch.zeros(1, device="cuda")
 
 
-def test_an_error_within_leaves_nothing_behind() -> None:
+def test_torch_is_restored_after_an_error_during_emulation() -> None:
     with pytest.raises(LookupError), emulated_cuda():
         raise LookupError
     assert torch.zeros(1).type() == "torch.FloatTensor"
 
 
-def test_random_states_are_the_cpus() -> None:
+def test_emulated_cuda_uses_the_cpu_rng_state() -> None:
     with emulated_cuda():
         torch.cuda.manual_seed(3)
         state = torch.cuda.get_rng_state()

@@ -34,14 +34,14 @@ def check_written(file: Path, sizes: list[int]) -> None:
 @pytest.mark.parametrize(
     "sizes", [[], [0, 1], [BLOCK], [BLOCK - 1, 1, 512], [5, 3 * BLOCK, 0, BLOCK + 7]], ids=str
 )
-def test_the_file_holds_what_was_written_and_the_sum_is_its(
+def test_file_contents_and_checksum_match_the_written_data(
     tmp_path: Path, sizes: list[int]
 ) -> None:
     (tmp_path / "file").write_bytes(bytes(9 * BLOCK))
     check_written(tmp_path / "file", sizes)
 
 
-def test_a_file_system_without_direct_writes_gets_ordinary_ones(
+def test_unsupported_direct_io_falls_back_to_buffered_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:

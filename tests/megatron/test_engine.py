@@ -60,13 +60,13 @@ def largest(a: list[FloatArray], b: list[FloatArray]) -> float:
     return float(max(np.abs(x - y).max(initial=0.0) for x, y in zip(a, b, strict=True)))
 
 
-def test_it_knows_its_place(engine: Engine) -> None:
+def test_a_single_process_engine_reports_its_rank_and_size(engine: Engine) -> None:
     assert (engine.rank, engine.size, engine.is_writer) == (0, 1, True)
     assert engine.broadcast({"a": 1}) == {"a": 1}
     engine.barrier()
 
 
-def test_nothing_to_score_gives_nothing(engine: Engine) -> None:
+def test_scoring_an_empty_batch_returns_an_empty_list(engine: Engine) -> None:
     assert engine.score(STUDENT, []) == []
 
 
@@ -97,7 +97,7 @@ def test_spans_without_scored_tokens_keep_their_place(engine: Engine) -> None:
     assert forward_kl[1] == 0.0
 
 
-def test_the_top_k_is_that_of_the_whole_vocabulary(engine: Engine) -> None:
+def test_top_k_matches_the_full_vocabulary_ranking(engine: Engine) -> None:
     spans = random_spans((9, 14, 60))
     everything = engine.read(STUDENT, spans, ScoreRequest(top_k=VOCAB_SIZE))
     assert largest([one.logprobs_R for one in everything], engine.score(STUDENT, spans)) == 0.0
@@ -117,7 +117,7 @@ def test_the_top_k_is_that_of_the_whole_vocabulary(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("temperature", [1.0, 1.5])
-def test_one_reading_answers_everything_as_hugging_face_does(
+def test_all_outputs_of_one_scoring_pass_match_transformers(
     engine: Engine, models: Path, temperature: float
 ) -> None:
     """The entropy and the token's own log-probability stay at temperature 1."""
@@ -148,7 +148,7 @@ def test_one_reading_answers_everything_as_hugging_face_does(
         np.testing.assert_allclose(remade, rows, atol=1e-5)
 
 
-def test_measuring_a_loss_gives_what_the_step_will_report(engine: Engine) -> None:
+def test_a_measured_loss_matches_the_loss_of_the_step(engine: Engine) -> None:
     spans = random_spans((9, 14, 60, 12))
     found = engine.read("same", spans, ScoreRequest(top_k=8, temperature=1.5))
     tops = [one.top_k for one in found if one.top_k]
@@ -234,20 +234,20 @@ def test_measuring_a_loss_gives_what_the_step_will_report(engine: Engine) -> Non
         ),
     ],
 )
-def test_wrong_input_is_refused_with_the_rank(engine: Engine, call: Any, message: str) -> None:
+def test_wrong_input_is_rejected_with_the_rank(engine: Engine, call: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message) as caught:
         call(engine)
     assert any("rank 0 of 1" in note for note in caught.value.__notes__)
 
 
-def test_models_that_the_layout_does_not_divide_are_refused(models: Path) -> None:
+def test_models_that_the_layout_does_not_divide_are_rejected(models: Path) -> None:
     spec = read_spec(models / MODEL)
     for parallel in (ParallelConfig(pp=3), ParallelConfig(tp=3)):
         with pytest.raises(ValueError, match=r"parallel\.[pt]p: .*3"):
             check_model(spec, parallel, "fp32", torch.device("cpu"))
 
 
-def test_the_model_that_the_layout_does_not_divide_is_named(models: Path) -> None:
+def test_the_model_that_the_layout_does_not_divide_is_reported(models: Path) -> None:
     teachers = {"same": ModelConfig(path=str(models / MODEL))}
     teachers["small"] = ModelConfig(path=str(models / "shallow"))
     with (
@@ -260,7 +260,7 @@ def test_the_model_that_the_layout_does_not_divide_is_named(models: Path) -> Non
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="fp8 can be had here")
-def test_fp8_and_gpus_are_refused_where_there_is_none(models: Path) -> None:
+def test_fp8_and_cuda_are_rejected_without_a_gpu(models: Path) -> None:
     with (
         pytest.raises(ValueError, match=r"precision: .*'fp8_blockwise'.*'bf16'"),
         opened(models, precision="fp8_blockwise"),
@@ -272,7 +272,7 @@ def test_fp8_and_gpus_are_refused_where_there_is_none(models: Path) -> None:
         pass
 
 
-def test_a_world_of_another_size_is_refused(models: Path) -> None:
+def test_a_mismatched_world_size_is_rejected(models: Path) -> None:
     with (
         pytest.raises(ValueError, match=r"found 1 trainer processes.*expected 2"),
         opened(models, {"tp": 2}),
@@ -290,7 +290,9 @@ def test_packing_does_not_change_scores(models: Path) -> None:
     assert largest(found[0], found[2]) <= 2e-6
 
 
-def test_a_teacher_is_another_model(models: Path, tmp_path: Path) -> None:
+def test_scores_and_divergences_of_a_separate_teacher_match_the_dense_reference(
+    models: Path, tmp_path: Path
+) -> None:
     """Log-probabilities and full-vocabulary divergences of two models against dense fp32."""
     other = oracle.write_model(oracle.CASES[0], tmp_path, seed=7)
     spans = random_spans((20, 9))
@@ -312,7 +314,7 @@ def test_a_teacher_is_another_model(models: Path, tmp_path: Path) -> None:
         assert reverse_kl[index] == pytest.approx(reverse.item(), abs=1e-5)
 
 
-def test_bf16_is_close_to_fp32_and_equal_to_itself(models: Path) -> None:
+def test_bf16_is_close_to_fp32_and_identical_for_student_and_teacher(models: Path) -> None:
     reference = read_reference(models, MODEL)
     with opened(models, precision="bf16") as engine:
         scores = engine.score(STUDENT, reference.spans)
@@ -327,7 +329,9 @@ def test_bf16_is_close_to_fp32_and_equal_to_itself(models: Path) -> None:
 @pytest.mark.parametrize(
     ("recompute", "model"), [("full", MODEL), ("selective", MODEL), ("selective", "qwen3_moe")]
 )
-def test_recomputation_changes_no_bit(models: Path, recompute: str, model: str) -> None:
+def test_activation_recomputation_is_bitwise_identical(
+    models: Path, recompute: str, model: str
+) -> None:
     samples = random_samples((9, 40, 17))
     results = []
     for how in ("none", recompute):
@@ -370,7 +374,7 @@ def broken_gradient(
         (broken_gradient, 1.0, "gradient norm.* nan"),
     ],
 )
-def test_what_is_not_finite_changes_no_weight(
+def test_a_non_finite_step_changes_no_weights(
     models: Path, loss: Any, weight: float, message: str
 ) -> None:
     sample = random_samples((12,))[0]
@@ -387,8 +391,8 @@ def test_what_is_not_finite_changes_no_weight(
 BRANCH = SelectiveBranchConfig(pool="p", teacher="same", mass=1.0)
 
 
-def test_a_student_that_is_its_teacher_has_no_gradient(models: Path) -> None:
-    """T1-8: one engine, so that every gap is exactly 0, and what follows from that."""
+def test_the_gradient_is_zero_when_the_student_equals_the_teacher(models: Path) -> None:
+    """Both models run in one engine, so every gap is exactly 0."""
     with opened(models) as engine:
         scored = scored_by(engine, "same", "domain", random_spans((9, 60, 30)))
         algorithm = camopd_of(CamopdConfig(general=BRANCH, domain=BRANCH))
@@ -401,7 +405,9 @@ def test_a_student_that_is_its_teacher_has_no_gradient(models: Path) -> None:
 
 
 @pytest.mark.parametrize("divergence", ["forward_kl", "reverse_kl", "jsd"])
-def test_a_student_that_is_its_teacher_diverges_nowhere(models: Path, divergence: Any) -> None:
+def test_the_divergence_is_zero_when_the_student_equals_the_teacher(
+    models: Path, divergence: Any
+) -> None:
     """Over all ids, with hidden states that went through the host in bf16."""
     samples = random_samples((9, 60, 30))
     spans = [sample.span for sample in samples]
@@ -425,7 +431,7 @@ def test_a_student_that_is_its_teacher_diverges_nowhere(models: Path, divergence
 
 
 def test_the_branch_scale_multiplies_the_gradient_before_clipping(models: Path) -> None:
-    """T1-10, through the engine: r_b is invisible after clipping alone."""
+    """Clipping would hide the scale r_b, so compare the norms before it."""
     other = {"other": ModelConfig(path=str(models / "llama3_untied"))}
     with opened(models, teachers=other) as engine:
         scored = scored_by(engine, "other", "general", random_spans((9, 60, 30)))
@@ -467,7 +473,7 @@ def test_sketches_keep_coherence_norms_and_dot_products(models: Path) -> None:
     assert sketched == pytest.approx(dot, rel=0.02)
 
 
-def test_a_sketch_changes_nothing(models: Path) -> None:
+def test_gradient_sketching_does_not_affect_training(models: Path) -> None:
     """The steps before and after it are those of a run without."""
     samples = random_samples((9, 14, 60))
     ends = []
@@ -483,7 +489,7 @@ def test_a_sketch_changes_nothing(models: Path) -> None:
 
 
 def test_packing_changes_neither_loss_nor_gradient(models: Path) -> None:
-    """T1-11: together in micro-batches, or each sequence alone."""
+    """Compare packed micro-batches with one sequence per micro-batch."""
     samples = random_samples((9, 14, 60, 12, 5))
     results, gradients = [], []
     for tokens in (48, 1):
@@ -519,7 +525,7 @@ def test_gradients_do_not_leak_into_the_next_step(models: Path) -> None:
     assert (first.loss, first.grad_norm) == (second.loss, second.grad_norm)
 
 
-def test_weight_decay_spares_norms(models: Path) -> None:
+def test_weight_decay_skips_norm_weights(models: Path) -> None:
     sample = random_samples((12,))[0]
     idle = replace(sample, weights_R=np.zeros_like(sample.weights_R))
     optimizer = OptimizerConfig(weight_decay=0.5, clip_grad=1.0)

@@ -42,7 +42,7 @@ def numbers(*shape: int) -> Tensor:
     return (x * torch.exp(2 * x.roll(1, -1))).double().bfloat16()
 
 
-def test_a_tensor_is_rounded_to_the_grid_of_its_largest_value() -> None:
+def test_per_tensor_fp8_rounding_is_scaled_by_amax() -> None:
     x = numbers(37, 70).float()
     assert GRID.max() == 448
     expected = nearest(x.double().numpy(), float(np.float32(448) / x.abs().max().numpy()))
@@ -67,7 +67,7 @@ def test_each_block_has_a_scale_that_is_a_power_of_two(num_rows: int) -> None:
 
 
 @pytest.mark.parametrize("blockwise", [False, True])
-def test_gradients_are_those_of_the_rounded_factors(blockwise: bool) -> None:
+def test_gradients_are_computed_from_the_quantized_inputs(blockwise: bool) -> None:
     x, weight = (numbers(*shape).float().requires_grad_() for shape in ((5, 140), (9, 140)))
     seen = []
 
@@ -87,7 +87,7 @@ def test_gradients_are_those_of_the_rounded_factors(blockwise: bool) -> None:
 
 @pytest.mark.parametrize("precision", ["fp8_emulated", "fp8_emulated_blockwise"])
 @pytest.mark.parametrize("model", [MODEL, "qwen2_moe"])
-def test_models_of_equal_precision_are_equal_and_can_do_without(
+def test_student_and_teacher_match_in_fp8_and_match_bf16_with_fp8_disabled(
     models: Path, precision: str, model: str
 ) -> None:
     """In FP8 scores differ from bf16's, where the same model without it has them to the bit."""

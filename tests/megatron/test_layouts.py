@@ -109,7 +109,7 @@ def test_engine_agrees_with_hugging_face(name: str, model: str, measured: Measur
 
 
 @pytest.mark.parametrize("name", ADAPTED)
-def test_adapters_are_those_of_the_peft_library(name: str, measured: Measured) -> None:
+def test_adapters_match_peft(name: str, measured: Measured) -> None:
     """And without them the student is its own teacher, to the bit."""
     found = measured(world_size(LAYOUTS[name][0]))["adapted"][name]
     too_large = {what: gap for what, gap in found.items() if not gap <= ADAPTED_LIMITS[what]}
@@ -124,7 +124,7 @@ def test_adapters_on_other_kinds_of_layers_match_peft(model, measured):
     assert not {what: gap for what, gap in found.items() if not gap <= ADAPTED_LIMITS[what]}
 
 
-def test_adapters_go_on_from_a_checkpoint_in_any_layout(measured: Measured) -> None:
+def test_adapters_resume_from_a_checkpoint_in_any_layout(measured: Measured) -> None:
     same, *others = measured(2)["adapted resuming"]
     assert same == {"weights": 0.0, "losses": 0.0, "final": 0.0}
     for gaps in others:
@@ -133,7 +133,7 @@ def test_adapters_go_on_from_a_checkpoint_in_any_layout(measured: Measured) -> N
 
 
 def test_the_selection_does_not_depend_on_the_number_of_ranks(measured: Measured) -> None:
-    """T1-9: every rank selects alike, and two ranks as one."""
+    """Every rank makes the same selection, and two ranks match one."""
     selected, weights = measured(1)["selection"]
     assert 0 < len(selected) < 6
     found, other = measured(2)["selection"]
@@ -143,14 +143,18 @@ def test_the_selection_does_not_depend_on_the_number_of_ranks(measured: Measured
 
 
 @pytest.mark.parametrize("name", IN_ONE_PASS)
-def test_one_forward_gives_the_gap_and_loss_of_two(name: str, measured: Measured) -> None:
+def test_a_fused_forward_pass_matches_separate_scoring_and_training_passes(
+    name: str, measured: Measured
+) -> None:
     """To the bit: the fused head finds the log-probabilities that a scoring pass finds."""
     found = measured(world_size(LAYOUTS[name][0]))["passes"][f"{name}, one pass"]
     assert found == {"loss": 0.0, "grad norm": 0.0, "logprob": 0.0}
 
 
 @pytest.mark.parametrize("name", IN_ONE_PASS)
-def test_kept_graphs_take_the_step_of_a_second_forward(name: str, measured: Measured) -> None:
+def test_a_step_from_kept_graphs_matches_a_second_forward_pass(
+    name: str, measured: Measured
+) -> None:
     """To rounding, which Adam's first steps enlarge: one text's products have another shape than those
     of a packed micro-batch."""
     found = measured(world_size(LAYOUTS[name][0]))["passes"][f"{name}, kept graph"]
@@ -183,7 +187,7 @@ def test_a_rank_without_rows_takes_part_in_an_overlapped_reduction(measured: Mea
     assert (losses[1::2] == 0).all(), "no sample has a teacher"
 
 
-def test_a_run_goes_on_in_worlds_of_other_sizes(measured: Measured) -> None:
+def test_a_run_resumes_with_a_different_world_size(measured: Measured) -> None:
     """Two data-parallel ranks, then one, then four; every time the optimizer's state is cut anew."""
     taken_over = measured(4)["taken over"]
     assert measured(1)["handed over"] <= 1e-6
@@ -200,14 +204,16 @@ def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[s
 
 
 @pytest.mark.parametrize(("model", "precision"), [job[:2] for job in RESUMING])
-def test_same_layout_goes_on_bit_for_bit(
+def test_resuming_in_the_same_layout_is_bitwise_identical(
     model: str, precision: Precision, measured: Measured
 ) -> None:
     assert gaps_of(measured, model, precision)[0] == {"weights": 0.0, "losses": 0.0, "final": 0.0}
 
 
 @pytest.mark.parametrize("model", [job[0] for job in RESUMING if job[1] == "fp32"])
-def test_other_layouts_go_on_to_rounding(model: str, measured: Measured, models: Path) -> None:
+def test_resuming_in_a_different_layout_matches_within_tolerance(
+    model: str, measured: Measured, models: Path
+) -> None:
     others = gaps_of(measured, model, "fp32")[1:]
     others.append(resuming.load_and_go_on(models, model, "fp32", {}))
     assert [other["weights"] for other in others] == [0.0] * len(others)
@@ -215,7 +221,9 @@ def test_other_layouts_go_on_to_rounding(model: str, measured: Measured, models:
     assert max(other["final"] for other in others) <= 2e-6
 
 
-def test_the_newest_megatron_agrees_and_resumes_too(models: Path, newest_megatron: str) -> None:
+def test_the_latest_megatron_passes_the_parity_and_resume_checks(
+    models: Path, newest_megatron: str
+) -> None:
     found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
     assert found["parity"].keys() == set(NEWEST)

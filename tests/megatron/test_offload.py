@@ -40,7 +40,7 @@ def present(models: list[nn.Module], hosts: list[list[int]]) -> list[bool]:
     return [places(model) != host for model, host in zip(models, hosts, strict=True)]
 
 
-def test_one_model_at_a_time_is_there_with_its_weights() -> None:
+def test_only_one_offloaded_model_is_on_the_device_at_a_time() -> None:
     offloader, models, hosts = parked(3)
     assert present(models, hosts) == [False, False, False]
     for index in (0, 1, 1, 0, 2):
@@ -54,7 +54,7 @@ def test_one_model_at_a_time_is_there_with_its_weights() -> None:
     assert offloader.switches() == []
 
 
-def test_two_models_may_be_wanted_together() -> None:
+def test_two_models_can_be_on_the_device_together() -> None:
     offloader, models, hosts = parked(3)
     with offloader.on_device(models[0], models[2]):
         assert present(models, hosts) == [True, False, True]
@@ -63,7 +63,7 @@ def test_two_models_may_be_wanted_together() -> None:
     assert len(offloader.switches()) == 2
 
 
-def test_a_student_is_nobodys_to_move() -> None:
+def test_the_student_is_never_offloaded() -> None:
     offloader, models, hosts = parked(1)
     student = make_model(7.0)
     here = places(student)
@@ -75,7 +75,7 @@ def test_a_student_is_nobodys_to_move() -> None:
     assert [switch.model for switch in offloader.switches()] == ["teacher-1"]
 
 
-def test_a_model_fetched_ahead_has_come_once() -> None:
+def test_a_prefetched_model_is_transferred_only_once() -> None:
     offloader, models, hosts = parked(3)
     with offloader.on_device(models[0]):
         pass
@@ -89,7 +89,7 @@ def test_a_model_fetched_ahead_has_come_once() -> None:
     assert [switch.model for switch in offloader.switches()] == ["teacher-1", "teacher-2"]
 
 
-def test_another_model_than_the_one_fetched_ahead_may_be_wanted() -> None:
+def test_a_model_can_be_requested_while_another_is_prefetched() -> None:
     offloader, models, hosts = parked(3)
     offloader.prefetch(models[1])
     with offloader.on_device(models[2]):
@@ -102,7 +102,7 @@ def test_another_model_than_the_one_fetched_ahead_may_be_wanted() -> None:
     assert came == ["teacher-2", "teacher-3", "teacher-1", "teacher-2"]
 
 
-def test_one_weight_of_a_model_that_is_away_can_be_had() -> None:
+def test_a_single_weight_of_an_offloaded_model_can_be_fetched() -> None:
     offloader, models, hosts = parked(2)
     own = make_model(5.0)
     with offloader.on_device(models[0]):
@@ -120,7 +120,7 @@ def test_one_weight_of_a_model_that_is_away_can_be_had() -> None:
     assert present(models, hosts) == [False, False]
 
 
-def test_on_a_cpu_nothing_moves() -> None:
+def test_offloading_is_a_no_op_on_cpu() -> None:
     offloader = TeacherOffloader(CPU)
     model = make_model(1.0)
     here = places(model)

@@ -28,7 +28,7 @@ SCALINGS: tuple[dict[str, Any], ...] = (
 
 @pytest.mark.parametrize("scaling", SCALINGS)
 @pytest.mark.parametrize("length", [16, 64])
-def test_frequencies_are_those_of_transformers(scaling: dict[str, Any], length: int) -> None:
+def test_frequencies_match_transformers(scaling: dict[str, Any], length: int) -> None:
     from megadistill.megatron.layers.rotary import attention_scale, frequencies
 
     theirs = AutoConfig.for_model(

@@ -33,9 +33,7 @@ class Group:
 
 @pytest.mark.parametrize("tp", [1, 2])
 @pytest.mark.parametrize("model", ALL)
-def test_every_entry_of_a_shard_keeps_its_place_in_the_whole(
-    models: Path, model: str, tp: int
-) -> None:
+def test_shard_elements_map_to_their_global_indices(models: Path, model: str, tp: int) -> None:
     spec = read_spec(models / model)
     for entry in entries(spec):
         shape = entry.shape(spec)
@@ -53,7 +51,7 @@ def test_every_entry_of_a_shard_keeps_its_place_in_the_whole(
             assert (found[~known] < width).all(), "the first entry, and rows that pad a vocabulary"
 
 
-def test_ranks_own_every_entry_once() -> None:
+def test_every_element_is_owned_by_exactly_one_rank() -> None:
     """Two buckets with padding, cut over ranks that parameters lie across."""
     sizes = {"a": 5, "b": 7, "c": 11}
     places = {"a": (0, 5, 0), "b": (6, 13, 0), "c": (16, 27, 1)}
@@ -76,7 +74,7 @@ def test_ranks_own_every_entry_once() -> None:
         assert seen[name] == data[start:end].tolist()
 
 
-def test_sketches_of_pieces_add_up_and_names_keep_parameters_apart() -> None:
+def test_sketches_are_additive_and_independent_across_parameter_names() -> None:
     values = torch.randn(1000, generator=torch.Generator().manual_seed(0))
     whole, parts, other = (torch.zeros(2**16, dtype=torch.float64) for _ in range(3))
     add(whole, "a", torch.arange(1000), values)

@@ -14,7 +14,9 @@ pytestmark = pytest.mark.megatron
 
 
 @pytest.mark.parametrize(("wanted", "gpus_per_node"), [("auto", 0), ("cpu", 0), ("cpu", 8)])
-def test_a_cpu_run_is_one_on_request_or_without_gpus(wanted: str, gpus_per_node: int) -> None:
+def test_the_cpu_is_used_on_request_or_when_no_gpus_are_configured(
+    wanted: str, gpus_per_node: int
+) -> None:
     assert pick_device(wanted, gpus_per_node).type == "cpu"
 
 
@@ -44,7 +46,7 @@ store.wait(["seen-0", "seen-1"])
 """
 
 
-def test_the_ranks_of_one_machine_meet_where_no_other_machine_can_listen_in() -> None:
+def test_single_node_rendezvous_listens_only_on_loopback() -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]

@@ -27,15 +27,15 @@ def hang() -> None:
     time.sleep(600)
 
 
-def test_rank_zero_brings_the_result_back() -> None:
+def test_the_result_of_rank_zero_is_returned() -> None:
     assert run_world(add_ranks, 2, 10) == 21
 
 
-def test_the_rank_that_failed_first_is_named() -> None:
+def test_the_rank_that_failed_first_is_reported() -> None:
     with pytest.raises(RuntimeError, match=r"(?s)rank 1 of 2.*rank one is lost"):
         run_world(fail_on_rank_one, 2)
 
 
-def test_a_hanging_world_ends_in_time() -> None:
+def test_hanging_ranks_time_out() -> None:
     with pytest.raises(RuntimeError, match="3 s"):
         run_world(hang, 1, timeout_s=3)

@@ -69,7 +69,7 @@ def test_engines_and_the_run_fit_on_the_card(simulate_recover, large, gpus, giga
         ({}, "30 GiB in fp32"),
     ],
 )
-def test_what_cannot_fit_is_rejected_before_the_first_job(
+def test_a_plan_that_cannot_fit_is_rejected_before_the_first_job(
     simulate_recover, large, settings, message
 ):
     started = []
@@ -167,7 +167,7 @@ def test_a_trial_that_wins_when_it_is_redone_is_the_one_that_is_used(simulate_re
 
 
 @pytest.mark.parametrize("method", ["auto", "average", "camopd"])
-def test_no_run_is_refused_with_the_disk_space_that_was_asked_for(
+def test_no_run_is_rejected_with_the_disk_space_that_was_asked_for(
     simulate_recover, large, tmp_path, monkeypatch, method
 ):
     root = tmp_path / "out"

@@ -144,7 +144,7 @@ def test_the_closest_miss_does_not_trade_the_domain_for_a_few_full_answers(tmp_p
     assert criteria.best([criteria.judged(one) for one in averages]).name == "average-75"
 
 
-def test_the_limit_is_the_users(simulate):
+def test_a_user_supplied_limit_is_respected(simulate):
     _, findings = simulate({"max_domain_drop": 0.15}, results={"specialist": (0.9, 1.0)})
     assert returned_path(findings).endswith("round-2/export")
 
@@ -224,7 +224,7 @@ def test_without_answers_the_specialists_are_the_references(simulate, tmp_path, 
     assert recover_inputs.NO_ANSWERS in findings.caveats
 
 
-def test_without_a_domain_the_specialist_writes_prompts_and_the_user_is_told(
+def test_without_a_domain_the_specialist_writes_prompts_and_the_user_is_notified(
     simulate, recover_settings, caplog, capsys
 ):
     simulation, findings = simulate({"domain": None})

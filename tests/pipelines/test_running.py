@@ -92,7 +92,7 @@ def test_a_finished_pipeline_prints_its_result_again_without_running(cli, toy):
     assert len(toy.calls) == 1
 
 
-def test_a_finished_pipeline_goes_on_after_a_change_of_ifeval_or_of_a_config(cli, toy):
+def test_a_finished_pipeline_resumes_after_a_change_of_ifeval_or_of_a_config(cli, toy):
     toy.changes = {"returned": None, "verdict": "No model qualifies."}
     code, text = cli(RECOVER)
     assert (code, "No model qualifies." in text) == (1, True)

@@ -44,7 +44,7 @@ def test_a_run_that_failed_before_its_first_step_takes_the_edit(tmp_path):
     assert edited.run.load_config().optimizer.lr == 2e-5
 
 
-def test_a_run_is_refused_once_the_run_that_it_started_from_has_changed(tmp_path):
+def test_a_run_is_rejected_once_the_run_that_it_started_from_has_changed(tmp_path):
     start(two_runs(tmp_path)[1])
     with pytest.raises(ValueError, match=r"delete \S*runs/two"):
         two_runs(tmp_path, lr=2e-5)

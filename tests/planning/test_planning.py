@@ -69,7 +69,7 @@ def job(nodes: int, gpus: int, **changes: Tree) -> Job:
     )
 
 
-def test_operations_of_a_pass_are_those_that_torch_counts() -> None:
+def test_forward_flops_match_the_torch_flop_counter() -> None:
     shape = LLAMA_8B | {"num_hidden_layers": 3, "hidden_size": 256, "vocab_size": 1000}
     shape |= {"num_attention_heads": 8, "num_key_value_heads": 2, "intermediate_size": 512}
     spec: ModelSpec = parse_spec(shape)
@@ -83,7 +83,7 @@ def test_operations_of_a_pass_are_those_that_torch_counts() -> None:
     assert forward_flops(spec, 64, 64) == pytest.approx(counter.get_total_flops() - unneeded, 0.01)
 
 
-def test_a_token_passes_only_the_experts_that_are_chosen() -> None:
+def test_moe_flops_count_only_active_experts() -> None:
     """Qwen3-30B-A3B has 30.5B parameters, of which 3.3B are active, with the input embedding."""
     shape = LLAMA_8B | {"model_type": "qwen3_moe", "num_hidden_layers": 48, "hidden_size": 2048}
     shape |= {"num_key_value_heads": 4, "vocab_size": 151936, "num_experts": 128}
@@ -94,7 +94,7 @@ def test_a_token_passes_only_the_experts_that_are_chosen() -> None:
     assert active == pytest.approx(3.35e9, rel=0.02)
 
 
-def test_memory_of_an_8b_model_is_what_is_known_of_it() -> None:
+def test_memory_estimates_for_an_8b_model_match_known_values() -> None:
     """8.03 billion parameters of 18 bytes, 145 GB, and 131 KB a token in the cache."""
     alone = job(1, 2)
     parts = trainer_memory(alone)
@@ -106,7 +106,7 @@ def test_memory_of_an_8b_model_is_what_is_known_of_it() -> None:
     assert quickest(alone) is None
 
 
-def test_adapters_alone_have_gradients_and_a_frozen_student_teaches_itself() -> None:
+def test_lora_memory_counts_only_adapter_gradients_and_shares_the_base_with_the_teacher() -> None:
     """Rank 32 on all seven products of a layer: 81920 numbers a rank and layer."""
     student: Tree = {"path": "cache:domain", "lora": {"rank": 32, "alpha": 64}}
     alike = {name: {"path": "cache:domain"} for name in ("general", "domain")}
@@ -125,7 +125,7 @@ def test_adapters_alone_have_gradients_and_a_frozen_student_teaches_itself() -> 
 
 
 @pytest.mark.parametrize(("responses", "computed"), [(1, 40 + 8 * 60), (4, 40 + 2 * 40 + 8 * 20)])
-def test_a_shared_prefix_counts_once_a_micro_batch(responses: int, computed: int) -> None:
+def test_a_shared_prefix_counts_once_per_micro_batch(responses: int, computed: int) -> None:
     """Eight sequences of 100 tokens, of which 40 are a system prompt and 40 a question."""
 
     def scoring_s(*, shares: bool) -> float:
@@ -139,7 +139,7 @@ def test_a_shared_prefix_counts_once_a_micro_batch(responses: int, computed: int
     )
 
 
-def test_a_kept_graph_goes_backward_alone_and_shares_nothing() -> None:
+def test_a_kept_graph_costs_only_a_backward_pass_without_prefix_sharing() -> None:
     def passes_s(selection: str, *, shares: bool) -> float:
         algorithm = camopd_tree()["algorithm"] | {"selection": selection}
         asked = job(1, 2, algorithm=algorithm, batch={"responses": 4, "share_prefixes": shares})
@@ -150,7 +150,7 @@ def test_a_kept_graph_goes_backward_alone_and_shares_nothing() -> None:
     assert passes_s("kept_graph", shares=True) == pytest.approx(backward_s)
 
 
-def test_a_phase_has_an_error_where_it_took_time_even_if_none_was_planned() -> None:
+def test_an_unplanned_phase_that_took_time_shows_an_estimation_error() -> None:
     planned = {"rollout": 0.0, "publish": 0.0, "train": 3.0}
     table = _phases(planned, {"rollout": 2.0, "publish": 1e-6, "train": 2.0})
     assert list(table.columns[-1].cells) == ["-100%", "", "+50%", "-25%"]
@@ -169,7 +169,7 @@ def test_the_layout_that_is_suggested_fits_and_is_no_slower() -> None:
         assert bool(differences(asked, best)) == (asked.config != best.config)
 
 
-def test_only_what_a_run_may_have_is_suggested() -> None:
+def test_suggested_layouts_are_valid_configs() -> None:
     """Graphs that wait for the choice allow no full recomputation and one pipeline stage."""
     algorithm: Tree = camopd_tree()["algorithm"] | {"selection": "kept_graph"}
     best = quickest(job(1, 8, algorithm=algorithm, batch={"size": 16}))
@@ -177,7 +177,7 @@ def test_only_what_a_run_may_have_is_suggested() -> None:
     assert not list(best.config.contradictions())
 
 
-def test_engines_of_a_suggested_layout_can_deal_the_heads() -> None:
+def test_the_suggested_engine_tp_size_divides_the_attention_heads() -> None:
     """Qwen2.5-7B has 28 heads, of which eight GPUs have no equal parts."""
     spec = parse_spec(
         LLAMA_8B | {"hidden_size": 3584, "num_attention_heads": 28, "num_key_value_heads": 4}
@@ -192,7 +192,7 @@ def test_engines_of_a_suggested_layout_can_deal_the_heads() -> None:
     assert re.match(r"rollout\.tp: \D*8\D+28 attention", problem)
 
 
-def test_keys_that_are_there_twice_take_room_twice() -> None:
+def test_replicated_kv_heads_take_twice_the_cache_memory() -> None:
     """Eight heads of keys on sixteen GPUs."""
     placed: Tree = {"engines": 1, "max_tokens": 8192}
     eight, sixteen = (cache_bytes(job(2, 16, rollout=placed | {"tp": tp})) for tp in (8, 16))
@@ -211,7 +211,7 @@ def test_a_layout_is_suggested_for_a_machine_of_many_cores() -> None:
     assert process_counts(6) == [1, 2, 3, 4, 5, 6]
 
 
-def test_more_gpus_make_a_step_shorter_until_the_longest_response_decides() -> None:
+def test_more_gpus_shorten_a_step_until_the_longest_response_dominates() -> None:
     seconds = []
     for nodes in (2, 4, 16):
         best = quickest(job(nodes, 8))
@@ -223,7 +223,7 @@ def test_more_gpus_make_a_step_shorter_until_the_longest_response_decides() -> N
     assert step_seconds(faster)["rollout"] < step_seconds(job(4, 8))["rollout"]
 
 
-def test_utilisation_is_the_share_of_the_rate_that_is_measured(
+def test_utilization_is_relative_to_the_measured_matmul_rate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(utilisation, "product_rate", lambda *_, **__: 1e9)
@@ -266,7 +266,7 @@ def files(tmp_path: Path) -> Path:
         ("camopd", "--gpus 1"),
     ],
 )
-def test_a_new_configuration_can_be_run_as_it_is(
+def test_a_generated_config_is_runnable_without_edits(
     files: Path, kind: str, place: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     models = [f"--student={files / 'specialist'}", f"--general={files / 'base'}"]
@@ -285,7 +285,7 @@ def test_a_new_configuration_can_be_run_as_it_is(
     assert "does not fit" not in printed.lower()
 
 
-def test_a_file_of_any_name_with_some_answers_makes_a_run(
+def test_a_file_with_a_non_ascii_name_and_partial_answers_gives_a_valid_config(
     files: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Runs have names of ASCII; what is measured on answers needs all of them."""
@@ -298,7 +298,9 @@ def test_a_file_of_any_name_with_some_answers_makes_a_run(
     assert "answers" not in tree["evaluate"]
 
 
-def test_a_file_without_prompts_is_named(files: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_file_without_prompts_is_reported(
+    files: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     (files / "other.jsonl").write_text('{"name": "x"}')
     arguments = [f"--student={files / 'base'}", f"--domain-prompts={files / 'other.jsonl'}"]
     assert run_cli("new", "sft", *arguments) == 2
@@ -314,7 +316,7 @@ def test_a_file_of_one_prompt_makes_batches_of_one(
     assert yaml.safe_load(capsys.readouterr().out)["batch"]["size"] == 1
 
 
-def test_products_of_a_mixture_without_a_shared_expert_have_a_rate() -> None:
+def test_the_matmul_rate_is_measured_for_a_moe_without_a_shared_expert() -> None:
     experts = {"num_experts": 8, "num_experts_per_tok": 2, "moe_intermediate_size": 64}
     small = {"hidden_size": 64, "head_dim": 16, "num_attention_heads": 4, "num_key_value_heads": 4}
     spec = parse_spec(LLAMA_8B | small | experts | {"model_type": "qwen3_moe"})
@@ -323,7 +325,7 @@ def test_products_of_a_mixture_without_a_shared_expert_have_a_rate() -> None:
 
 
 @pytest.mark.parametrize("given", ["input", "context"])
-def test_instructions_keep_their_input(
+def test_instruction_rows_keep_their_input_field(
     files: Path, capsys: pytest.CaptureFixture[str], given: str
 ) -> None:
     """Also if the first row has none, and if the file's name is outside the Basic Multilingual
@@ -350,7 +352,7 @@ def test_instructions_keep_their_input(
         ("--general=other", r"--general: other\D* 900 .*student"),
     ],
 )
-def test_wishes_that_cannot_be_are_one_line_with_their_option(
+def test_invalid_options_give_a_one_line_error_naming_the_option(
     files: Path,
     words: str,
     problem: str,

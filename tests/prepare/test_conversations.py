@@ -130,7 +130,7 @@ def test_an_answer_after_a_call_without_a_result_keeps_that_call(tmp_path):
     assert found == trained(tmp_path / "in.jsonl")
 
 
-def test_unused_fields_are_named_once_unless_the_recipe_filters_on_them(tmp_path, caplog):
+def test_unused_fields_are_reported_once_unless_the_recipe_filters_on_them(tmp_path, caplog):
     rows = [{"question": q, "answer": "a", "hint": "north", "passage": "p"} for q in ("why", "how")]
     prepare(tmp_path, rows, part={"where": {"passage": "p"}})
     (warning,) = caplog.messages

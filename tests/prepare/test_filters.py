@@ -55,7 +55,7 @@ def test_conditions_remove_rows_and_are_counted_one_by_one(tmp_path):
     assert excluded == {"level is not '3'": 1, "origin contains 'prüfung'": 1}
 
 
-def test_a_condition_that_removes_every_row_is_named(tmp_path):
+def test_a_condition_that_removes_every_row_is_reported(tmp_path):
     rows = [{"question": "Why?", "answer": "a", "level": 3.0}]
     with pytest.raises(ValueError, match="level is not '3': 1"):
         prepare(tmp_path, rows, "pairs", where={"level": "3"})

@@ -14,21 +14,21 @@ def text_of(seed: int, length: int = 120) -> str:
     return " ".join(random.Random(seed).choices(WORDS, k=length))
 
 
-def test_a_copy_with_other_case_and_punctuation_is_no_news() -> None:
+def test_duplicate_detection_ignores_case_and_punctuation() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
     assert known.is_new("What is the capital of France, and why?")
     assert not known.is_new("what is the CAPITAL of france and why")
     assert known.is_new("What is the capital of Peru, and why not?")
 
 
-def test_exercises_with_other_operators_are_different_ones() -> None:
+def test_exercises_with_different_operators_are_not_duplicates() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
     texts = ["What is 12 + 7?", "What is 12 - 7?", "What is 12*7?", "Is (3 + 4) > (2 + 6)?"]
     assert all(known.is_new(text) for text in [*texts, "Is (3 + 4) < (2 + 6)?"])
     assert not any(known.is_new(text) for text in ["What is 12+7 ?", "what is 12 * 7"])
 
 
-def test_a_text_with_one_word_changed_is_found_and_a_half_new_one_stays() -> None:
+def test_a_one_word_edit_is_a_duplicate_but_a_half_rewritten_text_is_not() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
     assert known.is_new(text_of(1))
     changed = text_of(1).split()
@@ -37,7 +37,7 @@ def test_a_text_with_one_word_changed_is_found_and_a_half_new_one_stays() -> Non
     assert known.is_new(text_of(1, 60) + " " + text_of(2, 60))
 
 
-def test_unrelated_texts_are_all_new() -> None:
+def test_unrelated_texts_are_not_duplicates() -> None:
     known = NearDuplicates(n=5, threshold=0.8)
     assert all(known.is_new(text_of(seed)) for seed in range(200))
 
@@ -51,7 +51,7 @@ def test_a_benchmarks_item_is_found_inside_a_longer_text() -> None:
     assert items.found_in(text_of(8)) is None
 
 
-def test_one_shared_sentence_of_many_is_no_item() -> None:
+def test_one_shared_sentence_does_not_count_as_contamination() -> None:
     items = BenchmarkItems(n=13, least=8, share=0.2)
     vitals = text_of(1, 15)
     items.add("medqa", [f"{text_of(2)} {vitals} {text_of(3)}"])
@@ -64,7 +64,7 @@ THAI = "ผู้ป่วยชายอายุสี่สิบห้าป
 
 
 @pytest.mark.parametrize("item", [CHINESE, JAPANESE, THAI])
-def test_an_item_without_blanks_between_its_words_is_found(item: str) -> None:
+def test_a_benchmark_item_is_found_in_text_without_spaces(item: str) -> None:
     items = BenchmarkItems(n=13, least=8, share=0.2)
     items.add("exam", [item, "诊断是什么"])
     assert items.found_in(f"请回答 {item}?谢谢。") == "exam"
@@ -78,20 +78,20 @@ def test_an_item_without_blanks_between_its_words_is_found(item: str) -> None:
 
 
 @pytest.mark.parametrize("text", [CHINESE, JAPANESE, THAI])
-def test_near_duplicates_without_blanks_between_words_are_found(text: str) -> None:
+def test_near_duplicates_are_found_in_text_without_spaces(text: str) -> None:
     known = NearDuplicates(n=5, threshold=0.6)
     assert known.is_new(text)
     assert not known.is_new(f"{text[:-1]}吗?")
     assert known.is_new(text[::-1])
 
 
-def test_words_of_mixed_scripts_are_words_and_characters() -> None:
+def test_mixed_scripts_are_split_into_words_and_cjk_characters() -> None:
     assert words_of("The MRI显示L5椎间盘, très 한국어 단어 2カ") == [
         *("the", "mri", "显", "示", "l5", "椎", "间", "盘", "très", "한국어", "단어", "2", "カ")
     ]
 
 
-def test_twelve_words_in_common_are_too_few_but_a_short_item_counts_whole() -> None:
+def test_a_twelve_word_overlap_is_ignored_but_a_complete_short_item_matches() -> None:
     items = BenchmarkItems(n=13, least=8, share=0.2)
     items.add("long", [text_of(5, 40)])
     items.add("short", [text_of(9, 9), "too few words"])

@@ -52,7 +52,7 @@ def unlike(number: int) -> str:
     return " ".join(f"w{number * 31 + k}" for k in range(12))
 
 
-def test_nothing_of_an_answer_is_in_a_prompt(tmp_path: Path) -> None:
+def test_answers_do_not_leak_into_prompts(tmp_path: Path) -> None:
     turns = [
         {"role": "user", "content": "first"},
         {"role": "assistant", "content": "middle"},
@@ -83,7 +83,7 @@ def test_nothing_of_an_answer_is_in_a_prompt(tmp_path: Path) -> None:
             assert answer
 
 
-def test_a_mixture_draws_what_it_is_told_and_the_run_reads_it(tmp_path: Path) -> None:
+def test_a_mixture_has_the_configured_counts_and_is_readable_for_training(tmp_path: Path) -> None:
     table = pa.Table.from_pylist([medmcqa(number) for number in range(60)])
     pq.write_table(table, tmp_path / "a.parquet", row_group_size=7)
     pairs = [{"question": f"open {unlike(number)}", "answer": "yes"} for number in range(70, 99)]
@@ -113,7 +113,7 @@ def test_a_mixture_draws_what_it_is_told_and_the_run_reads_it(tmp_path: Path) ->
     assert records[-1].messages[1]["content"].endswith(MEDICAL_OPEN)
 
 
-def test_dropped_rows_are_replaced_by_others_that_were_not_drawn_at_first(tmp_path: Path) -> None:
+def test_dropped_rows_are_replaced_by_additional_samples(tmp_path: Path) -> None:
     rows = [{"question": unlike(n % 40), "answer": "yes"} for n in range(400)]
     file = write_jsonl(tmp_path / "in.jsonl", rows)
     run_preparation(parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}, count=40)))
@@ -125,13 +125,13 @@ def test_dropped_rows_are_replaced_by_others_that_were_not_drawn_at_first(tmp_pa
     assert len(prepared(tmp_path)) == 40
 
 
-def test_what_is_read_is_never_written_over(tmp_path: Path) -> None:
+def test_input_files_are_never_overwritten(tmp_path: Path) -> None:
     file = write_jsonl(tmp_path / "out.jsonl", [{"question": "q", "answer": "a"}])
     with pytest.raises(ValueError, match=r"out\.jsonl: .*`output_dir`"):
         run_preparation(parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"})))
 
 
-def test_a_preparation_without_a_record_leaves_the_last_one_alone(tmp_path: Path) -> None:
+def test_an_empty_result_does_not_overwrite_the_previous_output(tmp_path: Path) -> None:
     file = write_jsonl(tmp_path / "in.jsonl", [{"question": "q", "answer": "a"}])
     config = parse(PrepareConfig, tree_of(tmp_path, [file], {"format": "pairs"}))
     run_preparation(config)
@@ -155,7 +155,7 @@ def test_a_directory_of_a_newer_format_is_left_unchanged(tmp_path: Path) -> None
     assert len(prepared(tmp_path)) == 1
 
 
-def test_items_of_a_benchmark_are_left_out(tmp_path: Path) -> None:
+def test_benchmark_items_are_excluded(tmp_path: Path) -> None:
     item = {"question": unlike(3), "options": {"A": "x", "B": "y"}, "answer_idx": "A"}
     short = {"question": "Why?", "options": {"A": "x", "B": "y"}, "answer_idx": "A"}
     benchmark = write_jsonl(tmp_path / "medqa.jsonl", [item, short, short])
@@ -192,7 +192,7 @@ def test_the_longest_conversations_are_prompts_without_their_last_turn(tmp_path:
     assert len(prepared(tmp_path, "sft")) == 1 + 2 + 3 + 4
 
 
-def test_all_turns_of_a_long_conversation_stay_together(tmp_path: Path) -> None:
+def test_all_turns_of_a_long_conversation_stay_in_the_same_split(tmp_path: Path) -> None:
     def chat(number: int, size: int) -> dict[str, Any]:
         texts = [unlike(100 * number + turn) for turn in range(size)]
         texts[3] = " "
@@ -236,7 +236,7 @@ BAD_ROWS: dict[str, tuple[bytes, str]] = {
 
 
 @pytest.mark.parametrize("name", BAD_ROWS)
-def test_a_bad_row_is_named_and_nothing_is_written(tmp_path: Path, name: str) -> None:
+def test_a_bad_row_is_reported_and_nothing_is_written(tmp_path: Path, name: str) -> None:
     bad, message = BAD_ROWS[name]
     good = b'{"id": "one", "question": "q", "options": ["a", "b"], "answer": "A"}'
     (tmp_path / "in.jsonl").write_bytes(good + b"\n" + bad + b"\n")
@@ -248,7 +248,7 @@ def test_a_bad_row_is_named_and_nothing_is_written(tmp_path: Path, name: str) ->
     assert list((tmp_path / "out").iterdir()) == []
 
 
-def test_a_csv_row_that_is_too_long_is_named(tmp_path: Path) -> None:
+def test_a_csv_row_that_is_too_long_is_reported(tmp_path: Path) -> None:
     long = "x" * (3 << 20)
     (tmp_path / "in.csv").write_text(f"question,answer\nwhy is it so,a\n{long},b\n")
     tree = tree_of(tmp_path / "out", [tmp_path / "in.csv"], {"format": "pairs"})
@@ -258,14 +258,14 @@ def test_a_csv_row_that_is_too_long_is_named(tmp_path: Path) -> None:
     assert len(prepared(tmp_path / "out")) == 2
 
 
-def test_a_few_unusable_rows_may_be_left_out_where_the_user_says_so(tmp_path: Path) -> None:
+def test_a_few_unusable_rows_are_skipped_when_configured(tmp_path: Path) -> None:
     rows = [{"question": "why is this so"}, {"question": "what is that for", "answer": "a"}]
     tree = tree_of(tmp_path, [write_jsonl(tmp_path / "in.jsonl", rows)], {"format": "pairs"})
     run_preparation(parse(PrepareConfig, tree | {"unusable": 1}))
     assert [row["answer"] for row in prepared(tmp_path)] == ["a"]
 
 
-def test_a_full_disk_leaves_what_was_there(tmp_path: Path) -> None:
+def test_a_full_disk_preserves_the_previous_output(tmp_path: Path) -> None:
     file = write_jsonl(tmp_path / "in.jsonl", [{"question": "why is it", "answer": "a"}])
     config = parse(PrepareConfig, tree_of(tmp_path / "out", [file], {"format": "pairs"}))
     run_preparation(config)
@@ -283,7 +283,7 @@ def test_a_full_disk_leaves_what_was_there(tmp_path: Path) -> None:
     assert {p.name: p.read_bytes() for p in (tmp_path / "out").iterdir()} == before
 
 
-def test_what_is_not_in_the_cache_is_to_be_downloaded(tmp_path: Path) -> None:
+def test_an_uncached_dataset_suggests_download_only(tmp_path: Path) -> None:
     config = load(
         PrepareConfig,
         Path(__file__).parents[2] / "configs/prepare/nemotron_10k.yaml",
@@ -302,7 +302,7 @@ def test_the_shipped_recipes_make_the_files_that_shipped_runs_read() -> None:
     assert {"nemotron_10k", "medical_10k", "coser_prompts_10k", "coser_sft"} <= made
 
 
-def test_nodes_without_network_read_the_cache_of_the_hub(
+def test_offline_nodes_read_from_the_hub_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "hub"))
@@ -320,7 +320,7 @@ def test_nodes_without_network_read_the_cache_of_the_hub(
         run_preparation(parse(PrepareConfig, tree))
 
 
-def test_the_mirror_of_an_old_configuration_is_left_alone_with_a_word(
+def test_the_legacy_mirror_setting_is_ignored_with_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file = write_jsonl(tmp_path / "in.jsonl", [{"question": "why is it", "answer": "a"}])
@@ -353,7 +353,7 @@ def test_unusable_rows_are_counted_by_their_reason(tmp_path: Path) -> None:
     }
 
 
-def test_a_chat_that_the_template_refuses_is_unusable(tmp_path: Path) -> None:
+def test_a_chat_that_the_template_rejects_is_unusable(tmp_path: Path) -> None:
     model = write_model(tmp_path / "model")
     (model / "chat_template.jinja").write_text(
         "{% if 'verse' in messages[-1].content %}{{ raise_exception('no verse') }}{% endif %}a"

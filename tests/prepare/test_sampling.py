@@ -14,7 +14,7 @@ NEMOTRON = {
 }
 
 
-def test_the_papers_ten_thousand_are_shared_out_as_it_says() -> None:
+def test_ten_thousand_prompts_are_apportioned_as_in_the_paper() -> None:
     shares = {"chat": 291, "code": 739, "math": 797, "stem": 8052, "tool": 121}
     assert largest_remainder(NEMOTRON, 10_000) == shares
 
@@ -30,14 +30,14 @@ def test_shares_add_up_and_none_is_off_by_one_or_more(weights: dict[str, int], t
     assert all(abs(shares[name] - total * weights[name] / whole) < 1 for name in weights)
 
 
-def test_a_larger_draw_begins_with_the_smaller_and_repeats_nothing() -> None:
+def test_a_larger_sample_extends_a_smaller_one_without_duplicates() -> None:
     small, large = (draw_rows([50, 3, 1000], count, 7, "part") for count in (20, 400))
     assert large[:20] == small
     assert len(set(large)) == 400
     assert all(1 <= number <= [50, 3, 1000][index] for index, number in large)
 
 
-def test_every_row_has_the_same_chance() -> None:
+def test_rows_are_sampled_uniformly() -> None:
     hits = [0] * 40
     for seed in range(500):
         for _, number in draw_rows([40], 10, seed, "part"):
@@ -46,5 +46,5 @@ def test_every_row_has_the_same_chance() -> None:
     assert max(hits) < 165
 
 
-def test_a_draw_from_millions_keeps_only_what_it_takes() -> None:
+def test_sampling_from_millions_of_rows_returns_distinct_rows() -> None:
     assert len(set(draw_rows([3_000_000], 1000, 0, "part"))) == 1000

@@ -43,7 +43,7 @@ def test_overlap_of_a_small_example() -> None:
     assert (answer_measures.rouge_l([], []), answer_measures.copy_rate([], old)) == (1.0, 0.0)
 
 
-def test_huge_repetitive_texts_take_no_time() -> None:
+def test_copy_rate_is_fast_on_long_repetitive_texts() -> None:
     text = ["a"] * 50_000
     assert answer_measures.copy_rate(text, text) == 1.0
 

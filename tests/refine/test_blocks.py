@@ -10,7 +10,7 @@ from megadistill.refine import blocks
 from megadistill.refine.blocks import KEY, Blocks
 
 
-def test_rows_of_an_earlier_try_count_as_done_but_not_for_the_pace(
+def test_resumed_rows_count_toward_progress_but_not_the_eta_rate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = SimpleNamespace(now=0.0)

@@ -21,12 +21,12 @@ RULES = rules_of(RewriteConfig(model="m"))
         "  your turn: rest.",
     ],
 )
-def test_rewrites_that_talk_of_their_task_are_rejected(text: str) -> None:
+def test_rewrites_that_mention_their_task_are_rejected(text: str) -> None:
     assert rejection_reason(text, "Rest.", RULES) == "mentions_task"
 
 
 @pytest.mark.parametrize("text", ["It is your turning point.", "Rest, and refer to the answer."])
-def test_other_rewrites_are_not(text: str) -> None:
+def test_ordinary_rewrites_are_accepted(text: str) -> None:
     assert rejection_reason(f"So: {text}", "Rest.", RULES) is None
 
 
@@ -66,7 +66,9 @@ def test_final_answers_are_found(text: str, found: str | None) -> None:
         ("Anything.", "Rest.", True),
     ],
 )
-def test_a_checkable_answer_must_stay(text: str, answer: str, same: bool) -> None:
+def test_a_rewrite_must_preserve_a_verifiable_final_answer(
+    text: str, answer: str, same: bool
+) -> None:
     assert same_final_answer(text, answer) == same
     assert (rejection_reason(text, answer, RULES) is None) == same
     lenient = rules_of(RewriteConfig(model="m", check_final_answer=False))

@@ -66,7 +66,7 @@ def values() -> dict[str, Any]:
     return found | {"examples": examples(CASES, 2)}
 
 
-def test_embedding_figures_match_numpy(values: dict[str, Any]) -> None:
+def test_embedding_metrics_match_numpy(values: dict[str, Any]) -> None:
     raw, new, base = unit(RAW), unit(NEW), unit(BASE)
     found = values["embedding"]
     divergence = 1 - (raw * new).sum(1)
@@ -80,7 +80,9 @@ def test_embedding_figures_match_numpy(values: dict[str, Any]) -> None:
     assert found["mmd2_drop"] == pytest.approx(found["mmd2_raw"] - found["mmd2_refined"])
 
 
-def test_figures_of_likelihood_length_and_overlap(values: dict[str, Any]) -> None:
+def test_likelihood_length_and_overlap_metrics_have_the_expected_values(
+    values: dict[str, Any],
+) -> None:
     assert (values["records"], values["changed"]) == (4, 3)
     nll = values["base_nll"]
     assert nll["before"] == pytest.approx(np.mean([3, 4, 5, 6]))
@@ -102,7 +104,7 @@ def test_figures_of_likelihood_length_and_overlap(values: dict[str, Any]) -> Non
     assert values["style"]["bold"]["after"] == pytest.approx(np.mean([0, 0, 0, 100 / 8]))
 
 
-def test_figures_of_judges(values: dict[str, Any]) -> None:
+def test_judge_metrics_have_the_expected_values(values: dict[str, Any]) -> None:
     judges = values["judges"]
     assert judges["candidates"] == 4
     assert judges["rounds"] == {"1": 2, "2": 2}
@@ -112,7 +114,7 @@ def test_figures_of_judges(values: dict[str, Any]) -> None:
     assert pair["correlation"] is None  # one of them always says the same
 
 
-def test_judges_agree_as_far_as_they_do() -> None:
+def test_agreement_between_judges_is_computed_correctly() -> None:
     a, b = [0.9, 0.2, 0.8, 0.5], [0.8, 0.1, 0.7, 0.9]
     scored: list[dict[str, float | None]] = [
         {"a": None, "b": 0.3},
@@ -129,7 +131,9 @@ def test_judges_agree_as_far_as_they_do() -> None:
     assert row["kappa"] == pytest.approx(0.0)
 
 
-def test_the_worst_and_the_best_are_shown(values: dict[str, Any], tmp_path: Path) -> None:
+def test_the_report_shows_the_worst_and_best_examples(
+    values: dict[str, Any], tmp_path: Path
+) -> None:
     assert [row["id"] for row in values["examples"]["worst"]] == ["r1", "r0"]
     assert [row["id"] for row in values["examples"]["best"]] == ["r3", "r0"]
     write_report(tmp_path, json.loads(json.dumps(values)))
@@ -140,7 +144,7 @@ def test_the_worst_and_the_best_are_shown(values: dict[str, Any], tmp_path: Path
     assert "judges a and b" in (tmp_path / "refinement.txt").read_text()
 
 
-def test_the_sample_is_the_same_every_time() -> None:
+def test_sampling_is_deterministic() -> None:
     rows = [{"id": str(n)} for n in range(50)]
     chosen = sample(rows, 8, seed=1)
     assert chosen == sample(rows[::-1], 8, seed=1)

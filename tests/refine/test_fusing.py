@@ -91,28 +91,25 @@ def scored(*scores: Any, answer: str = "A fig, then.") -> Callable[[int, dict[st
     return script
 
 
-# T2-8
-
-
-def test_the_first_attempt_that_is_good_enough_ends_the_rounds(serve: Serve) -> None:
+def test_fusion_stops_at_the_first_candidate_that_meets_the_threshold(serve: Serve) -> None:
     row = fuse(serve(scored(0.5, 0.8, 1.0)))
     assert (row["fused"], row["round"], len(row["candidates"])) == ("A fig, then. 2", 2, 2)
 
 
-def test_after_the_last_round_the_best_is_taken_even_if_it_is_not_good_enough(serve: Serve) -> None:
+def test_the_best_candidate_is_used_if_none_meets_the_threshold(serve: Serve) -> None:
     row = fuse(serve(scored(0.2, 0.7, 0.5)))
     assert (row["fused"], row["round"], len(row["candidates"])) == ("A fig, then. 2", 2, 3)
     assert [candidate["mean"] for candidate in row["candidates"]] == [0.2, 0.7, 0.5]
 
 
-def test_of_equals_the_earliest_is_taken(serve: Serve) -> None:
+def test_ties_go_to_the_earliest_candidate(serve: Serve) -> None:
     row = fuse(serve(scored(0.3, 0.6, 0.6)))
     assert row["round"] == 2
     row = fuse(serve(scored(0, 0, 0)))
     assert (row["round"], row["fused"]) == (1, "A fig, then. 1")
 
 
-def test_judges_count_alike_and_the_bar_includes_itself() -> None:
+def test_judges_have_equal_weight_and_the_threshold_is_inclusive() -> None:
     means = [
         Candidate(text="", scores={"a": 0.7, "b": 0.9}),
         Candidate(text="", scores={"a": 0.1, "b": None}),
@@ -139,7 +136,7 @@ def test_several_judges_are_asked_about_each_attempt(serve: Serve) -> None:
     assert first["seed"] != second["seed"]
 
 
-def test_unparsable_judgements_are_counted_and_asked_again_once(serve: Serve) -> None:
+def test_unparsable_judgments_are_counted_and_retried_once(serve: Serve) -> None:
     answers = iter(["I like it", "<score>0.9</score>"])
     row = fuse(serve(lambda _, body: next(answers) if is_judged(body) else "A fig"))
     assert row["round"] == 1
@@ -176,7 +173,7 @@ def test_scores_are_read_strictly(text: str, score: float | None) -> None:
     assert parse_score(text) == score
 
 
-def test_judges_that_say_nothing_readable_end_the_work(
+def test_consistently_unparsable_judgments_abort_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve
 ) -> None:
     server = serve(lambda n, body: "I like it" if is_judged(body) else good_model(n, body))
@@ -191,7 +188,7 @@ def test_judges_that_say_nothing_readable_end_the_work(
 @pytest.mark.parametrize(
     ("said", "reason"), [((400, "too long"), "endpoint_refused"), ("I like it", "no_score")]
 )
-def test_a_record_that_failed_is_fused_by_the_next_call_and_no_other(
+def test_a_rerun_fuses_only_the_failed_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve, said: Any, reason: str
 ) -> None:
     """And what was measured on the set with its original answer is measured again."""
@@ -244,7 +241,7 @@ def test_an_attempt_that_was_scored_survives_a_later_failure(serve: Serve) -> No
     assert (row["fused"], row["round"], row["reason"]) == ("A fig, then. 1", 1, None)
 
 
-def test_a_record_that_the_model_refuses_keeps_its_answer(serve: Serve) -> None:
+def test_a_record_that_the_model_rejects_keeps_its_answer(serve: Serve) -> None:
     server = serve(lambda *_: (400, '{"error": {"message": "context too long"}}'))
     row = fuse(server)
     assert (row["fused"], row["reason"], len(server.bodies)) == (None, "endpoint_refused", 1)
@@ -254,7 +251,7 @@ def test_a_record_that_the_model_refuses_keeps_its_answer(serve: Serve) -> None:
 # A whole shard
 
 
-def test_a_shard_that_is_killed_loses_and_doubles_nothing(
+def test_a_killed_shard_neither_loses_nor_duplicates_records(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, serve: Serve
 ) -> None:
     """With a real process and a real SIGKILL in the middle of its requests."""

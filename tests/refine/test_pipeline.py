@@ -152,7 +152,7 @@ def test_a_changed_stage_recomputes_only_from_there(
     whole(world)
 
 
-def test_other_sizes_and_one_more_row_repeat_nothing_that_is_there(
+def test_resharding_or_adding_a_row_reuses_existing_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint
 ) -> None:
     world = make_world(tmp_path, monkeypatch, **fusion_changes(endpoint))
@@ -174,7 +174,7 @@ def test_other_sizes_and_one_more_row_repeat_nothing_that_is_there(
     assert len(world.engine.prompts) == before[1] + 1 + 11
 
 
-def test_changed_templates_and_inputs_are_noticed(
+def test_changed_templates_and_inputs_invalidate_cached_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint
 ) -> None:
     template = tmp_path / "fuse.txt"
@@ -193,7 +193,7 @@ def test_changed_templates_and_inputs_are_noticed(
     assert len(world.refined()) == 11
 
 
-def test_killed_rewriting_goes_on_without_repeating_blocks(
+def test_killed_rewriting_resumes_without_repeating_blocks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(tmp_path, monkeypatch, shards={"count": 1, "block": 3})
@@ -208,7 +208,7 @@ def test_killed_rewriting_goes_on_without_repeating_blocks(
     assert not list(world.root.rglob("*.tmp"))
 
 
-def test_a_killed_filter_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_killed_filter_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = make_world(tmp_path, monkeypatch)
     monkeypatch.setattr(WordEncoder, "kill_at", 6)
     with pytest.raises(Killed):
@@ -220,9 +220,7 @@ def test_a_killed_filter_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     whole(world)
 
 
-def test_a_refinement_keeps_the_day_on_which_it_began(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_refinement_keeps_its_start_date(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     world = make_world(tmp_path, monkeypatch)
     for day in ("2026-03-01", "2026-03-02"):
         set_today(monkeypatch, day)
@@ -233,7 +231,7 @@ def test_a_refinement_keeps_the_day_on_which_it_began(
     assert "date: '2026-03-01'" in (world.root / "config.yaml").read_text()
 
 
-def test_killed_fusion_goes_on_and_counts_once(
+def test_killed_fusion_resumes_without_double_counting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, endpoint: Endpoint
 ) -> None:
     world = make_world(tmp_path, monkeypatch, **fusion_changes(endpoint))
@@ -296,7 +294,7 @@ POISON: list[Any] = [
 ]
 
 
-def test_poisoned_records_are_kept_or_rejected_with_a_reason(
+def test_pathological_records_are_kept_or_rejected_with_a_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = make_world(tmp_path, monkeypatch, rows=POISON)
@@ -331,7 +329,7 @@ def test_poisoned_records_are_kept_or_rejected_with_a_reason(
     assert [json.loads(line)["row"] for line in rejected] == [7, 8, 9, 10, 11, 12, 13, 14, 15]
 
 
-def test_a_chat_that_the_template_refuses_keeps_its_answer(
+def test_a_chat_that_the_template_rejects_keeps_its_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     turns = [
@@ -349,7 +347,9 @@ def test_a_chat_that_the_template_refuses_keeps_its_answer(
     assert world.refined()[-1]["answer"] == "fig is a plain thing"
 
 
-def test_mistakes_are_told_before_any_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_config_errors_are_reported_before_any_work_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = make_world(tmp_path, monkeypatch)
     rewrite = world.tree["rewrite"]
     with pytest.raises(ValueError, match=r"template: .*'packaged:absent'.*rewrite-v1"):
@@ -372,7 +372,7 @@ def test_mistakes_are_told_before_any_work(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "campaign.yaml"])
-def test_other_work_of_the_same_name_stays_as_it_is(
+def test_an_unrelated_run_with_the_same_name_is_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     world = make_world(tmp_path, monkeypatch)
@@ -384,9 +384,7 @@ def test_other_work_of_the_same_name_stays_as_it_is(
     assert kept.read_text() == "steps: 3\nstudent: {path: a}\n"
 
 
-def test_the_command_line_knows_refinements(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_the_cli_accepts_refine_configs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = Path(__file__).parents[2] / "configs" / "refine" / "raft_served.yaml"
     shown = tmp_path / "shown.yaml"
     for words in (["config", "show", str(file), "seed=5"], ["config", "check", str(shown)]):

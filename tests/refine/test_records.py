@@ -72,7 +72,7 @@ def test_a_csv_may_hold_very_long_cells(tmp_path: Path) -> None:
     assert (len(record.raw_answer), record.problem) == (200_000, "too_long")
 
 
-def test_fields_may_have_other_names(tmp_path: Path) -> None:
+def test_column_names_are_configurable(tmp_path: Path) -> None:
     row = {"key": 5, "prompt": "What is a fig?", "reply": "A fruit.", "messages": "unused"}
     write(tmp_path / "rows.jsonl", [row])
     config = InputConfig(
@@ -116,13 +116,13 @@ def test_an_input_without_records_is_an_error(tmp_path: Path) -> None:
         read_records(InputConfig(path=str(tmp_path / "rows.txt")))
 
 
-def test_records_come_back_as_they_were(tmp_path: Path) -> None:
+def test_records_round_trip_through_parquet(tmp_path: Path) -> None:
     records, _ = read_records(write(tmp_path / "rows.jsonl", ROWS))
     write_records(tmp_path / "records.parquet", records)
     assert load_records(tmp_path / "records.parquet") == records
 
 
-def test_a_rewrite_keeps_the_turns_before(tmp_path: Path) -> None:
+def test_the_rewrite_prompt_keeps_earlier_turns(tmp_path: Path) -> None:
     (record,), _ = read_records(write(tmp_path / "rows.jsonl", [ROWS[1]]))
     template = load_template("packaged:rewrite-maths-v1", ("question", "answer"))
     chat = rewrite_chat(record, template)
@@ -138,7 +138,7 @@ def test_packaged_sets_are_read() -> None:
     assert all(record.problem is None for record in records)
 
 
-def test_an_input_without_a_usable_row_says_why_with_an_example_of_each_reason(
+def test_an_input_without_usable_rows_reports_an_example_of_each_reason(
     tmp_path: Path,
 ) -> None:
     rows = [
@@ -163,7 +163,7 @@ def test_an_input_without_a_usable_row_says_why_with_an_example_of_each_reason(
         read_records(InputConfig(path=str(tmp_path / "in.jsonl")))
 
 
-def test_ids_that_begin_anew_in_every_file_become_unlike(tmp_path: Path) -> None:
+def test_ids_repeated_across_files_are_made_unique(tmp_path: Path) -> None:
     for name in "abc":
         write(tmp_path / f"{name}.jsonl", [{"id": "0", "question": name, "answer": "yes"}])
     write(tmp_path / "d.jsonl", [{"id": "0", "question": "c", "answer": "yes"}])

@@ -15,11 +15,9 @@ from megadistill.refine.similarity import (
 )
 from tests.refine.world import WordEncoder
 
-# T2-7
-
 
 @pytest.mark.parametrize("tau", [0.0, 0.3, 0.5, 0.8, 1.0])
-def test_the_boundary_passes(tau: float) -> None:
+def test_the_similarity_threshold_is_inclusive(tau: float) -> None:
     assert passes(tau, tau)
     assert passes(float(np.nextafter(tau, -1)), tau)
     assert not passes(tau - 1e-4, tau)
@@ -30,12 +28,12 @@ def test_equal_texts_reach_a_tau_of_one() -> None:
     assert all(passes(value, 1.0) for value in similarities(texts, texts, WordEncoder()))
 
 
-def test_cosines_match_those_by_hand() -> None:
+def test_cosines_match_hand_computed_values() -> None:
     (found,) = similarities(["x y"], ["x z z"], WordEncoder())
     assert found == pytest.approx(1 / (np.sqrt(2) * np.sqrt(5)))
 
 
-def test_a_long_text_is_the_mean_of_its_chunks_unit_vectors() -> None:
+def test_a_long_text_embedding_is_the_mean_of_normalized_chunk_embeddings() -> None:
     encoder = WordEncoder()
     text = " ".join(["x"] * 8 + ["y"] * 8 + ["z"] * 2)
     (vector,) = embed([text], encoder)
@@ -46,7 +44,7 @@ def test_a_long_text_is_the_mean_of_its_chunks_unit_vectors() -> None:
     np.testing.assert_allclose(vector, expected)
 
 
-def test_chunks_hold_everything_and_end_at_words() -> None:
+def test_chunks_cover_the_text_and_end_at_word_boundaries() -> None:
     text = "aa bb cc dd"
     halves = [(n, n + 1) for n, letter in enumerate(text) if letter != " "]
     assert chunks(text, halves, 8) == [text]
@@ -58,7 +56,7 @@ def test_an_empty_list_has_no_similarities() -> None:
     assert similarities([], [], WordEncoder()) == []
 
 
-def test_the_real_encoder_tells_same_from_other(small_models: list[Path]) -> None:
+def test_the_real_encoder_separates_similar_from_unrelated_texts(small_models: list[Path]) -> None:
     encoder = SentenceEncoder(FilterConfig(encoder=str(small_models[1])), gpu=False)
     answer = "Paracetamol lowers fever and eases mild pain, but too much of it harms the liver."
     same = "Paracetamol reduces fever and relieves mild pain; an overdose damages the liver."

@@ -65,7 +65,7 @@ def test_heldout_measurements_are_found_by_name() -> None:
 
 
 @pytest.mark.parametrize("rows", [ROWS, ROWS[:1], ROWS[1:2], []], ids=["all", "0", "1", "none"])
-def test_the_picture_is_a_png_of_three_plots(run: RunDir, rows: list[Row]) -> None:
+def test_the_effect_plot_is_a_png_with_three_panels(run: RunDir, rows: list[Row]) -> None:
     write_rows(run, rows)
     file = effect_picture(run, run.report / "effect.png")
     assert file.read_bytes().startswith(b"\x89PNG\r\n\x1a\n")
@@ -75,7 +75,7 @@ def test_the_picture_is_a_png_of_three_plots(run: RunDir, rows: list[Row]) -> No
     assert pixels.min() < 0.5 < pixels.max()
 
 
-def test_more_data_draw_another_picture(run: RunDir) -> None:
+def test_more_data_changes_the_plot(run: RunDir) -> None:
     pictures = []
     for rows in (ROWS[:3], ROWS):
         write_rows(run, rows)
@@ -93,7 +93,7 @@ def make_batch() -> tuple[Batch, list[Scored]]:
     return Batch(branch="general", selection=algorithm.select(scored), scored=scored), scored
 
 
-def test_rollouts_come_back_from_their_file(run: RunDir) -> None:
+def test_rollouts_round_trip_through_parquet(run: RunDir) -> None:
     batch, scored = make_batch()
     store_rollouts(run.rollout_file(1), batch)
     rows = pq.read_table(run.rollout_file(1)).to_pylist()
@@ -115,7 +115,7 @@ def test_rollouts_come_back_from_their_file(run: RunDir) -> None:
     }
 
 
-def test_rollouts_are_browsable_as_a_data_set(run: RunDir, tmp_path: Path) -> None:
+def test_rollout_files_load_as_a_dataset(run: RunDir, tmp_path: Path) -> None:
     for step in (1, 2):
         store_rollouts(run.rollout_file(step), make_batch()[0])
     files = str(run.path / "rollouts" / "*.parquet")
@@ -163,7 +163,7 @@ def progress(run: RunDir, step: int, *, done: bool = False, phase: str = "genera
     run.write_progress({"step": step, "steps": 8, "phase": phase, "done": done})
 
 
-def test_a_run_that_has_not_begun_says_what_it_waits_for(run: RunDir) -> None:
+def test_the_status_of_a_new_run_is_not_started(run: RunDir) -> None:
     assert shown(run).startswith(f"tiny: step 0 of {run.load_config().steps}\n")
     assert "not started" in shown(run)
 
@@ -177,7 +177,7 @@ def test_the_status_shows_the_last_steps_with_their_branch(run: RunDir) -> None:
     assert line.split()[2:] == ["-0.1234", "-0.250", "75%", "3.21", "123", "55", "2.0"]
 
 
-def test_every_branch_has_a_line_that_keeps_its_name(tmp_path: Path) -> None:
+def test_every_branch_gets_a_line_with_its_full_name(tmp_path: Path) -> None:
     """Seven names of forty characters on a terminal of a hundred; a mixed step counts them."""
     names = [f"{topic}-with-a-name-of-forty-characters" for topic in "abcdefg"]
     branches = {name: {"pool": "general", "teacher": "general"} for name in names}
@@ -198,7 +198,7 @@ def test_every_branch_has_a_line_that_keeps_its_name(tmp_path: Path) -> None:
     assert "selected" not in text.rpartition("branch ")[2]
 
 
-def test_a_narrow_terminal_shows_whole_numbers(run: RunDir) -> None:
+def test_a_narrow_terminal_does_not_truncate_numbers(run: RunDir) -> None:
     write_rows(run, [step_row(1, "general")])
     wide, narrow = io.StringIO(), io.StringIO()
     show(run, Console(file=wide, width=160))
@@ -207,13 +207,13 @@ def test_a_narrow_terminal_shows_whole_numbers(run: RunDir) -> None:
     assert " ".join(line.split()[:4]) in " ".join(narrow.getvalue().split())
 
 
-def test_time_left_counts_evaluations(run: RunDir) -> None:
+def test_the_eta_includes_evaluation_time(run: RunDir) -> None:
     write_rows(run, [step_row(1, "general", **{"time/evaluate": 60.0})])
     progress(run, 1)
     assert "ETA 7:14" in shown(run)
 
 
-def test_a_run_before_its_first_step_says_what_it_does(run: RunDir) -> None:
+def test_the_status_shows_the_phase_before_the_first_step(run: RunDir) -> None:
     write_rows(run, ROWS[:1])
     progress(run, 0, phase="start")
     assert "step 0 of 8  start" in shown(run)
@@ -283,13 +283,13 @@ def test_watching_a_finished_run_shows_it_and_ends(run: RunDir) -> None:
     assert len(stream.getvalue().splitlines()) == 5
 
 
-def test_watching_gives_up_on_a_silent_run(run: RunDir) -> None:
+def test_watch_times_out_on_an_inactive_run(run: RunDir) -> None:
     console, _ = text_console()
     with pytest.raises(ValueError, match=r"written.* 0 s"):
         watch(run, console, interval_s=0.01, give_up_s=0.05)
 
 
-def test_watching_is_patient_while_any_role_writes(run: RunDir, clock: Clock) -> None:
+def test_watch_keeps_waiting_while_any_role_writes_logs(run: RunDir, clock: Clock) -> None:
     engine = run.path / "logs" / "engine-0.0.log"
 
     def load() -> None:
@@ -303,7 +303,7 @@ def test_watching_is_patient_while_any_role_writes(run: RunDir, clock: Clock) ->
     assert clock.slept_s == 130
 
 
-def test_watching_is_patient_with_the_queue(
+def test_watch_keeps_waiting_while_the_job_is_queued(
     run: RunDir, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queued, started = ("queued", "PENDING"), ("not started", "")
@@ -329,7 +329,7 @@ def watched(run: RunDir) -> list[str]:
     return stream.getvalue().splitlines()
 
 
-def test_watching_says_at_once_what_a_run_waits_for(run: RunDir, tmp_path: Path) -> None:
+def test_watch_immediately_reports_why_a_run_is_not_running(run: RunDir, tmp_path: Path) -> None:
     nowhere = tmp_path / "nowhere"
     (line,) = watched(RunDir(nowhere))
     assert line.startswith("nowhere: not there yet")
@@ -341,7 +341,7 @@ def test_watching_says_at_once_what_a_run_waits_for(run: RunDir, tmp_path: Path)
 
 
 @pytest.mark.integration
-def test_watching_a_failed_run_ends_at_once_unless_a_job_takes_it_up(
+def test_watch_exits_on_a_failed_run_unless_a_job_will_resume_it(
     run: RunDir, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_end(run, 0, {"status": "failed", "message": "so it was", "failure": None})
@@ -360,7 +360,7 @@ def test_watching_a_failed_run_ends_at_once_unless_a_job_takes_it_up(
         watch(run, text_console()[0], interval_s=60, give_up_s=60)
 
 
-def test_a_live_terminal_says_that_a_run_is_not_there(tmp_path: Path) -> None:
+def test_the_live_display_reports_a_missing_run(tmp_path: Path) -> None:
     stream = io.StringIO()
     console = Console(file=stream, width=160, force_terminal=True)
     with pytest.raises(ValueError, match="nothing was written"):
@@ -379,7 +379,7 @@ def test_the_status_of_a_failed_run_shows_the_last_line_of_its_role(run: RunDir)
     assert f"tiny: step 0 of {run.load_config().steps}\n" in text
 
 
-def test_what_another_version_wrote_hides_nothing(run: RunDir) -> None:
+def test_files_from_another_version_do_not_break_the_status_or_report(run: RunDir) -> None:
     write_rows(run, [*ROWS, {"step": 5, "loss": 0.25, "later": 1}])
     run.write_progress({"step": 5, "steps": 8, "later": 1})
     settings = yaml.safe_load(run.config_file.read_text())

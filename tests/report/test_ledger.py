@@ -50,7 +50,7 @@ def test_a_run_without_steps_has_cost_nothing(run: RunDir) -> None:
     assert (row["phase"], row["steps"], row["total s"]) == ("all", "0", "0.0")
 
 
-def test_sampling_that_was_hidden_counts_in_its_speed(run: RunDir) -> None:
+def test_overlapped_rollout_time_counts_toward_throughput(run: RunDir) -> None:
     write_rows(run, [step_row(1, "general", **COSTS, **{"time/rollout_hidden": 3.0})])
     total = cost_ledger(run, run.load_config()).loc["all"]
     assert total["hidden rollout s"] == 3.0
@@ -58,13 +58,13 @@ def test_sampling_that_was_hidden_counts_in_its_speed(run: RunDir) -> None:
     assert total["total s"] == pytest.approx(7.0)
 
 
-def test_gpus_of_a_job() -> None:
+def test_allocated_gpus_are_counted_across_nodes() -> None:
     tree = camopd_tree(device="cuda", cluster={"nodes": 4, "gpus_per_node": 8})
     assert allocated_gpus(make_config(tree)) == 32
     assert allocated_gpus(make_config()) == 0
 
 
-def test_saving_is_timed_by_the_files_of_the_kept_checkpoints(run: RunDir) -> None:
+def test_save_time_is_derived_from_the_files_of_retained_checkpoints(run: RunDir) -> None:
     write_rows(run, [step_row(step, "general", **COSTS) for step in (1, 2, 3, 4)])
     write_rollouts(run, 4)
     (run.new_checkpoint(4) / "metadata.json").write_text("x")
@@ -104,6 +104,6 @@ def test_the_comparison_shows_every_run(tmp_path: Path) -> None:
     assert "https://" not in page
 
 
-def test_runs_of_one_name_are_told_apart() -> None:
+def test_runs_with_the_same_name_get_distinct_labels() -> None:
     runs = [RunDir(Path(name)) for name in ("/a/x", "/b/x", "/b/y")]
     assert unique_names(runs) == ["a/x", "b/x", "y"]

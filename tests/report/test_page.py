@@ -60,7 +60,7 @@ def assert_needs_nothing(page: str) -> None:
     assert "default-src 'none'" in page
 
 
-def test_the_page_has_every_part_and_needs_nothing_else(run: RunDir) -> None:
+def test_the_page_has_every_section_and_is_self_contained(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     page = page_of(run)
@@ -106,7 +106,7 @@ def test_teachers_probes_and_schedules_have_curves(run: RunDir) -> None:
     assert FAMILIES["schedule/repeats"] in titles
 
 
-def test_what_models_and_logs_wrote_is_escaped(run: RunDir) -> None:
+def test_model_outputs_and_logs_are_escaped(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     table = pq.read_table(run.rollout_file(1)).to_pylist()
@@ -133,7 +133,7 @@ def test_a_token_that_is_a_tag_is_shown_as_text(run: RunDir, monkeypatch: Any) -
     assert "<script" not in page
 
 
-def test_tokens_are_decoded_and_coloured_by_their_gap(run: RunDir) -> None:
+def test_tokens_are_decoded_and_colored_by_their_gap(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     page = page_of(run)
@@ -147,7 +147,7 @@ def test_tokens_are_decoded_and_coloured_by_their_gap(run: RunDir) -> None:
     ("gap", "name"),
     [(0.0, ""), (0.05, ""), (0.1, "p1"), (-0.5, "n2"), (1.5, "p3"), (-9.0, "n4")],
 )
-def test_shades(gap: float, name: str) -> None:
+def test_gaps_map_to_the_expected_shades(gap: float, name: str) -> None:
     assert shade(gap) == name
 
 
@@ -155,7 +155,7 @@ def test_without_a_tokenizer_the_ids_are_shown(tmp_path: Path) -> None:
     assert load_decoder([str(tmp_path / "none"), "org/none"])([3, 14]) == ["<3>", "<14>"]
 
 
-def test_the_tokenizer_of_a_student_of_the_hub_is_in_its_cache(
+def test_the_tokenizer_of_a_hub_student_is_loaded_from_the_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path))
@@ -190,7 +190,7 @@ def test_a_failed_run_shows_why(run: RunDir) -> None:
     assert "CUDA out of memory" in page
 
 
-def test_a_torn_last_line_of_metrics_is_left_out(run: RunDir) -> None:
+def test_an_incomplete_last_metrics_line_is_ignored(run: RunDir) -> None:
     write_rows(run, ROWS[:3])
     whole = page_of(run)
     with run.metrics_file.open("a") as stream:
@@ -199,12 +199,12 @@ def test_a_torn_last_line_of_metrics_is_left_out(run: RunDir) -> None:
     assert torn.split("Written")[0] == whole.split("Written")[0]
 
 
-def test_values_that_are_no_numbers_are_left_out_of_curves(run: RunDir) -> None:
+def test_non_finite_values_are_excluded_from_curves(run: RunDir) -> None:
     write_rows(run, [step_row(1, "general"), step_row(2, "general", loss=float("nan"))])
     assert "nan" not in page_of(run)
 
 
-def test_rollouts_cut_short_are_left_out(run: RunDir) -> None:
+def test_truncated_rollout_files_are_skipped(run: RunDir) -> None:
     finished(run)
     write_rollouts(run, 1)
     run.rollout_file(1).write_bytes(run.rollout_file(1).read_bytes()[:100])

@@ -52,20 +52,20 @@ def test_every_part_of_a_column_shows_its_value() -> None:
     assert titles_of(columns) == ["0: x 1.0 s", "1: x 2.0 s", "1: y 3.5 s"]
 
 
-def test_many_columns_are_added_up() -> None:
+def test_many_columns_are_aggregated_into_bins() -> None:
     columns = Columns(title="s", names=["x"], columns=[(str(n), [1.0]) for n in range(250)])
     titles = titles_of(columns)
     assert titles[:2] == ["0-2: x 3.0 s", "3-5: x 3.0 s"]
     assert titles[-1] == "249: x 1.0 s"
 
 
-def test_long_curves_are_thinned_and_have_no_dots() -> None:
+def test_long_curves_are_downsampled_and_have_no_markers() -> None:
     long = one_curve(*(Point(n, n % 7) for n in range(100_000)))
     assert titles_of(long) == []
     assert len(plots.svg(long)) < 50_000
 
 
-def test_nothing_to_draw_has_no_legend() -> None:
+def test_an_empty_panel_has_no_legend() -> None:
     empty = Columns(title="s", names=["x"], columns=[("0", [0.0])])
     nothing = Columns(title="s", names=["x"], columns=[])
     for panel in (one_curve(), one_curve(Point(1, float("nan"))), empty, nothing):
@@ -79,7 +79,7 @@ def test_a_curve_of_one_point_or_one_value_is_drawn(points: list[Point]) -> None
     assert len(titles_of(one_curve(*points))) == len(points)
 
 
-def test_svg_takes_its_colours_from_the_page_and_refers_to_nothing_outside() -> None:
+def test_svg_uses_the_page_colors_and_has_no_external_references() -> None:
     svg = plots.svg(one_curve(Point(1, 1), Point(2, 3)))
     assert "var(--c0)" in svg
     assert not [colour for colour in plots.VARIABLES if colour in svg]
@@ -117,7 +117,7 @@ def check_ink(pixels: Any, panels: Sequence[plots.Panel]) -> None:
     assert coloured == [panel.title != "empty" for panel in panels]
 
 
-def test_a_picture_has_the_name_that_was_asked_for(tmp_path: Path) -> None:
+def test_a_plot_is_saved_under_the_exact_requested_name(tmp_path: Path) -> None:
     file = plots.save_png(tmp_path / "compared", [one_curve(Point(0, 1))])
     assert [*tmp_path.iterdir()] == [file]
 

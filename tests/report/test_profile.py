@@ -40,7 +40,7 @@ def rows_of(table: Table) -> list[tuple[object, ...]]:
     return list(zip(*(column.cells for column in table.columns), strict=True))
 
 
-def test_the_slowest_operations_come_first_without_those_they_call(
+def test_operations_are_sorted_by_self_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(profile, "TOP", 3)
@@ -67,7 +67,7 @@ def test_the_slowest_operations_come_first_without_those_they_call(
     ]
 
 
-def test_of_a_gpu_the_kernels_count_and_not_their_launches() -> None:
+def test_gpu_profiles_count_kernels_instead_of_launches() -> None:
     kernels = [event("sm90_gemm", 1, 4, "cuda"), event("softmax", 4, 5, "cuda")]
     phases, operations = tables([event("time/step", 0, 10), event("aten::mm", 0, 9), *kernels])
     assert rows_of(phases) == [("step", "10.000", "30%")]
@@ -77,7 +77,7 @@ def test_of_a_gpu_the_kernels_count_and_not_their_launches() -> None:
     ]
 
 
-def test_phases_and_operations_of_the_recorded_steps_are_told(
+def test_the_summary_lists_phases_and_operations_of_the_profiled_steps(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(profile, "TOP", 1000)  # their order is up to the machine's load

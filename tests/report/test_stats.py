@@ -10,7 +10,7 @@ from scipy import stats
 from megadistill.report import stats as ours
 
 
-def test_wilson_is_the_textbooks() -> None:
+def test_the_wilson_interval_matches_textbook_values() -> None:
     # Newcombe (1998), Statistics in Medicine 17:857, Table I, 81 of 263.
     found = ours.wilson(81, 263)
     assert (round(found.low, 4), round(found.high, 4)) == (0.2553, 0.3662)
@@ -22,7 +22,7 @@ def test_wilson_is_the_textbooks() -> None:
     ("share", "items", "points"),
     [(0.6263, 198, 3.44), (0.3104, 30, 8.45), (0.763, 1000, 1.34), (0.8578, 1273, 0.98)],
 )
-def test_intervals_are_as_wide_as_the_binomial_says(
+def test_interval_widths_match_the_binomial_standard_error(
     share: float, items: int, points: float
 ) -> None:
     found = ours.wilson(round(share * items), items)
@@ -45,14 +45,14 @@ def test_holm_is_the_step_down_procedure() -> None:
     assert ours.holm([]) == []
 
 
-def test_holm_leaves_tests_out_that_could_not_be_made() -> None:
+def test_holm_ignores_nan_p_values() -> None:
     # As p.adjust of R does: a missing value counts neither as a test nor as a rank.
     found = ours.holm([0.01, math.nan, 0.04, 0.03, math.nan, 0.005])
     expected = [0.03, math.nan, 0.06, 0.06, math.nan, 0.02]
     assert found == pytest.approx(expected, nan_ok=True)
 
 
-def test_items_that_weigh_nothing_are_in_no_mean_interval_or_test() -> None:
+def test_zero_weight_items_are_excluded_from_means_intervals_and_tests() -> None:
     values, others = np.array([[1.0, 0.0, 1.0, 0.0, 0.0]]), np.array([[0.0, 0.0, 1.0, 1.0, 0.0]])
     weights = np.array([1.0, 1.0, 1.0, 0.0, 0.0])
     found = ours.interval(values, weights, seed=0, confidence=0.95)
@@ -81,19 +81,19 @@ def test_the_bootstrap_agrees_with_scipys_and_with_the_normal_approximation() ->
     assert (found.low, found.high) == pytest.approx((theirs.low, theirs.high), abs=0.15 * error)
 
 
-def test_weights_are_repetitions() -> None:
+def test_weights_are_equivalent_to_repeating_items() -> None:
     values, weights = np.array([[1.0, 0.0, 0.5]]), np.array([3.0, 1.0, 1.0])
     assert ours.bootstrap(values, weights).value == pytest.approx(3.5 / 5)
 
 
-def test_a_share_is_never_above_one() -> None:
+def test_the_interval_of_a_proportion_never_exceeds_one() -> None:
     values = np.ones((2, 541))
     values[0, :44] = values[1, :33] = 0.0
     found = ours.interval(values, np.ones(541), seed=0, confidence=0.95)
     assert 0 < found.low < found.value < found.high == 1.0
 
 
-def test_seeds_widen_the_interval_by_their_own_spread() -> None:
+def test_variance_across_seeds_widens_the_interval() -> None:
     random = np.random.default_rng(0)
     items = random.uniform(size=(1, 400))
     alike = ours.bootstrap(np.repeat(items, 4, axis=0), draws=4000)
@@ -105,7 +105,7 @@ def test_seeds_widen_the_interval_by_their_own_spread() -> None:
     assert half == pytest.approx(1.96 * items.std() / 20, rel=0.05)
 
 
-def test_the_paired_bootstrap_sees_what_two_intervals_would_hide() -> None:
+def test_the_paired_bootstrap_detects_a_difference_despite_overlapping_intervals() -> None:
     random = np.random.default_rng(3)
     hard = random.uniform(size=(1, 200))
     better = hard + 0.02 + random.normal(0, 0.05, size=(1, 200))
@@ -117,7 +117,7 @@ def test_the_paired_bootstrap_sees_what_two_intervals_would_hide() -> None:
     assert wilcoxon > 0.05
 
 
-def test_three_seeds_seldom_take_chance_for_a_difference() -> None:
+def test_the_false_positive_rate_is_controlled_with_three_seeds() -> None:
     random = np.random.default_rng(11)
     ones, found = np.ones(64), 0
     for _ in range(200):
@@ -127,7 +127,7 @@ def test_three_seeds_seldom_take_chance_for_a_difference() -> None:
     assert found <= 14  # 5 % of 200 and what such a count may vary by
 
 
-def test_the_paired_bootstrap_holds_its_level() -> None:
+def test_the_paired_bootstrap_has_the_nominal_false_positive_rate() -> None:
     random = np.random.default_rng(5)
     ones = np.ones(80)
     found = [
@@ -140,12 +140,12 @@ def test_the_paired_bootstrap_holds_its_level() -> None:
 
 
 @pytest.mark.parametrize(("items", "p"), [(1, 1.0), (3, 0.25), (5, 0.0625)])
-def test_few_items_prove_no_more_than_coins_that_fall_alike(items: int, p: float) -> None:
+def test_p_values_for_few_items_are_bounded_by_the_sign_test(items: int, p: float) -> None:
     better = np.full((1, items), 0.5)
     assert ours.paired_bootstrap(better, 0 * better, np.ones(items), draws=100) == p
 
 
-def test_several_seeds_make_a_lucky_one_less_convincing() -> None:
+def test_additional_seeds_reduce_the_significance_of_an_outlier_seed() -> None:
     random = np.random.default_rng(7)
     base = random.uniform(size=(1, 100))
     lucky = base + 0.03
@@ -155,7 +155,7 @@ def test_several_seeds_make_a_lucky_one_less_convincing() -> None:
     assert ours.paired_bootstrap(several, base, ones, draws=1000) > 0.05
 
 
-def test_comparing_takes_mcnemar_where_answers_are_right_or_wrong() -> None:
+def test_compare_uses_mcnemar_for_binary_scores() -> None:
     first, second = np.array([[1.0, 1.0, 0.0, 1.0]]), np.array([[0.0, 1.0, 0.0, 0.0]])
     ones = np.ones(4)
     assert ours.compare(first, second, ones, seed=0) == ours.mcnemar(first[0], second[0])
@@ -201,7 +201,7 @@ def test_distribution_distances() -> None:
     assert found["wasserstein"] == pytest.approx(np.mean(np.sort(new) - np.sort(old)))
 
 
-def test_the_interval_is_students_of_the_mean() -> None:
+def test_the_mean_uses_a_student_t_interval() -> None:
     # The 97.5 % quantile of Student's t with two degrees of freedom is 4.302653.
     assert ours.mean_with_ci([1.0, 2.0, 3.0]).error == pytest.approx(4.302653 / 3**0.5, rel=1e-6)
     assert ours.mean_with_ci([2.0]) == ours.MeanWithCI(mean=2.0, error=None)

@@ -12,7 +12,7 @@ CASES = range(12)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_mean_has_students_interval(case: int) -> None:
+def test_the_interval_of_the_mean_matches_the_scipy_t_interval(case: int) -> None:
     values = np.random.default_rng(case).normal(3, 2, size=2 + case)
     found = ours.mean_with_ci(values.tolist())
     assert found.error is not None
@@ -22,7 +22,7 @@ def test_the_mean_has_students_interval(case: int) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_wilsons_interval_holds_the_shares_that_the_score_test_accepts(case: int) -> None:
+def test_the_wilson_interval_inverts_the_score_test(case: int) -> None:
     random = np.random.default_rng(case)
     trials = int(random.integers(5, 400))
     successes = int(random.integers(0, trials + 1))
@@ -34,7 +34,7 @@ def test_wilsons_interval_holds_the_shares_that_the_score_test_accepts(case: int
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_seeds_that_differ_decide_by_welchs_test(case: int) -> None:
+def test_the_p_value_matches_the_welch_test_when_seeds_differ(case: int) -> None:
     random = np.random.default_rng(case)
     means = random.normal(0, 1, 3), random.normal(9, 2, 5)
     first_SI, second_SI = (np.repeat(own[:, None], 40, axis=1) for own in means)
@@ -77,7 +77,7 @@ def test_the_paired_bootstrap_agrees_with_the_paired_t_test(case: int) -> None:
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_interval_of_a_weighted_mean_is_that_of_the_items_repeated(case: int) -> None:
+def test_a_weighted_interval_matches_the_interval_of_repeated_items(case: int) -> None:
     random = np.random.default_rng(case)
     values = random.gamma(2.0, size=120)
     found = ours.bootstrap(values[None])
@@ -93,7 +93,7 @@ def test_the_interval_of_a_weighted_mean_is_that_of_the_items_repeated(case: int
 
 
 @pytest.mark.parametrize("items", [50, 200])
-def test_the_detectable_difference_is_found_in_four_of_five_cases(items: int) -> None:
+def test_the_detectable_difference_has_80_percent_power(items: int) -> None:
     random = np.random.default_rng(items)
     first = random.normal(size=(1, items))
     noise = random.normal(0, 0.3, size=(1, items))
@@ -104,7 +104,7 @@ def test_the_detectable_difference_is_found_in_four_of_five_cases(items: int) ->
     assert power == pytest.approx(0.8, abs=0.04)  # of t, not of the normal
 
 
-def test_of_few_seeds_only_large_differences_are_detectable() -> None:
+def test_only_large_differences_are_detectable_with_few_seeds() -> None:
     """As often as Student's t of the seeds' means finds one of that size, which is what it must do."""
     random = np.random.default_rng(3)
     texts = random.normal(size=400)
@@ -117,7 +117,7 @@ def test_of_few_seeds_only_large_differences_are_detectable() -> None:
     assert power == pytest.approx(0.8, abs=0.1)
 
 
-def test_of_five_items_no_difference_is_detectable() -> None:
+def test_no_difference_is_detectable_with_five_items() -> None:
     first = np.random.default_rng(0).normal(size=(2, 6))
     for items, is_found in ((5, False), (6, True)):
         pair = first[:, :items], first[:, :items] + 100

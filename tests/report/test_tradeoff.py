@@ -48,7 +48,7 @@ def runs(tmp_path: Path) -> list[RunDir]:
     ]
 
 
-def test_recipes_are_compared_where_they_gained_as_much(runs: list[RunDir]) -> None:
+def test_recipes_are_compared_at_equal_gain(runs: list[RunDir]) -> None:
     quick, slow = forgetting_curves(runs)
     assert (quick.group, quick.num_runs) == ("quick0, quick1", 2)
     assert quick.gain.mean == pytest.approx(1.75)
@@ -64,13 +64,15 @@ def test_recipes_are_compared_where_they_gained_as_much(runs: list[RunDir]) -> N
     assert slow.difference.mean == pytest.approx(0.2 - 0.75 * 0.6)
 
 
-def test_the_first_way_across_counts() -> None:
+def test_cost_is_interpolated_at_the_first_crossing() -> None:
     assert cost_at([(0.0, 0.0), (-0.5, 0.3), (0.5, 0.5), (0.1, 0.1), (2.0, 9.0)], 0.25) == (
         pytest.approx(0.45)
     )
 
 
-def test_without_gain_there_is_no_equal_gain(tmp_path: Path, runs: list[RunDir]) -> None:
+def test_a_run_without_gain_disables_the_equal_gain_comparison(
+    tmp_path: Path, runs: list[RunDir]
+) -> None:
     worse = make(tmp_path / "worse", 0, [(3.0, 0.0), (3.5, 0.2)], steps=6)
     found = forgetting_curves([*runs, worse])
     assert {one.level for one in found} == {None}
@@ -78,7 +80,7 @@ def test_without_gain_there_is_no_equal_gain(tmp_path: Path, runs: list[RunDir])
     assert found[-1].gain.mean == pytest.approx(-0.5)
 
 
-def test_the_page_and_the_table_show_it(tmp_path: Path, runs: list[RunDir]) -> None:
+def test_the_page_and_table_show_the_tradeoff(tmp_path: Path, runs: list[RunDir]) -> None:
     page = write_comparison(runs, tmp_path / "page.html").read_text()
     for text in ("NLL gain", "0.7500", "quick0, quick1", "gain on answers"):
         assert text in page
@@ -91,7 +93,7 @@ def test_the_page_and_the_table_show_it(tmp_path: Path, runs: list[RunDir]) -> N
     assert path_of(runs[2], "answers", "general")[-1] == pytest.approx((0.75, 0.2))
 
 
-def test_runs_without_answers_have_no_trade(tmp_path: Path) -> None:
+def test_runs_without_heldout_answers_have_no_tradeoff_curve(tmp_path: Path) -> None:
     run = make_run(tmp_path / "plain")
     write_rows(run, [step_row(1, "domain", **measured("general", 0.5, 0.5))])
     assert forgetting_curves([run]) == []
@@ -100,7 +102,7 @@ def test_runs_without_answers_have_no_trade(tmp_path: Path) -> None:
     assert "forgetting" not in page.lower()
 
 
-def test_seeds_that_began_on_other_days_and_machines_are_one_group(
+def test_seeds_are_grouped_regardless_of_start_date_and_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runs = []
@@ -112,7 +114,7 @@ def test_seeds_that_began_on_other_days_and_machines_are_one_group(
     assert list(grouped(runs)) == ["s0, s1", "longer"]
 
 
-def test_repeats_of_a_seed_count(tmp_path: Path) -> None:
+def test_runs_with_the_same_seed_are_counted_separately(tmp_path: Path) -> None:
     ways = [(2.0, 0.4), (1.0, 1.0)]
     runs = [make(tmp_path / f"r{n}", 0, [(3.0, 0.0), way]) for n, way in enumerate(ways)]
     (found,) = forgetting_curves(runs)

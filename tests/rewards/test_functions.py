@@ -96,7 +96,7 @@ def test_reasoning_gym_uses_the_tasks_own_scorer(task, kwargs):
     assert score(config, "777", columns=record.columns).value == wrong < 1
 
 
-def test_a_generator_setting_that_the_task_lacks_is_named():
+def test_a_generator_setting_that_the_task_lacks_is_reported():
     pytest.importorskip("reasoning_gym")
     with pytest.raises(ValueError, match=r"sources\[0\].kwargs.*digit"):
         records(kind="reasoning_gym", tasks=["chain_sum"], size=1, kwargs={"digit": 1})
@@ -152,7 +152,7 @@ def test_a_rows_columns_reach_the_reward_through_the_engine_and_a_checkpoint(tmp
         ({"kind": "ifeval"}, "instruction_id_list"),
     ],
 )
-def test_a_field_that_no_row_has_is_named_at_startup(tmp_path, reward, missing):
+def test_a_field_that_no_row_has_is_reported_at_startup(tmp_path, reward, missing):
     config = run_config(tmp_path, reward_config(**reward))
     with pytest.raises(ConfigError, match=f"task.rewards.r: .*{missing}"):
         check_rewards(config, read_pools(config, make_tokenizer(["a b c"])))

@@ -125,7 +125,7 @@ def test_a_pause_can_count_only_some_of_the_sequences(link):
     assert [header.id for header in batch.headers(wire.Paused)] == [0, 1]
 
 
-def test_a_cut_sequence_continues_from_its_key_or_from_its_tokens(engine, link):
+def test_a_partial_sequence_continues_from_its_key_or_from_its_tokens(engine, link):
     batch = OpenBatch(link, [start(0, 98), start(1, 90)], until=wire.Until(num_finished=1))
     batch.headers(wire.Paused)
     batch.add(cut=True, last=True)
@@ -218,7 +218,7 @@ def test_a_bad_request_fails_its_batch_but_not_the_engine(engine, link, request_
     assert (len(engine.batches.held), engine.running) == (1, {})
 
 
-def test_wrong_versions_reused_names_and_sleeping_on_work_are_refused(link):
+def test_wrong_versions_reused_names_and_sleeping_while_busy_are_rejected(link):
     with pytest.raises(EngineError, match="version 0, expected 3"):
         OpenBatch(link, [], version=3)
     batch = OpenBatch(link, [start(0, 1)], until=wire.Until())
@@ -245,7 +245,7 @@ def test_the_json_route_runs_next_to_an_open_batch_and_holds_nothing(engine, lin
     assert batch.headers(wire.End) == []
 
 
-def test_heartbeats_and_fetches_go_on_during_a_weight_sync(engine, link, monkeypatch):
+def test_heartbeats_and_fetches_continue_during_a_weight_sync(engine, link, monkeypatch):
     batch = OpenBatch(link, [start(0, 99)], idle_s=0.5, heartbeat_s=0.02)
     header = next(batch.lines)
     syncing = threading.Event()

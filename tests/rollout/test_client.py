@@ -70,7 +70,7 @@ def test_rollouts_come_back_in_prompt_order_from_several_engines() -> None:
     assert {rollout.policy_version for rollout in rollouts} == {0}
 
 
-def test_a_response_of_many_network_reads_comes_back_whole() -> None:
+def test_a_response_spanning_many_network_reads_is_reassembled() -> None:
     ids = [index % 1000 for index in range(100_000)]
     with serving(CountingEngine()) as port:
         first, second = pool_of(port).generate(
@@ -88,23 +88,23 @@ def test_the_cap_on_tokens_can_be_lowered_for_one_batch() -> None:
     assert rollout.response_ids_R.tolist() == [4, 5]
 
 
-def test_an_empty_batch_asks_nobody() -> None:
+def test_an_empty_batch_sends_no_requests() -> None:
     assert pool_of(free_port()).generate([], [], expected_version=0) == []
 
 
-def test_as_many_seeds_as_prompts_are_expected() -> None:
+def test_the_number_of_seeds_must_match_the_number_of_prompts() -> None:
     with pytest.raises(ValueError, match=r"1 seeds .*2 prompts"):
         pool_of(free_port()).generate([prompt(1), prompt(2)], [0], expected_version=0)
 
 
-def test_a_wrong_token_is_refused() -> None:
+def test_a_wrong_token_is_rejected() -> None:
     with serving(CountingEngine()) as port:
         wrong = pool_of(port, token="wrong")
         with pytest.raises(EngineError, match=f"{NAMED}.*wrong token"):
             wrong.generate([prompt(1)], [0], expected_version=0)
 
 
-def test_an_engine_with_other_weights_refuses_the_batch() -> None:
+def test_an_engine_with_the_wrong_weight_version_rejects_the_batch() -> None:
     with (
         serving(CountingEngine()) as port,
         pytest.raises(EngineError, match="found weights version 0, expected 4"),
@@ -120,7 +120,7 @@ def test_a_rollout_of_another_version_is_an_error() -> None:
         generate_one(port)
 
 
-def test_a_refused_request_says_why_and_leaves_the_engine_usable() -> None:
+def test_a_rejected_request_reports_the_reason_and_leaves_the_engine_usable() -> None:
     with serving(CountingEngine()) as port:
         pool = pool_of(port)
         with pytest.raises(EngineError, match="request 1: found token id -1"):
@@ -137,7 +137,7 @@ def test_a_missing_sequence_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("end", [[], [wire.End(count=3)]])
-def test_an_answer_that_does_not_end_as_it_should_is_an_error(end: list[wire.End]) -> None:
+def test_a_stream_without_a_valid_end_marker_is_an_error(end: list[wire.End]) -> None:
     lines: list[wire.Line] = [header(0), header(1), *end]
     with (
         scripted(lambda handler: send(handler, *lines)) as port,
@@ -146,7 +146,7 @@ def test_an_answer_that_does_not_end_as_it_should_is_an_error(end: list[wire.End
         generate_one(port)
 
 
-def test_a_doubled_sequence_is_an_error() -> None:
+def test_a_duplicate_sequence_is_an_error() -> None:
     with (
         scripted(lambda handler: send(handler, header(1), header(1))) as port,
         pytest.raises(EngineError, match=r"sequence 1 .*duplicate"),
@@ -230,7 +230,7 @@ def test_a_silent_engine_times_out() -> None:
         generate_one(port, timeout_s=1)
 
 
-def test_an_engine_that_never_ends_times_out_although_it_is_alive() -> None:
+def test_an_engine_that_never_finishes_times_out_despite_heartbeats() -> None:
     def alive(handler: BaseHTTPRequestHandler) -> None:
         send(handler)
         for _ in range(1200):
@@ -244,7 +244,7 @@ def test_an_engine_that_never_ends_times_out_although_it_is_alive() -> None:
         generate_one(port, timeout_s=1)
 
 
-def test_a_node_that_takes_no_connection_is_not_called_a_silent_engine(
+def test_a_connect_timeout_is_distinguished_from_a_read_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connection, "CONNECT_TIMEOUT_S", 0.3)
@@ -258,14 +258,16 @@ def test_a_node_that_takes_no_connection_is_not_called_a_silent_engine(
             generate_one(listener.getsockname()[1])
 
 
-def test_nobody_listening_is_tried_again_and_then_an_error() -> None:
+def test_a_refused_connection_is_retried_and_then_raises() -> None:
     begun = time.monotonic()
     with pytest.raises(EngineError, match=f"{NAMED}.*connection lost.*refused"):
         generate_one(free_port())
     assert time.monotonic() - begun > 0.4
 
 
-def test_an_engine_that_listens_a_little_later_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connection_retries_reach_an_engine_that_starts_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(connection, "CONNECT_RETRIES", 7)  # half a minute, for a busy machine
     port = free_port()
     answers: list[wire.Line] = [header(0), header(1), wire.End(count=2)]
@@ -280,7 +282,7 @@ def test_an_engine_that_listens_a_little_later_is_found(monkeypatch: pytest.Monk
     served.set()
 
 
-def test_no_proxy_sees_what_is_asked_of_an_engine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_engine_requests_ignore_proxy_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{free_port()}")
     monkeypatch.delenv("no_proxy", raising=False)
@@ -289,7 +291,7 @@ def test_no_proxy_sees_what_is_asked_of_an_engine(monkeypatch: pytest.MonkeyPatc
         assert len(pool_of(port).generate([prompt(1)], [0], expected_version=0)) == 1
 
 
-def test_no_text_ends_a_line() -> None:
+def test_unicode_line_separators_do_not_split_messages() -> None:
     said = "one\u2028two\x0bthree\x85"
 
     class Refusing(CountingEngine):
@@ -324,7 +326,7 @@ def test_engines_take_from_the_queue_when_they_have_room() -> None:
     assert pool.lengths == {item.id: index + 1 for index, item in enumerate(prompts)}
 
 
-def test_an_engine_that_takes_no_further_prompts_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_that_stops_accepting_prompts_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(handler: BaseHTTPRequestHandler) -> None:
         if handler.path == "/open":
             send(handler, wire.Opened(), header(0))
@@ -360,7 +362,7 @@ def test_publishing_reaches_every_engine_and_changes_the_version() -> None:
         wire.Done(),
     ],
 )
-def test_publishing_is_refused_unless_version_and_checksum_are_echoed(line: wire.Line) -> None:
+def test_publishing_is_rejected_unless_version_and_checksum_are_echoed(line: wire.Line) -> None:
     with (
         scripted(lambda handler: send(handler, line)) as port,
         pytest.raises(EngineError, match=NAMED),
@@ -381,7 +383,7 @@ def test_tensors_reach_every_engine_from_memory() -> None:
                 assert (health.version, health.checksum) == (version, sent.checksum)
 
 
-def test_an_engine_that_fails_while_tensors_come_is_named() -> None:
+def test_an_engine_failure_during_weight_streaming_is_reported() -> None:
     with trainers_store(), serving(CountingEngine()) as port, serving(CountingEngine()) as other:
         tensors = [("accident", torch.ones(2))]
         with pytest.raises(EngineError, match=r"engine [01] on node7.*accident happened"):
@@ -413,7 +415,7 @@ def test_connecting_waits_until_every_engine_has_written_its_address(
     assert [engine.index for engine in pool.engines] == [0, 1]
 
 
-def test_an_engine_that_does_not_come_up_is_named_with_its_log(tmp_path: Path) -> None:
+def test_an_engine_that_does_not_come_up_is_reported_with_its_log(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     log = run.log_file("engine-1", 0)
     log.parent.mkdir()
@@ -426,14 +428,14 @@ def test_an_engine_that_does_not_come_up_is_named_with_its_log(tmp_path: Path) -
     assert f"1 s: rollout engine 1 (log: {log})" in str(raised.value)
 
 
-def test_an_engine_that_could_not_start_ends_the_waiting(tmp_path: Path) -> None:
+def test_an_engine_startup_failure_aborts_the_wait(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     write_address(run.engine_file(0), address(0, error="ValueError: no such model"))
     with pytest.raises(EngineError, match=r"engine 0 on node7 .*start: .*no such model"):
         EnginePool.connect(run, RolloutConfig())
 
 
-def test_a_torn_address_file_is_named(tmp_path: Path) -> None:
+def test_an_incomplete_address_file_is_reported(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     run.engine_file(0).parent.mkdir()
     run.engine_file(0).write_text("{")

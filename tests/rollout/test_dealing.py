@@ -23,7 +23,7 @@ def drawn(queue: PromptQueue) -> list[int]:
     return found
 
 
-def test_in_turns_every_engine_gets_every_nth() -> None:
+def test_round_robin_gives_each_engine_every_nth_request() -> None:
     assert ids(round_robin(requests(5), 2)) == [[0, 2, 4], [1, 3]]
 
 
@@ -35,18 +35,18 @@ def test_in_turns_every_engine_gets_every_nth() -> None:
         ([9, 4, 3, 2, 1], 3, [[0, 4], [1, 2, 3]], []),  # 10 tokens against 9
     ],
 )
-def test_a_prompt_goes_to_the_engine_with_least_to_do(
+def test_a_prompt_goes_to_the_least_loaded_engine(
     lengths: list[float], room: int, hands: list[list[int]], rest: list[int]
 ) -> None:
     found, queue = by_load(requests(5), lengths, 2, room)
     assert (ids(found), drawn(queue)) == (hands, rest)
 
 
-def test_the_longest_of_a_step_go_first_and_no_step_waits_for_a_later_one() -> None:
+def test_requests_are_sorted_longest_first_within_each_step() -> None:
     assert longest_first([1, 3, 2, 9, 9, 10], 3) == [1, 2, 0, 5, 3, 4]
 
 
-def test_the_queue_says_when_it_is_empty() -> None:
+def test_the_queue_flags_its_last_request() -> None:
     queue = PromptQueue(requests(1))
     assert queue.next().last
     assert queue.next() == wire.More(requests=[], last=True)

@@ -25,12 +25,12 @@ def test_a_tokenizer_may_describe_its_end_of_sequence_token_as_a_mapping(tmp_pat
     assert eos_token_ids(tmp_path) == [3]
 
 
-def test_a_model_without_end_of_sequence_token_is_refused(tmp_path: Path) -> None:
+def test_a_model_without_end_of_sequence_token_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="no eos_token_id"):
         eos_token_ids(write_model_config(tmp_path))
 
 
-def test_a_directory_without_config_is_refused(tmp_path: Path) -> None:
+def test_a_directory_without_config_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"student\.path: .*config\.json"):
         read_model_config(tmp_path)
 

@@ -267,7 +267,7 @@ def test_a_trainer_killed_with_sequences_in_flight_loses_none(start, tmp_path):
     assert len(resumed.engines[0].batches.held) == 0
 
 
-def test_a_token_that_is_too_old_is_refused(start):
+def test_a_token_that_is_too_old_is_rejected(start):
     trainer = start(STREAM, 1)
     trainer.tickets(0)
     trainer.tickets(1)  # No weights were sent in between.
@@ -281,7 +281,7 @@ def test_a_step_that_never_completes_times_out_although_the_batch_may_live_longe
         trainer.tickets(0)
 
 
-def test_an_engine_that_dies_with_unfetched_sequences_is_named(start):
+def test_an_engine_that_dies_with_unfetched_sequences_is_reported(start):
     def crash():
         raise RuntimeError("out of memory")
 
@@ -295,7 +295,7 @@ def test_an_engine_that_dies_with_unfetched_sequences_is_named(start):
         trainer.pool.fetcher.fetch(tickets)
 
 
-def test_an_engine_that_hangs_with_unfetched_sequences_is_named_at_the_checkpoint(start):
+def test_an_engine_that_hangs_with_unfetched_sequences_is_reported_at_the_checkpoint(start):
     trainer = start(STREAM | {"timeout_s": 2}, 1, endless=True)
     trainer.tickets(0)
     (engine,) = trainer.engines
@@ -307,7 +307,7 @@ def test_an_engine_that_hangs_with_unfetched_sequences_is_named_at_the_checkpoin
 
 
 @pytest.mark.parametrize(("pause_s", "error"), [(0, EngineError), (60, EngineTimeoutError)])
-def test_an_engine_that_dies_or_hangs_during_a_fetch_is_named(pause_s, error):
+def test_an_engine_that_dies_or_hangs_during_a_fetch_is_reported(pause_s, error):
     def break_off(handler):
         handler.send_response(200)
         handler.send_header("Content-Type", frames.MEDIA_TYPE)
@@ -322,7 +322,7 @@ def test_an_engine_that_dies_or_hangs_during_a_fetch_is_named(pause_s, error):
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-def test_an_engine_that_dies_or_hangs_during_an_in_flight_update_is_named(start, hangs):
+def test_an_engine_that_dies_or_hangs_during_an_in_flight_update_is_reported(start, hangs):
     trainer = start(STREAM | {"timeout_s": 2}, 1, endless=True)
     trainer.tickets(0)
     (engine,) = trainer.engines

@@ -33,7 +33,7 @@ def ask(
     "given", ["", "Bearer", "Bearer wrong", TOKEN, "Bearer rightt", "Bearer é"]
 )
 @pytest.mark.parametrize(("method", "path"), [("GET", "/health"), ("POST", "/sleep")])
-def test_without_the_token_nothing_is_answered(given: str, method: str, path: str) -> None:
+def test_requests_without_the_token_are_unauthorized(given: str, method: str, path: str) -> None:
     engine = EchoEngine()
     with serving(engine) as port:
         status, _ = ask(port, method, path, b"{}", Authorization=given)
@@ -59,7 +59,7 @@ def test_bodies_are_validated(body: bytes, status: int) -> None:
         assert ask(port, "POST", "/generate", body)[0] == status
 
 
-def test_unknown_paths_and_unbounded_bodies_are_refused() -> None:
+def test_unknown_paths_and_unbounded_bodies_are_rejected() -> None:
     with serving(EchoEngine()) as port:
         assert ask(port, "GET", "/secrets")[0] == 404
         assert ask(port, "POST", "/secrets", b"{}")[0] == 404
@@ -84,7 +84,7 @@ def test_health_answers_while_the_engine_is_busy() -> None:
         wait_until(lambda: not pool.engines[0].health().busy)
 
 
-def test_a_client_that_leaves_stops_its_batch() -> None:
+def test_a_client_disconnect_cancels_its_batch() -> None:
     engine = EchoEngine()
     with serving(engine) as port:
         body = GOOD.replace(b"[1]", b"[99]")
@@ -99,7 +99,7 @@ def test_a_client_that_leaves_stops_its_batch() -> None:
         assert rollout.response_ids_R.tolist() == [5]
 
 
-def test_an_engine_that_fails_tells_the_client_and_ends() -> None:
+def test_a_failing_engine_notifies_the_client_and_exits() -> None:
     class Broken(EchoEngine):
         def generate(
             self, body: wire.Generate, cancelled: Callable[[], bool], more: More
@@ -124,7 +124,7 @@ def test_an_engine_that_fails_tells_the_client_and_ends() -> None:
     assert line == wire.Failure(message="RuntimeError: CUDA error")
 
 
-def test_a_body_that_does_not_come_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_request_body_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "REQUEST_TIMEOUT_S", 0.2)
     with serving(EchoEngine()) as port, socket.create_connection(("127.0.0.1", port)) as link:
         head = f"POST /generate HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {TOKEN}\r\n"
@@ -222,14 +222,14 @@ def test_an_engine_that_only_has_generate_serves_the_pool() -> None:
     assert {(one.policy_version, *one.logprobs_R) for one in rollouts} == {(3, -1, -2)}
 
 
-def test_more_requests_without_a_batch_are_refused() -> None:
+def test_more_requests_without_a_batch_are_rejected() -> None:
     with serving(EchoEngine()) as port:
         status, content = ask(port, "POST", "/more", b'{"requests": [], "last": true}')
         assert (status, b"no batch" in content) == (409, True)
 
 
 @pytest.mark.integration
-def test_an_idle_engine_heeds_a_signal_that_another_thread_took() -> None:
+def test_an_idle_engine_handles_a_signal_delivered_to_another_thread() -> None:
     """As any may, where a stopped process is signalled and then goes on."""
     code = (
         "import signal, sys, threading\n"

@@ -11,7 +11,7 @@ from megadistill.types import ChatOptions, Rollout
 from tests.tiny import float32, make_prompt, make_rollout
 
 
-def test_rollouts_come_back_to_the_bit(tmp_path: Path) -> None:
+def test_rollouts_round_trip_exactly(tmp_path: Path) -> None:
     rollout = Rollout(
         prompt=make_prompt("medical-1", pool="medical", answer=None),
         response_ids_R=np.asarray([5, 2], dtype=np.int32),
@@ -30,7 +30,7 @@ def test_rollouts_come_back_to_the_bit(tmp_path: Path) -> None:
     assert (found.policy_version, found.finish_reason) == (7, "length")
 
 
-def test_tools_calls_and_template_options_come_back(tmp_path):
+def test_tools_calls_and_template_options_round_trip(tmp_path):
     call = {"type": "function", "function": {"name": "tide", "arguments": {"port": None}}}
     prompt = replace(
         make_prompt(answer=""),

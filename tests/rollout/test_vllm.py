@@ -200,9 +200,7 @@ def mixed_difference(models, rollout, *, prefilled_at=()):
     return (expected_R - torch.from_numpy(rollout.logprobs_R)).abs().max()
 
 
-def test_sampled_logprobs_are_those_of_transformers(
-    engines: Running, rollouts: list[Rollout]
-) -> None:
+def test_sampled_logprobs_match_transformers(engines: Running, rollouts: list[Rollout]) -> None:
     assert [rollout.prompt for rollout in rollouts] == PROMPTS
     found = differences(engines.model, rollouts)
     assert len(found) > 500
@@ -210,9 +208,7 @@ def test_sampled_logprobs_are_those_of_transformers(
     assert found.max() < 1e-4
 
 
-def test_the_same_seeds_give_the_same_rollouts_and_other_seeds_others(
-    engines: Running, rollouts: list[Rollout]
-) -> None:
+def test_rollouts_are_determined_by_their_seeds(engines: Running, rollouts: list[Rollout]) -> None:
     first = contents(rollouts)
     assert contents(engines.generate()) == first
     others = engines.pool.generate(PROMPTS, [seed + 1 for seed in SEEDS], expected_version=0)
@@ -227,9 +223,7 @@ def test_engines_in_different_processes_give_the_same_rollouts(engines: Running)
     assert contents(each[0]) == contents(each[1])
 
 
-def test_who_samples_what_and_beside_whom_changes_no_bit_in_fp32(
-    engines: Running, rollouts: list[Rollout]
-) -> None:
+def test_fp32_sampling_is_batch_invariant(engines: Running, rollouts: list[Rollout]) -> None:
     settings = engines.pool.config.model_copy(update={"dealing": "queue", "max_num_seqs": 3})
     lengths = {one.id: 1 + index % 7 for index, one in enumerate(PROMPTS)}
     pool = EnginePool(engines.pool.engines, settings, lengths)
@@ -238,7 +232,7 @@ def test_who_samples_what_and_beside_whom_changes_no_bit_in_fp32(
     assert pool.lengths == {one.prompt.id: len(one.response_ids_R) for one in found}
 
 
-def test_a_cut_sequence_goes_on_under_new_weights(engines: Running) -> None:
+def test_a_partial_rollout_continues_with_new_weights(engines: Running) -> None:
     """Each token keeps the log-probability of the weights that sampled it."""
     settings = {"tail": "carry", "dealing": "queue", "max_num_seqs": 3}
     pool = EnginePool(engines.pool.engines, engines.pool.config.model_copy(update=settings))
@@ -303,7 +297,7 @@ def test_the_json_route_samples_what_an_open_batch_does(engines: Running) -> Non
     assert [(one.token_ids, one.logprobs, one.finish_reason) for one in sequences] == contents(held)
 
 
-def test_a_response_ends_with_its_end_token_or_at_the_cap(rollouts: list[Rollout]) -> None:
+def test_a_response_ends_at_eos_or_max_tokens(rollouts: list[Rollout]) -> None:
     assert {rollout.finish_reason for rollout in rollouts} == {"stop", "length"}
     for rollout in rollouts:
         ids = rollout.response_ids_R.tolist()
@@ -312,7 +306,9 @@ def test_a_response_ends_with_its_end_token_or_at_the_cap(rollouts: list[Rollout
         assert (ids[-1] == EOS) if stopped else (len(ids) == MAX_TOKENS)
 
 
-def test_a_long_prompt_gets_what_is_left_of_the_context(engines: Running) -> None:
+def test_the_response_to_a_long_prompt_is_limited_to_the_remaining_context(
+    engines: Running,
+) -> None:
     prompts = [prompt(*[7] * (CONTEXT - 1)), prompt(*[7] * (CONTEXT - 3))]
     rollouts = engines.generate(prompts=prompts)
     assert [len(rollout.response_ids_R) for rollout in rollouts] == [1, 3]
@@ -328,7 +324,7 @@ def test_a_long_prompt_gets_what_is_left_of_the_context(engines: Running) -> Non
         (prompt(5, -1), "found token id -1"),
     ],
 )
-def test_impossible_prompts_are_refused_and_the_engine_goes_on(
+def test_invalid_prompts_are_rejected_and_the_engine_stays_usable(
     engines: Running, bad: Prompt, message: str
 ) -> None:
     with pytest.raises(EngineError, match=message):
@@ -336,7 +332,7 @@ def test_impossible_prompts_are_refused_and_the_engine_goes_on(
     assert len(engines.generate(prompts=PROMPTS[:2])) == 2
 
 
-def test_logprobs_are_those_of_the_distribution_that_was_sampled(engines: Running) -> None:
+def test_logprobs_match_the_sampling_distribution(engines: Running) -> None:
     settings = engines.pool.config.model_copy(
         update={"temperature": 0.7, "top_p": 0.9, "top_k": 20}
     )
@@ -352,7 +348,7 @@ def test_logprobs_are_those_of_the_distribution_that_was_sampled(engines: Runnin
         torch.testing.assert_close(found_R, sampled(expected_RV, rollout), atol=1e-4, rtol=0)
 
 
-def test_an_abandoned_batch_leaves_no_trace_in_the_next(
+def test_an_abandoned_batch_does_not_affect_the_next(
     engines: Running, rollouts: list[Rollout]
 ) -> None:
     requests = [
@@ -368,7 +364,7 @@ def test_an_abandoned_batch_leaves_no_trace_in_the_next(
     assert contents(engines.generate()) == contents(rollouts)
 
 
-def test_a_file_that_is_not_there_is_refused_and_the_weights_stay(
+def test_a_missing_weight_file_is_rejected_and_weights_are_unchanged(
     engines: Running, rollouts: list[Rollout]
 ) -> None:
     with pytest.raises(EngineError, match=r"version 7: no such file: /nowhere\.safetensors"):
@@ -414,7 +410,7 @@ def check_loops_stop_at_once(engine):
         assert ends == ([len(ids)] if rollout.finish_reason == "loop" else [])
 
 
-def test_a_tied_head_follows_in_bf16_and_weights_that_lack_a_tensor_end_the_engine(
+def test_a_tied_bf16_head_is_updated_and_incomplete_weights_stop_the_engine(
     tmp_path: Path,
 ) -> None:
     with pytest.raises(EngineError, match=r"lack 1 parameters.*norm"):  # noqa: PT012, SIM117
@@ -477,7 +473,7 @@ def check_syncs_in_flight_with_adapters_and_cached_prefixes(engine, lora):
     assert max(errors) < 1e-4
 
 
-def test_an_adapter_is_published_alone_beside_the_weights(tmp_path: Path) -> None:
+def test_an_adapter_can_be_published_without_the_base_weights(tmp_path: Path) -> None:
     """And whole weights, as a teacher's for held-out texts, go into the same engine."""
     model, other = qwen2(0), qwen2(1)
     lora = LoraConfig(rank=3, alpha=6, publish="adapter")

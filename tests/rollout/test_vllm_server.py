@@ -37,7 +37,7 @@ def test_a_failed_start_is_announced_and_ends_the_process(tmp_path: Path) -> Non
 
 
 @pytest.mark.integration
-def test_a_process_follows_its_parent_into_death(tmp_path: Path) -> None:
+def test_a_process_exits_when_its_parent_dies(tmp_path: Path) -> None:
     child = (
         "import time; from megadistill.rollout import vllm_server as s; s.PARENT_POLL_S = 0.05;"
         "s.follow_parent(); print('up', flush=True); time.sleep(60)"

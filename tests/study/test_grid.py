@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 STUDIES = sorted((ROOT / "configs/studies").glob("[!_]*.yaml"))
 
 
-def test_a_grid_becomes_runs_in_lanes_and_a_page_behind_them(tmp_path: Path) -> None:
+def test_a_grid_expands_to_runs_in_lanes_followed_by_a_report_stage(tmp_path: Path) -> None:
     before = {"model": {"verb": "prepare-model"}}
     stages = campaign_of(make_study(tmp_path, before=before, args=["steps=3"])).stages
     names = [
@@ -59,12 +59,14 @@ def test_cells_can_be_left_out(tmp_path: Path) -> None:
         ({"trade": ["general", "domain/nll"]}, 'trade.0: .*"general"'),
     ],
 )
-def test_a_mistake_is_named(tmp_path: Path, changes: dict[str, object], problem: str) -> None:
+def test_invalid_study_settings_are_reported(
+    tmp_path: Path, changes: dict[str, object], problem: str
+) -> None:
     with pytest.raises(ConfigError, match=problem):
         make_study(tmp_path, **changes)
 
 
-def test_a_run_that_does_not_measure_what_is_traded_is_named(tmp_path: Path) -> None:
+def test_a_run_without_the_tradeoff_metrics_is_reported(tmp_path: Path) -> None:
     check_trade(make_study(tmp_path))
     with pytest.raises(ValueError, match=r"trade: .*'general/nll'.* vanilla-low-s0 .*domain/f"):
         check_trade(make_study(tmp_path, trade=["general/nll", "domain/forward_kl"]))
@@ -75,7 +77,7 @@ def test_a_run_that_does_not_measure_what_is_traded_is_named(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("path", STUDIES, ids=lambda path: path.stem)
-def test_every_cell_of_a_shipped_study_is_a_run_that_measures_what_is_traded(
+def test_every_cell_of_a_shipped_study_measures_the_tradeoff_metrics(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(ROOT)
@@ -91,6 +93,6 @@ def test_every_cell_of_a_shipped_study_is_a_run_that_measures_what_is_traded(
     assert len(settings) == len(study.cells()), "two cells are the same run"
 
 
-def test_rafts_grid_is_whole() -> None:
+def test_the_raft_grid_has_all_its_cells() -> None:
     study = load(StudyConfig, ROOT / "configs/studies/raft.yaml")
     assert len(study.cells()) == 4 * (1 + 2 * 3 + 1)

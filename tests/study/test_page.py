@@ -34,7 +34,7 @@ def study(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, StudyC
     return root, config
 
 
-def test_the_table_has_means_tests_and_what_is_not_finished(
+def test_the_table_shows_means_significance_tests_and_unfinished_cells(
     study: tuple[Path, StudyConfig],
 ) -> None:
     cells = results.read_cells(*study)
@@ -62,7 +62,7 @@ def test_the_table_has_means_tests_and_what_is_not_finished(
         ('{"general/forward_kl": [1]}', r"general/forward_kl: \D*1\D+12\b"),
     ],
 )
-def test_held_out_values_that_cannot_be_are_named(
+def test_invalid_heldout_files_are_reported(
     study: tuple[Path, StudyConfig], content: str, problem: str
 ) -> None:
     file = results.read_cells(*study)[0].runs[0].heldout_file(STEPS)
@@ -71,7 +71,7 @@ def test_held_out_values_that_cannot_be_are_named(
         write_study(*study)
 
 
-def test_seeds_on_other_texts_are_named(study: tuple[Path, StudyConfig]) -> None:
+def test_seeds_evaluated_on_different_texts_are_rejected(study: tuple[Path, StudyConfig]) -> None:
     finish_run(RunDir(study[0] / "runs/vanilla-low-s1"), 1, 0.4, 0.1, num_texts=9)
     with pytest.raises(ValueError, match=r"low-s1: .* 9\D+12 .*low-s0"):
         write_study(*study)
@@ -83,7 +83,7 @@ def test_no_interval_reaches_below_zero(study: tuple[Path, StudyConfig]) -> None
     assert frame.low.min() == 0
 
 
-def test_the_best_level_of_the_tuned_factor_is_chosen_for_each(
+def test_the_best_level_of_the_tuned_factor_is_chosen_per_method(
     study: tuple[Path, StudyConfig],
 ) -> None:
     root, config = study
@@ -128,7 +128,7 @@ def test_each_branch_has_a_curve_of_its_gap(study: tuple[Path, StudyConfig]) -> 
     assert drawn["domain: mean |gap|, nats"][0].points == [(4, 0.5, 0)]
 
 
-def test_cells_may_measure_more_than_others_and_on_other_texts(
+def test_cells_may_differ_in_metrics_and_heldout_texts(
     study: tuple[Path, StudyConfig],
 ) -> None:
     root, config = study
@@ -152,7 +152,7 @@ def test_cells_may_measure_more_than_others_and_on_other_texts(
     assert own[5] == own[6] == ["–"]  # noqa: RUF001 - a dash, as tables have it
 
 
-def test_one_run_of_each_tells_no_method_from_its_seed(tmp_path: Path) -> None:
+def test_one_seed_per_method_gives_no_significance_markers(tmp_path: Path) -> None:
     """Two runs of one method differ like this, too; with a third something is known of seeds."""
     config = make_study(tmp_path, factors={})
     root = tmp_path / "runs" / "small"
@@ -168,7 +168,9 @@ def test_one_run_of_each_tells_no_method_from_its_seed(tmp_path: Path) -> None:
     assert marks() == ["+", ""]
 
 
-def test_runs_that_began_elsewhere_are_named(study: tuple[Path, StudyConfig]) -> None:
+def test_runs_with_different_initial_heldout_values_give_a_warning(
+    study: tuple[Path, StudyConfig],
+) -> None:
     root, _ = study
     warning = "different held-out"
     assert warning not in write_study(*study)
@@ -184,7 +186,7 @@ def test_a_study_without_a_finished_run_has_a_page(tmp_path: Path) -> None:
     assert "not started" in (tmp_path / "runs/small/report/study.html").read_text()
 
 
-def test_a_quantity_that_no_run_measures_is_named(study: tuple[Path, StudyConfig]) -> None:
+def test_a_quantity_that_no_run_measures_is_reported(study: tuple[Path, StudyConfig]) -> None:
     root, config = study
     other = config.model_copy(update={"trade": ("general/nll", TRADE[1])})
     with pytest.raises(ValueError, match="trade: found 'general/nll', expected one of"):

@@ -48,7 +48,7 @@ def study_of(config: StudyConfig) -> Study:
     return Study(config=config, campaign=Campaign.of(campaign_of(config)))
 
 
-def test_it_goes_on_with_what_is_not_done(tmp_path: Path, trained: list[str]) -> None:
+def test_a_study_resumes_only_unfinished_runs(tmp_path: Path, trained: list[str]) -> None:
     figures = tmp_path / "figures"
     config = make_study(tmp_path, seeds=[0], figures=str(figures))
     names = list(config.runs())
@@ -87,7 +87,9 @@ def test_another_study_of_the_same_name_is_left_alone(tmp_path: Path, trained: l
     assert study_of(make_study(tmp_path, seeds=[0, 1])).run_here()
 
 
-def test_figures_alone_make_the_page(tmp_path: Path, trained: list[str]) -> None:
+def test_the_report_can_be_built_from_saved_results_alone(
+    tmp_path: Path, trained: list[str]
+) -> None:
     tree = study_tree(tmp_path, seeds=[0], figures=str(tmp_path / "figures"))
     (file := tmp_path / "study.yaml").write_text(yaml.safe_dump(tree, sort_keys=False))
     study_of(make_study(tmp_path, seeds=[0], figures=tree["figures"])).run_here()
@@ -102,7 +104,9 @@ def test_figures_alone_make_the_page(tmp_path: Path, trained: list[str]) -> None
         write_report(tmp_path / "figures")
 
 
-def test_figures_that_were_lost_are_kept_again(tmp_path: Path, trained: list[str]) -> None:
+def test_lost_results_are_saved_again_without_retraining(
+    tmp_path: Path, trained: list[str]
+) -> None:
     config = make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures"))
     study_of(config).run_here()
     shutil.rmtree(kept := tmp_path / "figures" / trained[0])
@@ -111,7 +115,7 @@ def test_figures_that_were_lost_are_kept_again(tmp_path: Path, trained: list[str
     assert trained.count(trained[0]) == 1
 
 
-def test_kept_figures_are_named_where_damaged_and_count_when_mended(
+def test_corrupt_saved_results_are_reported_and_accepted_once_fixed(
     tmp_path: Path, trained: list[str]
 ) -> None:
     study = study_of(make_study(tmp_path, seeds=[0], figures=str(tmp_path / "figures")))
@@ -143,7 +147,7 @@ def test_a_changed_study_is_not_reported_with_the_old_runs(
     assert "vanilla-low" in write_report(tmp_path / "runs/small", ["seeds=[0,1]"])
 
 
-def test_a_model_that_nothing_will_make_is_missed_before_any_run(
+def test_a_missing_model_is_reported_before_any_run_starts(
     tmp_path: Path, trained: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     tree = study_tree(tmp_path, args=["student.path=./nowhere"])
@@ -162,7 +166,7 @@ def test_a_directory_that_holds_a_run_is_left_alone(tmp_path: Path) -> None:
         study_of(config).begin()
 
 
-def test_a_copy_of_a_study_has_its_page_where_nothing_else_is(
+def test_a_copied_study_builds_its_report_without_the_original_directory(
     tmp_path: Path, trained: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there, here = tmp_path / "there", tmp_path / "here"
@@ -179,7 +183,7 @@ def test_a_copy_of_a_study_has_its_page_where_nothing_else_is(
     assert trained
 
 
-def test_figures_are_kept_whole_below_the_home_directory(
+def test_results_are_saved_under_the_home_directory_despite_an_interruption(
     tmp_path: Path, trained: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also by the next call, where the first was killed while it deleted what is heavy."""
@@ -202,7 +206,7 @@ def test_figures_are_kept_whole_below_the_home_directory(
     assert not (tmp_path / "~").exists()
 
 
-def test_a_part_ends_in_time(
+def test_a_study_stops_at_its_time_limit(
     tmp_path: Path,
     trained: list[str],
     monkeypatch: pytest.MonkeyPatch,
@@ -223,7 +227,7 @@ def test_a_part_ends_in_time(
     assert unfinished not in capsys.readouterr().out
 
 
-def test_the_page_comes_after_all_runs_whatever_else_nobody_waits_for(tmp_path: Path) -> None:
+def test_the_report_stage_comes_after_all_other_stages(tmp_path: Path) -> None:
     config = make_study(tmp_path, before={"model": StageConfig(verb="prepare-model")})
     names = [stage.name for stage in study_of(config).begin()]
     assert set(names) == {"model", *config.runs(), PAGE}

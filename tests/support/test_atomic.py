@@ -24,7 +24,7 @@ def test_a_write_replaces_the_content_and_leaves_no_other_file(tmp_path: Path) -
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_a_reader_keeps_the_old_content_whole(tmp_path: Path) -> None:
+def test_an_open_reader_still_sees_the_complete_old_content(tmp_path: Path) -> None:
     file = tmp_path / "progress.json"
     write_atomic(file, "old" * 1000)
     with file.open() as reader:
@@ -33,7 +33,7 @@ def test_a_reader_keeps_the_old_content_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("sync", [True, False])
-def test_a_write_that_fails_leaves_the_old_content_alone(tmp_path: Path, sync: bool) -> None:
+def test_a_failed_write_preserves_the_old_content(tmp_path: Path, sync: bool) -> None:
     file = tmp_path / "progress.json"
     write_atomic(file, "old")
     with pytest.raises(UnicodeEncodeError):
@@ -49,7 +49,7 @@ def test_a_write_that_fails_leaves_the_old_content_alone(tmp_path: Path, sync: b
     assert list(tmp_path.iterdir()) == [file]
 
 
-def test_what_another_is_writing_is_not_torn(tmp_path: Path) -> None:
+def test_cleanup_skips_writes_in_progress(tmp_path: Path) -> None:
     with atomic_files(tmp_path, "set") as made, atomic_directory(tmp_path / "out"):
         (made / "a").write_text("1")
         remove_torn(tmp_path)
@@ -66,7 +66,7 @@ def test_a_device_is_written_and_not_replaced(tmp_path: Path) -> None:
     os.close(reader)
 
 
-def test_what_the_system_refuses_has_the_name_of_the_target(tmp_path: Path) -> None:
+def test_os_errors_name_the_target_path(tmp_path: Path) -> None:
     target = tmp_path / "nowhere" / "page.html"
     with pytest.raises(FileNotFoundError) as caught:
         write_atomic(target, "text")
@@ -96,13 +96,13 @@ def test_a_directory_appears_when_it_is_finished(tmp_path: Path) -> None:
     assert list(target.parent.iterdir()) == [target]
 
 
-def test_a_directory_that_fails_leaves_nothing(tmp_path: Path) -> None:
+def test_a_failed_directory_write_leaves_no_files(tmp_path: Path) -> None:
     with pytest.raises(IsADirectoryError), atomic_directory(tmp_path / "model") as made:
         made.write_text("half")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_directory_is_replaced_only_where_that_is_asked_for(tmp_path: Path) -> None:
+def test_a_directory_is_replaced_only_on_request(tmp_path: Path) -> None:
     target = tmp_path / "model"
     target.mkdir()
     with atomic_directory(target) as made:  # an empty one may be filled
@@ -117,7 +117,7 @@ def test_a_directory_is_replaced_only_where_that_is_asked_for(tmp_path: Path) ->
 
 
 @pytest.mark.integration
-def test_what_killed_writers_left_can_be_removed_by_name(tmp_path: Path) -> None:
+def test_leftovers_of_killed_writers_can_be_removed_by_name(tmp_path: Path) -> None:
     killed = (
         "import os, pathlib\nfrom megadistill.support.atomic import atomic_directory, atomic_file\n"
         "here = pathlib.Path()\n"
@@ -134,7 +134,7 @@ def test_what_killed_writers_left_can_be_removed_by_name(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
-def test_sizes_are_recorded_for_every_file_below(tmp_path: Path) -> None:
+def test_file_sizes_are_recorded_recursively(tmp_path: Path) -> None:
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / "b").write_bytes(b"123")
     (tmp_path / "c").write_bytes(b"")

@@ -42,11 +42,11 @@ def differences(dtype: torch.dtype) -> tuple[float, float, bool]:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_two_ranks_sum_and_gather_to_the_bit_as_torch_does(dtype: torch.dtype) -> None:
+def test_two_rank_reduce_and_gather_are_bitwise_identical_to_torch(dtype: torch.dtype) -> None:
     assert run_world(differences, 2, dtype) == (0, 0, True)
 
 
-def test_three_ranks_differ_by_the_order_of_the_sum() -> None:
+def test_three_rank_results_differ_only_by_summation_order() -> None:
     summed, gathered, is_alone = run_world(differences, 3, torch.float32)
     assert summed < 1e-6
     assert gathered == 0

@@ -13,7 +13,7 @@ from megadistill.support.hashing import fingerprint
 
 
 @pytest.mark.parametrize("whole_bytes", [hashing.WHOLE_BYTES, 0], ids=["small", "large"])
-def test_a_fingerprint_follows_the_content(
+def test_a_fingerprint_depends_only_on_content(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, whole_bytes: int
 ) -> None:
     monkeypatch.setattr(hashing, "WHOLE_BYTES", whole_bytes)
@@ -31,7 +31,7 @@ def test_a_fingerprint_follows_the_content(
     assert fingerprint(here) != fingerprint(there)
 
 
-def test_a_model_that_is_downloaded_again_is_the_same(tmp_path: Path) -> None:
+def test_downloading_a_model_again_keeps_its_fingerprint(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(b"x")
     before = fingerprint(tmp_path)
     (tmp_path / ".cache/huggingface").mkdir(parents=True)

@@ -117,7 +117,7 @@ def test_a_command_names_the_library_that_failed_to_import(
     assert f"{kind}: undefined symbol: nms" in line
 
 
-def test_a_missing_package_is_named() -> None:
+def test_a_missing_package_is_reported() -> None:
     with pytest.raises(ImportError, match="no_such_library") as raised, explained_imports():
         importlib.import_module("no_such_library")
     assert raised.value.name == "no_such_library"

@@ -133,7 +133,7 @@ def test_cudnn_before_9_18_fails(number: int | None, found: str, verdict: str) -
     assert (version.found, version.verdict) == (found, verdict)
 
 
-def test_a_missing_compiler_and_missing_headers_are_named(
+def test_a_missing_compiler_and_missing_headers_are_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sysconfig, "get_path", lambda _: str(tmp_path))

@@ -59,7 +59,7 @@ def test_a_temporary_directory_under_a_plain_flock_is_not_removed(tmp_path):
 
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])
-def test_a_file_system_without_locks_blocks_nobody(tmp_path, monkeypatch, code):
+def test_a_file_system_without_locks_never_blocks(tmp_path, monkeypatch, code):
     fail_flock(monkeypatch, code)
     with held_lock(tmp_path / "lock", 0.0):
         assert not is_locked(tmp_path / "lock")

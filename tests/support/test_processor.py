@@ -12,13 +12,13 @@ from megadistill.support.processor import multiplies_bf16
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="torch names x86's instructions alone")
-def test_the_processor_is_judged_as_torch_judges_it() -> None:
+def test_bf16_support_detection_matches_torch() -> None:
     instructions = (torch.cpu._is_avx512_bf16_supported(), torch.cpu._is_amx_tile_supported())
     assert multiplies_bf16() == any(instructions)
 
 
 @pytest.mark.megatron
-def test_products_of_bf16_are_rounded_ones_of_fp32_backward_too() -> None:
+def test_bf16_matmuls_equal_rounded_fp32_in_forward_and_backward() -> None:
     script = """
 import torch
 from megadistill.megatron.compat.cpu import multiply_bf16_in_fp32
@@ -36,7 +36,7 @@ assert torch.equal(left.grad, (slope[:, 0].float() @ right.t().float()).bfloat16
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_gradient_products_of_the_head_are_the_same_from_either_tile(
+def test_head_gradient_matmuls_agree_for_bf16_and_fp32_tiles(
     quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(projection, "multiplies_bf16", lambda: quick)

@@ -75,7 +75,7 @@ def test_cursors_count_the_prompts_drawn_from_each_pool() -> None:
     assert counts == [(4, 0), (8, 0), (12, 0), (12, 4), (16, 4)]
 
 
-def test_a_pass_over_a_pool_repeats_no_prompt() -> None:
+def test_an_epoch_repeats_no_prompt() -> None:
     collector = make_collector()
     drawn = [prompt for step in (0, 1) for prompt in prompt_ids(collector.collect(step))]
     assert len(set(drawn)) == 8
@@ -193,7 +193,7 @@ def test_on_policy_rollouts_come_from_the_newest_weights() -> None:
     assert versions(look_ahead=False) == [0, 1, 2, 3, 4, 5]
 
 
-def test_look_ahead_rollouts_come_from_the_weights_before() -> None:
+def test_look_ahead_rollouts_use_the_previous_weights() -> None:
     assert versions(look_ahead=True) == [0, 0, 1, 2, 3, 4]
 
 
@@ -218,7 +218,7 @@ def test_colocated_engines_sleep_again_after_a_failure() -> None:
     assert engines.asleep
 
 
-def test_look_ahead_draws_what_the_step_would_have_drawn() -> None:
+def test_look_ahead_draws_the_same_prompts_as_synchronous_sampling() -> None:
     batches = []
     for look_ahead in (False, True):
         collector = make_collector(
@@ -247,13 +247,13 @@ def test_look_ahead_ends_with_the_last_step() -> None:
     assert len(engines.asked) == NUM_STEPS
 
 
-def test_look_ahead_leaves_the_cursors_where_training_stands() -> None:
+def test_look_ahead_does_not_advance_the_cursors() -> None:
     collector = make_collector(sampler=make_sampler(FakeRolloutEngine(), max_staleness=1))
     collector.collect(0)
     assert collector.cursors == {"general": 4, "medical": 0}
 
 
-def test_new_weights_wait_for_rollouts_that_are_under_way() -> None:
+def test_weight_sync_waits_for_in_flight_rollouts() -> None:
     engines = FakeRolloutEngine()
     gate = threading.Event()
 
@@ -293,7 +293,7 @@ class LateEngine(FakeRolloutEngine):
         return rollouts
 
 
-def test_what_has_finished_is_scored_while_the_rest_is_sampled() -> None:
+def test_finished_rollouts_are_scored_while_the_rest_are_sampled() -> None:
     scorer = FakeTrainingEngine({"general": 0.25})
     tokens = sum(len(prompt.token_ids) + 3 for prompt in POOLS["general"].draw(0, 4)[1:])
     sampler = make_sampler(LateEngine(scorer), part_tokens=tokens)
@@ -307,7 +307,7 @@ def test_what_has_finished_is_scored_while_the_rest_is_sampled() -> None:
     assert "time/rollout_hidden" in batch.metrics
 
 
-def test_what_is_cut_goes_on_when_its_pool_is_drawn_again() -> None:
+def test_partial_rollouts_continue_when_their_pool_is_drawn_again() -> None:
     """Half of what is in work is waited for, and all that has been cut twice."""
     engines = FakeRolloutEngine()
     sampler = make_sampler(engines, tail="carry", carry={"after": 0.5, "most": 2})
@@ -347,7 +347,7 @@ def test_stale_weights_end_the_step() -> None:
         make_collector(FakeRolloutEngine(version=3)).collect(0)
 
 
-def test_sampling_beside_the_stream_uses_what_is_published() -> None:
+def test_auxiliary_sampling_uses_the_published_weights() -> None:
     engines = FakeRolloutEngine()
     sampler = make_sampler(engines)
     publish(sampler, 1_000_000)
@@ -378,7 +378,7 @@ def test_every_rank_ends_with_the_same_batch() -> None:
         assert weights[0] == weights[1]
 
 
-def test_metrics_of_a_batch_hold_times_and_speed() -> None:
+def test_batch_metrics_include_timing_and_throughput() -> None:
     metrics = make_collector().collect(0).metrics
     assert metrics["rollout/tokens"] == 12
     expected = metrics["rollout/tokens"] / metrics["time/rollout"]
@@ -400,7 +400,7 @@ def family(**settings: Any) -> Tree:
     return camopd_tree(algorithm=algorithm, batch={"size": 6})
 
 
-def test_a_teacher_of_two_branches_is_asked_once() -> None:
+def test_a_teacher_shared_by_two_branches_runs_once() -> None:
     scorer = FakeTrainingEngine({"domain": 0.25})
     batch = make_collector(scorer=scorer, tree=family()).collect(0)
     assert batch.branch == "general+medical+nursing"
@@ -413,7 +413,7 @@ def test_a_teacher_of_two_branches_is_asked_once() -> None:
     assert len(set(prompt_ids(batch))) == 6
 
 
-def test_the_student_is_not_asked_where_the_step_tells_all() -> None:
+def test_student_scoring_is_skipped_when_the_training_pass_suffices() -> None:
     tree = family()
     for branch in tree["algorithm"]["branches"].values():
         del branch["mass"]
@@ -427,7 +427,7 @@ def test_the_student_is_not_asked_where_the_step_tells_all() -> None:
         assert teacher_R.tolist() == item.teacher.logprobs_R.tolist()
 
 
-def test_a_batch_tells_what_it_took_to_fetch_its_teacher() -> None:
+def test_a_batch_reports_the_cost_of_loading_its_teacher() -> None:
     collector = make_collector(scorer=FakeTrainingEngine())
     collector.prefetch(0)
     first = collector.collect(0).metrics  # general, as the two steps after it
@@ -450,7 +450,7 @@ def test_a_branch_without_prompts_at_a_step_costs_nothing() -> None:
     assert [model for model, _ in scorer.asked[1::2]] == ["general", "domain", "domain"]
 
 
-def test_responses_to_one_prompt_stand_together_and_have_seeds_of_their_own() -> None:
+def test_responses_to_one_prompt_are_adjacent_and_have_distinct_seeds() -> None:
     engines = FakeRolloutEngine()
     collector = make_collector(engines, responses=3)
     batch = collector.collect(0)
@@ -482,14 +482,14 @@ def test_a_baseline_asks_for_the_expected_gap() -> None:
     assert batch.selection.samples[0].weights_R.tolist() == pytest.approx([0.75 / 6] * 3)
 
 
-def test_sampled_acceptance_asks_for_what_both_distributions_have_in_common() -> None:
+def test_sampled_acceptance_requests_the_distribution_overlap() -> None:
     tokens = {"kind": "accepted", "rule": "sampled"}
     batch = make_collector(tree=family(tokens=tokens)).collect(0)
     assert batch.scored[0].overlap_R is not None
     assert batch.scored[0].overlap_R.tolist() == [1.0] * 3
 
 
-def test_teachers_are_asked_about_the_students_ids_where_the_loss_is_on_them() -> None:
+def test_teachers_score_the_student_top_k_ids_when_the_loss_uses_them() -> None:
     loss = {"kind": "top_k", "size": 2, "side": "student", "importance": False}
     batch = make_collector(tree=family(loss=loss)).collect(0)
     item, sample = batch.scored[0], batch.selection.samples[0]
@@ -502,7 +502,7 @@ def test_teachers_are_asked_about_the_students_ids_where_the_loss_is_on_them() -
     assert not sample.weights_R.any()
 
 
-def test_hidden_states_are_asked_for_by_losses_over_every_id() -> None:
+def test_full_vocabulary_losses_request_hidden_states() -> None:
     scorer = FakeTrainingEngine({"general": 0.5})
     batch = make_collector(scorer=scorer, tree=family(loss={"kind": "jsd"})).collect(0)
     sample = batch.selection.samples[0]
@@ -539,7 +539,7 @@ def test_answers_continue_from_the_cursor() -> None:
     assert collector.cursors == {"medical": 9}
 
 
-def test_times_of_one_name_add_up() -> None:
+def test_timers_with_the_same_name_accumulate() -> None:
     times: dict[str, float] = {}
     for _ in range(2):
         with timed(times, "time/x"):

@@ -258,7 +258,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_loss_gradient_and_logs_are_those_of_transformers(name, files, start, tmp_path):
+def test_loss_gradient_and_logs_match_transformers(name, files, start, tmp_path):
     algorithm, reference = CASES[name]
     # With several responses per prompt, an answer must still have its prompt's whole weight.
     responses = 2 if name in ("GKD", "selection", "shares of tokens") else 1

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.megatron
 USUAL = [(1.0 + 0.1 * (step % 3), 5.0 + step % 4) for step in range(WINDOW)]
 
 
-def test_without_settings_the_first_number_that_is_not_finite_ends_the_run() -> None:
+def test_the_first_non_finite_value_stops_the_run_by_default() -> None:
     guard = Guard(ChecksConfig(), {})
     assert guard.accepts("all", 1e9, 1e9)
     assert guard.state() == {}
@@ -22,7 +22,7 @@ def test_without_settings_the_first_number_that_is_not_finite_ends_the_run() -> 
         guard.accepts("all", math.nan, 1.0)
 
 
-def test_a_spike_is_judged_by_its_own_branch_and_left_out(caplog: pytest.LogCaptureFixture) -> None:
+def test_spikes_are_detected_per_branch_and_skipped(caplog: pytest.LogCaptureFixture) -> None:
     config = ChecksConfig(max_skipped_steps=2, max_spike=10)
     guard = Guard(config, {})
     for loss, norm in USUAL:
@@ -39,7 +39,7 @@ def test_a_spike_is_judged_by_its_own_branch_and_left_out(caplog: pytest.LogCapt
         guard.accepts("general", 1.1, 60.0)
 
 
-def test_a_step_that_is_taken_forgives_those_before() -> None:
+def test_a_successful_step_resets_the_skip_counter() -> None:
     guard = Guard(ChecksConfig(max_skipped_steps=1), {})
     for norm in (math.inf, 1.0, math.inf, 1.0):
         assert guard.accepts("all", 1.0, norm) == math.isfinite(norm)

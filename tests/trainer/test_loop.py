@@ -224,14 +224,14 @@ def numbers(row: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def test_a_run_takes_all_steps_and_says_that_it_is_done(tmp_path: Path) -> None:
+def test_a_run_takes_all_steps_and_is_marked_done(tmp_path: Path) -> None:
     stage = attempt(tmp_path).train()
     assert len(stage.trainer.rates) == 5
     progress = stage.run.read_progress()
     assert (progress.step, progress.steps, progress.done) == (5, 5, True)
 
 
-def test_a_step_without_a_finite_gradient_is_left_out_and_the_run_goes_on(tmp_path: Path) -> None:
+def test_a_step_with_a_non_finite_gradient_is_skipped(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checks={"max_skipped_steps": 1})
     stage.trainer.norms = {1: math.nan}
     rows = stage.train().rows
@@ -240,7 +240,7 @@ def test_a_step_without_a_finite_gradient_is_left_out_and_the_run_goes_on(tmp_pa
     assert first == second != third
 
 
-def test_a_run_that_ends_by_bad_steps_has_saved_its_state_and_goes_on_from_there(
+def test_a_run_stopped_by_bad_steps_saves_its_state_and_can_resume(
     tmp_path: Path,
 ) -> None:
     """Two of three may be left out; the run began to save every second step."""
@@ -257,7 +257,7 @@ def test_a_run_that_ends_by_bad_steps_has_saved_its_state_and_goes_on_from_there
     assert again.train().run.read_progress().done
 
 
-def test_every_step_samples_from_the_weights_that_the_last_one_made(tmp_path: Path) -> None:
+def test_every_step_samples_from_the_latest_weights(tmp_path: Path) -> None:
     stage = attempt(tmp_path).train()
     for step in range(5):
         rows = pq.read_table(stage.run.rollout_file(step + 1)).to_pylist()
@@ -266,7 +266,7 @@ def test_every_step_samples_from_the_weights_that_the_last_one_made(tmp_path: Pa
     assert stage.engines.published[-1][2] == checksum(stage.trainer.hf_tensors())
 
 
-def test_weights_go_to_the_engines_as_files_where_that_is_asked_for(tmp_path: Path) -> None:
+def test_weights_are_published_as_files_when_configured(tmp_path: Path) -> None:
     stage = attempt(tmp_path, rollout={"publish": "files"}).train()
     _, files, found = stage.engines.published[-1]
     assert float(load_file(files[0])["model.weight"]) == stage.trainer.weights
@@ -274,7 +274,7 @@ def test_weights_go_to_the_engines_as_files_where_that_is_asked_for(tmp_path: Pa
     assert stage.rows[-1]["publish/gb"] == files[0].stat().st_size / 1e9
 
 
-def test_a_teacher_that_a_measurement_displaced_is_fetched_again(tmp_path: Path) -> None:
+def test_a_teacher_evicted_by_evaluation_is_prefetched_again(tmp_path: Path) -> None:
     stage = attempt(tmp_path, steps=4)
     stage.train()
     # For the step that would follow: while the last one trains, and after it was measured.
@@ -295,7 +295,7 @@ def test_a_probe_shows_gradients_and_changes_nothing_else(tmp_path: Path) -> Non
     assert probed[4]["probe/general_domain_conflict"] == 0.25
 
 
-def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
+def test_fp8_scoring_is_disabled_permanently_when_over_budget(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     # All gaps of these models are alike, so that rounding alone decides on their order.
@@ -313,7 +313,7 @@ def test_fp8_scores_beyond_their_budget_are_given_up_for_good(
     assert not attempt(tmp_path, steps=8, checks=checks).state.scores_fp8, "nor after a resume"
 
 
-def test_a_run_may_rather_end_than_score_in_bf16(tmp_path: Path) -> None:
+def test_exceeding_the_fp8_budget_can_stop_the_run(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checks={"fp8_over_budget": "refuse"})
     stage.trainer.scores_fp8, stage.trainer.fp8_error = True, 0.5
     with pytest.raises(RuntimeError, match=r"0\.02.*checks\.fp8_over_budget=bf16"):
@@ -335,7 +335,7 @@ def test_metrics_begin_before_training_and_have_a_line_for_every_step(tmp_path: 
     assert {row["clipped"] for row in rows[1:]} == {0.0, 1.0}
 
 
-def test_heldout_is_measured_first_last_and_between(tmp_path: Path) -> None:
+def test_heldout_is_measured_at_the_start_at_intervals_and_at_the_end(tmp_path: Path) -> None:
     stage = attempt(tmp_path).train()
     measured = {row["step"]: row.get("heldout/all/forward_kl") for row in stage.rows}
     assert [step for step, value in measured.items() if value is not None] == [0, 2, 4, 5]
@@ -355,12 +355,12 @@ def test_a_degraded_domain_is_logged_when_it_appears_and_again_at_the_end(
     assert logged[-1] == caplog.messages[-1]
 
 
-def test_checkpoints_come_as_configured_and_at_the_end(tmp_path: Path) -> None:
+def test_checkpoints_are_saved_at_the_configured_interval_and_at_the_end(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checkpoint={"every": 2, "keep": 9}).train()
     assert [step for step, _ in stage.run.whole_checkpoints()] == [2, 4, 5]
 
 
-def test_a_stop_request_saves_and_leaves_the_rest_for_later(tmp_path: Path) -> None:
+def test_a_stop_request_saves_a_checkpoint_and_exits(tmp_path: Path) -> None:
     stage = attempt(tmp_path, checkpoint={"every": 100})
     stage.engines.before_generate = lambda: (
         stage.run.request_stop("time limit") if len(stage.rows) == 3 else None
@@ -405,7 +405,7 @@ AHEAD: Tree = {"rollout": {"max_staleness": 1}, "checks": {"max_skipped_steps": 
     [*itertools.product(LEARNING, (0, 1)), ("camopd", 2), ("gap", 3)],
 )
 @pytest.mark.parametrize("stop_at", [1, 2, 4, 5])
-def test_a_stopped_run_ends_as_if_it_had_not_stopped(
+def test_a_stopped_and_resumed_run_matches_an_uninterrupted_run(
     tmp_path: Path, stop_at: int, max_staleness: int, learns: str
 ) -> None:
     stale: Tree = {"rollout": {"max_staleness": max_staleness}} | LEARNING[learns]
@@ -423,7 +423,7 @@ def test_a_stopped_run_ends_as_if_it_had_not_stopped(
     assert resumed.run.read_progress().done
 
 
-def test_engines_get_new_weights_every_so_many_steps(tmp_path: Path) -> None:
+def test_weights_are_synced_at_the_staleness_interval(tmp_path: Path) -> None:
     stage = attempt(tmp_path, rollout={"max_staleness": 3}, steps=8).train()
     versions: list[int] = []
     for step in range(8):
@@ -433,7 +433,7 @@ def test_engines_get_new_weights_every_so_many_steps(tmp_path: Path) -> None:
     assert [version for version, _, _ in stage.engines.published] == [3, 6]
 
 
-def test_a_run_that_goes_on_between_two_publications_samples_from_its_own_weights(
+def test_a_run_resumed_between_weight_syncs_samples_from_the_restored_weights(
     tmp_path: Path,
 ) -> None:
     stale: Tree = {"rollout": {"max_staleness": 3}}
@@ -443,7 +443,7 @@ def test_a_run_that_goes_on_between_two_publications_samples_from_its_own_weight
     assert [row["policy_version"] for row in rows] == [5, 6, 6]
 
 
-def test_after_a_step_that_was_left_out_responses_keep_their_branch(tmp_path: Path) -> None:
+def test_responses_keep_their_branch_after_a_skipped_step(tmp_path: Path) -> None:
     """Prompts are drawn a step ahead, by shares that change with every step."""
     stage = attempt(tmp_path, **LEARNING["velocity"], **AHEAD, steps=12)
     stage.trainer.norms = {4: math.nan}
@@ -459,7 +459,9 @@ def test_after_a_step_that_was_left_out_responses_keep_their_branch(tmp_path: Pa
     assert len(set(drawn[5:])) > 1
 
 
-def test_counteracting_branches_change_the_order_at_the_same_prompts(tmp_path: Path) -> None:
+def test_the_counteraction_schedule_reorders_branches_without_changing_prompts(
+    tmp_path: Path,
+) -> None:
     """What is sampled aside is the same prompts with other seeds, and moves no cursor."""
     counteraction = LEARNING["counteraction"] | {"steps": 24}
     rows = attempt(tmp_path / "follows", **counteraction).train().rows[1:]
@@ -487,9 +489,7 @@ class Killed(BaseException):
 
 @pytest.mark.parametrize("learns", ["camopd", "counteraction"])
 @pytest.mark.parametrize("kill_at", [1, 2, 3, 5])
-def test_a_killed_run_repeats_what_it_had_not_saved(
-    tmp_path: Path, kill_at: int, learns: str
-) -> None:
+def test_a_killed_run_repeats_its_unsaved_steps(tmp_path: Path, kill_at: int, learns: str) -> None:
     whole = attempt(tmp_path / "whole", **LEARNING[learns]).train()
     killed = attempt(tmp_path / "killed", **LEARNING[learns])
 
@@ -518,7 +518,7 @@ def test_the_final_student_is_exported_with_its_configuration(tmp_path: Path) ->
     assert len(held_out.split(" ± ")) == 3  # before and after, each with its error
 
 
-def test_the_export_goes_where_the_configuration_says(
+def test_the_export_is_written_to_the_configured_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MEGADISTILL_CACHE", str(tmp_path / "cache"))
@@ -550,7 +550,7 @@ def test_a_run_may_leave_out_the_export(tmp_path: Path) -> None:
     assert not stage.run.export.exists()
 
 
-def test_students_are_exported_while_the_run_goes_on(tmp_path: Path) -> None:
+def test_students_are_exported_during_training(tmp_path: Path) -> None:
     seen: dict[int, float] = {}
     stage = attempt(tmp_path, checkpoint={"every": 1, "export_every": 2})
 
@@ -567,7 +567,7 @@ def test_students_are_exported_while_the_run_goes_on(tmp_path: Path) -> None:
     assert (exports["step-000002"] / "config.json").exists()
 
 
-def test_an_export_that_a_kill_prevented_is_made_up_for(tmp_path: Path) -> None:
+def test_an_export_missed_due_to_a_kill_is_written_on_resume(tmp_path: Path) -> None:
     kept = {"every": 2, "export_every": 2}
     killed = attempt(tmp_path, checkpoint=kept)
 
@@ -599,7 +599,7 @@ def test_a_finished_run_started_again_changes_nothing(tmp_path: Path) -> None:
     assert (again.run.export / "model.safetensors").stat().st_mtime_ns == before
 
 
-def test_a_rollout_engine_that_disagrees_ends_the_run_before_its_first_step(
+def test_a_rollout_logprob_mismatch_stops_the_run_before_its_first_step(
     tmp_path: Path,
 ) -> None:
     stage = attempt(tmp_path)
@@ -617,7 +617,7 @@ VANILLA = {
 }
 
 
-def test_what_only_the_step_knows_is_logged_and_stored(tmp_path: Path) -> None:
+def test_logprobs_from_the_training_pass_are_logged_and_stored(tmp_path: Path) -> None:
     """The rollout engine is off by 0.01, which neither gap nor store may show."""
     stage = attempt(tmp_path, algorithm=VANILLA, steps=2, optimizer={"lr": 1e-9})
     stage.engines.error = 0.01
@@ -640,7 +640,7 @@ class Counting(Utilisation):
         return {"train/mfu": len(samples)}
 
 
-def test_samples_without_any_weight_take_no_part_in_a_step(tmp_path: Path) -> None:
+def test_zero_weight_samples_are_excluded_from_the_step(tmp_path: Path) -> None:
     """The student starts as its domain teacher: what it wrote there has no gap."""
     stage = attempt(tmp_path, algorithm=VANILLA | {"importance": {"kind": "mis"}}, steps=2)
     stage.trainer.offsets["domain"] = 0.0
@@ -653,7 +653,9 @@ def test_samples_without_any_weight_take_no_part_in_a_step(tmp_path: Path) -> No
     assert trained["train/mfu"] == len(general)
 
 
-def test_a_rollout_engine_that_disagrees_with_the_first_step_ends_the_run(tmp_path: Path) -> None:
+def test_a_rollout_logprob_mismatch_in_the_first_training_pass_stops_the_run(
+    tmp_path: Path,
+) -> None:
     stage = attempt(tmp_path, algorithm=VANILLA)
     stage.engines.error = 0.5
     with pytest.raises(RuntimeError, match=r"log_ratio_absolute is 0\.5000"):

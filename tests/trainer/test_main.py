@@ -13,7 +13,7 @@ from tests.tiny import make_config, make_tokenizer, sft_tree, write_model_config
 pytestmark = pytest.mark.integration
 
 
-def test_a_mistake_is_one_line_and_its_traceback_lies_beside_the_log(tmp_path: Path) -> None:
+def test_a_user_error_prints_one_line_and_saves_the_traceback_to_a_file(tmp_path: Path) -> None:
     student = tmp_path / "student"
     tokenizer = make_tokenizer(["a b c"])
     tokenizer.chat_template = None

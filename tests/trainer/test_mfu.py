@@ -106,7 +106,7 @@ def test_cpus_and_unknown_gpus_log_no_mfu_against_the_peak(meter, device_name):
         ("NVIDIA H100 80GB HBM3 MIG 3g.40gb", None),
     ],
 )
-def test_gpus_with_similar_names_are_told_apart(device_name, tflops):
+def test_gpus_with_similar_names_are_distinguished(device_name, tflops):
     assert peak_flops(device_name) == (tflops and tflops * 1e12)
 
 

@@ -126,7 +126,7 @@ def test_a_repeated_step_hides_its_old_file_until_the_new_one_is_complete(run):
     assert read_rollouts(run.rollout_file(1))[0].prompt.id == "p0"
 
 
-def test_a_missing_part_is_named(run, monkeypatch):
+def test_a_missing_part_is_reported(run, monkeypatch):
     monkeypatch.setattr(rollout_log, "PART_TIMEOUT_S", 0.01)
     _, merging = open_logs(run, 2)
     merging.write(1, make_batch([3, 4, 5, 6]))
@@ -135,7 +135,7 @@ def test_a_missing_part_is_named(run, monkeypatch):
     assert run.rollout_files() == []
 
 
-def test_parts_that_lack_a_rollout_are_refused(run):
+def test_parts_that_lack_a_rollout_are_rejected(run):
     with pytest.raises(ValueError, match="7 rollouts"):
         write(open_logs(run, 2), 1, [[0, 1, 2], [2, 4, 5, 6]])
     assert run.rollout_files() == []

@@ -33,7 +33,7 @@ def test_prompt_and_answer_must_fit_the_student(models: Tree, asked: int, bound:
 
 
 @pytest.mark.parametrize(("context", "room"), [("answer", 104), ("other", 52)])
-def test_the_teacher_also_reads_a_response_and_words_around(
+def test_the_answer_limit_leaves_room_for_the_response_and_teacher_prompt(
     models: Tree, context: str, room: int
 ) -> None:
     assert longest_answered(raft(models, context=context)) == room
@@ -46,11 +46,11 @@ def test_responses_that_leave_no_room_are_an_error(models: Tree) -> None:
         longest_answered(raft(models, response=120))
 
 
-def test_without_answers_nothing_is_bounded() -> None:
+def test_there_is_no_answer_limit_without_answers() -> None:
     assert longest_answered(make_config(camopd_tree())) is None
 
 
-def test_a_start_is_shared_by_seeds_but_not_by_other_weights_texts_or_precisions(
+def test_the_initial_measurement_is_cached_by_weights_texts_and_precision_but_not_seed(
     models: Tree, tmp_path: Path
 ) -> None:
     def file(last: int = 3, **changes: object) -> Path | None:

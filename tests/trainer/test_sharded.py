@@ -143,7 +143,7 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-def test_three_replicas_log_what_one_does(tmp_path, name):
+def test_three_replicas_log_the_same_metrics_as_one(tmp_path, name):
     (one,) = train_on(1, tmp_path / "one", **SETTINGS[name])
     three = train_on(3, tmp_path / "three", **SETTINGS[name])
     assert_same_run(three[0].run, one.run)

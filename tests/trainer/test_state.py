@@ -46,7 +46,9 @@ def train_to(run: RunDir, config: RunConfig, steps: int, keep: int = 9) -> RunSt
     return state
 
 
-def test_a_new_run_starts_at_step_zero_and_marks_its_models(run: RunDir, config: RunConfig) -> None:
+def test_a_new_run_starts_at_step_zero_and_fingerprints_its_models(
+    run: RunDir, config: RunConfig
+) -> None:
     state = restore(run, FakeTrainingEngine(), config)
     assert (state.step, dict(state.cursors)) == (0, {})
     assert set(state.models) == {"student", "teachers.general", "teachers.domain"}
@@ -62,7 +64,7 @@ def test_a_saved_state_is_restored_with_the_weights(run: RunDir, config: RunConf
     assert saved.cursors == {"general": 12}
 
 
-def test_a_torn_checkpoint_falls_back_to_the_one_before(
+def test_an_incomplete_checkpoint_falls_back_to_the_previous_one(
     run: RunDir, config: RunConfig, caplog: pytest.LogCaptureFixture
 ) -> None:
     train_to(run, config, steps=3)
@@ -74,7 +76,7 @@ def test_a_torn_checkpoint_falls_back_to_the_one_before(
     assert re.search(r"step-000003 .*damaged", caplog.text)
 
 
-def test_several_torn_checkpoints_are_passed_over(run: RunDir, config: RunConfig) -> None:
+def test_several_incomplete_checkpoints_are_skipped(run: RunDir, config: RunConfig) -> None:
     train_to(run, config, steps=4)
     for step in (2, 3, 4):
         (run.checkpoint(step) / "extra.json").write_text("{")
@@ -82,7 +84,7 @@ def test_several_torn_checkpoints_are_passed_over(run: RunDir, config: RunConfig
     assert restore(run, FakeTrainingEngine(), config).step == 1
 
 
-def test_a_checkpoint_with_other_content_of_the_same_size_is_passed_over(
+def test_a_corrupt_checkpoint_with_the_right_file_sizes_is_skipped(
     run: RunDir, config: RunConfig, caplog: pytest.LogCaptureFixture
 ) -> None:
     """As a crash leaves it when the disk had the new size but not yet the data."""
@@ -93,9 +95,7 @@ def test_a_checkpoint_with_other_content_of_the_same_size_is_passed_over(
     assert re.search(r"step-000003 .*: rank-0\.txt", caplog.text)
 
 
-def test_what_is_saved_after_damaged_checkpoints_takes_their_place(
-    run: RunDir, config: RunConfig
-) -> None:
+def test_a_new_checkpoint_replaces_corrupt_ones(run: RunDir, config: RunConfig) -> None:
     """They count as whole by their sizes, and as newer."""
     train_to(run, config, steps=3)
     for step in (2, 3):
@@ -105,7 +105,9 @@ def test_what_is_saved_after_damaged_checkpoints_takes_their_place(
     assert run.checkpoints() == [run.checkpoint(2)]
 
 
-def test_a_run_killed_while_it_first_saves_starts_anew(run: RunDir, config: RunConfig) -> None:
+def test_a_run_killed_during_its_first_save_restarts_from_step_zero(
+    run: RunDir, config: RunConfig
+) -> None:
     train_to(run, config, steps=1)
     run.write_progress({"step": 1})  # logged before the checkpoint that a kill left unfinished
     (run.checkpoint(1) / WHOLE).unlink()
@@ -113,7 +115,7 @@ def test_a_run_killed_while_it_first_saves_starts_anew(run: RunDir, config: RunC
 
 
 @pytest.mark.parametrize("damage", ["content", "mark"])
-def test_with_every_checkpoint_damaged_a_run_is_refused_unless_told_to_start_over(
+def test_a_run_with_only_corrupt_checkpoints_requires_start_over(
     run: RunDir, config: RunConfig, damage: str
 ) -> None:
     train_to(run, config, steps=3)
@@ -149,7 +151,7 @@ def test_only_the_newest_checkpoints_are_kept(run: RunDir, config: RunConfig) ->
     ("model", "keys"),
     [("general", "teachers.general"), ("domain", "student, teachers.domain")],
 )
-def test_a_changed_model_is_refused_by_its_keys(
+def test_a_changed_model_is_rejected_with_its_config_keys(
     run: RunDir, config: RunConfig, tmp_path: Path, model: str, keys: str
 ) -> None:
     train_to(run, config, steps=2)
@@ -195,14 +197,14 @@ def test_a_model_without_weights_has_no_fingerprint(tmp_path: Path) -> None:
         fingerprint(str(tmp_path / "gone"))
 
 
-def test_fingerprints_do_not_depend_on_where_a_model_lies(tmp_path: Path) -> None:
+def test_fingerprints_do_not_depend_on_the_model_path(tmp_path: Path) -> None:
     for name in ("here", "there"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "model.safetensors").write_bytes(b"weights")
     assert fingerprint(str(tmp_path / "here")) == fingerprint(str(tmp_path / "there"))
 
 
-def test_two_ranks_save_one_checkpoint_that_is_whole_only_when_both_have_written(
+def test_a_checkpoint_is_complete_only_after_both_ranks_have_written(
     run: RunDir, config: RunConfig
 ) -> None:
     """Rank 1 holds its part back until it has seen what rank 0 calls whole meanwhile."""
@@ -273,7 +275,7 @@ def on_both(ranks: list[FakeTrainingEngine], work: Any) -> None:
         raise errors[0]
 
 
-def test_the_state_counts_steps_from_one_once_taken() -> None:
+def test_the_state_counts_completed_steps() -> None:
     state = RunState(models={"student": "x"})
     assert state.after(0, {"general": 4}, {"sft": 2.0}) == RunState(
         step=1, cursors={"general": 4}, algorithm={"sft": 2.0}, models={"student": "x"}

@@ -211,7 +211,7 @@ def test_raft_can_use_a_served_teacher_without_a_temperature(trained, tmp_path):
 
 
 @pytest.mark.parametrize("loss", ["sampled", "jsd"])
-def test_a_branch_without_a_teacher_trains_beside_one_with(trained, models, tmp_path, loss):
+def test_branches_with_and_without_a_teacher_train_together(trained, models, tmp_path, loss):
     branches = {
         "task": {"pool": "main", "rewards": PARITY},
         "main": {"pool": "main", "teacher": "big"},

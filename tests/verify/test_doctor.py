@@ -30,7 +30,7 @@ def verdicts(findings: Any) -> dict[str, str]:
     return {finding.check: finding.verdict for finding in findings}
 
 
-def test_a_good_slurm_passes_and_a_poor_one_is_told_why() -> None:
+def test_good_slurm_settings_pass_and_bad_ones_get_advice() -> None:
     assert set(verdicts(check_slurm(SETTINGS, [(100, 3)])).values()) == {"pass"}
     poor = SETTINGS | {"SLURM_VERSION": "19.05.1", "JobRequeue": "0", "MinJobAge": "10 sec"}
     found = {finding.check: finding for finding in check_slurm(poor, [(100, 3), (12, 7)])}
@@ -63,7 +63,7 @@ def test_gpus_are_read_from_the_gres(
     assert verdicts(check_partition(cluster)) == {"partition": "pass", "GPUs": verdict}
 
 
-def test_what_a_node_found_is_judged() -> None:
+def test_node_probe_results_get_the_expected_verdicts() -> None:
     good = {
         "host": "n1",
         "canary_s": 0.2,
@@ -110,7 +110,7 @@ def test_what_a_node_found_is_judged() -> None:
     assert verdicts(check_probe(dead, cluster, in_job=True))["n1: all-reduce"] == "fail"
 
 
-def test_a_cache_that_cannot_be_created_is_named(
+def test_a_cache_that_cannot_be_created_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in node_checks.DEFAULT_CACHES:
@@ -129,7 +129,7 @@ def test_a_site_profile_wins_over_a_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.multi
-def test_without_slurm_this_machine_is_examined_alone(
+def test_only_the_local_machine_is_checked_without_slurm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -29,7 +29,7 @@ def context(tmp_path: Path) -> StageContext:
     return StageContext(device="cpu", quick=True, folder=tmp_path)
 
 
-def test_a_wrong_version_is_named_with_the_right_one(
+def test_a_wrong_version_is_reported_with_the_expected_one(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("importlib.metadata.version", lambda _: "0.1")
@@ -39,7 +39,7 @@ def test_a_wrong_version_is_named_with_the_right_one(
 
 
 @pytest.mark.megatron
-def test_other_log_probs_than_hugging_faces_fail(context: StageContext) -> None:
+def test_logprobs_that_differ_from_transformers_fail(context: StageContext) -> None:
     case = layers.make_case(context, "llama", "fp32")
     other = replace(case, directory=save_model(make_model("llama", seed=1), context.folder / "o"))
     assert {one.verdict for one in case.judged(measure_engine(case.config({}), case.samples))} == {
@@ -53,7 +53,7 @@ def test_other_log_probs_than_hugging_faces_fail(context: StageContext) -> None:
     assert "--only environment" in found[0].advice
 
 
-def test_a_kernel_that_is_one_percent_off_is_named(
+def test_a_kernel_that_is_one_percent_off_is_reported(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("triton")
@@ -71,7 +71,7 @@ def test_a_kernel_that_is_one_percent_off_is_named(
     assert found.advice.startswith("set `head: torch` in runs")
 
 
-def test_fp8_scores_beyond_the_budget_are_told_with_the_setting_that_follows() -> None:
+def test_fp8_scores_over_budget_are_reported_with_the_suggested_setting() -> None:
     rng = np.random.default_rng(0)
     exact = [rng.normal(size=20).astype(np.float32) for _ in range(8)]
     passes = fp8.Passes(gaps=exact, equal=0.0, gradient={"w": exact[0]}, seconds=1.0)
@@ -86,7 +86,7 @@ def test_fp8_scores_beyond_the_budget_are_told_with_the_setting_that_follows() -
 
 
 @pytest.mark.megatron
-def test_an_engine_that_hangs_is_given_up_with_its_log(
+def test_a_hung_engine_times_out_with_its_log(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
@@ -99,7 +99,7 @@ def test_an_engine_that_hangs_is_given_up_with_its_log(
 
 
 @pytest.mark.integration
-def test_a_run_that_breaks_off_shows_its_last_words(
+def test_a_crashed_run_shows_its_log_tail(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = [sys.executable, "-S", "-c", "raise SystemExit('CUDA error: out of memory')"]
@@ -108,7 +108,7 @@ def test_a_run_that_breaks_off_shows_its_last_words(
         list(loop.findings(context))
 
 
-def test_a_refused_requeue_is_told_in_slurms_words(tmp_path: Path) -> None:
+def test_a_rejected_requeue_is_reported_with_the_slurm_message(tmp_path: Path) -> None:
     (tmp_path / "refusal").write_text("Requested operation is presently disabled")
     found = slurm.requeued(tmp_path)
     assert (found.verdict, found.found) == ("fail", "Requested operation is presently disabled")
@@ -116,7 +116,7 @@ def test_a_refused_requeue_is_told_in_slurms_words(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path) -> None:
+def test_a_stage_that_times_out_or_crashes_fails_and_keeps_its_log(tmp_path: Path) -> None:
     slow = run_stage("environment", "cpu", tmp_path, quick=True, limit_s=0.1)
     broken = run_stage("weather", "cpu", tmp_path, quick=True, limit_s=100)
     assert (slow.verdict, broken.verdict) == ("fail", "fail")
@@ -129,7 +129,7 @@ def test_a_stage_over_its_limit_or_broken_fails_and_keeps_its_log(tmp_path: Path
 
 
 @pytest.mark.integration
-def test_an_interrupted_stage_is_ended() -> None:
+def test_an_interrupted_stage_is_killed() -> None:
     process = subprocess.Popen(HANG, start_new_session=True)
     Timer(0.2, signal.raise_signal, [signal.SIGINT]).start()
     with pytest.raises(KeyboardInterrupt):
@@ -137,7 +137,7 @@ def test_an_interrupted_stage_is_ended() -> None:
     assert process.returncode == -signal.SIGKILL
 
 
-def test_an_unknown_stage_is_refused() -> None:
+def test_an_unknown_stage_is_rejected() -> None:
     assert chosen_stages("head, loop") == ["head", "loop"]
     with pytest.raises(ValueError, match="--only: found 'lop', expected some of environment, lay"):
         chosen_stages("head,lop")

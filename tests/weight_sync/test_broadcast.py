@@ -88,9 +88,7 @@ def on_all(
 
 
 @both_ways
-def test_every_worker_has_the_trainers_tensors_version_after_version(
-    store: Store, maps: bool
-) -> None:
+def test_every_worker_receives_each_version_of_the_tensors(store: Store, maps: bool) -> None:
     all_have_it = threading.Barrier(3)
 
     def twice(link: Link) -> tuple[str, list[tuple[str, torch.Tensor]]]:
@@ -116,7 +114,7 @@ def test_every_worker_has_the_trainers_tensors_version_after_version(
 
 
 @both_ways
-def test_a_worker_does_not_wait_for_ever_for_a_silent_trainer(store: Store, maps: bool) -> None:
+def test_a_worker_times_out_on_an_unresponsive_trainer(store: Store, maps: bool) -> None:
     def worker(link: Link) -> str:
         with pytest.raises(RuntimeError) as caught:
             list(receive(link))
@@ -128,7 +126,7 @@ def test_a_worker_does_not_wait_for_ever_for_a_silent_trainer(store: Store, maps
 
 
 @both_ways
-def test_a_trainer_hears_of_a_failed_worker_while_it_sends(store: Store, maps: bool) -> None:
+def test_the_trainer_detects_a_failed_worker_while_sending(store: Store, maps: bool) -> None:
     """The workers never take the pieces; what `look` raises ends the waiting."""
     heard = threading.Event()
 
@@ -178,7 +176,7 @@ def test_other_processes_read_the_trainers_memory(store: Store, device: str) -> 
         assert worker.exitcode == 0
 
 
-def test_handles_of_a_gpus_memory_are_read_in_torchs_order() -> None:
+def test_cuda_ipc_handle_fields_match_the_torch_argument_order() -> None:
     """`mapped` takes apart what one function of torch returns, and gives it to the other."""
     names = list(inspect.signature(rebuild_cuda_tensor).parameters)
     assert names == [

@@ -51,7 +51,7 @@ def test_scalars_and_empty_tensors_have_a_checksum(shape: tuple[int, ...]) -> No
 
 
 @pytest.mark.parametrize("start", [0, 1])
-def test_a_gpu_sums_as_a_cpu_does(start: int) -> None:
+def test_the_torch_checksum_matches_the_numpy_checksum(start: int) -> None:
     """Also where the sums wrap around, and where words do not begin at an address for words."""
     plain = torch.randint(0, 256, (8 * FOLD_WORDS * 9 + 1,), dtype=torch.uint8)
     part = plain[start:][: 8 * FOLD_WORDS * 9]

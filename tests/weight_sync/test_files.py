@@ -18,7 +18,7 @@ def tensors(seed: int = 0, count: int = 5) -> list[tuple[str, torch.Tensor]]:
     return [(f"layer.{index}", torch.randn(8, 4, generator=generator)) for index in range(count)]
 
 
-def test_what_was_published_can_be_read_back(tmp_path: Path) -> None:
+def test_published_weights_can_be_read_back(tmp_path: Path) -> None:
     published = publish_files(tensors(), tmp_path / "weights", 3)
     (file,) = published.files
     found = load_file(file)
@@ -29,7 +29,7 @@ def test_what_was_published_can_be_read_back(tmp_path: Path) -> None:
     assert published.checksum == checksum(found.items())
 
 
-def test_shards_are_bounded_and_the_checksum_is_that_of_the_whole(tmp_path: Path) -> None:
+def test_shard_sizes_are_bounded_and_the_checksum_covers_all_tensors(tmp_path: Path) -> None:
     published = publish_files(tensors(), tmp_path, 1, shard_bytes=2 * 8 * 4 * 4)
     sizes = [len(load_file(file)) for file in published.files]
     assert sizes == [2, 2, 1]
@@ -55,7 +55,7 @@ def test_only_the_newest_two_versions_stay(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["version-000003", "version-000004"]
 
 
-def test_a_resumed_run_replaces_a_version_and_drops_those_it_undid(tmp_path: Path) -> None:
+def test_a_resumed_run_replaces_a_version_and_deletes_later_ones(tmp_path: Path) -> None:
     for version in (1, 2, 3):
         publish_files(tensors(version), tmp_path, version)
     (file,) = publish_files(tensors(9), tmp_path, 2).files
@@ -76,7 +76,7 @@ def test_a_failure_midway_leaves_the_old_versions_and_nothing_else(tmp_path: Pat
 
 
 @pytest.mark.integration
-def test_what_a_killed_publisher_left_goes_with_the_next_version(tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_publisher_are_removed_by_the_next_version(tmp_path: Path) -> None:
     code = (
         "import os, sys, pathlib, torch\n"
         "from megadistill.weight_sync.files import publish_files\n"
@@ -94,12 +94,12 @@ def test_what_a_killed_publisher_left_goes_with_the_next_version(tmp_path: Path)
     assert [path.name for path in tmp_path.iterdir()] == ["version-000003"]
 
 
-def test_publishing_nothing_is_refused(tmp_path: Path) -> None:
+def test_publishing_nothing_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="no tensors"):
         publish_files([], tmp_path, 1)
 
 
-def test_a_model_directory_is_published_where_it_lies(tmp_path: Path) -> None:
+def test_a_model_directory_is_published_in_place(tmp_path: Path) -> None:
     save_file(dict(tensors()[:2]), tmp_path / "model-1.safetensors")
     save_file(dict(tensors()[2:]), tmp_path / "model-2.safetensors")
     save_file(dict(tensors()), tmp_path / "consolidated.safetensors")  # the same once more
@@ -112,6 +112,6 @@ def test_a_model_directory_is_published_where_it_lies(tmp_path: Path) -> None:
     assert published.checksum == checksum(tensors())
 
 
-def test_a_directory_without_safetensors_is_refused(tmp_path: Path) -> None:
+def test_a_directory_without_safetensors_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="safetensors"):
         published_at(tmp_path)
