@@ -23,6 +23,7 @@ from megadistill.config import cache_dir, resolve_path
 from megadistill.config.schema import TeacherConfig
 from megadistill.support.json_files import parse_shallow
 from megadistill.support.locks import held_lock
+from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 
 log = logging.getLogger(__name__)
 
@@ -184,8 +185,6 @@ def resolve(
 
 def _with_tokenizer(name: str, *, key: str | None, download: bool = True) -> Path:
     """Return a directory with a model's tokenizer. Its weights are downloaded only to merge it."""
-    from megadistill.data.tokenizer_files import has_tokenizer  # noqa: PLC0415 - it imports this
-
     path = locate("model", name, key=key, files=TOKENIZER_FILES, download=download)
     if has_tokenizer(path):
         return path
@@ -239,8 +238,6 @@ def base_of_adapter(directory: Path, *, download: bool = True, base: str | None 
 
 def _merged_adapter(directory: Path, base: str | None, *, download: bool) -> Path:
     """Return the merged model, which is cached by the names, sizes and mtimes of its inputs."""
-    from megadistill.data.tokenizer_files import tokenizer_home  # noqa: PLC0415 - it imports this
-
     folders = (directory, base_of_adapter(directory, download=download, base=base))
     files = [file for folder in folders for file in sorted(folder.glob("*.*"))]
     if (home := tokenizer_home(directory)) and home != directory:

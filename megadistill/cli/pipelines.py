@@ -37,8 +37,9 @@ Metric = Annotated[
     MatchKind | None,
     Option(
         metavar="RULE",
-        help="How answers are scored: exact_match, token_f1, numeric, regex, json_fields or "
-        "label_set. By default, it is chosen from the reference answers.",
+        help="How answers are scored: exact_match, token_f1, numeric, regex, json_fields, "
+        "label_set, multiple_choice or math_result. By default, it is chosen from the reference "
+        "answers.",
     ),
 ]
 Pattern = Annotated[

@@ -17,11 +17,11 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
 from megadistill.data.targets import with_target
 from megadistill.data.tokenizer import read_tokenizer
-from megadistill.data.tokenizer_files import tokenizer_home
 from megadistill.preflight import used_pools
 from megadistill.prepare.files import TOKENIZER_FILES
 from megadistill.resolve import ADAPTER_CONFIG, locate, read_settings, split_adapter_name
 from megadistill.support.terminal import plain_console, plain_text
+from megadistill.support.tokenizer_location import tokenizer_home
 from megadistill.trainer.pools import read_pools
 from megadistill.types import Prompt
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from megadistill.config.data import DataConfig, PoolConfig, RowsSource
-from megadistill.config.rows import Message, RowConfig
+from megadistill.config.rows import Message, RowConfig, field_names
 from megadistill.data.cells import Values, is_absent, is_blank, parsed, text_of
 from megadistill.data.choices import read_options
 from megadistill.data.files import BadRowError, Row
@@ -124,10 +124,11 @@ def _record(row: Row, source: RowsSource) -> Record:
         prompt = text_of(values, source.prompt, "empty_question")
         answer = None
     value = answer if source.answer is None else values.get(source.answer)
+    options = source.options if isinstance(source.options, str) else None  # 0.2 took no list.
     return Record(
         id=str(name),
         prompt=prompt,
-        options=read_options(values.get(source.options)) if source.options else None,
+        options=read_options(values.get(options)) if options else None,
         answer=None if is_blank(value) else str(value),
     )
 
@@ -135,7 +136,8 @@ def _record(row: Row, source: RowsSource) -> Record:
 def _read_format(values: Values, fields: RowConfig) -> Parts:
     kind = fields.format
     if kind in ("choices", "medmcqa"):
-        names = (fields.question, fields.answer, fields.options, "opa", "opb", "opc", "opd", "cop")
+        medmcqa = ("opa", "opb", "opc", "opd", "cop")
+        names = field_names(fields.question, fields.answer, fields.options, medmcqa)
         return FORMATS[kind]({name: values[name] for name in names if name in values}, fields)
     chats = {"auto": (fields.messages, "conversations"), "messages": (fields.messages,)}
     for name in chats.get(kind, ()):

@@ -299,7 +299,8 @@ def add_stop_ids(directory: Path, token_ids: Iterable[int]) -> None:
     file = directory / GENERATION_FILE
     config = text_config(read_settings(directory / "config.json"))
     # transformers takes these from config.json only if there is no generation config.
-    defaults = {key: config[key] for key in ("bos_token_id", "pad_token_id") if key in config}
+    keys = ["bos_token_id", "pad_token_id"]
+    defaults = {key: config[key] for key in keys if key in config}
     settings = read_settings(file) or defaults
     known = eos_ids(settings) or eos_ids(config)
     if new := sorted({*token_ids} - {*known}):

@@ -52,7 +52,7 @@ from megadistill.convert.tensor_names import (
 )
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
-from megadistill.data.tokenizer_files import has_tokenizer, stop_ids, tokenizer_home, unused_tokens
+from megadistill.data.tokenizer_files import stop_ids, unused_tokens
 from megadistill.data.vocabularies import Vocabulary
 from megadistill.resolve import (
     ADAPTER_CONFIG,
@@ -67,6 +67,7 @@ from megadistill.resolve import (
     split_hub_name,
 )
 from megadistill.support.text_config import TIED, is_wrapper, resized_settings
+from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 
 log = logging.getLogger(__name__)
 

@@ -17,11 +17,10 @@ from megadistill.data.tokenizer_files import (
     TEMPLATE_FILES,
     VOCABULARY_FILES,
     chat_templates,
-    has_tokenizer,
-    tokenizer_home,
 )
 from megadistill.resolve import ADAPTER_CONFIG, read_settings
 from megadistill.support.text_config import text_config
+from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 
 
 def standard_form(directory: Path, base: Path | None = None) -> Path:

@@ -1,7 +1,6 @@
 """Inspects and validates a model's tokenizer files without importing transformers."""
 
 import math
-import re
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
@@ -10,10 +9,9 @@ import jinja2
 
 from megadistill.resolve import check_content, read_settings, read_text
 from megadistill.support.text_config import text_config
+from megadistill.support.tokenizer_location import OLDER as OLDER
+from megadistill.support.tokenizer_location import TOKENIZER as TOKENIZER
 
-TOKENIZER = "tokenizer.json"
-OLDER = ("tokenizer.model", "vocab.json", "vocab.txt")
-"""Legacy vocabulary files, from which transformers can build a tokenizer."""
 DEFAULT = "default"
 """Name of the chat template that transformers uses when a model has several."""
 GENERIC_CLASSES = ("PreTrainedTokenizerFast", "TokenizersBackend")
@@ -25,24 +23,6 @@ VOCABULARY_FILES = (
 TEMPLATE_FILES = ("chat_template.json", "*.jinja", "additional_chat_templates/*.jinja")
 PROCESSOR_FILES = ("*processor_config.json",)
 """The patterns of the files that `save_pretrained` writes for a tokenizer and a processor."""
-
-
-def has_tokenizer(directory: Path) -> bool:
-    """Return whether a directory has a vocabulary, in any format."""
-    return any((directory / name).exists() for name in (TOKENIZER, *OLDER))
-
-
-def trainer_output(directory: Path) -> Path | None:
-    """Return the output directory of transformers' Trainer, if this is one of its checkpoints."""
-    real = directory.resolve()
-    return real.parent if re.fullmatch(r"checkpoint-\d+", real.name) else None
-
-
-def tokenizer_home(directory: Path) -> Path | None:
-    """Return the directory with a model's tokenizer: its own, or that of its Trainer run."""
-    return next(
-        (one for one in (directory, trainer_output(directory)) if one and has_tokenizer(one)), None
-    )
 
 
 def embedding_rows(directory: Path) -> float:

@@ -16,7 +16,6 @@ from huggingface_hub import metadata_load
 from megadistill.config import cache_dir, read_tree
 from megadistill.convert.model_card import CARD_FILE, shown
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.tokenizer_files import has_tokenizer, tokenizer_home, trainer_output
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     BASE_SEPARATOR,
@@ -27,6 +26,7 @@ from megadistill.resolve import (
     split_adapter_name,
     split_hub_name,
 )
+from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home, trainer_output
 
 log = logging.getLogger(__name__)
 

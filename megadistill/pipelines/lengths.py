@@ -41,7 +41,7 @@ END_TOKENS = 8
 """A limit is the longest sampled length times one of these factors, plus a few tokens."""
 LOOPING_SHARE = 0.25
 """If at most this share of the samples never ends, they are taken for loops and get no room."""
-EXTRACTING_METRICS = ("numeric", "regex", "json_fields")
+EXTRACTING_METRICS = ("numeric", "regex", "json_fields", "multiple_choice", "math_result")
 """The metrics under which a wordy answer can be right, so that the base model needs room too."""
 
 
