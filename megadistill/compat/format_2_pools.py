@@ -124,11 +124,11 @@ def _record(row: Row, source: RowsSource) -> Record:
         prompt = text_of(values, source.prompt, "empty_question")
         answer = None
     value = answer if source.answer is None else values.get(source.answer)
-    options = source.options if isinstance(source.options, str) else None  # 0.2 took no list.
+    field = source.options if isinstance(source.options, str) else None  # 0.2 took no list.
     return Record(
         id=str(name),
         prompt=prompt,
-        options=read_options(values.get(options)) if options else None,
+        options=read_options(values.get(field)) if field else None,
         answer=None if is_blank(value) else str(value),
     )
 
