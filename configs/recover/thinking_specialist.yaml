@@ -2,7 +2,7 @@
 # A specialist that thinks briefly about a word problem, and then answers with a number. To get its file:
 #
 #   curl --create-dirs -o data/gsm8k_train.jsonl https://raw.githubusercontent.com/openai/grade-school-math/3101c7d50724/grade_school_math/data/train.jsonl
-#   python tools/thinking_rows.py data/gsm8k_train.jsonl data
+#   python tools/thinking_rows.py data/gsm8k_train.jsonl data    # data/thinking_train.jsonl, and thinking_domain.jsonl for recover
 include: _specialist.yaml
 name: thinking_specialist
 steps: 32
