@@ -1,4 +1,4 @@
-"""What a `peft` adapter does to the embedding and the LM head, which may be resized or tied.
+"""A `peft` adapter's changes to the embedding and the LM head, which may be resized or tied.
 
 After a resize, peft saves both in full, under keys that depend on the wrapper around each.
 

@@ -1,4 +1,4 @@
-"""Notices that a pipeline is resumed on other hardware, so that the remaining work is planned anew.
+"""Notices that a pipeline is resumed on other hardware, and has the remaining work planned again.
 
 Finished work is kept, and so is whatever makes later measurements comparable with it.
 """
