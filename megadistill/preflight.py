@@ -22,8 +22,8 @@ from megadistill.convert.families import ModelSpec, read_spec, resized_rows, voc
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
 from megadistill.convert.weight_checks import check_model_weights, check_served_weights
-from megadistill.data.files import files_of
-from megadistill.data.tokenizer_files import (
+from megadistill.data.readers.files import files_of
+from megadistill.data.tokens.tokenizer_files import (
     check_chat_template,
     check_same,
     check_same_end,
@@ -31,7 +31,7 @@ from megadistill.data.tokenizer_files import (
     end_token,
     read_vocabulary,
 )
-from megadistill.data.vocabularies import Vocabulary, can_stop_at, describe_tokens
+from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rollout.long_tail_checks import draft_problems, option_problems
 from megadistill.rollout.model_files import eos_token_ids

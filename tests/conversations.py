@@ -4,7 +4,7 @@ import json
 
 from megadistill.config.data import DataConfig
 from megadistill.data.pools import make_pools
-from megadistill.data.targets import with_target
+from megadistill.data.tokens.targets import with_target
 from tests.chat_templates import chat_tokenizer
 
 

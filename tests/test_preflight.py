@@ -25,7 +25,7 @@ from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import read_spec
 from megadistill.data.pools import PromptPool
 from megadistill.data.pools import make_pools as build_pools
-from megadistill.data.tokenizer_files import read_vocabulary
+from megadistill.data.tokens.tokenizer_files import read_vocabulary
 from megadistill.preflight import machine_problems
 from megadistill.rundir import RunDir
 from megadistill.trainer.startup import (

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from megadistill.config import RunConfig, load
 from megadistill.data.pools import make_pools
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.support.atomic import write_atomic
 
 

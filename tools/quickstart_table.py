@@ -28,7 +28,7 @@ from transformers.utils.logging import disable_progress_bar
 
 from megadistill.config import RunConfig, load
 from megadistill.data.pools import make_pools
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.report import plots, stats
 from megadistill.resolve import resolve
 from megadistill.support.terminal import plain_console, plain_text

@@ -25,7 +25,7 @@ from megadistill.config.distillation import (
     TopKLoss,
 )
 from megadistill.data.split import stable_hash
-from megadistill.data.targets import answered_ids
+from megadistill.data.tokens.targets import answered_ids
 from megadistill.losses import Loss
 from megadistill.types import FIXED_VERSION, Prompt, Rollout, Sample, Scored, ScoreRequest, TopK
 

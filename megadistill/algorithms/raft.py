@@ -19,9 +19,9 @@ from megadistill.config.algorithm import RaftConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import RunConfig, scores_student
-from megadistill.data.targets import answered_ids
-from megadistill.data.teacher_view import TeacherViews
-from megadistill.data.tokenizer import chat_ids, generation_ids, text_ids
+from megadistill.data.tokens.targets import answered_ids
+from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.tokenizer import chat_ids, generation_ids, text_ids
 from megadistill.losses import Loss, answer_conditioned
 from megadistill.types import (
     ChatOptions,

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from megadistill.config.rows import Message
-from megadistill.data.targets import missing_answer
+from megadistill.data.tokens.targets import missing_answer
 from megadistill.types import Prompt
 
 

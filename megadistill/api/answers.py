@@ -12,7 +12,7 @@ from pathlib import Path
 from megadistill.api.run import Run
 from megadistill.config import RunConfig
 from megadistill.config.inference import EngineConfig
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.thoughts import response_text

@@ -7,7 +7,7 @@ from typing import Any
 from megadistill.config import FitConfig, parse, read_tree, resolve_path
 from megadistill.config.data import Source
 from megadistill.config.loading import FILES, Overrides, apply_overrides, override_strings
-from megadistill.data.files import files_of
+from megadistill.data.readers.files import files_of
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.pipelines.domain_sources import with_fields

@@ -27,7 +27,7 @@ from megadistill.config.inference import ChatModelConfig, ServedConfig
 from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.files import files_of
+from megadistill.data.readers.files import files_of
 from megadistill.pipelines.inputs_record import read_record
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
@@ -203,7 +203,7 @@ def _check_prompts(config: PromptsConfig) -> None:
 
 def _open_tokenizer(model: str) -> None:
     """Check the tokenizer of a preparation, which does not need the model's weights."""
-    from megadistill.data.tokenizer_files import check_chat_template, read_vocabulary
+    from megadistill.data.tokens.tokenizer_files import check_chat_template, read_vocabulary
     from megadistill.prepare.files import tokenizer_directory
 
     directory = tokenizer_directory(model)

@@ -15,8 +15,8 @@ from rich.text import Text
 from megadistill.config import RunConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
-from megadistill.data.targets import with_target
-from megadistill.data.tokenizer import read_tokenizer
+from megadistill.data.tokens.targets import with_target
+from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.preflight import used_pools
 from megadistill.prepare.files import TOKENIZER_FILES
 from megadistill.resolve import ADAPTER_CONFIG, locate, read_settings, split_adapter_name

@@ -355,7 +355,7 @@ def _stored_verdicts(new: Any, shards: list[_OldShard]) -> dict[tuple[str, int, 
 
 
 def _texts_files(new: Any, shard: _OldShard) -> list[Path]:
-    from megadistill.data.files import files_of
+    from megadistill.data.readers.files import files_of
     from megadistill.evaluate.heldout_metrics import TEXTS
 
     old = shard.arguments

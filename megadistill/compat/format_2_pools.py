@@ -18,14 +18,14 @@ import jinja2
 
 from megadistill.config.data import DataConfig, PoolConfig, RowsSource
 from megadistill.config.rows import Message, RowConfig, field_names
-from megadistill.data.cells import Values, is_absent, is_blank, parsed, text_of
-from megadistill.data.choices import read_options
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.formats import FORMATS, Parts
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record
+from megadistill.data.rows.cells import Values, is_absent, is_blank, parsed, text_of
+from megadistill.data.rows.choices import read_options
+from megadistill.data.rows.conversion import FORMATS, Parts
 from megadistill.data.sources import read_pool, source_rows
 from megadistill.data.split import is_heldout, stable_hash
-from megadistill.data.tokenizer import answer_end
+from megadistill.data.tokens.tokenizer import answer_end
 from megadistill.support.hashing import hash_of
 
 if TYPE_CHECKING:

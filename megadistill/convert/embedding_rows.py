@@ -6,7 +6,7 @@ from pathlib import Path
 from megadistill.config.schema import RunConfig, TeacherConfig
 from megadistill.convert.adjusted import Adjustment, adjusted_model
 from megadistill.convert.families import read_spec, resized_rows, vocabulary_size
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import resolve, teacher_directory
 
 

@@ -24,7 +24,7 @@ from megadistill.convert.positions import (
 from megadistill.convert.quantization import FLOATS, QuantizedModelError, declared_quantization
 from megadistill.convert.shapes import EMBEDDING, PER_TOKEN
 from megadistill.convert.weight_files import stored_tensors
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
 

@@ -20,14 +20,14 @@ from megadistill.convert.weight_files import (
     open_weights,
     stored_tensors,
 )
-from megadistill.data.tokenizer_files import (
+from megadistill.data.tokens.tokenizer_files import (
     PROCESSOR_FILES,
     TEMPLATE_FILES,
     VOCABULARY_FILES,
     eos_ids,
     stop_ids,
 )
-from megadistill.data.vocabularies import learned_stop_ids
+from megadistill.data.tokens.vocabularies import learned_stop_ids
 from megadistill.resolve import read_settings, resolve
 from megadistill.support.atomic import atomic_directory, remove_torn
 from megadistill.support.text_config import (

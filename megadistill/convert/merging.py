@@ -28,8 +28,8 @@ from megadistill.convert.model_set import ModelSet
 from megadistill.convert.positions import FULL, WINDOWED
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_weights
-from megadistill.data.tokenizer_files import TOKENIZER
-from megadistill.data.vocabularies import Vocabulary, describe_tokens
+from megadistill.data.tokens.tokenizer_files import TOKENIZER
+from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import text_config
 

@@ -17,8 +17,8 @@ from megadistill.convert.embedding_rows import common_rows
 from megadistill.convert.hf_files import SafetensorsWriter
 from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.convert.text_model import TextModelReader
-from megadistill.data.tokenizer_files import stop_ids
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.tokenizer_files import stop_ids
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import TIED, resized_settings
 from megadistill.support.tokenizer_location import has_tokenizer

@@ -52,8 +52,8 @@ from megadistill.convert.tensor_names import (
 )
 from megadistill.convert.weight_checks import check_weights
 from megadistill.convert.weight_files import open_weights
-from megadistill.data.tokenizer_files import stop_ids, unused_tokens
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.tokenizer_files import stop_ids, unused_tokens
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,

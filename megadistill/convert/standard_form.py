@@ -12,7 +12,7 @@ from megadistill.convert.families import declares_tied, is_supported
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.tensor_names import read_naming, text_tensors
 from megadistill.convert.weight_files import StoredTensor, stored_tensors
-from megadistill.data.tokenizer_files import (
+from megadistill.data.tokens.tokenizer_files import (
     PROCESSOR_FILES,
     TEMPLATE_FILES,
     VOCABULARY_FILES,

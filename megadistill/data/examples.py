@@ -10,12 +10,12 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from megadistill.config.data import DataConfig
-from megadistill.data.controls import UnreadableTextError
-from megadistill.data.encoding import Encoder, Encoding, num_common
 from megadistill.data.records import TURN, Record, trainable_turns
-from megadistill.data.targets import Chat, Span, first_target
-from megadistill.data.template import CALLS, ChatTemplate, Turns, parts_in
-from megadistill.data.tokenizer import chat_options
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.encoding import Encoder, Encoding, num_common
+from megadistill.data.tokens.targets import Chat, Span, first_target
+from megadistill.data.tokens.template import CALLS, ChatTemplate, Turns, parts_in
+from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.types import ChatOptions, Int32Array
 
 PROMPT_TOO_LONG = "the prompt is longer than data.max_prompt_tokens"

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megadistill.config.data import DataConfig
-from megadistill.data.files import files_of
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
+from megadistill.data.readers.files import files_of
 from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Prompt
 

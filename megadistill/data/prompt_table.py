@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from megadistill.data.examples import Example
 from megadistill.data.records import hashed_answer
-from megadistill.data.targets import Span, target_of
+from megadistill.data.tokens.targets import Span, target_of
 from megadistill.types import ChatOptions, Int32Array, Int64Array, Prompt
 
 SCHEMA = pa.schema(

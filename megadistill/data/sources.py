@@ -18,15 +18,15 @@ from megadistill.config.data import (
     RowsSource,
 )
 from megadistill.config.rows import RowConfig, SidecarConfig, field_names
-from megadistill.data.cells import Cells, json_value
-from megadistill.data.class_labels import class_names, with_class_names
-from megadistill.data.files import Row, files_of, read_all
-from megadistill.data.formats import extra_columns, to_record
-from megadistill.data.headers import standard_values
-from megadistill.data.limits import checked
-from megadistill.data.raw_rows import match_fields
+from megadistill.data.readers.class_labels import class_names, with_class_names
+from megadistill.data.readers.files import Row, files_of, read_all
+from megadistill.data.readers.limits import checked
+from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record
-from megadistill.data.unused import UnusedFields
+from megadistill.data.rows.cells import Cells, json_value
+from megadistill.data.rows.conversion import extra_columns, to_record
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.support.extensions import ExtensionError, load_function, under_key, user_code
 from megadistill.support.hashing import content_hash, fingerprint, hash_of
 from megadistill.support.imports import explained_imports
@@ -288,7 +288,7 @@ def _as_text(value: Any) -> str:
 def _load_dataset(source: DatasetSource) -> Any:  # `datasets` has no type annotations
     import datasets  # noqa: PLC0415 - slow to import, rarely needed
 
-    from megadistill.data.dataset_files import check_files  # noqa: PLC0415 - imports NumPy
+    from megadistill.data.readers.dataset_files import check_files  # noqa: PLC0415 - imports NumPy
 
     (directory,) = files_of(source.location)
     is_saved = any((directory / name).is_file() for name in ("state.json", "dataset_dict.json"))

@@ -19,8 +19,8 @@ import numpy.typing as npt
 
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
-from megadistill.data.targets import answered_ids
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.targets import answered_ids
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.types import (

@@ -22,13 +22,13 @@ from megadistill.config.data import DataConfig
 from megadistill.config.evaluate import SignalConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.stored_split import with_split
-from megadistill.data.controls import UnreadableTextError
 from megadistill.data.pools import answer_ids, make_pools
 from megadistill.data.sources import pool_fingerprints
-from megadistill.data.targets import answered_ids, describe, with_target
-from megadistill.data.teacher_view import paired
-from megadistill.data.template_diff import first_difference, representatives
-from megadistill.data.tokenizer import generation_ids, load_tokenizer
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.targets import answered_ids, describe, with_target
+from megadistill.data.tokens.teacher_view import paired
+from megadistill.data.tokens.template_diff import first_difference, representatives
+from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS

@@ -9,11 +9,11 @@ from megadistill.compat.format_2_pools import released_pool
 from megadistill.config import EvaluateConfig
 from megadistill.config.data import PoolConfig, RowsSource
 from megadistill.config.inference import ServedConfig
-from megadistill.data.formats import extra_columns
 from megadistill.data.records import Record
+from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import WHOLE_KINDS
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.protocol import (

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from megadistill.config.matching import MatchConfig, MatchKind
-from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL
+from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL
 from megadistill.evaluate.answers import label_sets
 from megadistill.evaluate.answers.json_values import (
     find_json,

@@ -12,10 +12,10 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from megadistill.data.files import BadRowError, Longest, Row, read_rows, stems_of
-from megadistill.data.limits import check_value
-from megadistill.data.literals import parse_json
 from megadistill.data.readers.columnar import read_parquet
+from megadistill.data.readers.files import BadRowError, Longest, Row, read_rows, stems_of
+from megadistill.data.readers.limits import check_value
+from megadistill.data.readers.literals import parse_json
 
 BUFFER_BYTES = 1 << 20
 _RAW_FIELDS = msgspec.json.Decoder(dict[str, msgspec.Raw])

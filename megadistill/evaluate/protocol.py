@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from megadistill.config.rows import Location, Message, Tool
-from megadistill.data import hub
-from megadistill.data.files import BadRowError, Longest, files_of, read_all
-from megadistill.data.files import Row as FileRow
+from megadistill.data.readers import hub
+from megadistill.data.readers.files import BadRowError, Longest, files_of, read_all
+from megadistill.data.readers.files import Row as FileRow
 from megadistill.data.records import Record
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import stable_hash
-from megadistill.data.unused import UnusedFields
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.rows import BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode

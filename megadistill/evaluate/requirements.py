@@ -8,7 +8,7 @@ from pathlib import Path
 from megadistill.config import ConfigError, EvaluateConfig, resolve_path
 from megadistill.config.evaluate import BenchmarkConfig
 from megadistill.config.inference import ServedConfig
-from megadistill.data.files import read_all
+from megadistill.data.readers.files import read_all
 from megadistill.evaluate import external, inputs, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
 from megadistill.evaluate.benchmarks.matching import with_metric

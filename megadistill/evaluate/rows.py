@@ -6,15 +6,15 @@ from typing import Any
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig
-from megadistill.data import sidecars
-from megadistill.data.cells import Cells, is_blank
-from megadistill.data.chats import read_turns
-from megadistill.data.formats import to_record
-from megadistill.data.headers import standard_values
-from megadistill.data.layouts import Draft
-from megadistill.data.raw_rows import Row
+from megadistill.data.readers.raw_rows import Row
 from megadistill.data.records import Record
-from megadistill.data.unused import UnusedFields
+from megadistill.data.rows import sidecars
+from megadistill.data.rows.cells import Cells, is_blank
+from megadistill.data.rows.chats import read_turns
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.layouts import Draft
+from megadistill.data.rows.unused import UnusedFields
 
 AUTO = RowConfig(format="auto")
 

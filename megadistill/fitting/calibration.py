@@ -21,8 +21,8 @@ from megadistill.data.examples import Example, Settings, read_examples
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
-from megadistill.data.template import template_of
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.rows import Row, TokenCounter, num_distinct_tokens, take_tokens
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic

@@ -9,8 +9,8 @@ from megadistill.config.fit import FitConfig
 from megadistill.convert.merging import open_compatible
 from megadistill.convert.standard_form import describe_borrowing
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.files import files_of
-from megadistill.data.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
+from megadistill.data.readers.files import files_of
+from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
 from megadistill.fitting.estimate import disk_bytes
 from megadistill.launch.allowed_paths import check_root
 from megadistill.planning.estimate import GIB

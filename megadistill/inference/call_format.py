@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from megadistill.config.rows import Message, Tool
 from megadistill.data.records import Record
-from megadistill.data.targets import record_target
-from megadistill.data.template import CALLS, TOOLS, render, template_of
-from megadistill.data.tokenizer import UnreadableTextError, chat_options
+from megadistill.data.tokens.targets import record_target
+from megadistill.data.tokens.template import CALLS, TOOLS, render, template_of
+from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options
 from megadistill.inference.requests import ToolCall, calls_of, open_thought
 from megadistill.inference.tool_parsers import FORMATS, PHI
 

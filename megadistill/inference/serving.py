@@ -22,7 +22,7 @@ import httpx2
 from megadistill.config.inference import ChatModelConfig, EndpointConfig, ServedConfig
 from megadistill.convert.weight_checks import check_before_serving
 from megadistill.data.records import Record
-from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.inference.chat import ChatModel, open_endpoint
 from megadistill.inference.thoughts import OPENING_TOKENS, needs_tokenizer, reply_text
 from megadistill.launch.runtime.node_context import free_port

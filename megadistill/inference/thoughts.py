@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from megadistill.data.controls import any_of, special_by_id
-from megadistill.data.template import template_of
-from megadistill.data.tokenizer import with_content_as_text
+from megadistill.data.tokens.controls import any_of, special_by_id
+from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.tokenizer import with_content_as_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

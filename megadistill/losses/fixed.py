@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import torch
 from torch import Tensor
 
-from megadistill.data.packing import select_rows
+from megadistill.data.batching.packing import select_rows
 from megadistill.head import VocabularyHead, score, weighted_nll
 from megadistill.head.nll import NllStatistics
 from megadistill.losses.divergence_rows import LOGPROBS, sums_of

@@ -7,7 +7,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from megadistill.data.packing import (
+from megadistill.data.batching.packing import (
     PackingRules,
     empty_micro_batch,
     micro_batch,

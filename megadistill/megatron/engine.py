@@ -17,7 +17,7 @@ from torch import Tensor
 
 from megadistill.config.schema import RunConfig
 from megadistill.convert.families import num_shared_ids
-from megadistill.data.packing import PackingRules, check_span, shares
+from megadistill.data.batching.packing import PackingRules, check_span, shares
 from megadistill.head import VocabularyHead
 from megadistill.losses import Loss
 from megadistill.losses.divergence_rows import LOGPROBS

@@ -7,7 +7,7 @@ from pathlib import Path
 from megadistill.config.schema import ParallelConfig, Precision
 from megadistill.convert.families import read_spec
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.packing import PackingRules, num_inputs
+from megadistill.data.batching.packing import PackingRules, num_inputs
 from megadistill.megatron.layers.model import build_model, load_hf
 from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.scoring import Scorable, mean_divergences, read_spans, token_divergences

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from megadistill.data.packing import PackingRules
+from megadistill.data.batching.packing import PackingRules
 from megadistill.megatron.schedule import Batches, Result
 from megadistill.megatron.training import Student
 from megadistill.types import MicroBatch, Sample, TokenSpan

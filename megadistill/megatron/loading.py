@@ -13,7 +13,7 @@ from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import FP8_MULTIPLE
 from megadistill.convert.shapes import check_lora
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.packing import PackingRules
+from megadistill.data.batching.packing import PackingRules
 from megadistill.megatron.layers.adapters import add_adapters
 from megadistill.megatron.layers.fp8 import BLOCK, RECIPES
 from megadistill.megatron.layers.model import build_model, check_model, load_hf

@@ -8,8 +8,8 @@ from typing import Concatenate, ParamSpec, Protocol, TypeVar
 from torch import Tensor
 
 from megadistill.convert.families import ModelSpec
-from megadistill.data import balance
-from megadistill.data.packing import PackingRules, assign, assign_together, num_inputs
+from megadistill.data.batching import balance
+from megadistill.data.batching.packing import PackingRules, assign, assign_together, num_inputs
 from megadistill.losses import Loss
 from megadistill.losses.divergence_rows import LOGPROBS
 from megadistill.megatron import transport

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from megadistill.config.schema import HeadBackend
 from megadistill.convert.adapters import PART
-from megadistill.data.packing import PackingRules, plan_micro_batches, unweighted
+from megadistill.data.batching.packing import PackingRules, plan_micro_batches, unweighted
 from megadistill.head import VocabularyHead, divergences, score
 from megadistill.megatron.batches import MicroBatches, padded, replica_batches
 from megadistill.megatron.compat.megatron_call import calls_megatron

@@ -10,9 +10,9 @@ from pathlib import Path
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.files import files_of
+from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
-from megadistill.data.tokenizer_files import check_chat_template, end_token, read_vocabulary
+from megadistill.data.tokens.tokenizer_files import check_chat_template, end_token, read_vocabulary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.domain_sources import (

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 from megadistill.config.data import DataConfig, PackagedSource, Source
 from megadistill.config.matching import MatchConfig
 from megadistill.config.pipelines import DomainConfig
-from megadistill.data.controls import UnreadableTextError
-from megadistill.data.formats import extra_columns
 from megadistill.data.records import TURN, Record, last_question
+from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import Splitter, is_heldout, record_key, split_column, stable_hash
+from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.evaluate.matching import (
     choose_metric,
     metric_title,

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from megadistill.data.controls import UnreadableTextError
 from megadistill.data.records import Record, trainable_turns
-from megadistill.data.targets import answered_ids, record_target
-from megadistill.data.template import CALLS, template_of
-from megadistill.data.tokenizer import chat_options, generation_ids
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.targets import answered_ids, record_target
+from megadistill.data.tokens.template import CALLS, template_of
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids
 from megadistill.inference.thoughts import response_text, split_thought
 
 if TYPE_CHECKING:

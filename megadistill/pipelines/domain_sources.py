@@ -9,15 +9,15 @@ from typing import cast
 
 from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.rows import field_names
-from megadistill.data.cells import Cells, as_scalar, is_blank
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.formats import to_record
-from megadistill.data.headers import standard_values
-from megadistill.data.layouts import ANSWERS, read_format, read_source
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record, trainable_turns
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.layouts import ANSWERS, read_format, read_source
+from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.sources import read_pool, source_records, source_rows, unique_id
-from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
-from megadistill.data.unused import UnusedFields
 from megadistill.planning.answer_forms import with_answer_form
 from megadistill.planning.new_sources import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
 

@@ -11,7 +11,7 @@ from megadistill.config import parse, read_tree, resolve_path
 from megadistill.config.campaign import SiteConfig
 from megadistill.config.loading import FILES, Overrides, apply_overrides
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.data.paths import stem_of
+from megadistill.data.readers.paths import stem_of
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.inputs_base import absolute_model, named_base, with_adapter_base

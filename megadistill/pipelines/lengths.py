@@ -12,7 +12,7 @@ from typing import Any
 from megadistill.config.data import FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import source_records
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say

@@ -18,7 +18,7 @@ from pydantic import Field, TypeAdapter
 from megadistill.config.data import FileSource
 from megadistill.config.matching import MatchConfig
 from megadistill.data.sources import source_records
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.matching import Reference, reference_text, score_answer
 from megadistill.evaluate.protocol import Item

@@ -7,7 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines import recover_fit_plan, recover_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes

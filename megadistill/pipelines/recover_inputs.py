@@ -10,7 +10,7 @@ from typing import Any
 from megadistill.config.data import FileSource
 from megadistill.config.pipelines import DomainConfig, PipelineConfig, RecoverConfig
 from megadistill.config.prompts import PromptsConfig
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import choose_metric
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.phases import Phase

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from megadistill.config.data import FileSource, RowsSource, Source
 from megadistill.data.records import last_question, trainable_turns
+from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, label_key
 from megadistill.data.split import stable_hash
-from megadistill.data.structured_answers import MIN_ROWS_PER_LABEL, label_key
 from megadistill.evaluate.answers.label_sets import are_separated_labels, labels_of, whole_array
 from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, options_in
 from megadistill.evaluate.answers.text import normalize

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from megadistill.config import resolve_path
 from megadistill.config.pipelines import SpecializeConfig
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import metric_title
 from megadistill.fitting.summary import FitSummary
 from megadistill.launch.runtime.processes import say

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from megadistill.config import ConfigError
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.data.files import files_of
+from megadistill.data.readers.files import files_of
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phase_records import LOCK, PHASES
 from megadistill.launch.workflow.staged_work import PLAN

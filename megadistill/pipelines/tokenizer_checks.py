@@ -5,8 +5,8 @@ from pathlib import Path
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.convert.standard_form import describe_borrowing
-from megadistill.data.tokenizer_files import end_token
-from megadistill.data.vocabularies import Vocabulary, can_stop_at, describe_added_tokens
+from megadistill.data.tokens.tokenizer_files import end_token
+from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_added_tokens
 from megadistill.resolve import locate, resolve
 
 INSTRUCT_ADVICE = "The base must be the instruction-tuned model, not the pretrained one."

@@ -6,12 +6,12 @@ from typing import Any
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import AnswerForm, field_names
-from megadistill.data.cells import Cells, is_blank, parsed
-from megadistill.data.chats import is_dialogue
-from megadistill.data.files import Row
-from megadistill.data.headers import standard_values
-from megadistill.data.layouts import ANSWERS, STEPS
-from megadistill.data.structured_answers import (
+from megadistill.data.readers.files import Row
+from megadistill.data.rows.cells import Cells, is_blank, parsed
+from megadistill.data.rows.chats import is_dialogue
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.layouts import ANSWERS, STEPS
+from megadistill.data.rows.structured_answers import (
     are_label_sets,
     as_structure,
     is_json,

@@ -13,9 +13,9 @@ from megadistill.config.data import FileSource
 from megadistill.config.fields import Config
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.model_card import render
-from megadistill.data import unused
-from megadistill.data.layouts import ANSWERS
 from megadistill.data.records import Record, trainable_turns
+from megadistill.data.rows import unused
+from megadistill.data.rows.layouts import ANSWERS
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
 from megadistill.planning.hardware import HardwareName

@@ -8,15 +8,15 @@ from typing import Any
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import RowConfig, SidecarConfig, field_names
-from megadistill.data.cells import Cells, as_scalar, is_blank, parsed
-from megadistill.data.choices import take_options
-from megadistill.data.files import BadRowError, Row, files_of, read_all
-from megadistill.data.formats import to_record
-from megadistill.data.headers import standard_values
-from megadistill.data.layouts import CHATS, POSITIONS, TEXTS, read_source
-from megadistill.data.raw_rows import match_fields
+from megadistill.data.readers.files import BadRowError, Row, files_of, read_all
+from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record
-from megadistill.data.structured_answers import is_unlabeled
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
+from megadistill.data.rows.choices import take_options
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.layouts import CHATS, POSITIONS, TEXTS, read_source
+from megadistill.data.rows.structured_answers import is_unlabeled
 from megadistill.planning.answer_forms import MIN_SHARE, with_answer_form
 
 log = logging.getLogger(__name__)

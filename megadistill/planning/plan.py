@@ -12,7 +12,7 @@ from megadistill.config import RunConfig
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.parallel_checks import parallel_problems
 from megadistill.data.pools import answer_ids, make_pools
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics

@@ -21,8 +21,8 @@ import torch
 from megadistill.config import RunConfig
 from megadistill.config.schema import scores_student
 from megadistill.convert.families import read_spec
-from megadistill.data.packing import num_inputs
-from megadistill.data.prefixes import num_repeated
+from megadistill.data.batching.packing import num_inputs
+from megadistill.data.batching.prefixes import num_repeated
 from megadistill.planning.estimate import forward_flops
 from megadistill.planning.hardware import product_rate
 from megadistill.resolve import resolve

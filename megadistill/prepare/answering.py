@@ -15,8 +15,8 @@ from megadistill.config.inference import EngineConfig
 from megadistill.data.records import Record
 from megadistill.data.sources import source_records
 from megadistill.data.split import split_column
-from megadistill.data.template import REASONING, template_of
-from megadistill.data.tokenizer import (
+from megadistill.data.tokens.template import REASONING, template_of
+from megadistill.data.tokens.tokenizer import (
     UnreadableTextError,
     chat_options,
     generation_ids,

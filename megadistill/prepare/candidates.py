@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
-from megadistill.data.tokenizer import UnreadableTextError, chat_options, load_tokenizer
+from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams

@@ -10,13 +10,13 @@ import numpy as np
 from megadistill.config import PrepareConfig
 from megadistill.config.prepare import MixtureConfig, PartConfig, RowFilterConfig
 from megadistill.config.rows import RowConfig
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.formats import to_record
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record, trainable_turns
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.sources import unique_id
 from megadistill.data.split import is_heldout, record_key
-from megadistill.data.tokenizer import UnreadableTextError
-from megadistill.data.unused import UnusedFields
+from megadistill.data.tokens.tokenizer import UnreadableTextError
 from megadistill.prepare.filters import check_prompt, exclusion_of
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.prepare.texts import exact_parts, prompt_text

@@ -7,7 +7,7 @@ from pathlib import Path
 from megadistill.config import PrepareConfig
 from megadistill.config.prepare import ConversationsConfig
 from megadistill.config.rows import RowConfig, SidecarConfig
-from megadistill.data.files import BadRowError, Row, read_all
+from megadistill.data.readers.files import BadRowError, Row, read_all
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.prepare.cleaning import Cleaner, PartCount, read_record

@@ -7,9 +7,9 @@ from typing import TypeVar
 
 from megadistill.config.prepare import DataFilesConfig, PrepareConfig
 from megadistill.config.rows import Location
-from megadistill.data.files import Longest
-from megadistill.data.files import files_of as files_at
-from megadistill.data.hub import HubFile, download_files, list_files
+from megadistill.data.readers.files import Longest
+from megadistill.data.readers.files import files_of as files_at
+from megadistill.data.readers.hub import HubFile, download_files, list_files
 from megadistill.prepare.sampling import shard_order
 from megadistill.resolve import TOKENIZER_FILES as TOKENIZER_FILES
 from megadistill.resolve import NotCachedError, locate, split_hub_name

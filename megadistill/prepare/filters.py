@@ -4,7 +4,7 @@ import json
 import unicodedata
 
 from megadistill.config.prepare import RowFilterConfig
-from megadistill.data.files import BadRowError, Row
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record
 
 PLACEHOLDERS = frozenset({"n/a", "nan", "none", "null", "[deleted]", "[redacted]", "[removed]"})

@@ -19,8 +19,8 @@ from typing import Any
 from megadistill.config.data import PoolConfig
 from megadistill.config.prompts import PromptsConfig
 from megadistill.data.sources import pool_fingerprints
-from megadistill.data.tokenizer_files import check_same, read_vocabulary
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.tokenizer_files import check_same, read_vocabulary
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.evaluate.benchmarks import locate_files
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams

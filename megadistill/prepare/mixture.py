@@ -6,7 +6,7 @@ from pathlib import Path
 
 from megadistill.config import PrepareConfig
 from megadistill.config.prepare import MixtureConfig, PartConfig
-from megadistill.data.files import Longest, Row, count_rows, read_all, read_rows, stems_of
+from megadistill.data.readers.files import Longest, Row, count_rows, read_all, read_rows, stems_of
 from megadistill.data.records import Record
 from megadistill.prepare.cleaning import Cleaner, describe_dropped
 from megadistill.prepare.files import files_of, further_files, line_length_limit

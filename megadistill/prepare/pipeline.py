@@ -11,10 +11,10 @@ from typing import Any
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import PrepareConfig, resolve_path
 from megadistill.config.prepare import MixtureConfig
-from megadistill.data.formats import extra_columns
 from megadistill.data.records import Record
+from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import is_heldout, record_key, split_column
-from megadistill.data.tokenizer import chat_options, generation_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_options, generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks import locate_files, read_questions
 from megadistill.evaluate.protocol import HUB
 from megadistill.prepare import card, conversations, files, mixture

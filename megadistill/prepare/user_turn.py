@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import TYPE_CHECKING
 
-from megadistill.data.controls import any_of
-from megadistill.data.template import render, template_of
-from megadistill.data.tokenizer import generation_ids
+from megadistill.data.tokens.controls import any_of
+from megadistill.data.tokens.template import render, template_of
+from megadistill.data.tokens.tokenizer import generation_ids
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from megadistill.config import RefineConfig
-from megadistill.data.formats import extra_columns
 from megadistill.data.records import Record
+from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import split_column
 from megadistill.inference.chat import Usage, cost_of
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments, Upstream

@@ -5,7 +5,7 @@ import string
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from megadistill.data.letters import SPECIES
+from megadistill.data.rows.letters import SPECIES
 
 _NUMBER = re.compile(r"-?\d+(?:\.\d+)?")
 _AMOUNT = re.compile(r"-?\d[\d,]*(?:\.\d+)?")

@@ -21,8 +21,8 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import DiagnoseConfig, FilterConfig, RewriteConfig
 from megadistill.data.records import Record
 from megadistill.data.split import stable_hash
-from megadistill.data.targets import record_target
-from megadistill.data.tokenizer import (
+from megadistill.data.tokens.targets import record_target
+from megadistill.data.tokens.tokenizer import (
     UnreadableTextError,
     chat_options,
     generation_ids,

@@ -16,11 +16,11 @@ from typing import Any
 
 from megadistill.config.refine import InputConfig
 from megadistill.config.rows import Location
-from megadistill.data.files import BadRowError, Row, files_of, read_all
-from megadistill.data.formats import to_record
+from megadistill.data.readers.files import BadRowError, Row, files_of, read_all
 from megadistill.data.records import Record
+from megadistill.data.rows.conversion import to_record
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, record_key, row_key, split_column
-from megadistill.data.unused import UnusedFields
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
 from megadistill.refine.blocks import part_of, read_rows_of, write_rows
 from megadistill.refine.reasoning import has_reasoning

@@ -17,7 +17,7 @@ from megadistill.config.inference import EngineConfig
 from megadistill.config.refine import RewriteConfig
 from megadistill.config.rows import Message
 from megadistill.data.records import Record
-from megadistill.data.tokenizer import (
+from megadistill.data.tokens.tokenizer import (
     UnreadableTextError,
     chat_options,
     generation_ids,

@@ -85,7 +85,7 @@ def shade(gap: float) -> str:
 
 def load_decoder(models: Iterable[str]) -> Decode:
     """Load the first available tokenizer of `models`. Without one, token IDs are shown instead."""
-    from megadistill.data.tokenizer import load_tokenizer  # noqa: PLC0415 - slow to import
+    from megadistill.data.tokens.tokenizer import load_tokenizer  # noqa: PLC0415 - slow to import
 
     for model in models:
         try:

@@ -14,9 +14,9 @@ from typing import Any
 from megadistill.config.custom import CustomConfig
 from megadistill.config.rewards import CustomReward, MatchReward, RewardConfig
 from megadistill.config.rows import Message
-from megadistill.data.letters import option_named
-from megadistill.data.literals import parsed
+from megadistill.data.readers.literals import parsed
 from megadistill.data.records import last_question
+from megadistill.data.rows.letters import option_named
 from megadistill.data.sources import OPTIONS, TASK
 from megadistill.evaluate.answers.math_answers import math_reward
 from megadistill.evaluate.answers.numbers import tagged_answer

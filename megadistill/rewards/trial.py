@@ -8,7 +8,7 @@ from itertools import islice
 from megadistill.config import RunConfig
 from megadistill.config.data import PoolConfig
 from megadistill.config.rewards import CustomReward, RewardConfig
-from megadistill.data.files import files_of
+from megadistill.data.readers.files import files_of
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.rewards.functions import Response, load_reward

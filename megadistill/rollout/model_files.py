@@ -6,8 +6,8 @@ from typing import Any
 
 from megadistill.config.schema import RunConfig
 from megadistill.convert.families import parse_spec
-from megadistill.data.tokenizer_files import stop_ids
-from megadistill.data.vocabularies import learned_stop_ids
+from megadistill.data.tokens.tokenizer_files import stop_ids
+from megadistill.data.tokens.vocabularies import learned_stop_ids
 from megadistill.resolve import read_settings, resolve, teacher_directory
 from megadistill.support.text_config import is_wrapper, text_config
 

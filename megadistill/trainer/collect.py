@@ -20,8 +20,8 @@ from megadistill.algorithms.fp8_budget import score_errors
 from megadistill.algorithms.peers import portable, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, answer_counts, token_counts
-from megadistill.data.targets import answered_ids
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.targets import answered_ids
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket

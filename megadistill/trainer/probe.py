@@ -22,7 +22,7 @@ from megadistill.algorithms.coherence import agreement, branch_coherence, dot_er
 from megadistill.algorithms.peers import Total, means
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.config import RunConfig
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir

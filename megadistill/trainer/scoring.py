@@ -8,7 +8,7 @@ import numpy as np
 from megadistill.algorithms import Mopd, OnPolicy
 from megadistill.algorithms.peers import shared_errors
 from megadistill.algorithms.protocol import ScoringPlan
-from megadistill.data.teacher_view import TeacherViews, paired
+from megadistill.data.tokens.teacher_view import TeacherViews, paired
 from megadistill.rewards.rewarder import Rewarder, Rewards
 from megadistill.trainer.teachers import Answer, Question, Teachers
 from megadistill.trainer.timing import timed

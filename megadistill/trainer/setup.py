@@ -17,7 +17,7 @@ from megadistill.config.schema import scoring_chunk_tokens
 from megadistill.convert.embedding_rows import sampling_teacher
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter

@@ -13,10 +13,10 @@ from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import num_shared_ids, vocabulary_size
 from megadistill.data.manifest import FILE, RELEASED, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
-from megadistill.data.teacher_view import teacher_tokenizer
-from megadistill.data.tokenizer import answer_end, load_tokenizer
-from megadistill.data.tokenizer_files import check_same_end
-from megadistill.data.vocabularies import Vocabulary, can_stop_at, describe_tokens
+from megadistill.data.tokens.teacher_view import teacher_tokenizer
+from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
+from megadistill.data.tokens.tokenizer_files import check_same_end
+from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rewards.checks import check_rewards

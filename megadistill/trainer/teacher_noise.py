@@ -9,7 +9,7 @@ from megadistill.algorithms.peers import shared_errors
 from megadistill.config import ConfigError
 from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.data.pools import PromptPool
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.report.noise import describe_noise
 from megadistill.rollout.seeds import seed_for
 from megadistill.trainer.parts import Parts, make_room

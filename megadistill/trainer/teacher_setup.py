@@ -9,9 +9,9 @@ from megadistill.algorithms.peers import shared_errors
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import num_shared_ids, vocabulary_size
-from megadistill.data.alignment import Aligner
-from megadistill.data.teacher_view import TeacherViews
-from megadistill.data.token_bytes import TokenBytes
+from megadistill.data.tokens.alignment import Aligner
+from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.token_bytes import TokenBytes
 from megadistill.rollout.connection import EngineError
 from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
 from megadistill.rollout.teacher_endpoint import TeacherEndpoint

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from megadistill.algorithms.peers import shared_errors
-from megadistill.data.alignment import Aligner, Alignment
+from megadistill.data.tokens.alignment import Aligner, Alignment
 from megadistill.rollout.teacher_client import ServedTeacher
 from megadistill.types import (
     ABSENT_ID,

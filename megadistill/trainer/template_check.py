@@ -10,13 +10,13 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms.raft_prompt import conditioned, raw_text, reference_text
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.algorithm import RaftConfig
-from megadistill.data.controls import UnreadableTextError
 from megadistill.data.pools import PromptPool, answer_counts
-from megadistill.data.targets import describe
-from megadistill.data.teacher_view import TeacherViews, teacher_tokenizer
-from megadistill.data.template import parts_in, template_of
-from megadistill.data.template_diff import first_difference, prompt_text, representatives
-from megadistill.data.tokenizer import answer_end, generation_ids, text_ids
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.targets import describe
+from megadistill.data.tokens.teacher_view import TeacherViews, teacher_tokenizer
+from megadistill.data.tokens.template import parts_in, template_of
+from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
 from megadistill.inference.thoughts import open_thought
 from megadistill.rollout.teacher_limits import teacher_context
 from megadistill.types import Prompt

@@ -18,7 +18,7 @@ from megadistill.convert.pruning import prune_change
 from megadistill.convert.shapes import tensor_shapes
 from megadistill.convert.weight_checks import check_before_serving, check_model_weights
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE
-from megadistill.data.tokenizer import chat_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
 from megadistill.preflight import check_model
 from megadistill.rollout.model_files import eos_token_ids
 from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments

@@ -16,7 +16,7 @@ from megadistill.config.lora import LoraConfig
 from megadistill.convert.adapters import adapted_linears
 from megadistill.convert.families import AdapterSpec, read_spec
 from megadistill.convert.peft_files import merge_adapter, write_adapter
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import model_hash
 from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, resolve
 from tests.convert.conftest import assert_same, read_all

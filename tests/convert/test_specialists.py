@@ -21,8 +21,8 @@ from megadistill.convert.peft_files import merge_adapter
 from megadistill.convert.pruning import prune_change
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.weight_checks import check_model_weights
-from megadistill.data.tokenizer import load_tokenizer, with_content_as_text
-from megadistill.data.vocabularies import Vocabulary
+from megadistill.data.tokens.tokenizer import load_tokenizer, with_content_as_text
+from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.preflight import check_model
 from megadistill.resolve import read_settings, resolve
 from megadistill.verify.hugging_face import read_model

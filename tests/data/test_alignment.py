@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from megadistill.data.alignment import UNALIGNED, Aligner
-from megadistill.data.token_bytes import TokenBytes
+from megadistill.data.tokens.alignment import UNALIGNED, Aligner
+from megadistill.data.tokens.token_bytes import TokenBytes
 from megadistill.types import ABSENT_ID, ABSENT_LOGPROB, TokenScores, TokenSpan, TopK
 from tests.tiny import float32, make_rollout, make_tokenizer
 from tests.vocabularies import TEXTS, byte_level, composing, permuted, sentencepiece

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from megadistill.data.balance import TOLERANCE, plan_moves
-from megadistill.data.packing import assign, assign_together
+from megadistill.data.batching.balance import TOLERANCE, plan_moves
+from megadistill.data.batching.packing import assign, assign_together
 
 
 def loads_after(lengths, moves):

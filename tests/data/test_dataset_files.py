@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.config.data import DatasetSource
-from megadistill.data import dataset_files, limits
+from megadistill.data.readers import dataset_files, limits
 from megadistill.data.sources import source_rows
 
 DEEP = b'{"prompt": "a"}\n{"prompt": "b", "x": ' + b"[" * 100_000 + b"]" * 100_000 + b"}\n"

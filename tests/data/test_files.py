@@ -12,8 +12,15 @@ import pyarrow as pa
 import pytest
 
 from megadistill.config.rows import Location
-from megadistill.data.files import BadRowError, Longest, count_rows, files_of, read_all, read_rows
 from megadistill.data.readers import json_text
+from megadistill.data.readers.files import (
+    BadRowError,
+    Longest,
+    count_rows,
+    files_of,
+    read_all,
+    read_rows,
+)
 from megadistill.resolve import resolve
 
 ROWS = [{"prompt": "Grüße aus 東京", "answer": "1"}, {"prompt": "what? 🍇", "answer": "2"}]

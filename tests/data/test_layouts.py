@@ -12,10 +12,10 @@ import pytest
 
 from megadistill.config.data import DatasetSource, FileSource, PoolConfig, RowsSource
 from megadistill.config.rows import RowConfig
-from megadistill.data.class_labels import with_class_names
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.formats import extra_columns, to_record
+from megadistill.data.readers.class_labels import with_class_names
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import MEDICAL_OPEN, trainable_turns
+from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.sources import read_pool
 
 

@@ -10,10 +10,10 @@ import pyarrow.parquet as pq
 import pytest
 from datasets import Dataset
 
-from megadistill.data import limits
-from megadistill.data.dataset_info import renaming_of
-from megadistill.data.files import BadRowError, Longest, read_rows
-from megadistill.data.literals import parsed
+from megadistill.data.readers import limits
+from megadistill.data.readers.files import BadRowError, Longest, read_rows
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.dataset_info import renaming_of
 from megadistill.resolve import read_settings
 from megadistill.support.json_files import read_json
 from tests.data.test_tables import read, rewrite, workbook, write

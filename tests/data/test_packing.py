@@ -7,7 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from megadistill.data.packing import (
+from megadistill.data.batching.packing import (
     PackingRules,
     assign,
     empty_micro_batch,

@@ -7,7 +7,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from megadistill.data.packing import PackingRules, micro_batches, shares, unweighted
+from megadistill.data.batching.packing import PackingRules, micro_batches, shares, unweighted
 from megadistill.types import MicroBatch, TokenSpan
 
 RULES = PackingRules(max_tokens=1000, share_prefixes=True)

@@ -21,7 +21,7 @@ from megadistill.config.data import (
     Source,
 )
 from megadistill.config.rows import Message, RowConfig
-from megadistill.data.files import count_rows, read_rows
+from megadistill.data.readers.files import count_rows, read_rows
 from megadistill.data.records import Record
 from megadistill.data.sources import check_pool, read_pool
 

@@ -8,10 +8,10 @@ import pytest
 
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, RowsSource
 from megadistill.config.rows import RowConfig
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.formats import extra_columns, to_record
 from megadistill.data.manifest import manifest
 from megadistill.data.pools import make_pools
+from megadistill.data.readers.files import BadRowError, Row
+from megadistill.data.rows.conversion import extra_columns, to_record
 from megadistill.data.sources import source_records
 from tests.chat_templates import chat_tokenizer
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from megadistill.config.rows import Location
-from megadistill.data.files import count_rows, files_of, read_all
+from megadistill.data.readers.files import count_rows, files_of, read_all
 
 CELLS = [
     ["Is it safe; or not?", "Yes, mostly."],

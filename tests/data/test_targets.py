@@ -17,8 +17,8 @@ from megadistill.config.data import DataConfig
 from megadistill.config.schema import AnswersConfig
 from megadistill.data import examples
 from megadistill.data.pools import answer_ids, make_pools
-from megadistill.data.targets import answered_ids, with_target
-from megadistill.data.tokenizer import chat_ids
+from megadistill.data.tokens.targets import answered_ids, with_target
+from megadistill.data.tokens.tokenizer import chat_ids
 from megadistill.evaluate.heldout import answer_texts
 from megadistill.types import Prompt
 from tests.chat_templates import FAMILIES, KINDS, chat_tokenizer, make_backend, make_chat_tokenizer

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import PreTrainedTokenizerFast
 
-from megadistill.data.tokenizer import (
+from megadistill.data.tokens.tokenizer import (
     UnreadableTextError,
     answer_end,
     answer_opening,
@@ -16,7 +16,7 @@ from megadistill.data.tokenizer import (
     load_tokenizer,
     text_ids,
 )
-from megadistill.data.tokenizer_files import read_vocabulary
+from megadistill.data.tokens.tokenizer_files import read_vocabulary
 from megadistill.inference.requests import open_thought, without_thinking
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer, make_tokenizer, write_model_config
 

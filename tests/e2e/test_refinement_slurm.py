@@ -26,7 +26,7 @@ SHARED = {"exclusive": False, "cpus_per_node": 1, "time_minutes": 30, "signal_se
 SCRIPTED = """
 import sys
 if sys.orig_argv[-2:-1] == ["shard"] and "/stages/result/" not in sys.orig_argv[-1]:
-    from megadistill.data.tokenizer import load_tokenizer
+    from megadistill.data.tokens.tokenizer import load_tokenizer
     from megadistill.refine import rewriting, similarity
     from tests.inference.scripted import ScriptedEngine
     from tests.refine.world import WordEncoder, echo_or_stray

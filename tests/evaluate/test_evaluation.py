@@ -13,7 +13,7 @@ import pytest
 
 from megadistill.cli import main
 from megadistill.config import EvaluateConfig, parse
-from megadistill.data.files import Longest
+from megadistill.data.readers.files import Longest
 from megadistill.evaluate import generating, protocol
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.compare import read_columns

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from megadistill.data.limits import Longest
+from megadistill.data.readers.limits import Longest
 from megadistill.evaluate.benchmarks import get_benchmark, harness_logs, recorded
 from megadistill.evaluate.benchmarks.recorded import Recorded, read_recorded
 from megadistill.evaluate.compare import make_table

@@ -16,7 +16,7 @@ from megadistill.algorithms.coherence import coherence, interference
 from megadistill.config.algorithm import CamopdConfig, SelectiveBranchConfig
 from megadistill.config.schema import BatchConfig, ModelConfig, OptimizerConfig, ParallelConfig
 from megadistill.convert.families import read_spec
-from megadistill.data.packing import PackingRules
+from megadistill.data.batching.packing import PackingRules
 from megadistill.head import VocabularyHead
 from megadistill.losses import answer_conditioned, full_vocabulary, policy_gradient
 from megadistill.megatron.engine import STUDENT, Engine

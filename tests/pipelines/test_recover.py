@@ -8,7 +8,7 @@ from scipy import stats
 
 from megadistill.config import RunConfig, load
 from megadistill.data.sources import read_pool
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.pipelines.selection import Criteria, kept_interval

@@ -13,7 +13,7 @@ from pydantic import TypeAdapter
 from megadistill.api.checks import check_run
 from megadistill.config import RunConfig, SpecializeConfig, load, parse
 from megadistill.data.sources import read_pool
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration, default_tokens
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang

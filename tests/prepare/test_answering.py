@@ -9,8 +9,8 @@ from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.data.sources import source_records
 from megadistill.data.split import record_key
-from megadistill.data.targets import record_target
-from megadistill.data.tokenizer import chat_options, load_tokenizer
+from megadistill.data.tokens.targets import record_target
+from megadistill.data.tokens.tokenizer import chat_options, load_tokenizer
 from megadistill.inference.requests import BatchResponse, SamplingParams
 from megadistill.prepare import answering
 from tests.inference.scripted import ScriptedEngine

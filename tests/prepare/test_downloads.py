@@ -9,7 +9,7 @@ import pytest
 from huggingface_hub import snapshot_download
 
 from megadistill.config import PrepareConfig, parse
-from megadistill.data.hub import download_files, list_files
+from megadistill.data.readers.hub import download_files, list_files
 from megadistill.prepare.pipeline import run_preparation
 from tests.prepare import published
 from tests.prepare.mock_hub import offline, serve

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from megadistill.config import RefineConfig, load
-from megadistill.data.tokenizer import chat_ids, load_tokenizer
+from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
 from megadistill.refine.pipeline import Pipeline
 from megadistill.refine.records import load_records
 

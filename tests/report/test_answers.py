@@ -8,7 +8,7 @@ import pytest
 
 from megadistill.api import answers
 from megadistill.cli import runs
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.requests import BatchResponse
 from megadistill.report import writing
 from megadistill.report.answers import read_answers

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.data.paths import COMPRESSED, SUFFIXES
+from megadistill.data.readers.paths import COMPRESSED, SUFFIXES
 from megadistill.support import hashing
 from megadistill.support.hashing import fingerprint
 

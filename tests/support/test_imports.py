@@ -14,7 +14,7 @@ import transformers
 from transformers.utils import _LazyModule
 
 from megadistill import cli
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.support.imports import explained_imports, quick_imports
 from tests.broken_packages import write_package
 from tests.tiny import make_tokenizer

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.algorithms import Mopd, Sft
-from megadistill.data import balance, packing
+from megadistill.data.batching import balance, packing
 from megadistill.data.pools import PromptPool
 from megadistill.metrics import read_metrics
 from megadistill.rollout.fetcher import Fetcher

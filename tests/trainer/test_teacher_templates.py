@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from megadistill.algorithms import make_algorithm
 from megadistill.config import ConfigError
 from megadistill.data.pools import PromptPool
-from megadistill.data.teacher_view import TeacherViews
+from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts, write_rollouts

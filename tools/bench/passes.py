@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.config import RunConfig, load
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.types import Prompt, Rollout

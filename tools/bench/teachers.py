@@ -23,10 +23,10 @@ from pydantic import TypeAdapter
 
 from megadistill.config.rewards import RewardConfig
 from megadistill.convert.families import num_shared_ids, vocabulary_size
-from megadistill.data.alignment import Aligner
-from megadistill.data.teacher_view import TeacherViews
-from megadistill.data.token_bytes import TokenBytes
-from megadistill.data.tokenizer import load_tokenizer
+from megadistill.data.tokens.alignment import Aligner
+from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.token_bytes import TokenBytes
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.metrics import read_metrics
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.store import read_rollouts

@@ -6,11 +6,11 @@ from json import JSONDecodeError
 from pathlib import Path
 from typing import Any
 
-from megadistill.data import limits
-from megadistill.data.class_labels import class_names, with_class_names
-from megadistill.data.limits import Longest
-from megadistill.data.literals import parse_json
-from megadistill.data.raw_rows import BadRowError, Contents
+from megadistill.data.readers import limits
+from megadistill.data.readers.class_labels import class_names, with_class_names
+from megadistill.data.readers.limits import Longest
+from megadistill.data.readers.literals import parse_json
+from megadistill.data.readers.raw_rows import BadRowError, Contents
 
 BATCH_ROWS = 256
 VALUE_BYTES = 8

@@ -8,10 +8,9 @@ from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 
-from megadistill.data import limits
-from megadistill.data.limits import Longest
-from megadistill.data.raw_rows import BadRowError, Contents
-from megadistill.data.readers import header
+from megadistill.data.readers import header, limits
+from megadistill.data.readers.limits import Longest
+from megadistill.data.readers.raw_rows import BadRowError, Contents
 from megadistill.data.readers.text import lines_of, open_text
 
 SEPARATORS = ",;\t|"

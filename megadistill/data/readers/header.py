@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from megadistill.data import limits
-from megadistill.data.raw_rows import BadRowError, Contents
+from megadistill.data.readers import limits
 from megadistill.data.readers.notices import warn_once
+from megadistill.data.readers.raw_rows import BadRowError, Contents
 
 SAMPLE_ROWS = 100
 """The number of rows at the top of a table in which its header is searched for."""

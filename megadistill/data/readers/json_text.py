@@ -8,10 +8,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, TextIO
 
-from megadistill.data import limits
-from megadistill.data.limits import Longest
-from megadistill.data.literals import parse_json
-from megadistill.data.raw_rows import BadRowError, Contents
+from megadistill.data.readers import limits
+from megadistill.data.readers.limits import Longest
+from megadistill.data.readers.literals import parse_json
+from megadistill.data.readers.raw_rows import BadRowError, Contents
 from megadistill.data.readers.text import lines_of, open_text
 
 CHUNK = 1 << 20

@@ -7,8 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
-from megadistill.data import limits
-from megadistill.data.limits import Longest
+from megadistill.data.readers import limits
+from megadistill.data.readers.limits import Longest
 
 COMPRESSED = {".gz": "gzip", ".zst": "zstd"}
 ORDINARY_EXPANSION = 30

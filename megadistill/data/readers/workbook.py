@@ -11,11 +11,10 @@ from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Any
 
-from megadistill.data import limits
-from megadistill.data.limits import Longest
-from megadistill.data.raw_rows import BadRowError, Contents
-from megadistill.data.readers import header
+from megadistill.data.readers import header, limits
+from megadistill.data.readers.limits import Longest
 from megadistill.data.readers.notices import warn_once
+from megadistill.data.readers.raw_rows import BadRowError, Contents
 
 MAX_SHEET_ROWS = 1 << 20
 """The number of rows in an Excel sheet."""

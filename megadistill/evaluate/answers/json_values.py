@@ -5,9 +5,9 @@ import re
 from collections.abc import Hashable, Iterator, Sequence
 from typing import Any
 
-from megadistill.data.files import BadRowError
-from megadistill.data.literals import parsed
-from megadistill.data.structured_answers import json_text
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.literals import parsed
+from megadistill.data.rows.structured_answers import json_text
 from megadistill.evaluate.answers.text import normalize
 
 Json = dict[str, Any] | list[Any]

@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Hashable, Sequence
 from typing import Any
 
-from megadistill.data.structured_answers import are_label_sets
+from megadistill.data.rows.structured_answers import are_label_sets
 from megadistill.evaluate.answers.json_values import comparable, find_json, whole_value
 from megadistill.evaluate.answers.text import normalize, standard_characters, tokenize
 

@@ -3,8 +3,8 @@
 import re
 from collections.abc import Mapping
 
-from megadistill.data.choices import LETTERS
-from megadistill.data.letters import option_named
+from megadistill.data.rows.choices import LETTERS
+from megadistill.data.rows.letters import option_named
 from megadistill.evaluate.answers.json_values import whole_value
 from megadistill.evaluate.answers.numbers import ANNOUNCEMENT, tagged_answer
 from megadistill.evaluate.benchmarks.letters import MAX_CHARACTERS, final_letter

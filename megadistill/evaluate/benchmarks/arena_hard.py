@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from megadistill.data.files import read_rows
+from megadistill.data.readers.files import read_rows
 from megadistill.evaluate.benchmarks.style_control import controlled, style_of
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Judged, Score, user
 from megadistill.inference.requests import ChatRequest, SamplingParams

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Mapping
 
-from megadistill.data.letters import option_named
+from megadistill.data.rows.letters import option_named
 
 ANY = dict.fromkeys("ABCDEFGHIJ", "")
 MAX_CHARACTERS = 1000

@@ -8,8 +8,8 @@ from dataclasses import replace
 from functools import partial
 
 from megadistill.config.matching import MatchConfig, MatchKind
-from megadistill.data.files import BadRowError
-from megadistill.data.structured_answers import json_text
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.rows.structured_answers import json_text
 from megadistill.evaluate.benchmarks.raft import D_ACC, d_acc_item
 from megadistill.evaluate.matching import TITLES, WHOLE_KINDS, compare_answer, reference_problem
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score

@@ -8,9 +8,9 @@ from collections.abc import Mapping
 from functools import partial
 
 from megadistill.config.rows import RowConfig
-from megadistill.data.formats import FORMATS
-from megadistill.data.raw_rows import match_fields
+from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record
+from megadistill.data.rows.conversion import FORMATS
 from megadistill.data.split import is_heldout
 from megadistill.evaluate.benchmarks.letters import final_letter
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, Score, user

@@ -5,10 +5,10 @@ The paper's test questions are not public, so D-Acc uses the user's own question
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig
-from megadistill.data.cells import is_blank
-from megadistill.data.files import BadRowError
-from megadistill.data.formats import SHAREGPT, parsed, read_chat
-from megadistill.data.raw_rows import match_fields
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.raw_rows import match_fields
+from megadistill.data.rows.cells import is_blank
+from megadistill.data.rows.conversion import SHAREGPT, parsed, read_chat
 from megadistill.evaluate.benchmarks.verified import judged_by
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, user
 from megadistill.evaluate.rows import read_record

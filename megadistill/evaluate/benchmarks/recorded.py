@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import date
 from pathlib import Path
 
-from megadistill.data.files import BadRowError, read_rows
+from megadistill.data.readers.files import BadRowError, read_rows
 from megadistill.data.readers.json_text import read_array
 from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark
 from megadistill.evaluate.benchmarks.harness_logs import LONGEST, Log, read_logs

@@ -19,8 +19,8 @@ import pyarrow as pa
 import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from megadistill.data import balance
-from megadistill.data.packing import num_inputs
+from megadistill.data.batching import balance
+from megadistill.data.batching.packing import num_inputs
 from megadistill.megatron import transport
 from megadistill.megatron.engine import Engine
 from megadistill.trainer import rollout_log

@@ -10,9 +10,9 @@ from contextlib import suppress
 from typing import Any
 
 from megadistill.config.rows import SidecarConfig
-from megadistill.data.class_labels import ClassIndex
-from megadistill.data.files import BadRowError
-from megadistill.data.literals import parsed as parsed
+from megadistill.data.readers.class_labels import ClassIndex
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.literals import parsed as parsed
 
 Values = Mapping[str, Any]
 _TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar", "prawda", "истина")

@@ -8,7 +8,7 @@ from difflib import SequenceMatcher
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from megadistill.data.template import render
+from megadistill.data.tokens.template import render
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

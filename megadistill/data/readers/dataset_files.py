@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from megadistill.data import limits, paths
-from megadistill.data.files import read_rows
-from megadistill.data.limits import DEFAULT
-from megadistill.data.raw_rows import BadRowError
+from megadistill.data.readers import limits, paths
 from megadistill.data.readers.columnar import check_footer
 from megadistill.data.readers.delimited import layout_problem
+from megadistill.data.readers.files import read_rows
+from megadistill.data.readers.limits import DEFAULT
+from megadistill.data.readers.raw_rows import BadRowError
 
 CHUNK = 1 << 20
 """Characters that are checked at a time."""

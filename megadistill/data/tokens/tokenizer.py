@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from megadistill.config.rows import Message, Tool
-from megadistill.data.controls import ONLY_CONTROL, special_by_id
-from megadistill.data.controls import UnreadableTextError as UnreadableTextError
-from megadistill.data.encoding import Encoder
 from megadistill.data.records import Record
-from megadistill.data.template import template_of
-from megadistill.data.tokenizer_files import check_ids
+from megadistill.data.tokens.controls import ONLY_CONTROL, special_by_id
+from megadistill.data.tokens.controls import UnreadableTextError as UnreadableTextError
+from megadistill.data.tokens.encoding import Encoder
+from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.tokenizer_files import check_ids
 from megadistill.resolve import resolve
 from megadistill.support.imports import explained_imports
 from megadistill.support.own_process import importing_transformers

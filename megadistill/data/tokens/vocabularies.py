@@ -11,7 +11,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Self
 
-from megadistill.data.tokenizer_files import (
+from megadistill.data.tokens.tokenizer_files import (
     TOKENIZER,
     chat_templates,
     embedding_rows,

@@ -4,11 +4,11 @@ from functools import lru_cache
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, field_names
-from megadistill.data import layouts, sidecars
-from megadistill.data.cells import Values
-from megadistill.data.chats import REASONING
-from megadistill.data.dataset_info import renaming_of
-from megadistill.data.raw_rows import Row, match_fields
+from megadistill.data.readers.raw_rows import Row, match_fields
+from megadistill.data.rows import layouts, sidecars
+from megadistill.data.rows.cells import Values
+from megadistill.data.rows.chats import REASONING
+from megadistill.data.rows.dataset_info import renaming_of
 
 _ROW_SETTINGS = ("messages", "question", "answer", "instruction", "instruction_input", "output")
 _DEFAULT_NAMES = tuple(getattr(RowConfig(), setting) for setting in _ROW_SETTINGS)

@@ -12,16 +12,16 @@ from typing import Any, get_args
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import Message, RowConfig, RowFormat, field_names
-from megadistill.data import sidecars
-from megadistill.data.cells import Cells, Values, is_blank, parsed, text_of
-from megadistill.data.chats import REASONING, Turns, read_turns, split_turns
-from megadistill.data.choices import LETTERS, normalize_option_letters, read_options
-from megadistill.data.files import BadRowError, Row
-from megadistill.data.headers import standard_values
-from megadistill.data.layouts import ANSWERS, CHOSEN, SHAREGPT, Draft, read_format, read_source
+from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record
+from megadistill.data.rows import sidecars
+from megadistill.data.rows.cells import Cells, Values, is_blank, parsed, text_of
+from megadistill.data.rows.chats import REASONING, Turns, read_turns, split_turns
+from megadistill.data.rows.choices import LETTERS, normalize_option_letters, read_options
+from megadistill.data.rows.field_names import standard_values
+from megadistill.data.rows.layouts import ANSWERS, CHOSEN, SHAREGPT, Draft, read_format, read_source
+from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, row_key
-from megadistill.data.unused import UnusedFields
 
 __all__ = [
     "FORMATS",

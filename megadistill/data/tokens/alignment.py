@@ -13,7 +13,7 @@ from itertools import accumulate
 
 import numpy as np
 
-from megadistill.data.token_bytes import Piece, TokenBytes
+from megadistill.data.tokens.token_bytes import Piece, TokenBytes
 from megadistill.types import (
     ABSENT_ID,
     ABSENT_LOGPROB,

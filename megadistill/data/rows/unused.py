@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
 
-from megadistill.data.cells import Cells, as_scalar, is_blank
+from megadistill.data.rows.cells import Cells, as_scalar, is_blank
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from functools import lru_cache
 from typing import Any
 
 from megadistill.config.rows import Tool
-from megadistill.data.cells import is_blank, json_value, parsed
-from megadistill.data.files import BadRowError
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.rows.cells import is_blank, json_value, parsed
 
 _THOUGHT = re.compile(r"\s*<think>(.*?)</think>", re.DOTALL)
 _TAGGED_CALL = re.compile(r"<tool_call>((?:(?!<tool_call>).)*?)</tool_call>", re.DOTALL)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path, PurePosixPath
 
-from megadistill.data.files import KNOWN, is_data_file
+from megadistill.data.readers.files import KNOWN, is_data_file
 from megadistill.resolve import NotCachedError, locate, split_hub_name
 
 CARD_FILES = ["README.md", "LICENSE*"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from megadistill.config import resolve_path
 from megadistill.config.rows import Location
-from megadistill.data.limits import DEFAULT
+from megadistill.data.readers.limits import DEFAULT
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.text import COMPRESSED as _CODECS
 from megadistill.data.readers.text import open_text

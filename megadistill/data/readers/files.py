@@ -4,13 +4,20 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
-from megadistill.data import limits, paths
-from megadistill.data.limits import DEFAULT, Longest
-from megadistill.data.paths import COMPRESSED, KNOWN, SUFFIXES, files_of, is_data_file, stems_of
-from megadistill.data.raw_rows import BadRowError, Contents, Row
+from megadistill.data.readers import limits, paths
 from megadistill.data.readers.columnar import count_parquet, read_arrow, read_parquet
 from megadistill.data.readers.delimited import read_delimited
 from megadistill.data.readers.json_text import count_json, read_json
+from megadistill.data.readers.limits import DEFAULT, Longest
+from megadistill.data.readers.paths import (
+    COMPRESSED,
+    KNOWN,
+    SUFFIXES,
+    files_of,
+    is_data_file,
+    stems_of,
+)
+from megadistill.data.readers.raw_rows import BadRowError, Contents, Row
 from megadistill.data.readers.text import check_start
 from megadistill.data.readers.workbook import read_workbook
 

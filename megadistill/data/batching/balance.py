@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from megadistill.data.packing import num_inputs
+from megadistill.data.batching.packing import num_inputs
 from megadistill.types import Peers, Sample, Value
 
 TOLERANCE = 0.02

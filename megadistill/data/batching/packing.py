@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from megadistill.data.prefixes import groups, num_computed, share_prefixes
+from megadistill.data.batching.prefixes import groups, num_computed, share_prefixes
 from megadistill.types import (
     ABSENT_ID,
     ABSENT_LOGPROB,

@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
-from megadistill.data.targets import answered_ids
-from megadistill.data.template import template_of
-from megadistill.data.tokenizer import answer_end, generation_ids
+from megadistill.data.tokens.targets import answered_ids
+from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids
 from megadistill.types import ChatOptions, Prompt
 
 if TYPE_CHECKING:

@@ -5,10 +5,18 @@ from collections.abc import Mapping
 from typing import Any
 
 from megadistill.config.rows import FieldNames, RowConfig, field_names
-from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_absent, is_blank, parsed
-from megadistill.data.files import BadRowError
-from megadistill.data.letters import SPECIES
-from megadistill.data.structured_answers import is_unlabeled
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.rows.cells import (
+    Cells,
+    as_scalar,
+    as_text,
+    has_keys,
+    is_absent,
+    is_blank,
+    parsed,
+)
+from megadistill.data.rows.letters import SPECIES
+from megadistill.data.rows.structured_answers import is_unlabeled
 
 LETTERS = "ABCDEFGHIJ"
 _OPTION = re.compile(r"^\s*\(?([A-J])\s*[.):]\s*(.+?)\s*$")

@@ -9,8 +9,8 @@ from decimal import Decimal
 from typing import Any
 
 from megadistill.config.rows import AnswerForm
-from megadistill.data.cells import as_scalar, as_text, is_blank, parsed
-from megadistill.data.class_labels import ClassIndex, NoClass
+from megadistill.data.readers.class_labels import ClassIndex, NoClass
+from megadistill.data.rows.cells import as_scalar, as_text, is_blank, parsed
 
 ALIASES = ("accepted_answers", "answer_aliases", "alternative_answers", "aliases")
 """The fields beside an answer that list other correct answers."""

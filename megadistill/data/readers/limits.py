@@ -9,7 +9,7 @@ from collections.abc import Sized
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from megadistill.data.raw_rows import BadRowError
+from megadistill.data.readers.raw_rows import BadRowError
 
 MAX_ROW_SIZE = 64 << 20
 """Characters in a row, or bytes in a row of a binary file."""

@@ -6,7 +6,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from megadistill.data.cells import Values, parsed
+from megadistill.data.rows.cells import Values, parsed
 from megadistill.support.json_files import parse_shallow
 
 NAME = "dataset_info.json"

@@ -8,14 +8,14 @@ import re
 from typing import Any
 
 from megadistill.config.rows import Tool
-from megadistill.data.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
-from megadistill.data.chats import REASONING, Turn, is_chat, read_turns
-from megadistill.data.class_labels import ClassIndex
-from megadistill.data.files import BadRowError
-from megadistill.data.layouts import CHOSEN, REJECTED, Draft, input_text
-from megadistill.data.limits import check_turns
-from megadistill.data.tool_calls import read_tools
-from megadistill.data.unused import is_switch
+from megadistill.data.readers.class_labels import ClassIndex
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.limits import check_turns
+from megadistill.data.rows.cells import Cells, as_scalar, as_text, is_blank, json_value, parsed
+from megadistill.data.rows.chats import REASONING, Turn, is_chat, read_turns
+from megadistill.data.rows.layouts import CHOSEN, REJECTED, Draft, input_text
+from megadistill.data.rows.tool_calls import read_tools
+from megadistill.data.rows.unused import is_switch
 
 SYSTEMS = ("system", "system_prompt")
 TEMPLATE_KWARGS = "chat_template_kwargs"

@@ -12,8 +12,18 @@ from typing import Any
 
 from megadistill.config.data import RowsSource
 from megadistill.config.rows import RowConfig, field_names
-from megadistill.data.cells import Cells, as_scalar, as_text, has_keys, is_blank, missing, parsed
-from megadistill.data.chats import (
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.records import ACCEPTED, Record
+from megadistill.data.rows.cells import (
+    Cells,
+    as_scalar,
+    as_text,
+    has_keys,
+    is_blank,
+    missing,
+    parsed,
+)
+from megadistill.data.rows.chats import (
     ROLES,
     Turn,
     has_media,
@@ -22,10 +32,8 @@ from megadistill.data.chats import (
     join_turns,
     read_turns,
 )
-from megadistill.data.choices import read_choice, read_question, take_options
-from megadistill.data.files import BadRowError
-from megadistill.data.records import ACCEPTED, Record
-from megadistill.data.structured_answers import (
+from megadistill.data.rows.choices import read_choice, read_question, take_options
+from megadistill.data.rows.structured_answers import (
     ALIASES,
     as_structure,
     is_unlabeled,

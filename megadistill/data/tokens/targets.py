@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from megadistill.config.rows import Message
-from megadistill.data.controls import UnreadableTextError
-from megadistill.data.encoding import Encoder, num_common
 from megadistill.data.records import Record
-from megadistill.data.template import CALLS, ChatTemplate, Turns, template_of
-from megadistill.data.tokenizer import end_token
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.data.tokens.encoding import Encoder, num_common
+from megadistill.data.tokens.template import CALLS, ChatTemplate, Turns, template_of
+from megadistill.data.tokens.tokenizer import end_token
 from megadistill.types import ChatOptions, Int32Array, Prompt, Target
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from megadistill.config.rows import Message
-from megadistill.data.controls import Controls, UnreadableTextError, any_of
+from megadistill.data.tokens.controls import Controls, UnreadableTextError, any_of
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from megadistill.data.controls import NONCE
+from megadistill.data.tokens.controls import NONCE
 from megadistill.types import Int32Array
 
 if TYPE_CHECKING:
-    from megadistill.data.template import ChatTemplate
+    from megadistill.data.tokens.template import ChatTemplate
 
 
 class Encoder:

@@ -8,8 +8,8 @@ import warnings
 from itertools import islice, pairwise
 from typing import Any
 
-from megadistill.data import limits
-from megadistill.data.raw_rows import BadRowError
+from megadistill.data.readers import limits
+from megadistill.data.readers.raw_rows import BadRowError
 
 
 def parsed(value: Any) -> Any:

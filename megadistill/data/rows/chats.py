@@ -7,7 +7,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from megadistill.config.rows import Message
-from megadistill.data.cells import (
+from megadistill.data.readers.files import BadRowError
+from megadistill.data.readers.limits import check_turns
+from megadistill.data.records import ACCEPTED
+from megadistill.data.rows.cells import (
     Cells,
     as_scalar,
     has_keys,
@@ -16,12 +19,9 @@ from megadistill.data.cells import (
     json_value,
     parsed,
 )
-from megadistill.data.files import BadRowError
-from megadistill.data.limits import check_turns
-from megadistill.data.records import ACCEPTED
-from megadistill.data.structured_answers import json_text
-from megadistill.data.tool_calls import read_call_turn, read_calls
-from megadistill.data.unused import looks_meaningful
+from megadistill.data.rows.structured_answers import json_text
+from megadistill.data.rows.tool_calls import read_call_turn, read_calls
+from megadistill.data.rows.unused import looks_meaningful
 
 Turn = dict[str, Any]
 Turns = tuple[Message, ...]

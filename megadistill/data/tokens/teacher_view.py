@@ -14,7 +14,7 @@ import numpy as np
 
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.schema import TeacherConfig
-from megadistill.data.tokenizer import answer_end, generation_ids, read_tokenizer
+from megadistill.data.tokens.tokenizer import answer_end, generation_ids, read_tokenizer
 from megadistill.resolve import teacher_directory
 from megadistill.support.hashing import hash_of
 from megadistill.types import Prompt, Rollout, TokenSpan

@@ -1,0 +1,1 @@
+"""Arranges token sequences into balanced, packed micro-batches."""

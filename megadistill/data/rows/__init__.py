@@ -1,0 +1,1 @@
+"""Interprets raw rows: finds their prompts, answers and other fields, and builds records."""

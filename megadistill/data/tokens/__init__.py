@@ -1,0 +1,1 @@
+"""Turns conversations into tokens: tokenizers, chat templates and the differences between them."""
