@@ -33,9 +33,9 @@ from megadistill.data.tokens.tokenizer_files import (
 )
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.resolve import resolve, teacher_directory
-from megadistill.rollout.long_tail_checks import draft_problems, option_problems
-from megadistill.rollout.model_files import eos_token_ids
-from megadistill.rollout.teacher_limits import model_context, teacher_context
+from megadistill.rollout.backend.long_tail_checks import draft_problems, option_problems
+from megadistill.rollout.backend.model_files import eos_token_ids
+from megadistill.rollout.teachers.limits import model_context, teacher_context
 from megadistill.rundir import RunDir
 
 CHECKPOINT_BYTES = 14

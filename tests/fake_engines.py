@@ -11,8 +11,8 @@ import numpy as np
 import torch
 
 from megadistill.rollout import wire
+from megadistill.rollout.pool.responses import go_on, not_begun
 from megadistill.rollout.protocol import Finished
-from megadistill.rollout.responses import go_on, not_begun
 from megadistill.types import (
     FloatArray,
     Int32Array,

@@ -26,8 +26,8 @@ from megadistill.report.answers import (
 )
 from megadistill.report.samples import prompt_text
 from megadistill.resolve import resolve
-from megadistill.rollout.model_files import read_model_config
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.model_files import read_model_config
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rundir import RunDir
 from megadistill.support.escaping import shell_word
 from megadistill.trainer.pools import read_pools

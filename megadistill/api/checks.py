@@ -24,7 +24,7 @@ from megadistill.preflight import (
     setting_problems,
     used_pools,
 )
-from megadistill.rollout.long_tail_checks import sampling_warnings
+from megadistill.rollout.backend.long_tail_checks import sampling_warnings
 from megadistill.rundir import RunDir
 from megadistill.support.extensions import extension_problems
 

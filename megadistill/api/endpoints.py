@@ -14,8 +14,8 @@ from megadistill.config.inference import EndpointConfig
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.inference.chat import MAX_QUOTED, ChatError, Usage, open_endpoint
 from megadistill.inference.requests import ChatRequest, SamplingParams
-from megadistill.rollout.connection import EngineError
-from megadistill.rollout.teacher_endpoint import TeacherEndpoint
+from megadistill.rollout.pool.connection import EngineError
+from megadistill.rollout.teachers.endpoint import TeacherEndpoint
 
 TIMEOUT_S = 30.0
 MAX_TOKENS = 16

@@ -38,8 +38,8 @@ from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.resolve import resolve
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 
 log = logging.getLogger(__name__)
 

@@ -38,8 +38,8 @@ from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.resolve import resolve
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.types import Prompt
 
 if TYPE_CHECKING:

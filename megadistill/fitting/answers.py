@@ -14,8 +14,8 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 
 RESULT = "answers.json"

@@ -8,7 +8,11 @@ from typing import Protocol
 
 from megadistill.convert.weight_checks import check_before_serving
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.rollout.vllm_arguments import EngineSettings, unused_by_vllm, vllm_environment
+from megadistill.rollout.backend.vllm_arguments import (
+    EngineSettings,
+    unused_by_vllm,
+    vllm_environment,
+)
 from megadistill.support.imports import quick_imports
 
 
@@ -39,7 +43,7 @@ def start_batch_engine(settings: EngineSettings) -> BatchEngine:
     with quick_imports(*unused_by_vllm(gpu=settings.gpu, model=settings.model)):
         # Imported here because vLLM reads the environment on import.
         from megadistill.inference.vllm_batch import VllmBatch  # noqa: PLC0415
-        from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+        from megadistill.rollout.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
 
         if not settings.gpu:
             allocate_kv_cache_lazily()

@@ -29,7 +29,11 @@ from megadistill.launch.runtime.node_context import free_port
 from megadistill.launch.runtime.processes import Processes
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.resolve import resolve
-from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments, vllm_environment
+from megadistill.rollout.backend.vllm_arguments import (
+    EngineSettings,
+    vllm_arguments,
+    vllm_environment,
+)
 from megadistill.support.escaping import file_name
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from megadistill.config.staged import StagedConfig
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.workflow.shards import Arguments, Shard
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.rollout.vllm_arguments import vllm_environment
+from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from megadistill.support.atomic import write_atomic
 
 FORMAT = 2

@@ -11,9 +11,9 @@ from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
-from megadistill.rollout.model_files import eos_token_ids, read_model_config
-from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.rollout.vllm_wrappers import register_text_model
+from megadistill.rollout.backend.model_files import eos_token_ids, read_model_config
+from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_wrappers import register_text_model
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.

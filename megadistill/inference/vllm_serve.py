@@ -5,8 +5,8 @@ import os
 import sys
 from pathlib import Path
 
+from megadistill.rollout.backend.vllm_wrappers import register_text_model
 from megadistill.rollout.vllm_server import follow_parent
-from megadistill.rollout.vllm_wrappers import register_text_model
 
 
 def main() -> None:

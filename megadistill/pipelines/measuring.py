@@ -29,8 +29,8 @@ from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.inference.transcript import turn_text
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 

@@ -39,9 +39,9 @@ from megadistill.inference.thoughts import (
     split_thought,
 )
 from megadistill.resolve import resolve
-from megadistill.rollout.model_files import read_model_config
+from megadistill.rollout.backend.model_files import read_model_config
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.support.atomic import write_atomic
 from megadistill.support.user_files import set_aside
 

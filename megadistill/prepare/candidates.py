@@ -27,8 +27,8 @@ from megadistill.prepare.overlap import grams
 from megadistill.prepare.user_turn import UserTurn
 from megadistill.refine.answer_measures import words_of
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,7 @@ from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.prepare import candidates, choosing
 from megadistill.prepare.choosing import PROMPTS, SUMMARY, PromptSummary
 from megadistill.resolve import resolve
-from megadistill.rollout.model_files import read_model_config
+from megadistill.rollout.backend.model_files import read_model_config
 from megadistill.support.hashing import fingerprint
 from megadistill.support.json_files import read_as
 

@@ -45,8 +45,8 @@ from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, emb
 from megadistill.refine.thinking import limit_of, rewriter_engine
 from megadistill.report import stats
 from megadistill.resolve import resolve
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

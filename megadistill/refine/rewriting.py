@@ -36,8 +36,8 @@ from megadistill.refine.checking import Rules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
 from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine
 from megadistill.resolve import resolve
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
-from megadistill.rollout.vllm_arguments import EngineSettings
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from megadistill.config.refine import FusionConfig, RefineConfig, RewriteConfig
 from megadistill.inference.thought_limits import are_most, thinking_limit, with_thinking_context
 from megadistill.inference.thoughts import split_thought
 from megadistill.refine.blocks import Row
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

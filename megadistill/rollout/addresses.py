@@ -5,7 +5,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from megadistill.rollout import wire
-from megadistill.rollout.connection import Connection, EngineError
+from megadistill.rollout.pool.connection import Connection, EngineError
 from megadistill.rundir import RunDir
 
 

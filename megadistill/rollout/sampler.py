@@ -19,10 +19,11 @@ from statistics import fmean
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout.client import EnginePool
-from megadistill.rollout.connection import EngineError, EngineTimeoutError
-from megadistill.rollout.fetcher import Fetcher
-from megadistill.rollout.pool_batch import PoolBatch
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
+from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.pool.pool_batch import PoolBatch
+from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import (
     DrawnPrompt,
     Order,
@@ -32,7 +33,6 @@ from megadistill.rollout.protocol import (
     Ticket,
     loaded,
 )
-from megadistill.rollout.responses import not_begun
 from megadistill.rollout.scheduler import Job, PoolsAt, Scheduler
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt, Rollout

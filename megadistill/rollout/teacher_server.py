@@ -25,8 +25,8 @@ from pydantic import TypeAdapter
 from megadistill.config import RunConfig
 from megadistill.resolve import teacher_directory
 from megadistill.rollout import frames, wire
-from megadistill.rollout.serve import WAKE_EVERY_S, Job, WebServer, application, read_frame
-from megadistill.rollout.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.rollout.backend.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.rollout.server.serve import WAKE_EVERY_S, Job, WebServer, application, read_frame
 from megadistill.rollout.vllm_server import LOCALHOST, follow_parent
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
@@ -165,8 +165,8 @@ def start_teacher(config: RunConfig, name: str) -> ScoringEngine:
     warnings.simplefilter("ignore", FutureWarning)
     with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=teacher_directory(teacher))):
         # vLLM reads the environment on import.
-        from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
-        from megadistill.rollout.teacher_engine import TeacherEngine  # noqa: PLC0415
+        from megadistill.rollout.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+        from megadistill.rollout.teachers.engine import TeacherEngine  # noqa: PLC0415
 
         if not config.on_gpu:
             allocate_kv_cache_lazily()

@@ -22,8 +22,8 @@ import psutil
 from megadistill.config import RunConfig
 from megadistill.resolve import resolve
 from megadistill.rollout import wire
-from megadistill.rollout.serve import EngineServer, HostedEngine
-from megadistill.rollout.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.rollout.backend.vllm_arguments import unused_by_vllm, vllm_environment
+from megadistill.rollout.server.serve import EngineServer, HostedEngine
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.imports import quick_imports
@@ -87,8 +87,8 @@ def start_engine(config: RunConfig) -> HostedEngine:
     model = resolve("model", config.student.path)
     with quick_imports(*unused_by_vllm(gpu=config.on_gpu, model=model)):
         # vLLM reads the environment on import.
-        from megadistill.rollout.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
-        from megadistill.rollout.vllm_engine import VllmEngine  # noqa: PLC0415
+        from megadistill.rollout.backend.cpu_cache import allocate_kv_cache_lazily  # noqa: PLC0415
+        from megadistill.rollout.backend.vllm_engine import VllmEngine  # noqa: PLC0415
 
         if not config.on_gpu:
             allocate_kv_cache_lazily()

@@ -23,7 +23,7 @@ from megadistill.data.pools import PromptPool, answer_counts, token_counts
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
 from megadistill.trainer.scoring import Finish, RolloutScorer

@@ -10,7 +10,7 @@ from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
-from megadistill.rollout.model_files import imitated_models
+from megadistill.rollout.backend.model_files import imitated_models
 from megadistill.support.atomic import atomic_directory, remove_torn
 from megadistill.trainer.parts import Parts
 

@@ -9,7 +9,7 @@ from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Collector

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import Ticket
-from megadistill.rollout.responses import not_begun
 from megadistill.rollout.sampler import Pending
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.trainer.parts import Parts

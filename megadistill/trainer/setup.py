@@ -24,8 +24,8 @@ from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
 from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.client import EnginePool
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.seeds import seed_for

@@ -12,10 +12,10 @@ from megadistill.convert.families import num_shared_ids, vocabulary_size
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes
-from megadistill.rollout.connection import EngineError
-from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
-from megadistill.rollout.teacher_endpoint import TeacherEndpoint
-from megadistill.rollout.teacher_limits import teacher_context
+from megadistill.rollout.pool.connection import EngineError
+from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
+from megadistill.rollout.teachers.endpoint import TeacherEndpoint
+from megadistill.rollout.teachers.limits import teacher_context
 from megadistill.rundir import RunDir
 from megadistill.trainer.teachers import Teachers
 from megadistill.types import Replica

@@ -18,7 +18,7 @@ from megadistill.data.tokens.template import parts_in, template_of
 from megadistill.data.tokens.template_diff import first_difference, prompt_text, representatives
 from megadistill.data.tokens.tokenizer import answer_end, generation_ids, text_ids
 from megadistill.inference.thoughts import open_thought
-from megadistill.rollout.teacher_limits import teacher_context
+from megadistill.rollout.teachers.limits import teacher_context
 from megadistill.types import Prompt
 
 log = logging.getLogger(__name__)

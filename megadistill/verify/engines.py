@@ -17,7 +17,7 @@ from megadistill.config.schema import ChecksConfig
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
 from megadistill.launch.runtime.roles import visible_gpus
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.rollout.client import EnginePool
+from megadistill.rollout.pool.client import EnginePool
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt
 from megadistill.verify.doctor import Finding

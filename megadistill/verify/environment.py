@@ -15,7 +15,7 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.node_checks import gpu_lines, probe_node
 from megadistill.launch.runtime.node_context import command_output, local_context
 from megadistill.planning.hardware import H100
-from megadistill.rollout.vllm_arguments import has_flashinfer_kernels
+from megadistill.rollout.backend.vllm_arguments import has_flashinfer_kernels
 from megadistill.support.installation import (
     MIN_CUDNN,
     cudnn_folders,

@@ -20,8 +20,8 @@ from megadistill.convert.weight_checks import check_before_serving, check_model_
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
 from megadistill.preflight import check_model
-from megadistill.rollout.model_files import eos_token_ids
-from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments
+from megadistill.rollout.backend.model_files import eos_token_ids
+from megadistill.rollout.backend.vllm_arguments import EngineSettings, vllm_arguments
 from tests.convert.conftest import read_all
 from tests.tiny import CHAT_TEMPLATE, make_tokenizer
 

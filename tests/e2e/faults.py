@@ -25,7 +25,7 @@ from safetensors.numpy import load_file
 
 from megadistill.metrics import read_metrics
 from megadistill.rollout import wire
-from megadistill.rollout.connection import Connection, EngineError
+from megadistill.rollout.pool.connection import Connection, EngineError
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import finish, start, train_command, write_run
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until

@@ -19,7 +19,7 @@ from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.compare import read_columns
 from megadistill.evaluate.pipeline import Evaluation
 from megadistill.inference import serving
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from tests.inference.scripted import Endpoint, Killed, ScriptedEngine, endpoint_tree
 from tests.inference.test_serving import stand_in
 from tests.launch.in_process import shards_in_process

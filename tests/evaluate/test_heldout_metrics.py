@@ -17,7 +17,7 @@ from megadistill.evaluate import heldout_metrics
 from megadistill.evaluate.requirements import without_missing
 from megadistill.megatron.frozen import FrozenModels
 from megadistill.refine.blocks import read_rows_of
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import ScriptedEngine, endpoint_tree

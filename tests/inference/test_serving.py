@@ -14,8 +14,8 @@ from megadistill.inference import serving
 from megadistill.inference.chat import Usage
 from megadistill.inference.requests import ChatRequest, SamplingParams
 from megadistill.inference.serving import HOST, open_models, serve_command, serve_environment
-from megadistill.rollout import vllm_arguments
-from megadistill.rollout.vllm_arguments import vllm_environment
+from megadistill.rollout.backend import vllm_arguments
+from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from tests.inference.scripted import completion
 from tests.tiny import write_model_config
 

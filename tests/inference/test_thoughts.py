@@ -22,7 +22,7 @@ from megadistill.inference.thoughts import (
     split_thought,
 )
 from megadistill.inference.tool_parsers import HERMES
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from tests.chat_templates import chat_tokenizer
 from tests.inference.scripted import Endpoint, ScriptedEngine, completion
 from tests.thinking_models import (

@@ -22,7 +22,7 @@ torch.set_num_threads(2)
 from megadistill.config.refine import EngineConfig
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 prompts = json.loads(sys.argv[2])
 settings = EngineSettings(
     model=Path(sys.argv[1]),

@@ -19,7 +19,7 @@ def trainer(run: RunDir, rank: int) -> None:
     import torch
     import torch.distributed as dist
 
-    from megadistill.rollout.client import EnginePool
+    from megadistill.rollout.pool.client import EnginePool
     from megadistill.support.rendezvous import open_store
 
     store = open_store(rank, 2, timedelta(seconds=120))

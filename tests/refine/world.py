@@ -15,7 +15,7 @@ from megadistill.inference import templates
 from megadistill.refine import diagnosing, rewriting, similarity
 from megadistill.refine.pipeline import Pipeline
 from megadistill.refine.similarity import Vectors
-from megadistill.rollout.vllm_arguments import EngineSettings
+from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from tests.inference.scripted import Killed, ScriptedEngine
 from tests.launch.in_process import shards_in_process
 from tests.tiny import Tree, make_tokenizer, write_model_config

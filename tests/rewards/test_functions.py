@@ -10,7 +10,7 @@ from megadistill.config.rewards import RewardConfig
 from megadistill.data.sources import check_pool, read_pool
 from megadistill.rewards.checks import check_rewards
 from megadistill.rewards.functions import Response, load_reward
-from megadistill.rollout.notes import note_of, prompt_of
+from megadistill.rollout.pool.notes import note_of, prompt_of
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.support.extensions import extension_problems
 from megadistill.trainer.pools import read_pools

@@ -14,11 +14,11 @@ import torch.distributed as dist
 
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
-from megadistill.rollout.batches import Batches, Decode, Decoded
-from megadistill.rollout.client import EnginePool
-from megadistill.rollout.connection import Connection
-from megadistill.rollout.generate import generate
-from megadistill.rollout.serve import EngineServer
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.connection import Connection
+from megadistill.rollout.server.batches import Batches, Decode, Decoded
+from megadistill.rollout.server.generate import generate
+from megadistill.rollout.server.serve import EngineServer
 from megadistill.rollout.wire import RequestError
 from megadistill.support.atomic import write_atomic
 from megadistill.types import Prompt

@@ -7,10 +7,11 @@ import time
 import numpy as np
 import pytest
 
-from megadistill.rollout import serve, wire
-from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
-from megadistill.rollout.responses import held_of, rollout_of, start_of
-from megadistill.rollout.serve import EngineServer
+from megadistill.rollout import wire
+from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.pool.responses import held_of, rollout_of, start_of
+from megadistill.rollout.server import serve
+from megadistill.rollout.server.serve import EngineServer
 from megadistill.types import Rollout
 from tests.rollout.fakes import (
     TOKEN,

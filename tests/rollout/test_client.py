@@ -12,11 +12,12 @@ import pytest
 import torch
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout import connection, pool_batch, wire
-from megadistill.rollout.client import EnginePool
-from megadistill.rollout.connection import EngineError, EngineTimeoutError
+from megadistill.rollout import wire
+from megadistill.rollout.pool import connection, pool_batch
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
 from megadistill.rollout.protocol import Order, RolloutEngine
-from megadistill.rollout.serve import RequestError
+from megadistill.rollout.server.serve import RequestError
 from megadistill.rundir import RunDir
 from megadistill.types import ChatOptions, Prompt, Target
 from megadistill.weight_sync.checksum import checksum
@@ -410,7 +411,7 @@ def test_connecting_waits_until_every_engine_has_written_its_address(
         def sleep(_seconds: float) -> None:
             write_address(run.engine_file(1), address(port))
 
-        monkeypatch.setattr("megadistill.rollout.client.time.sleep", sleep)
+        monkeypatch.setattr("megadistill.rollout.pool.client.time.sleep", sleep)
         pool = EnginePool.connect(run, RolloutConfig(engines=2))
     assert [engine.index for engine in pool.engines] == [0, 1]
 

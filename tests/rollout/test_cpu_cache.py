@@ -3,7 +3,7 @@
 import psutil
 import torch
 
-from megadistill.rollout.cpu_cache import _LazyZeros
+from megadistill.rollout.backend.cpu_cache import _LazyZeros
 
 
 def test_a_large_cache_reads_as_zeros_and_takes_no_memory_until_it_is_written():

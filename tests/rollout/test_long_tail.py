@@ -13,10 +13,14 @@ from megadistill.config import ConfigError, RunConfig, dump, load
 from megadistill.config.vllm_options import why_reserved
 from megadistill.convert.families import parse_spec
 from megadistill.preflight import setting_problems
-from megadistill.rollout import vllm_source
-from megadistill.rollout.long_tail import loop_detection, with_long_tail
-from megadistill.rollout.long_tail_checks import SET_ON_CPU, draft_problems, sampling_warnings
-from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend import vllm_source
+from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
+from megadistill.rollout.backend.long_tail_checks import (
+    SET_ON_CPU,
+    draft_problems,
+    sampling_warnings,
+)
+from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
 from megadistill.rundir import RunDir
 from tests.tiny import camopd_tree, make_config
 

@@ -3,7 +3,11 @@ from pathlib import Path
 
 import pytest
 
-from megadistill.rollout.model_files import eos_token_ids, kv_bytes_per_token, read_model_config
+from megadistill.rollout.backend.model_files import (
+    eos_token_ids,
+    kv_bytes_per_token,
+    read_model_config,
+)
 from tests.tiny import write_model_config
 
 

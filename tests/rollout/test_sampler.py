@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from megadistill.rollout import frames, wire
-from megadistill.rollout.connection import EngineError, EngineTimeoutError
+from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
 from megadistill.rollout.protocol import Ticket
 from megadistill.rollout.sampler import Sampler
-from megadistill.rollout.serve import EngineServer
+from megadistill.rollout.server.serve import EngineServer
 from megadistill.rollout.store import write_rollouts
 from megadistill.rundir import RunDir
 from megadistill.trainer.pending import pending_share, restore_pending

@@ -7,7 +7,7 @@ from itertools import chain
 import pytest
 
 from megadistill.config.rollout import RolloutConfig
-from megadistill.rollout.dealing import Dispatcher
+from megadistill.rollout.pool.dealing import Dispatcher
 from megadistill.rollout.scheduler import Scheduler
 
 

@@ -8,9 +8,10 @@ from collections.abc import Callable, Iterator
 import psutil
 import pytest
 
-from megadistill.rollout import serve, wire
-from megadistill.rollout.connection import EngineError
-from megadistill.rollout.serve import EngineServer, More
+from megadistill.rollout import wire
+from megadistill.rollout.pool.connection import EngineError
+from megadistill.rollout.server import serve
+from megadistill.rollout.server.serve import EngineServer, More
 from megadistill.rollout.wire import RequestError
 from tests.rollout.fakes import TOKEN, EchoEngine, pool_of, prompt, serving, wait_until
 
@@ -159,7 +160,7 @@ def test_results_are_sent_as_they_finish_and_a_failure_is_the_last_line() -> Non
 def test_a_signal_ends_an_engine_in_the_middle_of_a_batch() -> None:
     code = (
         "import signal, sys\n"
-        "from megadistill.rollout.serve import EngineServer\n"
+        "from megadistill.rollout.server.serve import EngineServer\n"
         "from tests.rollout.fakes import TOKEN, EchoEngine\n"
         "signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))\n"
         "server = EngineServer(EchoEngine(), TOKEN, '127.0.0.1')\n"
@@ -233,7 +234,7 @@ def test_an_idle_engine_handles_a_signal_delivered_to_another_thread() -> None:
     """As any may, where a stopped process is signalled and then goes on."""
     code = (
         "import signal, sys, threading\n"
-        "from megadistill.rollout.serve import EngineServer\n"
+        "from megadistill.rollout.server.serve import EngineServer\n"
         "server = EngineServer(None, 'token', '127.0.0.1')\n"
         "signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))\n"
         "threading.Timer(0.5, signal.raise_signal, [signal.SIGTERM]).start()\n"

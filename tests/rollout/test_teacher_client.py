@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 
 from megadistill.config.teachers import TeacherEndpointConfig
-from megadistill.rollout import teacher_endpoint, wire
-from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
-from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
-from megadistill.rollout.teacher_endpoint import TeacherEndpoint
+from megadistill.rollout import wire
+from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.teachers import endpoint as teacher_endpoint
+from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
+from megadistill.rollout.teachers.endpoint import TeacherEndpoint
 from megadistill.types import TokenSpan
 from tests.trainer.teacher_world import endpoint, save, teacher_server
 from tests.vocabularies import byte_level

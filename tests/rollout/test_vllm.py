@@ -16,9 +16,9 @@ from transformers import DynamicCache, PreTrainedModel
 
 from megadistill.config.lora import LoraConfig
 from megadistill.rollout import wire
-from megadistill.rollout.client import EnginePool
-from megadistill.rollout.connection import EngineError
-from megadistill.rollout.responses import rollout_of, start_of
+from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.connection import EngineError
+from megadistill.rollout.pool.responses import rollout_of, start_of
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.checksum import checksum

@@ -8,7 +8,11 @@ import pytest
 
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.inference.serving import serve_command
-from megadistill.rollout.vllm_arguments import EngineSettings, vllm_arguments, vllm_environment
+from megadistill.rollout.backend.vllm_arguments import (
+    EngineSettings,
+    vllm_arguments,
+    vllm_environment,
+)
 from tests.broken_packages import write_package
 from tests.rollout.tiny_models import llama, save
 

@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from megadistill.config import RunConfig, parse
 from megadistill.metrics import read_metrics
 from megadistill.rollout import wire
-from megadistill.rollout.fetcher import Fetcher
-from megadistill.rollout.serve import WebServer
+from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.server.serve import WebServer
 from megadistill.rollout.teacher_server import TeacherServer
 from megadistill.rundir import RunDir
 from megadistill.trainer import setup

@@ -10,8 +10,8 @@ from megadistill.convert.embedding_rows import sampling_teacher, scoring_teacher
 from megadistill.convert.families import num_shared_ids, read_spec
 from megadistill.preflight import model_problems
 from megadistill.resolve import teacher_directory
-from megadistill.rollout.model_files import student_stop_ids
-from megadistill.rollout.teacher_engine import teacher_arguments
+from megadistill.rollout.backend.model_files import student_stop_ids
+from megadistill.rollout.teachers.engine import teacher_arguments
 from megadistill.trainer.startup import common_tokenizer
 from tests.specialists import (
     add_labels,

@@ -19,7 +19,7 @@ from megadistill.planning.estimate import step_seconds
 from megadistill.planning.host import batch_memory
 from megadistill.planning.plan import make_job
 from megadistill.preflight import machine_problems
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.sampler import Sampler
 from megadistill.rollout.store import read_rollouts
 from megadistill.rundir import RunDir

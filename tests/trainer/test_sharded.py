@@ -13,7 +13,7 @@ from megadistill.algorithms import Mopd, Sft
 from megadistill.data.batching import balance, packing
 from megadistill.data.pools import PromptPool
 from megadistill.metrics import read_metrics
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.trainer.collect import AnswerCollector
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import StepResult

@@ -189,7 +189,7 @@ def test_an_endpoint_whose_context_is_one_token_short_is_rejected(trained, model
 
 
 def test_an_endpoint_needs_no_weights_here_and_may_fail_for_a_while(trained, models, monkeypatch):
-    monkeypatch.setattr("megadistill.rollout.teacher_endpoint.RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr("megadistill.rollout.teachers.endpoint.RETRY_DELAY_S", 0.0)
     shutil.copytree(
         models / "plain", models / "bare", ignore=shutil.ignore_patterns("*.safetensors")
     )

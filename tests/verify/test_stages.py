@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from megadistill.config.schema import ChecksConfig
-from megadistill.rollout.connection import EngineTimeoutError
+from megadistill.rollout.pool.connection import EngineTimeoutError
 from megadistill.verify import engines, environment, fp8, head, layers, loop, slurm
 from megadistill.verify.findings import StageContext
 from megadistill.verify.head_rows import Problem

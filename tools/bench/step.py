@@ -40,8 +40,8 @@ from megadistill.planning.hardware import measured_cpu, product_rate
 from megadistill.report.ledger import cost_ledger, save_times
 from megadistill.report.plots import Columns, save_png
 from megadistill.resolve import resolve
+from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from megadistill.rollout.store import read_rollouts
-from megadistill.rollout.vllm_arguments import vllm_environment
 from megadistill.rundir import RunDir, is_whole
 from megadistill.support.processor import multiplies_bf16
 

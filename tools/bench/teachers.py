@@ -29,9 +29,9 @@ from megadistill.data.tokens.token_bytes import TokenBytes
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.metrics import read_metrics
 from megadistill.rewards.rewarder import Rewarder
+from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from megadistill.rollout.store import read_rollouts
-from megadistill.rollout.teacher_client import ServedTeacher, TeacherServers
-from megadistill.rollout.vllm_arguments import vllm_environment
+from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.rundir import RunDir
 from megadistill.types import Rollout, TokenScores
 
@@ -59,7 +59,7 @@ def serve(run: RunDir, options: argparse.Namespace) -> None:
         # vLLM reads the environment on import.
         from vllm import LLM, SamplingParams  # noqa: PLC0415
 
-        from megadistill.rollout.teacher_engine import teacher_arguments  # noqa: PLC0415
+        from megadistill.rollout.teachers.engine import teacher_arguments  # noqa: PLC0415
 
         engine = LLM(**teacher_arguments(config, name))
         prompts = [{"prompt_token_ids": span.token_ids_N.tolist()} for span in spans]

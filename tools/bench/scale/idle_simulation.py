@@ -17,7 +17,7 @@ from megadistill.config.schema import scores_student, scoring_chunk_tokens
 from megadistill.convert.families import ModelSpec
 from megadistill.data.batching.packing import assign, pack
 from megadistill.planning import estimate
-from megadistill.rollout.dealing import Dispatcher
+from megadistill.rollout.pool.dealing import Dispatcher
 from megadistill.rollout.scheduler import Job, Scheduler
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
 

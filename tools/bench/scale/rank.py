@@ -19,7 +19,7 @@ from megadistill.megatron import batches, schedule
 from megadistill.megatron.engine import Engine
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
-from megadistill.rollout.fetcher import Fetcher
+from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rundir import RunDir
 from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector

@@ -15,13 +15,13 @@ import torch
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.addresses import find_engine, log_hint
-from megadistill.rollout.calls import Calls, Cancelled
-from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
-from megadistill.rollout.fetcher import Fetcher
-from megadistill.rollout.pool_batch import IDLE_TIMEOUT_S as IDLE_TIMEOUT_S
-from megadistill.rollout.pool_batch import Key, PoolBatch
+from megadistill.rollout.pool.calls import Calls, Cancelled
+from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.pool.pool_batch import IDLE_TIMEOUT_S as IDLE_TIMEOUT_S
+from megadistill.rollout.pool.pool_batch import Key, PoolBatch
+from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import Finished, Order, Quota, Ticket
-from megadistill.rollout.responses import not_begun
 from megadistill.rollout.store import response_lengths
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt, Rollout

@@ -16,8 +16,8 @@ from typing import Protocol
 import numpy as np
 
 from megadistill.rollout import wire
-from megadistill.rollout.held import HeldSequences
 from megadistill.rollout.seeds import seed_for
+from megadistill.rollout.server.held import HeldSequences
 from megadistill.types import Int32Array, Routing
 
 log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from megadistill.rollout import wire
-from megadistill.rollout.batches import Batches
+from megadistill.rollout.server.batches import Batches
 
 BATCH = "/generate"
 """The batch's name. The server runs only one `/generate` at a time."""

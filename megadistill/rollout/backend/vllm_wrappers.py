@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 from megadistill.resolve import read_settings
-from megadistill.rollout.model_files import has_multimodal_class
+from megadistill.rollout.backend.model_files import has_multimodal_class
 
 _MODULES = ("torchvision", "torchvision.transforms", "torchvision.transforms.v2")
 

@@ -12,7 +12,7 @@ import numpy as np
 from megadistill.config import RunConfig
 from megadistill.rollout import wire
 from megadistill.rollout.addresses import find_teacher, log_hint
-from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rundir import RunDir
 from megadistill.types import TokenScores, TokenSpan, TopK
 

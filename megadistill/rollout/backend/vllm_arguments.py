@@ -13,7 +13,11 @@ from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.convert.families import text_family
 from megadistill.convert.weight_files import INDEX_FILE
 from megadistill.resolve import read_settings, resolve
-from megadistill.rollout.model_files import has_delta_net, has_multimodal_class, kv_cache_bytes
+from megadistill.rollout.backend.model_files import (
+    has_delta_net,
+    has_multimodal_class,
+    kv_cache_bytes,
+)
 from megadistill.support.processor import multiplies_bf16
 from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 

@@ -10,7 +10,7 @@ import httpx2
 import numpy as np
 
 from megadistill.config.teachers import TeacherEndpointConfig
-from megadistill.rollout.connection import EngineError
+from megadistill.rollout.pool.connection import EngineError
 from megadistill.types import TokenScores, TokenSpan, TopK
 
 log = logging.getLogger(__name__)

@@ -21,7 +21,7 @@ from vllm.model_executor.model_loader.reload.layerwise import (
 )
 
 from megadistill.convert.tensor_names import is_encoder, plain_name
-from megadistill.rollout.vllm_experts import repack_experts_on_reload
+from megadistill.rollout.backend.vllm_experts import repack_experts_on_reload
 from megadistill.rollout.wire import Meeting
 from megadistill.weight_sync.broadcast import Link, receive
 from megadistill.weight_sync.checksum import Checksum, read_tensors

@@ -7,11 +7,11 @@ from typing import Self, TypeVar
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.addresses import find_engine, log_hint
-from megadistill.rollout.calls import Calls
-from megadistill.rollout.connection import Connection, EngineError
-from megadistill.rollout.notes import note_of, prompt_of
+from megadistill.rollout.pool.calls import Calls
+from megadistill.rollout.pool.connection import Connection, EngineError
+from megadistill.rollout.pool.notes import note_of, prompt_of
+from megadistill.rollout.pool.responses import held_of, rollout_of
 from megadistill.rollout.protocol import Ticket
-from megadistill.rollout.responses import held_of, rollout_of
 from megadistill.rundir import RunDir
 from megadistill.types import Rollout
 

@@ -8,7 +8,7 @@ from megadistill.config.distillation import PrefixTokens
 from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.convert.families import ModelSpec
 from megadistill.resolve import read_settings, resolve
-from megadistill.rollout.vllm_source import argument_problems
+from megadistill.rollout.backend.vllm_source import argument_problems
 from megadistill.support.text_config import text_config
 
 SET_ON_CPU = (

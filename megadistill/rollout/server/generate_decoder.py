@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from megadistill.rollout import wire
-from megadistill.rollout.batches import Decode, Decoded
-from megadistill.rollout.responses import decode_routing
+from megadistill.rollout.pool.responses import decode_routing
+from megadistill.rollout.server.batches import Decode, Decoded
 from megadistill.types import Int32Array
 
 Lines = Iterator[wire.Sequence | wire.Alive | wire.End]

@@ -21,14 +21,14 @@ from megadistill.config import RunConfig
 from megadistill.convert.families import num_shared_ids
 from megadistill.resolve import ADAPTER_WEIGHTS, resolve
 from megadistill.rollout import wire
-from megadistill.rollout.batches import Batches, Decode, Decoded
-from megadistill.rollout.generate import generate
-from megadistill.rollout.long_tail import loop_detection, with_long_tail
-from megadistill.rollout.model_files import student_stop_ids
-from megadistill.rollout.serve import More
-from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.rollout.vllm_worker import BACKEND, WorkerExtension
-from megadistill.rollout.vllm_wrappers import register_text_model
+from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
+from megadistill.rollout.backend.model_files import student_stop_ids
+from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
+from megadistill.rollout.backend.vllm_wrappers import register_text_model
+from megadistill.rollout.server.batches import Batches, Decode, Decoded
+from megadistill.rollout.server.generate import generate
+from megadistill.rollout.server.serve import More
 from megadistill.rollout.wire import RequestError
 from megadistill.support.gloo import GlooOfOneDevice
 from megadistill.types import Int32Array

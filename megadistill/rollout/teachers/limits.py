@@ -3,7 +3,7 @@
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
 from megadistill.resolve import teacher_directory
-from megadistill.rollout.model_files import read_model_config
+from megadistill.rollout.backend.model_files import read_model_config
 
 UNLIMITED = 1 << 30
 """The context of a model whose config states none."""

@@ -24,8 +24,8 @@ from starlette.exceptions import HTTPException as AnyHTTPException
 from starlette.requests import ClientDisconnect
 
 from megadistill.rollout import frames, wire
-from megadistill.rollout.batches import Batches
-from megadistill.rollout.generate_decoder import GenerateDecoder
+from megadistill.rollout.server.batches import Batches
+from megadistill.rollout.server.generate_decoder import GenerateDecoder
 from megadistill.rollout.wire import RequestError
 
 Body = TypeVar("Body")

@@ -19,9 +19,9 @@ from megadistill.config import RunConfig
 from megadistill.convert.embedding_rows import scoring_teacher
 from megadistill.resolve import teacher_directory
 from megadistill.rollout import wire
-from megadistill.rollout.teacher_limits import server_context
-from megadistill.rollout.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.rollout.vllm_wrappers import register_text_model
+from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_wrappers import register_text_model
+from megadistill.rollout.teachers.limits import server_context
 from megadistill.support.gloo import GlooOfOneDevice
 
 

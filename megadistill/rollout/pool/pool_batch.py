@@ -11,11 +11,11 @@ from typing import Generic, TypeVar
 
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import frames, wire
-from megadistill.rollout.connection import Connection, EngineError, EngineTimeoutError
-from megadistill.rollout.dealing import Dispatcher
-from megadistill.rollout.notes import note_of
+from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
+from megadistill.rollout.pool.dealing import Dispatcher
+from megadistill.rollout.pool.notes import note_of
+from megadistill.rollout.pool.responses import start_of
 from megadistill.rollout.protocol import Order, Quota, Source, Ticket, loaded
-from megadistill.rollout.responses import start_of
 from megadistill.types import Prompt, Rollout
 
 Key = TypeVar("Key", bound=Hashable)

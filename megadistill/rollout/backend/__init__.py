@@ -1,0 +1,1 @@
+"""Configures, checks and wraps vLLM."""

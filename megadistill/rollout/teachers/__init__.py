@@ -1,0 +1,1 @@
+"""Teachers that vLLM serves, inside the job or at an endpoint."""
