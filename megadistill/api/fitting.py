@@ -10,10 +10,10 @@ from megadistill.config.loading import FILES, Overrides, apply_overrides, overri
 from megadistill.data.readers.files import files_of
 from megadistill.fitting.summary import FitSummary as FitSummary
 from megadistill.launch.node_checks import count_gpus
-from megadistill.pipelines.domain_sources import with_fields
-from megadistill.pipelines.inputs import PathLike, file_source
-from megadistill.pipelines.inputs_base import absolute_model, with_adapter_base
-from megadistill.pipelines.reference_checks import check_references
+from megadistill.pipelines.preparation.domain_sources import with_fields
+from megadistill.pipelines.preparation.inputs import PathLike, file_source
+from megadistill.pipelines.preparation.inputs_base import absolute_model, with_adapter_base
+from megadistill.pipelines.preparation.reference_checks import check_references
 from megadistill.resolve import locate
 
 Paths = PathLike | Sequence[PathLike]

@@ -9,15 +9,21 @@ from megadistill.config.loading import Overrides
 from megadistill.config.matching import MatchKind
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.inputs import PathLike, Placement, Request, file_source, pipeline_config
 from megadistill.pipelines.outcome import Outcome as Outcome
+from megadistill.pipelines.preparation.inputs import (
+    PathLike,
+    Placement,
+    Request,
+    file_source,
+    pipeline_config,
+)
 from megadistill.pipelines.running import run_pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Generator
 
     from megadistill.launch.workflow.phases import Driver, Phase
-    from megadistill.pipelines.findings import Findings
+    from megadistill.pipelines.report.findings import Findings
     from megadistill.pipelines.workspace import Workspace
 
 
@@ -100,7 +106,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     )
     config = pipeline_config(RecoverConfig, request)
     if dry_run:
-        from megadistill.pipelines.preview import describe_recovery  # noqa: PLC0415 - as below
+        from megadistill.pipelines.recover.preview import describe_recovery  # noqa: PLC0415 - as below
 
         for line in describe_recovery(config):
             say(line)
@@ -167,12 +173,12 @@ def _metric(kind: MatchKind | None, pattern: str | None) -> dict[str, str] | Non
 
 # The programs are slow to import, so that waits until the inputs have passed their checks.
 def _recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
-    from megadistill.pipelines.recover import recover_program  # noqa: PLC0415
+    from megadistill.pipelines.recover.pipeline import recover_program  # noqa: PLC0415
 
     return recover_program(workspace, driver)
 
 
 def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
-    from megadistill.pipelines.specialize import specialize_program  # noqa: PLC0415
+    from megadistill.pipelines.specialize.pipeline import specialize_program  # noqa: PLC0415
 
     return specialize_program(workspace, driver)

@@ -28,7 +28,7 @@ from megadistill.config.loading import unknown_kind
 from megadistill.config.rows import Location
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.readers.files import files_of
-from megadistill.pipelines.inputs_record import read_record
+from megadistill.pipelines.preparation.inputs_record import read_record
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
 from megadistill.support.extensions import extension_problems
@@ -111,8 +111,8 @@ def _endpoint_problems(config: Config) -> list[str]:
 
 
 def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_models: bool) -> None:
-    from megadistill.pipelines.checks import input_problems
-    from megadistill.pipelines.inputs import Request, pipeline_config
+    from megadistill.pipelines.preparation.checks import input_problems
+    from megadistill.pipelines.preparation.inputs import Request, pipeline_config
 
     config_class = RecoverConfig if kind == "recover" else SpecializeConfig
     config = pipeline_config(config_class, Request(target=path, overrides=overrides))

@@ -4,9 +4,9 @@ from collections.abc import Generator, Mapping
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.pipelines.recover import read_inputs
-from megadistill.pipelines.recover_training import TrainingRecovery
-from megadistill.pipelines.recovery import Model
+from megadistill.pipelines.recover.pipeline import read_inputs
+from megadistill.pipelines.recover.recovery import Model
+from megadistill.pipelines.recover.training import TrainingRecovery
 from megadistill.pipelines.selection import Criteria
 from megadistill.pipelines.workspace import Workspace
 

@@ -13,12 +13,12 @@ from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import measuring
 from megadistill.pipelines.benchmarking import ifeval_stages
-from megadistill.pipelines.domain import Domain
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.machine import shard_maker as shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
+from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.pruning import is_deleted, model_argument
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths

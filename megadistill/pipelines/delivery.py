@@ -4,13 +4,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from megadistill.convert.model_card import TEXT_ONLY, is_multimodal
-from megadistill.pipelines import figures
-from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import MODEL_DIR, REPORT_FILE, RESULTS_FILE, Example, Outcome
-from megadistill.pipelines.results_card import results_card
-from megadistill.pipelines.results_page import results_page
-from megadistill.pipelines.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.report import figures
+from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.report.results_card import results_card
+from megadistill.pipelines.report.results_page import results_page
 from megadistill.pipelines.workspace import Workspace
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic

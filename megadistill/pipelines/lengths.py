@@ -19,9 +19,9 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.pipelines import measuring
-from megadistill.pipelines.domain import Domain, TokenCounts
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measuring import Prompts, Response
+from megadistill.pipelines.preparation.domain import Domain, TokenCounts
 from megadistill.pipelines.replanning import PLANS
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths

@@ -8,8 +8,8 @@ from typing import Literal
 
 from pydantic import ConfigDict, TypeAdapter, with_config
 
-from megadistill.pipelines.findings import Candidate, Choice
 from megadistill.pipelines.measurement import Answer
+from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import single_line, terminal_text
 from megadistill.support.json_files import read_as

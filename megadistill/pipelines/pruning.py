@@ -13,7 +13,7 @@ from pathlib import Path
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument, model_hash
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.findings import Candidate
+from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.workspace import Workspace
 from megadistill.support.user_files import is_real_directory, stamps
 

@@ -9,13 +9,15 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.calibration import default_tokens
-from megadistill.pipelines import recover_fit_plan, recover_plan, specialize_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
-from megadistill.pipelines.domain import Domain
 from megadistill.pipelines.fits import fit_host_bytes, fit_tokens
 from megadistill.pipelines.machine import Fit, Machine, gpu_of
-from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS
-from megadistill.pipelines.specialize_refining import Rewriter
+from megadistill.pipelines.preparation.domain import Domain
+from megadistill.pipelines.recover import fit_plan as recover_fit_plan
+from megadistill.pipelines.recover import training_plan as recover_plan
+from megadistill.pipelines.recover.fitting import LOWER_WEIGHTS
+from megadistill.pipelines.specialize import plan as specialize_plan
+from megadistill.pipelines.specialize.refining import Rewriter
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import CHECKPOINT_BYTES, WEIGHT_COPIES, num_trained

@@ -10,9 +10,9 @@ from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.slurm import PERSON_PATIENCE_S, live_jobs
 from megadistill.launch.workflow.phase_records import LOCK, PipelineRecord
 from megadistill.launch.workflow.phases import LOCK_WAIT_S, Driver, Phase
-from megadistill.pipelines.checks import input_problems, machine_problems
-from megadistill.pipelines.findings import Findings
-from megadistill.pipelines.inputs_record import (
+from megadistill.pipelines.outcome import RESULTS_FILE, Outcome
+from megadistill.pipelines.preparation.checks import input_problems, machine_problems
+from megadistill.pipelines.preparation.inputs_record import (
     CONFIG_FILE,
     RECORD_FILE,
     REVISABLE,
@@ -21,7 +21,7 @@ from megadistill.pipelines.inputs_record import (
     input_hashes,
     read_record,
 )
-from megadistill.pipelines.outcome import RESULTS_FILE, Outcome
+from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.starting_over import reject_inputs_inside, set_work_aside
 from megadistill.pipelines.workspace import Workspace
 from megadistill.report.alarms import read_alarms

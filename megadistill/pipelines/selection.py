@@ -4,7 +4,7 @@ import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from megadistill.pipelines.findings import Candidate
+from megadistill.pipelines.report.findings import Candidate
 
 MIN_KL = 0.005
 """A general KL, in nats per token, below which the specialist has lost nothing measurable."""

@@ -15,8 +15,13 @@ from megadistill.data.readers.files import files_of
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phase_records import LOCK, PHASES
 from megadistill.launch.workflow.staged_work import PLAN
-from megadistill.pipelines.checks import RECOVER_FLAGS, SPECIALIZE_FLAGS
-from megadistill.pipelines.inputs_record import CONFIG_FILE, command_of, models_of, sources_of
+from megadistill.pipelines.preparation.checks import RECOVER_FLAGS, SPECIALIZE_FLAGS
+from megadistill.pipelines.preparation.inputs_record import (
+    CONFIG_FILE,
+    command_of,
+    models_of,
+    sources_of,
+)
 from megadistill.resolve import local, split_adapter_name
 from megadistill.support.user_files import is_real_directory, move, unused_path
 

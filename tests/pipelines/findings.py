@@ -7,9 +7,9 @@ import numpy as np
 
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
-from megadistill.pipelines import findings
-from megadistill.pipelines.findings import Candidate, Choice, Findings
 from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.pipelines.report import findings
+from megadistill.pipelines.report.findings import Candidate, Choice, Findings
 from megadistill.pipelines.workspace import Workspace
 from megadistill.refine.blocks import write_rows
 

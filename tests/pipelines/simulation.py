@@ -15,10 +15,11 @@ from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
-from megadistill.pipelines import averages, fits, measuring, recover
+from megadistill.pipelines import averages, fits, measuring
 from megadistill.pipelines.machine import Probe
 from megadistill.pipelines.measurement import Answer, Measurement
-from megadistill.pipelines.recover import recover_program
+from megadistill.pipelines.recover import pipeline as recover
+from megadistill.pipelines.recover.pipeline import recover_program
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, H100
 from megadistill.prepare.choosing import PromptSummary

@@ -16,7 +16,7 @@ from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import read_items
 from megadistill.launch.workflow.staged_work import run_stages
 from megadistill.pipelines.benchmarking import ifeval_stages
-from megadistill.pipelines.figures import all_series
+from megadistill.pipelines.report.figures import all_series
 from tests.inference.scripted import ScriptedEngine
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import on_test_rows, recovery, workspace_in

@@ -12,7 +12,7 @@ from huggingface_hub import ModelCard
 from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import Outcome
-from megadistill.pipelines.specialize_texts import checkpoint_choice
+from megadistill.pipelines.specialize.texts import checkpoint_choice
 from megadistill.report import plots
 from tests.pipelines.findings import (
     ROWS,

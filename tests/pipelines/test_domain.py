@@ -9,8 +9,8 @@ from megadistill.config.data import DataConfig, FileSource, PoolConfig
 from megadistill.config.pipelines import DomainConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
-from megadistill.pipelines import domain as domain_module
-from megadistill.pipelines.domain import Domain, prepare_domain, prepare_general
+from megadistill.pipelines.preparation import domain as domain_module
+from megadistill.pipelines.preparation.domain import Domain, prepare_domain, prepare_general
 from megadistill.pipelines.workspace import Workspace
 from tests.chat_templates import chat_tokenizer
 

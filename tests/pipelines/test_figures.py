@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from megadistill.pipelines import figures
+from megadistill.pipelines.report import figures
 from tests.pipelines.findings import on_test_rows, recovery, specialization, write_ifeval
 
 DIFFICULTY = np.random.default_rng(1).random(200)

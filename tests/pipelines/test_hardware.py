@@ -318,7 +318,7 @@ def test_a_run_that_is_redone_after_a_move_is_for_the_new_hardware(simulate_reco
 
 def test_a_specialist_with_an_added_token_is_fitted(simulate_recover, tmp_path, bpe_tokenizer):
     resized = make_inputs(tmp_path / "resized", bpe_tokenizer, SMALL | {"vocab_size": 49153})
-    with mock.patch("megadistill.pipelines.model_pair.with_common_rows") as common:
+    with mock.patch("megadistill.pipelines.preparation.model_pair.with_common_rows") as common:
         common.return_value = [resized["specialist"], resized["base"]]
         simulation, _ = simulate_recover({"specialist": resized["specialist"], "method": "fit"})
     assert simulation.fitted

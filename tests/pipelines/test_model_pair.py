@@ -8,12 +8,12 @@ import pytest
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.families import read_spec
 from megadistill.pipelines import averages
-from megadistill.pipelines.checks import input_problems
-from megadistill.pipelines.inputs import Request, pipeline_config
 from megadistill.pipelines.model_directory import place_model
-from megadistill.pipelines.model_pair import fit_problem, with_comparable_models
-from megadistill.pipelines.recover_training import PLAN, Round
-from megadistill.pipelines.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.preparation.checks import input_problems
+from megadistill.pipelines.preparation.inputs import Request, pipeline_config
+from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
+from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.recover.training import PLAN, Round
 from megadistill.pipelines.workspace import Workspace
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve

@@ -10,7 +10,7 @@ from megadistill.config.distillation import apportion
 from megadistill.data.sources import read_pool
 from megadistill.data.split import record_key
 from megadistill.launch.layout import layout
-from megadistill.pipelines import recover_inputs
+from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.selection import Criteria
 from tests.pipelines.findings import candidate
 from tests.pipelines.simulation import LARGE, RESULTS, make_inputs, returned_path

@@ -14,7 +14,8 @@ from megadistill.cli import main
 from megadistill.cli.check import problem_of
 from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
-from megadistill.pipelines import checks, delivery, inputs, running
+from megadistill.pipelines import delivery, running
+from megadistill.pipelines.preparation import checks, inputs
 from megadistill.support import hashing
 from tests.pipelines.findings import recovery, specialization
 from tests.planted import assert_planted, plant

@@ -17,10 +17,12 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration, default_tokens
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines import fits, specialize, specialize_refining
+from megadistill.pipelines import fits
 from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.domain import prepare_general
 from megadistill.pipelines.machine import Probe, probe, spec_of
+from megadistill.pipelines.preparation.domain import prepare_general
+from megadistill.pipelines.specialize import pipeline as specialize
+from megadistill.pipelines.specialize import refining as specialize_refining
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, GPUS, Hardware
 from tests.launch.in_process import shards_in_process

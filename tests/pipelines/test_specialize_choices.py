@@ -9,11 +9,11 @@ from scipy.stats import binomtest
 from megadistill.config import ConfigError, SpecializeConfig, parse
 from megadistill.config.matching import MatchConfig
 from megadistill.config.schema import CheckpointConfig
-from megadistill.pipelines import specialize_refining
-from megadistill.pipelines.findings import Candidate
-from megadistill.pipelines.specialize_plan import batch_and_steps, checkpoint_settings, default_rate
-from megadistill.pipelines.specialize_refining import choose_rewriter
-from megadistill.pipelines.specialize_selection import (
+from megadistill.pipelines.report.findings import Candidate
+from megadistill.pipelines.specialize import refining as specialize_refining
+from megadistill.pipelines.specialize.plan import batch_and_steps, checkpoint_settings, default_rate
+from megadistill.pipelines.specialize.refining import choose_rewriter
+from megadistill.pipelines.specialize.selection import (
     Criteria,
     best,
     best_balance,

@@ -4,10 +4,10 @@ from collections.abc import Generator, Sequence
 from typing import Any
 
 from megadistill.launch.workflow.phases import Phase
-from megadistill.pipelines.recover_fit_plan import distillation_tree
-from megadistill.pipelines.recover_fitting import FittingRecovery
-from megadistill.pipelines.recover_plan import recovery_tree
-from megadistill.pipelines.recovery import Model
+from megadistill.pipelines.recover.fit_plan import distillation_tree
+from megadistill.pipelines.recover.fitting import FittingRecovery
+from megadistill.pipelines.recover.recovery import Model
+from megadistill.pipelines.recover.training_plan import recovery_tree
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 

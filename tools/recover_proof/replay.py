@@ -13,9 +13,9 @@ from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.comparison import sample_shard
 from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.recover_fitting import FittingRecovery
-from megadistill.pipelines.recover_plan import WARMUP_STEPS
-from megadistill.pipelines.recovery import Model
+from megadistill.pipelines.recover.fitting import FittingRecovery
+from megadistill.pipelines.recover.recovery import Model
+from megadistill.pipelines.recover.training_plan import WARMUP_STEPS
 from megadistill.pipelines.run_configs import drop_checkpoints, run_tree, training_stage
 from megadistill.planning.estimate import Lengths
 from megadistill.resolve import resolve

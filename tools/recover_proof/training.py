@@ -10,9 +10,9 @@ from pydantic import TypeAdapter
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.pipelines.findings import Candidate
-from megadistill.pipelines.recover import read_inputs
-from megadistill.pipelines.recover_fitting import FittingRecovery
+from megadistill.pipelines.recover.fitting import FittingRecovery
+from megadistill.pipelines.recover.pipeline import read_inputs
+from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.selection import Criteria
 from megadistill.pipelines.workspace import Workspace
 from tools.recover_proof.alternatives import train_alternatives

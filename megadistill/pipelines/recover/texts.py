@@ -10,10 +10,10 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.evaluate.matching import metric_title
 from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.findings import Candidate, Choice
 from megadistill.pipelines.machine import Fit
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.recover_plan import DOMAIN_SCALE, Plan
+from megadistill.pipelines.recover.training_plan import DOMAIN_SCALE, Plan
+from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.pipelines.selection import START_GAIN, START_KEPT, Criteria
 
 log = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from typing import Literal
 
 import numpy as np
 
-from megadistill.pipelines.findings import Candidate
 from megadistill.pipelines.outcome import METHOD_TITLES
+from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.selection import MIN_KL
 from megadistill.report import stats
 

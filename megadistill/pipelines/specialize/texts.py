@@ -9,11 +9,11 @@ from megadistill.config import RunConfig
 from megadistill.config.pipelines import SpecializeConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.findings import Candidate, Choice
 from megadistill.pipelines.outcome import best_model_setting
-from megadistill.pipelines.specialize_plan import Method, Plan, row_limit
-from megadistill.pipelines.specialize_refining import Refined, Rewriter
-from megadistill.pipelines.specialize_selection import Finalist
+from megadistill.pipelines.report.findings import Candidate, Choice
+from megadistill.pipelines.specialize.plan import Method, Plan, row_limit
+from megadistill.pipelines.specialize.refining import Refined, Rewriter
+from megadistill.pipelines.specialize.selection import Finalist
 
 SHARED_SETTINGS = ("steps", "batch.size", "optimizer.lr")
 NO_ROOM_FOR_RAFT = "RAFT is left out, because it does not fit in memory. Raise --gpus or --nodes."

@@ -9,14 +9,15 @@ from datetime import timedelta
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.matching import metric_title
-from megadistill.pipelines import recover_fit_plan, recover_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
-from megadistill.pipelines.domain import FEW_ROWS, Domain, prepare_domain
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Fit, Machine, gpu_of, probe
-from megadistill.pipelines.model_pair import fit_problem
-from megadistill.pipelines.recover_inputs import general_rows
-from megadistill.pipelines.recover_texts import overrun
+from megadistill.pipelines.preparation.domain import FEW_ROWS, Domain, prepare_domain
+from megadistill.pipelines.preparation.model_pair import fit_problem
+from megadistill.pipelines.recover import fit_plan as recover_fit_plan
+from megadistill.pipelines.recover import training_plan as recover_plan
+from megadistill.pipelines.recover.prompts import general_rows
+from megadistill.pipelines.recover.texts import overrun
 from megadistill.pipelines.replanning import site_of
 from megadistill.pipelines.resources import (
     Needs,

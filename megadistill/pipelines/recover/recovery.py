@@ -12,15 +12,16 @@ from megadistill.inference.model_argument import model_hash
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import averages, recover_texts
+from megadistill.pipelines import averages
 from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison, measurements
-from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Findings, Tested
 from megadistill.pipelines.machine import shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.pruning import delete_weights, is_deleted, note_models
-from megadistill.pipelines.recover_plan import BLEND_SHARES, merge_s
+from megadistill.pipelines.recover import texts as recover_texts
+from megadistill.pipelines.recover.training_plan import BLEND_SHARES, merge_s
 from megadistill.pipelines.replanning import site_caveats
+from megadistill.pipelines.report.findings import Candidate, CandidateKind, Choice, Findings, Tested
 from megadistill.pipelines.selection import Criteria, kept_interval
 from megadistill.pipelines.workspace import Workspace
 

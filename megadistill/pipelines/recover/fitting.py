@@ -8,13 +8,14 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import averages, recover_fit_texts, recover_texts
+from megadistill.pipelines import averages
 from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.findings import Candidate
 from megadistill.pipelines.fits import Fits, summary_of
 from megadistill.pipelines.pruning import is_deleted
-from megadistill.pipelines.recover_fit_plan import (
+from megadistill.pipelines.recover import fit_texts as recover_fit_texts
+from megadistill.pipelines.recover import texts as recover_texts
+from megadistill.pipelines.recover.fit_plan import (
     MIN_STEPS,
     RATE_FACTOR,
     RUN,
@@ -25,9 +26,10 @@ from megadistill.pipelines.recover_fit_plan import (
     make_plan,
     revised_plan,
 )
-from megadistill.pipelines.recover_plan import WARMUP_STEPS, central_rate
-from megadistill.pipelines.recovery import Model, Recovery
+from megadistill.pipelines.recover.recovery import Model, Recovery
+from megadistill.pipelines.recover.training_plan import WARMUP_STEPS, central_rate
 from megadistill.pipelines.replanning import current_plan
+from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 

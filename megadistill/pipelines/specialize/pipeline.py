@@ -19,26 +19,26 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import specialize_texts
 from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes, measurements
-from megadistill.pipelines.domain import Domain, prepare_domain
-from megadistill.pipelines.domain_sources import name_of
-from megadistill.pipelines.findings import Candidate, CandidateKind, Choice, Findings, Tested
 from megadistill.pipelines.fits import Fits, summary_of
 from megadistill.pipelines.lengths import sample_lengths
 from megadistill.pipelines.machine import probe
 from megadistill.pipelines.measurement import Measurement
+from megadistill.pipelines.preparation.domain import Domain, prepare_domain
+from megadistill.pipelines.preparation.domain_sources import name_of
 from megadistill.pipelines.pruning import delete_weights, is_deleted, note_models
-from megadistill.pipelines.recover_fitting import LOWER_WEIGHTS, Refit
-from megadistill.pipelines.recover_inputs import general_rows, unplanned_s
-from megadistill.pipelines.recover_texts import overrun, thought_caveats, validation_lines
-from megadistill.pipelines.recovery import Model
+from megadistill.pipelines.recover.fitting import LOWER_WEIGHTS, Refit
+from megadistill.pipelines.recover.prompts import general_rows, unplanned_s
+from megadistill.pipelines.recover.recovery import Model
+from megadistill.pipelines.recover.texts import overrun, thought_caveats, validation_lines
 from megadistill.pipelines.replanning import current_machine, current_plan, needs_plan, site_caveats
+from megadistill.pipelines.report.findings import Candidate, CandidateKind, Choice, Findings, Tested
 from megadistill.pipelines.resources import check_resources, specialization_needs
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import MIN_KL
-from megadistill.pipelines.specialize_plan import (
+from megadistill.pipelines.specialize import texts as specialize_texts
+from megadistill.pipelines.specialize.plan import (
     MIN_STEPS,
     POOL,
     RUNS,
@@ -50,7 +50,7 @@ from megadistill.pipelines.specialize_plan import (
     revised_plan,
     schedule_tree,
 )
-from megadistill.pipelines.specialize_refining import (
+from megadistill.pipelines.specialize.refining import (
     Refined,
     Refinement,
     Rewriter,
@@ -58,7 +58,7 @@ from megadistill.pipelines.specialize_refining import (
     plan_refinement,
     sample_rows,
 )
-from megadistill.pipelines.specialize_selection import (
+from megadistill.pipelines.specialize.selection import (
     WANTED_GAIN_SHARE,
     Criteria,
     Finalist,

@@ -27,11 +27,16 @@ from megadistill.evaluate.matching import (
     metric_warning,
     reference_problem,
 )
-from megadistill.pipelines.domain_items import Items
-from megadistill.pipelines.domain_items import TokenCounts as TokenCounts
-from megadistill.pipelines.domain_leaks import separate
-from megadistill.pipelines.domain_sources import name_of, read_records, with_fields, with_fields_of
-from megadistill.pipelines.reference_checks import check_references
+from megadistill.pipelines.preparation.domain_items import Items
+from megadistill.pipelines.preparation.domain_items import TokenCounts as TokenCounts
+from megadistill.pipelines.preparation.domain_leaks import separate
+from megadistill.pipelines.preparation.domain_sources import (
+    name_of,
+    read_records,
+    with_fields,
+    with_fields_of,
+)
+from megadistill.pipelines.preparation.reference_checks import check_references
 from megadistill.support.atomic import atomic_file
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from megadistill.evaluate.answers.options import chosen_option, is_bare_choice, 
 from megadistill.evaluate.answers.text import normalize
 from megadistill.evaluate.matching import MAX_INSPECTED
 from megadistill.inference.thoughts import split_thought
-from megadistill.pipelines.domain_sources import (
+from megadistill.pipelines.preparation.domain_sources import (
     HIDDEN_LABELS,
     context_override,
     name_of,

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
-from megadistill.pipelines.findings import Candidate, CandidateKind, Findings
 from megadistill.pipelines.outcome import Metric, Outcome
+from megadistill.pipelines.report.findings import Candidate, CandidateKind, Findings
 from megadistill.report.page import render
 from megadistill.report.plots import Spot, TradeOff
 

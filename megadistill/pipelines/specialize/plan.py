@@ -14,9 +14,9 @@ from megadistill.pipelines.budget import largest_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.fits import Fits, fit_tokens
 from megadistill.pipelines.machine import Fit, Machine
-from megadistill.pipelines.recover_plan import ADAPTER_RATE_FACTOR
+from megadistill.pipelines.recover.training_plan import ADAPTER_RATE_FACTOR
 from megadistill.pipelines.run_configs import run_tree
-from megadistill.pipelines.specialize_refining import Rewriter, refining_s
+from megadistill.pipelines.specialize.refining import Rewriter, refining_s
 from megadistill.planning.estimate import Lengths
 
 Method = Literal["raft", "sft"]

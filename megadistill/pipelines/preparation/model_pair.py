@@ -6,7 +6,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.adjusted import SOURCE_FILE
 from megadistill.convert.embedding_rows import with_common_rows
 from megadistill.convert.model_spec import ModelSpec
-from megadistill.pipelines.recover_training import PLAN
+from megadistill.pipelines.recover.training import PLAN
 from megadistill.pipelines.workspace import Workspace
 
 

@@ -8,13 +8,15 @@ from collections.abc import Generator
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.pipelines import recover_fitting, recover_inputs, recover_training
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
-from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.lengths import stored_lengths
 from megadistill.pipelines.machine import probe
-from megadistill.pipelines.model_pair import fit_problem, with_comparable_models
+from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
+from megadistill.pipelines.recover import fitting as recover_fitting
+from megadistill.pipelines.recover import prompts as recover_inputs
+from megadistill.pipelines.recover import training as recover_training
 from megadistill.pipelines.replanning import current_machine, needs_plan
+from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.resources import check_resources, recovery_needs
 from megadistill.pipelines.workspace import Workspace
 

@@ -20,8 +20,8 @@ from megadistill.evaluate.matching import metric_title
 from megadistill.launch.workflow.staged_work import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.domain import Domain
 from megadistill.pipelines.machine import Machine, spec_of
+from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.replanning import has_moved_since
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import GIB, Lengths

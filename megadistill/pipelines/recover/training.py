@@ -13,12 +13,14 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.metrics import read_metrics
-from megadistill.pipelines import averages, recover_inputs, recover_texts
+from megadistill.pipelines import averages
 from megadistill.pipelines.budget import Timeline
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.findings import Candidate
 from megadistill.pipelines.machine import Fit
-from megadistill.pipelines.recover_plan import (
+from megadistill.pipelines.recover import prompts as recover_inputs
+from megadistill.pipelines.recover import texts as recover_texts
+from megadistill.pipelines.recover.recovery import Model, Recovery
+from megadistill.pipelines.recover.training_plan import (
     CYCLE,
     REPAIR_RATE,
     REPAIR_SCALE,
@@ -31,8 +33,8 @@ from megadistill.pipelines.recover_plan import (
     revised_plan,
     whole_steps,
 )
-from megadistill.pipelines.recovery import Model, Recovery
 from megadistill.pipelines.replanning import current_plan
+from megadistill.pipelines.report.findings import Candidate
 from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.selection import Criteria
 from megadistill.prepare.magpie import prompt_stages, read_summary

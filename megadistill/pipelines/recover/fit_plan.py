@@ -14,7 +14,7 @@ from megadistill.pipelines.budget import largest_plan
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.fits import Fits, fit_tokens
 from megadistill.pipelines.machine import Fit
-from megadistill.pipelines.recover_plan import (
+from megadistill.pipelines.recover.training_plan import (
     Batch,
     choose_batch,
     merge_s,

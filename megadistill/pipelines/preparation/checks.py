@@ -15,15 +15,15 @@ from megadistill.data.records import trainable_turns
 from megadistill.data.tokens.tokenizer_files import check_chat_template, end_token, read_vocabulary
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.domain_sources import (
+from megadistill.pipelines.preparation.domain_sources import (
     describe_fields,
     name_of,
     read_records,
     with_fields,
     with_fields_of,
 )
-from megadistill.pipelines.inputs_record import models_of, sources_of
-from megadistill.pipelines.tokenizer_checks import (
+from megadistill.pipelines.preparation.inputs_record import models_of, sources_of
+from megadistill.pipelines.preparation.tokenizer_checks import (
     INSTRUCT_ADVICE,
     tokenizer_notes,
     tokenizer_problems,

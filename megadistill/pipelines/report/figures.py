@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 
 from megadistill.evaluate import compare, results
-from megadistill.pipelines.findings import Findings
 from megadistill.pipelines.outcome import METHOD_TITLES, Figure, Headline, Metric, Unit, short_title
+from megadistill.pipelines.report.findings import Findings
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 

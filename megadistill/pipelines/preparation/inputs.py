@@ -14,8 +14,12 @@ from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.paths import stem_of
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.inputs_base import absolute_model, named_base, with_adapter_base
-from megadistill.pipelines.inputs_record import CONFIG_FILE, command_of, read_record
+from megadistill.pipelines.preparation.inputs_base import (
+    absolute_model,
+    named_base,
+    with_adapter_base,
+)
+from megadistill.pipelines.preparation.inputs_record import CONFIG_FILE, command_of, read_record
 from megadistill.resolve import PACKAGE, PACKAGED, local, split_adapter_name, split_hub_name
 from megadistill.support.hashing import content_hash
 

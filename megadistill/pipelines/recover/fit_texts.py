@@ -3,8 +3,8 @@
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
-from megadistill.pipelines.findings import Candidate, Choice
-from megadistill.pipelines.recover_plan import Batch
+from megadistill.pipelines.recover.training_plan import Batch
+from megadistill.pipelines.report.findings import Candidate, Choice
 
 
 def fit_choice(best: Candidate, summary: FitSummary, num_fits: int) -> Choice:

@@ -16,7 +16,10 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.comparison import sample_shard
-from megadistill.pipelines.domain import (
+from megadistill.pipelines.lengths import sample_lengths, stored_lengths
+from megadistill.pipelines.machine import Machine
+from megadistill.pipelines.measuring import Prompts, read_responses
+from megadistill.pipelines.preparation.domain import (
     FEW_ROWS,
     VALIDATION_SEEN,
     WANTED_ROWS,
@@ -25,10 +28,7 @@ from megadistill.pipelines.domain import (
     prepare_domain,
     prepare_general,
 )
-from megadistill.pipelines.lengths import sample_lengths, stored_lengths
-from megadistill.pipelines.machine import Machine
-from megadistill.pipelines.measuring import Prompts, read_responses
-from megadistill.pipelines.recover_plan import (
+from megadistill.pipelines.recover.training_plan import (
     CANDIDATES_PER_PROMPT,
     PROMPT_TOKENS,
     RANKED_TOKENS,

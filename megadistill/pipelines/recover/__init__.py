@@ -1,0 +1,1 @@
+"""`megadistill recover`. `pipeline.py` is its program."""

@@ -1,0 +1,1 @@
+"""A pipeline's findings, and the figures, page and model card that present them."""

@@ -1,0 +1,1 @@
+"""`megadistill specialize`. `pipeline.py` is its program."""
