@@ -15,6 +15,8 @@ from unittest import mock
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.machine import Probe
+from megadistill.pipelines.recover import recover_program
+from megadistill.pipelines.specialize import specialize_program
 from tests.compat.support import run_cli
 from tests.pipelines.simulation import TWO_CORES, Simulation
 from tests.tiny import write_model
@@ -84,8 +86,8 @@ def simulated(root, output, stop=None):
     with (
         mock.patch.object(ShardedStage, "run_here", run_shards),
         mock.patch.object(Gang, "train", train),
-        mock.patch("megadistill.pipelines.recover.probe", return_value=probe),
-        mock.patch("megadistill.pipelines.specialize.probe", return_value=probe),
+        mock.patch(f"{recover_program.__module__}.probe", return_value=probe),
+        mock.patch(f"{specialize_program.__module__}.probe", return_value=probe),
     ):
         yield stages
 

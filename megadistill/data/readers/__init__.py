@@ -1,1 +1,1 @@
-"""One reader for each family of file formats. `data.files` chooses among them."""
+"""Finds data files and reads their raw rows. `files` chooses the reader for each format."""

@@ -1,4 +1,4 @@
-"""Streams rows from data files of any supported type. `formats` interprets their contents."""
+"""Streams rows from data files of any supported type. `data.rows` interprets their contents."""
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
