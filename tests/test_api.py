@@ -18,7 +18,7 @@ from megadistill import ConfigError, Run, RunConfig, run_here, submit
 from megadistill.api import launching
 from megadistill.config import EvaluateConfig, parse
 from megadistill.launch.layout import layout
-from megadistill.launch.runtime.heartbeats import Failure, Heartbeats, attempt_directory
+from megadistill.launch.runtime.heartbeats import AttemptFailure, Heartbeats, attempt_directory
 from megadistill.launch.runtime.node import begin_launch, run_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.campaign import Campaign
@@ -205,7 +205,7 @@ def test_a_directory_of_other_work_is_not_a_run(run_dir, tmp_path, capsys):
 
 
 def test_waiting_for_a_failed_run_raises_its_error(run_dir):
-    failure = Failure(node=0, what="trainer-0 ran out of memory")
+    failure = AttemptFailure(node=0, what="trainer-0 ran out of memory")
     begin_attempt(run_dir, "local-1").declare_outcome(failure.outcome())
     run = Run(run_dir.path)
     assert run.status().state == "failed"
@@ -252,7 +252,7 @@ def test_a_job_from_the_users_own_script_is_cancelled_without_the_rest_of_its_ar
 
 @pytest.mark.integration
 def test_a_failed_run_that_is_submitted_again_is_queued(run_dir, queue):
-    begin_attempt(run_dir, "7-0-0").declare_outcome(Failure(node=0, what="crash").outcome())
+    begin_attempt(run_dir, "7-0-0").declare_outcome(AttemptFailure(node=0, what="crash").outcome())
     status = submit(run_dir.path).run.status()
     assert status.state == "queued"
     assert "crash" in status.error
@@ -260,7 +260,7 @@ def test_a_failed_run_that_is_submitted_again_is_queued(run_dir, queue):
 
 @pytest.mark.integration
 def test_a_job_that_has_moved_on_to_other_work_is_not_cancelled(run_dir, queue):
-    begin_attempt(run_dir, "41-0-0").declare_outcome(Failure(node=0, what="crash").outcome())
+    begin_attempt(run_dir, "41-0-0").declare_outcome(AttemptFailure(node=0, what="crash").outcome())
     queue.write_text("41 41 RUNNING\n")
     assert Run(run_dir.path).cancel() == megadistill.Cancelled()
 

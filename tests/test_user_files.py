@@ -14,7 +14,7 @@ from megadistill.launch.workflow.shards import OUTPUT
 from megadistill.pipelines.run_configs import drop_checkpoints
 from megadistill.rundir import RunDir
 from megadistill.study import figures
-from megadistill.support.atomic import atomic_directory, move_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, move_directory, remove_incomplete
 from megadistill.support.user_files import discard
 from tests.planted import assert_planted, plant
 from tests.test_rundir import write_checkpoint
@@ -135,7 +135,7 @@ def test_an_atomic_directory_does_not_take_the_place_of_a_link(tmp_path, outside
     with pytest.raises(ValueError, match="dangling"):
         atomic_directory(tmp_path / "dangling").__enter__()
     with atomic_directory(tmp_path / "model", replace=True):
-        remove_torn(tmp_path)
+        remove_incomplete(tmp_path)
     assert (tmp_path / "model.kept-1").samefile(outside)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from megadistill.planning.estimate import Job, step_seconds
+from megadistill.planning.estimate import PlannedJob, step_seconds
 from megadistill.planning.suggest import quickest
 from megadistill.report.plots import Columns, save_png
 from tools.bench.scale.idle_jobs import LENGTHS, medical_job
@@ -16,7 +16,7 @@ from tools.bench.scale.idle_jobs import LENGTHS, medical_job
 NODES = (1, 2, 4, 8, 16)
 
 
-def modelled(nodes: int, prompts: int, recipe: str = "medical") -> Job:
+def modelled(nodes: int, prompts: int, recipe: str = "medical") -> PlannedJob:
     """Model a recipe of the medical run on this many 8-GPU nodes, in the fastest layout."""
     size = f"cluster.nodes={nodes} cluster.rollout_nodes=0 batch.size={prompts}"
     best = quickest(medical_job(recipe, f"{size} rollout.placement=split rollout.engines=1"))
@@ -24,7 +24,7 @@ def modelled(nodes: int, prompts: int, recipe: str = "medical") -> Job:
     return best
 
 
-def row(job: Job) -> str:
+def row(job: PlannedJob) -> str:
     """Format a row of the table."""
     config, seconds = job.config, step_seconds(job)
     gpus, step_s = 8 * config.cluster.nodes, sum(seconds.values())

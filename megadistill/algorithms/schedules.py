@@ -187,7 +187,7 @@ class GapHistory:
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class ScheduleBlock:
     """A run of recovery steps, followed by one step of each preserving branch."""
 
     first: int
@@ -208,7 +208,7 @@ class Counteraction(BranchSchedule):
     batch_size: int
     delay: int
     """Number of steps whose prompts are drawn ahead of time. Their block keeps its length."""
-    block: Block
+    block: ScheduleBlock
     """The last block whose length was fixed at the latest measurement."""
     repeats: int
     """n_g of all later blocks."""
@@ -240,10 +240,10 @@ class Counteraction(BranchSchedule):
     def state(self) -> dict[str, float]:
         return {**asdict(self.block), "next_repeats": self.repeats}
 
-    def _block_of(self, step: int) -> Block:
+    def _block_of(self, step: int) -> ScheduleBlock:
         block = self.block
         while step >= (end := block.first + block.repeats + len(self.preserving)):
-            block = Block(end, self.repeats, block.recovered + block.repeats)
+            block = ScheduleBlock(end, self.repeats, block.recovered + block.repeats)
         return block
 
 
@@ -269,7 +269,7 @@ def counteraction(
         for role in ("recover", "preserve")
     )
     return Counteraction(
-        config, recovering, preserving, batch_size, delay, Block(**values), repeats
+        config, recovering, preserving, batch_size, delay, ScheduleBlock(**values), repeats
     )
 
 

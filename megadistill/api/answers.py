@@ -18,8 +18,8 @@ from megadistill.inference.requests import BatchRequest, BatchResponse, Sampling
 from megadistill.inference.thoughts import response_text
 from megadistill.preflight import used_pools
 from megadistill.report.answers import (
-    Answer,
     AnsweredPrompt,
+    ShownAnswer,
     SideBySide,
     read_answers,
     write_answers,
@@ -64,9 +64,9 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
     engines = [_settings(config, model, token_ids, max_tokens) for model in models.values()]
     responses = dict(zip(models, _generate_apart(engines, token_ids, max_tokens), strict=True))
 
-    def decode(prompt: Sequence[int], response: BatchResponse) -> Answer:
+    def decode(prompt: Sequence[int], response: BatchResponse) -> ShownAnswer:
         text = response_text(tokenizer, prompt, response.token_ids)
-        return Answer(text=text.strip(), is_truncated=response.finish_reason == "length")
+        return ShownAnswer(text=text.strip(), is_truncated=response.finish_reason == "length")
 
     answered = tuple(
         AnsweredPrompt(

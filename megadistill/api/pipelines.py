@@ -11,9 +11,9 @@ from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.outcome import Outcome as Outcome
 from megadistill.pipelines.preparation.inputs import (
+    ClusterOptions,
     PathLike,
-    Placement,
-    Request,
+    PipelineRequest,
     file_source,
     pipeline_config,
 )
@@ -100,8 +100,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         "method": method,
         "seed": seed,
     }
-    placement = Placement(nodes=nodes, gpus=gpus, profile=cluster, local=local)
-    request = Request(
+    placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
+    request = PipelineRequest(
         target=specialist, settings=settings, placement=placement, overrides=overrides
     )
     config = pipeline_config(RecoverConfig, request)
@@ -160,8 +160,10 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "method": method,
         "seed": seed,
     }
-    placement = Placement(nodes=nodes, gpus=gpus, profile=cluster, local=local)
-    request = Request(target=base, settings=settings, placement=placement, overrides=overrides)
+    placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
+    request = PipelineRequest(
+        target=base, settings=settings, placement=placement, overrides=overrides
+    )
     return run_pipeline(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
 
 

@@ -112,10 +112,10 @@ def _endpoint_problems(config: Config) -> list[str]:
 
 def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_models: bool) -> None:
     from megadistill.pipelines.preparation.checks import input_problems
-    from megadistill.pipelines.preparation.inputs import Request, pipeline_config
+    from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
 
     config_class = RecoverConfig if kind == "recover" else SpecializeConfig
-    config = pipeline_config(config_class, Request(target=path, overrides=overrides))
+    config = pipeline_config(config_class, PipelineRequest(target=path, overrides=overrides))
     if with_models and (problems := input_problems(config, download=False)):
         raise ConfigError.listing(path, problems)
 

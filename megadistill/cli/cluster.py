@@ -71,11 +71,11 @@ def verify(
     from megadistill.launch.node_checks import gpu_lines
     from megadistill.support.terminal import plain_console
     from megadistill.verify.results import table, write_results
-    from megadistill.verify.stages import Outcome, chosen_stages, run_stage
+    from megadistill.verify.stages import StageResult, chosen_stages, run_stage
 
     console = plain_console()
     stages = chosen_stages(only)
-    outcomes: list[Outcome] = []
+    outcomes: list[StageResult] = []
     device = device or ("cuda" if gpu_lines() else "cpu")
     for name in stages:
         with console.status(f"{name} ({len(outcomes) + 1} of {len(stages)})"):

@@ -709,9 +709,9 @@ class ShardsTask:
     tries: int
 
     def __call__(self) -> int:
-        from megadistill.launch.workflow.stages import work_off
+        from megadistill.launch.workflow.stages import run_array_task
 
-        return work_off(self.folders, self.tries)
+        return run_array_task(self.folders, self.tries)
 
 
 def run_task(task: ShardsTask) -> int:

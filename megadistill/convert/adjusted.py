@@ -20,7 +20,7 @@ from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN
 from megadistill.convert.tensor_names import read_naming
 from megadistill.convert.weight_files import BLOCK_BYTES, INDEX_FILE, StoredTensor, stored_tensors
 from megadistill.resolve import read_settings
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.support.text_config import TIED, resized_settings, with_text_settings
@@ -84,7 +84,7 @@ def adjusted_model(
     # All ranks of a job get here at once.
     with held_lock(copy.with_name(f".{copy.name}.lock"), best_effort=True):
         if not copy.is_dir():
-            remove_torn(copy.parent, copy.name)
+            remove_incomplete(copy.parent, copy.name)
             with atomic_directory(copy) as staging:
                 _write_changes(directory, adjustment, staging)
                 if name is not None:

@@ -20,7 +20,7 @@ from megadistill.convert.weight_checks import check_model_weights
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE
 from megadistill.resolve import read_settings, resolve
 from megadistill.rundir import check_checkpoint
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.json_files import read_as
 from megadistill.support.text_config import is_wrapper
 
@@ -43,7 +43,7 @@ def hf_to_megatron(src: str | Path, dst: str | Path, *, max_file_bytes: float = 
     check_model_weights(reader.directory)
     spec = read_spec(reader.directory)
     dst = Path(dst).absolute()
-    remove_torn(dst.parent, dst.name)
+    remove_incomplete(dst.parent, dst.name)
     with atomic_directory(dst) as staging:
         (staging / HF_DIR).mkdir()
         shutil.copyfile(reader.directory / "config.json", staging / HF_DIR / "config.json")

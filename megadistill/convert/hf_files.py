@@ -29,7 +29,7 @@ from megadistill.data.tokens.tokenizer_files import (
 )
 from megadistill.data.tokens.vocabularies import learned_stop_ids
 from megadistill.resolve import read_settings, resolve
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.text_config import (
     TEXT_CONFIG,
     is_wrapper,
@@ -110,7 +110,7 @@ def writing_model(
     See `atomic_directory` for `replace` and `sync`.
     """
     target = Path(out_dir).absolute()
-    remove_torn(target.parent, target.name)
+    remove_incomplete(target.parent, target.name)
     with atomic_directory(target, replace=replace, sync=sync) as staging:
         writer = SafetensorsWriter(staging, max_shard_bytes)
         try:

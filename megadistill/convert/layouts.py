@@ -50,7 +50,7 @@ class Sharded(Replicated):
 
 
 @dataclass(frozen=True, slots=True)
-class Vocabulary(Sharded):
+class VocabularySharded(Sharded):
     """A [V, H] matrix, zero-padded to a multiple of the number of ranks and split along V."""
 
     def split(self, spec: ModelSpec, full: torch.Tensor) -> tuple[torch.Tensor, ...]:

@@ -26,7 +26,7 @@ from megadistill.convert.layouts import (
     QueryKeyValue,
     Replicated,
     Sharded,
-    Vocabulary,
+    VocabularySharded,
 )
 from megadistill.convert.mixtures import renumbered
 from megadistill.convert.model_spec import DeltaNetSpec, ModelSpec
@@ -95,7 +95,7 @@ def _size(spec: ModelSpec, letter: str) -> int:
 _EMBEDDING = Entry(
     megatron="embedding.word_embeddings.weight",
     hf=("model.embed_tokens.weight",),
-    layout=Vocabulary(),
+    layout=VocabularySharded(),
     dims="VH",
 )
 _FINAL_NORM = Entry(
@@ -105,14 +105,14 @@ _FINAL_NORM = Entry(
     dims="H",
 )
 _OUTPUT = Entry(
-    megatron="output_layer.weight", hf=("lm_head.weight",), layout=Vocabulary(), dims="VH"
+    megatron="output_layer.weight", hf=("lm_head.weight",), layout=VocabularySharded(), dims="VH"
 )
 
 
 _LAYER_INPUTS = tuple(
     Entry(megatron=f"layer_inputs.{megatron}", hf=(f"model.{hf}.weight",), layout=layout, dims=dims)
     for dims, layout, megatron, hf in (
-        ("VL", Vocabulary(), "embedding.weight", "embed_tokens_per_layer"),
+        ("VL", VocabularySharded(), "embedding.weight", "embed_tokens_per_layer"),
         ("LH", Replicated(), "projection", "per_layer_model_projection"),
         ("P", Replicated(), "norm", "per_layer_projection_norm"),
     )

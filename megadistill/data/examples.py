@@ -48,7 +48,7 @@ class Settings:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Example:
+class TrainingExample:
     """One turn of a conversation that the model is trained to write."""
 
     record: Record
@@ -63,11 +63,11 @@ class Example:
 
 
 @dataclass(slots=True, kw_only=True)
-class Outcome:
+class RecordExamples:
     """One record's examples, with the reasons for any that were dropped or changed."""
 
     record: Record
-    examples: list[Example] = field(default_factory=list)
+    examples: list[TrainingExample] = field(default_factory=list)
     dropped: list[str] = field(default_factory=list)
     """The reason for each example that was dropped."""
     error: UnreadableTextError | None = None
@@ -81,7 +81,7 @@ class Outcome:
 
 def read_examples(
     records: Iterable[Record], template: ChatTemplate, settings: Settings
-) -> Iterator[Outcome]:
+) -> Iterator[RecordExamples]:
     """Yield the outcome of each record, in order."""
     remaining = iter(records)
     batch, encoder = _render_batch(remaining, template, settings)
@@ -111,12 +111,12 @@ def _render_batch(
     return batch, encoder
 
 
-def merge_turns(examples: Sequence[Example]) -> list[Example]:
+def merge_turns(examples: Sequence[TrainingExample]) -> list[TrainingExample]:
     """Merge each turn into a later one whose tokens begin with its own, so both train in one pass.
 
     A template that rewrites earlier turns, such as by removing their thoughts, leaves them apart.
     """
-    merged: list[Example] = []
+    merged: list[TrainingExample] = []
     for example in reversed(examples):
         ids = example.answered_ids
         later = merged[-1] if merged else None
@@ -148,7 +148,7 @@ class _Conversation:
     def __init__(
         self, record: Record, template: ChatTemplate, encoder: Encoder, settings: Settings
     ) -> None:
-        self._outcome = Outcome(record=record)
+        self._outcome = RecordExamples(record=record)
         self._template = template
         self._encoder = encoder
         self._settings = settings
@@ -170,14 +170,14 @@ class _Conversation:
                 break
         return num_chars
 
-    def finish(self) -> Outcome:
+    def finish(self) -> RecordExamples:
         """Build the record's examples."""
         outcome = self._outcome
         try:
             for index in self._indices:
                 self._add_example(index)
         except UnreadableTextError as error:
-            return Outcome(record=outcome.record, dropped=[UNUSABLE], error=error)
+            return RecordExamples(record=outcome.record, dropped=[UNUSABLE], error=error)
         answers = self._indices if self._settings.needs_answers else []
         outcome.ignored |= self._template.ignored.intersection(
             parts_in(self._messages, answers, self._options)
@@ -234,7 +234,9 @@ class _Conversation:
             outcome.is_shortened = True
             history = self._messages[: self._first] + self._messages[start:index]
             record = replace(record, prompt=history)
-        example = Example(record=record, options=self._options, prompt_ids=rendering.prompt.ids)
+        example = TrainingExample(
+            record=record, options=self._options, prompt_ids=rendering.prompt.ids
+        )
         if (limit := self._settings.max_answered) is not None and record.answer is not None:
             if (
                 rendering.context is None

@@ -17,7 +17,13 @@ import numpy as np
 from megadistill.compat.format_2_pools import ReleasedPool, released_pool
 from megadistill.config.data import DataConfig
 from megadistill.data import examples
-from megadistill.data.examples import Example, Outcome, Settings, merge_turns, read_examples
+from megadistill.data.examples import (
+    RecordExamples,
+    Settings,
+    TrainingExample,
+    merge_turns,
+    read_examples,
+)
 from megadistill.data.prompt_table import PromptTable, TableBuilder
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter, stable_hash
@@ -170,7 +176,7 @@ class _PoolBuilder:
         self._num_shortened = 0
         self._leaving_prompt: list[str] = []
 
-    def add(self, outcome: Outcome) -> None:
+    def add(self, outcome: RecordExamples) -> None:
         record = outcome.record
         self._num_records += 1
         self._dropped.update(outcome.dropped)
@@ -211,7 +217,7 @@ class _PoolBuilder:
     def _num_unusable(self) -> int:
         return self._dropped[examples.UNUSABLE] + self._dropped[examples.NO_ANSWER]
 
-    def _add_to_train(self, turns: Sequence[Example]) -> None:
+    def _add_to_train(self, turns: Sequence[TrainingExample]) -> None:
         if self._settings.needs_answers and turns[-1].record.answer is None:
             self._dropped[examples.NO_ANSWER] += 1
             if self._num_unusable > self._settings.data.unusable:

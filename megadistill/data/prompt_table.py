@@ -9,7 +9,7 @@ from typing import Any, Self, overload
 import numpy as np
 import pyarrow as pa
 
-from megadistill.data.examples import Example
+from megadistill.data.examples import TrainingExample
 from megadistill.data.records import hashed_answer
 from megadistill.data.tokens.targets import Span, target_of
 from megadistill.types import ChatOptions, Int32Array, Int64Array, Prompt
@@ -110,7 +110,7 @@ class TableBuilder:
         self._batches: list[pa.RecordBatch] = []
         self._rows: list[tuple[str, Int32Array, int, int]] = []
 
-    def add(self, example: Example, *, with_target: bool) -> None:
+    def add(self, example: TrainingExample, *, with_target: bool) -> None:
         """Store an example as a prompt to sample from or, `with_target`, as one to train on."""
         record = example.record
         options = example.options

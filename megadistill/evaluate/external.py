@@ -15,7 +15,12 @@ from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED, KnownFile, Runtime, ShardArguments
-from megadistill.support.atomic import atomic_directory, atomic_file, remove_torn, write_atomic
+from megadistill.support.atomic import (
+    atomic_directory,
+    atomic_file,
+    remove_incomplete,
+    write_atomic,
+)
 from megadistill.support.json_files import read_json_lines
 
 RELEASE = "2024-11-25"
@@ -109,7 +114,7 @@ def drop_cut_lines(place: Path) -> None:
 
 def copy_code(checkout: Path, place: Path) -> None:
     """Copy the checkout atomically, without the outputs of earlier runs."""
-    remove_torn(place.parent, place.name)
+    remove_incomplete(place.parent, place.name)
     ignored = shutil.ignore_patterns(".git", "data", ".venv", "assets")
     with atomic_directory(place, sync=False) as temporary:
         shutil.copytree(checkout, temporary, ignore=ignored, symlinks=True, dirs_exist_ok=True)

@@ -73,7 +73,7 @@ class TextsArguments(ShardArguments):
     gpu: Runtime[bool]
 
 
-class MeasureArguments(ShardArguments):
+class HeldoutArguments(ShardArguments):
     """Arguments of the shard that computes all held-out metrics of one system."""
 
     system: ModelArgument
@@ -176,7 +176,7 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
     return [answers[number] for number in range(len(prompts))]
 
 
-def measure(directory: Path, arguments: MeasureArguments) -> None:
+def measure(directory: Path, arguments: HeldoutArguments) -> None:
     """Compute all held-out metrics of one system, writing a file for each (shard function)."""
     # This import takes about ten seconds, and no other shard needs it.
     from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415

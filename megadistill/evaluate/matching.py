@@ -63,7 +63,7 @@ _DECIMAL = re.compile(r"-?\d+\.\d+")
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class MatchResult:
     """The result of comparing an answer with its reference."""
 
     value: float
@@ -72,7 +72,7 @@ class Comparison:
     """The part of the answer that was compared, or None if it has none."""
 
 
-NO_ANSWER = Comparison(0.0, None)
+NO_ANSWER = MatchResult(0.0, None)
 
 
 def score_answer(metric: MatchConfig, answer: str, reference: Reference, prompt: str = "") -> float:
@@ -82,7 +82,7 @@ def score_answer(metric: MatchConfig, answer: str, reference: Reference, prompt:
 
 def compare_answer(
     metric: MatchConfig, answer: str, reference: Reference, prompt: str = ""
-) -> Comparison:
+) -> MatchResult:
     """Compare an answer with its reference, ignoring a thought in either.
 
     An empty answer scores 0. A reference that the rule cannot use (see `reference_problem`), such
@@ -101,7 +101,7 @@ def compare_answer(
     return max(comparisons, key=lambda comparison: comparison.value)
 
 
-def _compare(metric: MatchConfig, answer: str, reference: str, prompt: str) -> Comparison:
+def _compare(metric: MatchConfig, answer: str, reference: str, prompt: str) -> MatchResult:
     if _problem(metric, reference, prompt):
         return _exact_match(metric, answer, reference)
     if metric.kind == "multiple_choice":
@@ -224,36 +224,36 @@ def metric_warning(metric: MatchConfig, references: Sequence[str], key: str) -> 
     return None
 
 
-def _exact_match(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def _exact_match(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     actual = normalize(answer, case_sensitive=metric.case_sensitive)
     expected = normalize(reference, case_sensitive=metric.case_sensitive)
-    return Comparison(float(actual == expected), actual)
+    return MatchResult(float(actual == expected), actual)
 
 
-def _token_f1(metric: MatchConfig, answer: str, reference: str) -> Comparison:
-    return Comparison(token_f1(answer, reference), answer)
+def _token_f1(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
+    return MatchResult(token_f1(answer, reference), answer)
 
 
-def _numeric(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def _numeric(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     actual = final_number(answer)
     expected = reference_number(reference)
     if actual is None or expected is None:
         return NO_ANSWER
     is_close = actual.matches(expected, metric.tolerance or 0, metric.relative_tolerance or 0)
-    return Comparison(float(is_close), actual.text)
+    return MatchResult(float(is_close), actual.text)
 
 
-def _multiple_choice(answer: str, reference: str, prompt: str) -> Comparison:
+def _multiple_choice(answer: str, reference: str, prompt: str) -> MatchResult:
     options = options_in(prompt) or ANY
     actual = chosen_option(answer, options)
-    return Comparison(float(actual == chosen_option(reference, options)), actual)
+    return MatchResult(float(actual == chosen_option(reference, options)), actual)
 
 
-def _math_result(metric: MatchConfig, answer: str, reference: str) -> Comparison:
-    return Comparison(float(have_same_result(answer, reference)), written_result(answer) or None)
+def _math_result(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
+    return MatchResult(float(have_same_result(answer, reference)), written_result(answer) or None)
 
 
-def _regex(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def _regex(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     actual = _last_match(metric, answer)
     if actual is None:
         return NO_ANSWER
@@ -270,7 +270,7 @@ def _last_match(metric: MatchConfig, text: str) -> str | None:
     return next(filter(None, parts), None)
 
 
-def _json_fields(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def _json_fields(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     """Compute the share of equal fields among those that either side has."""
     expected_json = reference_json(reference)
     # Where the reference is JSON, an answer in Python notation is malformed.
@@ -282,31 +282,31 @@ def _json_fields(metric: MatchConfig, answer: str, reference: str) -> Comparison
     expected = flatten(expected_json, metric.fields, case_sensitive=metric.case_sensitive)
     num_fields = len(actual.keys() | expected.keys())
     num_equal = len(actual.items() & expected.items())
-    return Comparison(num_equal / num_fields if num_fields else 1.0, json.dumps(actual_json))
+    return MatchResult(num_equal / num_fields if num_fields else 1.0, json.dumps(actual_json))
 
 
-def _label_set(metric: MatchConfig, answer: str, reference: str) -> Comparison:
+def _label_set(metric: MatchConfig, answer: str, reference: str) -> MatchResult:
     """Compute the F1 of two sets of labels, in which neither order nor repetition matters."""
     if label_sets.is_multi_hot(vector := label_sets.whole_array(reference) or []):
         return _multi_hot(answer, vector)
     expected = label_sets.labels_of(reference, case_sensitive=metric.case_sensitive)
     if not expected and label_sets.says_nothing(answer):
-        return Comparison(1.0, "[]")
+        return MatchResult(1.0, "[]")
     actual = label_sets.labels_of(answer, expected, case_sensitive=metric.case_sensitive)
     names = sorted(label for label in actual if isinstance(label, str))
     shown = json.dumps(names, ensure_ascii=False) if len(names) == len(actual) else answer
-    return Comparison(label_sets.set_f1(actual, expected), shown)
+    return MatchResult(label_sets.set_f1(actual, expected), shown)
 
 
-def _multi_hot(answer: str, expected: Sequence[float]) -> Comparison:
+def _multi_hot(answer: str, expected: Sequence[float]) -> MatchResult:
     actual = find_value(answer, list) or find_value(f"[{answer}]", list) or []
     if len(actual) != len(expected) or not label_sets.is_multi_hot(actual):
         return NO_ANSWER
     value = label_sets.set_f1(label_sets.hot_positions(actual), label_sets.hot_positions(expected))
-    return Comparison(value, json.dumps(actual))
+    return MatchResult(value, json.dumps(actual))
 
 
-_RULES: dict[MatchKind, Callable[[MatchConfig, str, str], Comparison]] = {
+_RULES: dict[MatchKind, Callable[[MatchConfig, str, str], MatchResult]] = {
     "exact_match": _exact_match,
     "token_f1": _token_f1,
     "numeric": _numeric,

@@ -203,7 +203,7 @@ class Evaluation:
         upstream = {name: written.upstream([shard]) for name, shard in texts.items()}
         shards = {}
         for system in heldout_metrics.measured_systems(self.config):
-            measure_arguments = heldout_metrics.MeasureArguments(
+            measure_arguments = heldout_metrics.HeldoutArguments(
                 system=all_models[system],
                 signals=self.config.signals,
                 writers=writers,

@@ -61,7 +61,7 @@ class Limits:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class ProgramResult:
     """The exit status and output of a program."""
 
     code: int
@@ -78,7 +78,7 @@ def run_python(
     *,
     mode: Mode = "bubblewrap",
     readable: Sequence[Path] = (),
-) -> Outcome:
+) -> ProgramResult:
     """Run a Python program, with read access to the system directories and `readable`.
 
     Raises `ValueError` if the sandbox is unavailable, unless `mode` is `none`.
@@ -108,7 +108,9 @@ def missing() -> str | None:
     )
 
 
-def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequence[Path]) -> Outcome:
+def _run(
+    program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequence[Path]
+) -> ProgramResult:
     python = str(Path(sys.base_prefix) / "bin" / f"python3.{sys.version_info.minor}")
     confined = mode == "bubblewrap"
     with ExitStack() as stack:
@@ -140,7 +142,7 @@ def _run(program: str, stdin: str, limits: Limits, mode: Mode, readable: Sequenc
         except subprocess.TimeoutExpired:
             code = _kill(process, confined=confined)
             timed_out = True
-        return Outcome(
+        return ProgramResult(
             code=code,
             stdout=_read(out, limits.file_mib << 20),
             stderr=_read(err, limits.file_mib << 20),

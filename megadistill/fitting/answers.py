@@ -8,7 +8,7 @@ from typing import Any
 
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.fitting.calibration import Calibration
-from megadistill.fitting.rows import Row
+from megadistill.fitting.rows import TokenRow
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
@@ -90,6 +90,9 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
     teachers = []
     for number, teacher in enumerate(calibration.teachers):
         prompts = enumerate(teacher.unanswered)
-        rows = (*teacher.rows, *(Row.of(row.token_ids, answers[number, n]) for n, row in prompts))
+        rows = (
+            *teacher.rows,
+            *(TokenRow.of(row.token_ids, answers[number, n]) for n, row in prompts),
+        )
         teachers.append(replace(teacher, rows=rows, unanswered=()))
     return replace(calibration, teachers=tuple(teachers))

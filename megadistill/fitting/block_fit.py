@@ -31,7 +31,7 @@ LAYER_INPUT = ("per_layer_input_gate", "per_layer_projection")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Batch:
+class ChunkStates:
     """A chunk, and what its teacher and the fitted model have computed for it."""
 
     chunk: Chunk
@@ -50,7 +50,7 @@ class BlockFit:
     """The block that is fitted, which starts as the weight average, and the teachers' blocks."""
 
     student: Block
-    teachers: Sequence[tuple[Block, Sequence[Batch]]]
+    teachers: Sequence[tuple[Block, Sequence[ChunkStates]]]
     spec: ModelSpec
     ranks: Ranks
     stored_dtype: torch.dtype
@@ -92,7 +92,7 @@ class BlockFit:
     def _fit_inputs(self, reader: str, linears: Sequence[str]) -> None:
         """Fit the projections that read the input of the module `reader`, as one matrix."""
 
-        def inputs(teacher: Block, batches: Sequence[Batch]) -> Iterator[Inputs]:
+        def inputs(teacher: Block, batches: Sequence[ChunkStates]) -> Iterator[Inputs]:
             for batch in batches:
                 yield (
                     batch.select(self.student.inputs_of(reader, batch.student)[0]),
@@ -130,7 +130,7 @@ class BlockFit:
             is_pair = isinstance(batch.teacher.outputs[key], tuple)
             batch.student.outputs[key] = (output_BTH, None) if is_pair else output_BTH
 
-    def _drift(self, batch: Batch) -> Tensor | None:
+    def _drift(self, batch: ChunkStates) -> Tensor | None:
         """Return what the next sublayer must add to cancel the error of the residual stream."""
         if self.spec.norms != "before":
             return None

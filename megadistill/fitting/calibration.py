@@ -17,13 +17,13 @@ from pydantic import TypeAdapter
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
 from megadistill.config.fit import FitConfig, SpecialistConfig
 from megadistill.convert.families import ModelSpec, read_spec
-from megadistill.data.examples import Example, Settings, read_examples
+from megadistill.data.examples import Settings, TrainingExample, read_examples
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
 from megadistill.data.split import stable_hash
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.fitting.rows import Row, TokenCounter, num_distinct_tokens, take_tokens
+from megadistill.fitting.rows import TokenCounter, TokenRow, num_distinct_tokens, take_tokens
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
@@ -53,14 +53,14 @@ TOKENIZED_RECORDS = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TeacherRows:
+class CalibrationRows:
     """The rows for one model."""
 
     path: str
-    rows: tuple[Row, ...]
-    unanswered: tuple[Row, ...] = ()
+    rows: tuple[TokenRow, ...]
+    unanswered: tuple[TokenRow, ...] = ()
     """Prompts that join `rows` once the model has answered them."""
-    spare: tuple[Row, ...] = ()
+    spare: tuple[TokenRow, ...] = ()
     """Rows on which a fitted model can be checked, to find those that it gets wrong."""
 
 
@@ -68,7 +68,7 @@ class TeacherRows:
 class Calibration:
     """The rows of a fit, in the token IDs of the first specialist."""
 
-    teachers: tuple[TeacherRows, ...]
+    teachers: tuple[CalibrationRows, ...]
     """The specialists, and then the base model."""
     tokens: int
     """The number of tokens that each model's rows were chosen to fill."""
@@ -108,7 +108,7 @@ def choose_rows(config: FitConfig) -> Calibration:
     if config.general_weight > 0:
         teachers.append(chooser.general(_general_records(config, chain(*domains))))
     else:
-        teachers.append(TeacherRows(path=config.base, rows=()))
+        teachers.append(CalibrationRows(path=config.base, rows=()))
     return Calibration(
         teachers=tuple(teachers),
         tokens=chooser.tokens,
@@ -137,7 +137,7 @@ class _Chooser:
         )
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
 
-    def domain(self, specialist: SpecialistConfig, records: Sequence[Record]) -> TeacherRows:
+    def domain(self, specialist: SpecialistConfig, records: Sequence[Record]) -> CalibrationRows:
         """Fill the budget with rows of a domain."""
         path, source = specialist.path, specialist.domain
         dropped: Counter[str] = Counter()
@@ -160,27 +160,31 @@ class _Chooser:
                 tokens,
                 self.tokens,
             )
-        return TeacherRows(path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples))
+        return CalibrationRows(
+            path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples)
+        )
 
-    def general(self, records: Sequence[Record]) -> TeacherRows:
+    def general(self, records: Sequence[Record]) -> CalibrationRows:
         """Fill the budget with general rows: some with answers, and more without."""
         dropped: Counter[str] = Counter()
         examples = self._examples(records, dropped)
         answered_tokens = round(ANSWERED_SHARE * self.tokens)
         expected = round(SAMPLED_FILL * self.answer_tokens)
         rows, unanswered = self._with_answers(examples, answered_tokens, expected)
-        prompts = (Row.of(example.prompt_ids.tolist()) for example in examples)
+        prompts = (TokenRow.of(example.prompt_ids.tolist()) for example in examples)
         rows += take_tokens(prompts, self.tokens - answered_tokens)
         spare = self._spare(examples)
         _report_dropped("the general prompts", dropped, has_rows=bool(rows or unanswered))
-        return TeacherRows(path=self._config.base, rows=rows, unanswered=unanswered, spare=spare)
+        return CalibrationRows(
+            path=self._config.base, rows=rows, unanswered=unanswered, spare=spare
+        )
 
     def _with_answers(
-        self, examples: Iterator[Example], budget: int, sampled_tokens: int
-    ) -> tuple[tuple[Row, ...], tuple[Row, ...]]:
+        self, examples: Iterator[TrainingExample], budget: int, sampled_tokens: int
+    ) -> tuple[tuple[TokenRow, ...], tuple[TokenRow, ...]]:
         """Take rows up to `budget`. Return those with an answer, and those that need one."""
-        rows: list[Row] = []
-        unanswered: list[Row] = []
+        rows: list[TokenRow] = []
+        unanswered: list[TokenRow] = []
         counter = TokenCounter()
         for example in examples:
             row = _row(example, self.answer_tokens)
@@ -189,11 +193,13 @@ class _Chooser:
                 break
         return tuple(rows), tuple(unanswered)
 
-    def _spare(self, examples: Iterator[Example]) -> tuple[Row, ...]:
+    def _spare(self, examples: Iterator[TrainingExample]) -> tuple[TokenRow, ...]:
         rows = (_row(example, SPARE_ANSWER_TOKENS) for example in examples)
         return take_tokens(rows, (self._config.rounds - 1) * self.tokens)
 
-    def _examples(self, records: Sequence[Record], dropped: Counter[str]) -> Iterator[Example]:
+    def _examples(
+        self, records: Sequence[Record], dropped: Counter[str]
+    ) -> Iterator[TrainingExample]:
         for start in range(0, len(records), TOKENIZED_RECORDS):
             some = records[start : start + TOKENIZED_RECORDS]
             for outcome in list(read_examples(some, self._template, self._settings)):
@@ -209,12 +215,12 @@ def _report_dropped(name: str, dropped: Counter[str], *, has_rows: bool) -> None
         log.warning("%s: some rows are left out of the fit: %s.", name, reasons)
 
 
-def _row(example: Example, answer_tokens: int) -> Row:
+def _row(example: TrainingExample, answer_tokens: int) -> TokenRow:
     if example.answered_ids is None:
-        return Row.of(example.prompt_ids.tolist())
+        return TokenRow.of(example.prompt_ids.tolist())
     token_ids = example.answered_ids.tolist()
     start = example.spans[0].start
-    return Row.of(token_ids[:start], token_ids[start : start + answer_tokens])
+    return TokenRow.of(token_ids[:start], token_ids[start : start + answer_tokens])
 
 
 def _sample(source: Source, key: str, seed: int) -> list[Record]:

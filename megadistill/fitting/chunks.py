@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from megadistill.convert.model_spec import ModelSpec
-from megadistill.fitting.rows import Row, shared_lengths
+from megadistill.fitting.rows import TokenRow, shared_lengths
 
 FIRST_TOKEN_WEIGHT = 10.0
 """The weight of the position that predicts an answer's first token, where a model decides what kind
@@ -45,7 +45,7 @@ class _Sequence:
     """For each row, the indices of its tokens."""
     answers: dict[int, list[int]] = field(default_factory=dict)
 
-    def add(self, number: int, row: Row, shared: int) -> None:
+    def add(self, number: int, row: TokenRow, shared: int) -> None:
         """Append a row whose first `shared` tokens have been counted with the row before it."""
         path = self.paths[-1][:shared] if self.paths else []
         new = range(len(path), len(row.token_ids))
@@ -57,7 +57,7 @@ class _Sequence:
         self.answers[number] = path[row.prompt_length - 1 :]
 
 
-def make_chunks(rows: Sequence[Row], spec: ModelSpec, chunk_tokens: int) -> list[Chunk]:
+def make_chunks(rows: Sequence[TokenRow], spec: ModelSpec, chunk_tokens: int) -> list[Chunk]:
     """Pack `rows` into chunks of at most `chunk_tokens`, or of one longer sequence."""
     sequences = sorted(_sequences(rows, spec), key=lambda one: (_is_tree(one), -len(one.token_ids)))
     groups: list[list[_Sequence]] = []
@@ -77,7 +77,7 @@ def _is_tree(sequence: _Sequence) -> bool:
     return len(sequence.paths) > 1
 
 
-def _sequences(rows: Sequence[Row], spec: ModelSpec) -> Iterator[_Sequence]:
+def _sequences(rows: Sequence[TokenRow], spec: ModelSpec) -> Iterator[_Sequence]:
     # A tree's mask replaces the model's own, which would apply sliding windows. A recurrent layer
     # takes no mask at all.
     windows = [layer.window for layer in spec.attention if layer.window]

@@ -16,11 +16,11 @@ from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel
-from megadistill.fitting.calibration import TeacherRows
+from megadistill.fitting.calibration import CalibrationRows
 from megadistill.fitting.chunks import Chunk, make_chunks
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, take_tokens
+from megadistill.fitting.rows import TokenRow, take_tokens
 from megadistill.fitting.solver import compute_dtype
 
 WRONG_KL = 0.05
@@ -29,8 +29,8 @@ HEAD_TOKENS = 256
 
 
 def with_wrong_rows(
-    teacher: TeacherRows, model: Path, tokens: int, ranks: Ranks
-) -> tuple[TeacherRows, int, int]:
+    teacher: CalibrationRows, model: Path, tokens: int, ranks: Ranks
+) -> tuple[CalibrationRows, int, int]:
     """Check `model` on about `tokens` tokens of spare rows, and add the worst of these rows.
 
     Also returns the number of rows that were checked, and of those that were wrong.
@@ -48,7 +48,7 @@ def with_wrong_rows(
 
 @torch.no_grad()
 def largest_divergences(
-    teacher: str, model: Path, rows: Sequence[Row], ranks: Ranks
+    teacher: str, model: Path, rows: Sequence[TokenRow], ranks: Ranks
 ) -> list[float]:
     """Return the largest KL(teacher || model) among the answer tokens of each row."""
     readers = [TextModelReader(teacher), TextModelReader(model)]

@@ -6,7 +6,7 @@ from typing import Self
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Row:
+class TokenRow:
     """The tokens that the models read: a prompt, and as much of its answer as there is."""
 
     token_ids: tuple[int, ...]
@@ -23,12 +23,12 @@ class Teacher:
     """A model, and the rows on which the fitted model should compute what it does."""
 
     path: str
-    rows: tuple[Row, ...]
+    rows: tuple[TokenRow, ...]
     weight: float
     """The total weight of its tokens, which is also its share of the weight average."""
 
 
-def shared_lengths(rows: Sequence[Row]) -> list[int]:
+def shared_lengths(rows: Sequence[TokenRow]) -> list[int]:
     """Count the leading tokens that each of the sorted `rows` has in common with the one before."""
     lengths = []
     previous: tuple[int, ...] = ()
@@ -47,7 +47,7 @@ class TokenCounter:
     _tree: dict[tuple[int, int], int] = field(default_factory=dict)
     """(The number of a prefix, the next token) -> the number of the longer prefix."""
 
-    def add(self, row: Row) -> int:
+    def add(self, row: TokenRow) -> int:
         """Count a row, and return the total so far."""
         prefix = 0
         for token in row.token_ids:
@@ -59,12 +59,12 @@ class TokenCounter:
         return len(self._tree)
 
 
-def num_distinct_tokens(rows: Iterable[Row]) -> int:
+def num_distinct_tokens(rows: Iterable[TokenRow]) -> int:
     """Count the tokens of `rows` as `TokenCounter` does."""
     return max(map(TokenCounter().add, rows), default=0)
 
 
-def take_tokens(rows: Iterator[Row], budget: float) -> tuple[Row, ...]:
+def take_tokens(rows: Iterator[TokenRow], budget: float) -> tuple[TokenRow, ...]:
     """Take rows until they have `budget` distinct tokens, and leave the others in the iterator."""
     counter = TokenCounter()
     taken = []

@@ -30,7 +30,7 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.convert.weight_files import open_weights
-from megadistill.fitting.block_fit import Batch, BlockFit
+from megadistill.fitting.block_fit import BlockFit, ChunkStates
 from megadistill.fitting.blockwise import BlockwiseModel
 from megadistill.fitting.chunks import make_chunks
 from megadistill.fitting.embeddings import fit_embeddings
@@ -206,13 +206,13 @@ class _Solver:
         fitted = self.fitted(name)
         return merge_tensor(self.models, name, self.mean) if fitted is None else fitted
 
-    def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[Batch]:
+    def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[ChunkStates]:
         chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])
         total = sum(float(chunk.weights_N.sum()) for chunk in chunks)
         chunks = self._ranks.share(chunks)
         states = zip(chunks, model.embed(chunks), self._student.embed(chunks), strict=True)
         return [
-            Batch(
+            ChunkStates(
                 chunk=chunk,
                 weights_N=chunk.weights_N * (teacher.weight / total),
                 teacher=teacher_state,
@@ -247,7 +247,7 @@ class _Solver:
     def _fit_head(self) -> None:
         device = self._ranks.device
 
-        def inputs(model: BlockwiseModel, batches: Sequence[Batch]) -> Iterator[Inputs]:
+        def inputs(model: BlockwiseModel, batches: Sequence[ChunkStates]) -> Iterator[Inputs]:
             with self._student.final_norm() as norm, model.final_norm() as teacher_norm:
                 for batch in batches:
                     yield (

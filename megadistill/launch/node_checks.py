@@ -52,7 +52,7 @@ DEFAULT_CACHES = {
 
 
 @dataclass(slots=True, kw_only=True)
-class Probe:
+class NodeProbe:
     """The results of one node's checks; None if a value could not be measured."""
 
     host: str
@@ -93,7 +93,7 @@ def probe_node(folder: Path, context: NodeContext) -> None:
         arrived.append(time.monotonic())
 
     signal.signal(signal.SIGUSR1, handle_signal)
-    probe = Probe(host=context.host)
+    probe = NodeProbe(host=context.host)
     start = time.monotonic()
     with (folder / f"lock-{context.node}").open("w") as lock_file:
         try_lock(lock_file.fileno())
@@ -192,7 +192,7 @@ def ran_out_of_memory() -> bool:
     return False
 
 
-def probe_network(folder: Path, context: NodeContext, probe: Probe) -> bool:
+def probe_network(folder: Path, context: NodeContext, probe: NodeProbe) -> bool:
     """Test connections between the addresses that a run would use; return whether all worked.
 
     Runs connect in both directions: ranks to the store on node 0, and rank 0 to the engines.
@@ -231,7 +231,7 @@ def own_address(folder: Path, context: NodeContext) -> NodeAddress:
     return node_address(context, (read_json(first) or {}).get("ip", ""))
 
 
-def probe_all_reduce(folder: Path, context: NodeContext, probe: Probe) -> None:
+def probe_all_reduce(folder: Path, context: NodeContext, probe: NodeProbe) -> None:
     """All-reduce a tensor over one process per node, with the store and addresses of training."""
     rendezvous_file = folder / "meeting.json"
     address = own_address(folder, context)

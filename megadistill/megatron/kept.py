@@ -6,7 +6,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from megadistill.data.batching.packing import PackingRules
-from megadistill.megatron.schedule import Batches, Result
+from megadistill.megatron.schedule import BatchSource, Result
 from megadistill.megatron.training import Student
 from megadistill.types import MicroBatch, Sample, TokenSpan
 
@@ -24,7 +24,7 @@ class KeptGraphs:
         """The outputs of the spans that have scored tokens, by span index."""
 
     def forward(
-        self, batches: Batches, visit: Callable[[Tensor, MicroBatch], Result]
+        self, batches: BatchSource, visit: Callable[[Tensor, MicroBatch], Result]
     ) -> list[Result]:
         """Apply `visit` to each micro-batch's hidden states `[W, D]`, and keep the graphs."""
 

@@ -32,7 +32,7 @@ MicroBatchLoss = Callable[[Tensor, MicroBatch], tuple[Tensor, Metrics]]
 """`(hidden_WD, micro-batch) -> (sum over rows, named sums)`."""
 
 
-class Batches(Protocol):
+class BatchSource(Protocol):
     """Micro-batches that may be packed only when they are reached. A pass iterates them once."""
 
     def __len__(self) -> int: ...
@@ -43,7 +43,7 @@ class Batches(Protocol):
 @torch.no_grad()
 def forward(
     model: torch.nn.Module,
-    batches: Batches,
+    batches: BatchSource,
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> list[Result]:
@@ -61,7 +61,7 @@ def forward(
 
 def forward_with_graphs(
     model: DistributedDataParallel,
-    batches: Batches,
+    batches: BatchSource,
     world: World,
     visit: Callable[[Tensor, MicroBatch], Result],
 ) -> tuple[list[Tensor], list[Result]]:
@@ -81,7 +81,7 @@ def forward_with_graphs(
 
 def forward_backward(
     model: DistributedDataParallel,
-    batches: Batches,
+    batches: BatchSource,
     world: World,
     loss: MicroBatchLoss,
     outputs: Sequence[Tensor] = (),
@@ -124,7 +124,7 @@ def rows_of(output: Tensor, batch: MicroBatch, model: torch.nn.Module, world: Wo
 
 def _run(
     model: torch.nn.Module,
-    batches: Batches,
+    batches: BatchSource,
     world: World,
     finish: Callable[..., Any],
     outputs: Sequence[Tensor] = (),

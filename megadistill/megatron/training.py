@@ -21,7 +21,7 @@ from megadistill.megatron.compat.cpu import speed_up_gradient_accumulation
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.routing import expert_load, observe_routers
 from megadistill.megatron.schedule import (
-    Batches,
+    BatchSource,
     MicroBatchLoss,
     Result,
     forward,
@@ -76,7 +76,7 @@ class Student:
 
     @calls_megatron
     def keep(
-        self, batches: Batches, visit: Callable[[Tensor, MicroBatch], Result]
+        self, batches: BatchSource, visit: Callable[[Tensor, MicroBatch], Result]
     ) -> tuple[list[Tensor], list[Result]]:
         """Run the forward pass, and return its outputs for `step` and the results of `visit`."""
         self.parallel_model.train()
@@ -86,7 +86,7 @@ class Student:
     @calls_megatron
     def step(
         self,
-        batches: Batches,
+        batches: BatchSource,
         loss: MicroBatchLoss,
         learning_rate: float,
         accepts: Accepts,
@@ -126,7 +126,7 @@ class Student:
         return expert_load(self._choices, self.model.config.num_layers)
 
     @calls_megatron
-    def gradient(self, batches: Batches, loss: MicroBatchLoss) -> None:
+    def gradient(self, batches: BatchSource, loss: MicroBatchLoss) -> None:
         """Compute the reduced gradient into the gradient buffers, without updating the weights."""
         self.parallel_model.train()
         self.parallel_model.restore_grad_buffers(synchronize=False)
@@ -150,7 +150,7 @@ class Student:
         return {name: p.main_grad for name, p in named if p.requires_grad}
 
     @calls_megatron
-    def measure(self, batches: Batches, loss: MicroBatchLoss) -> dict[str, float]:
+    def measure(self, batches: BatchSource, loss: MicroBatchLoss) -> dict[str, float]:
         """Sum the metrics of `loss` over every rank's micro-batches, without gradients."""
         self.model.eval()
         reports = forward(

@@ -20,7 +20,7 @@ from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.pipelines import measuring
 from megadistill.pipelines.machine import Machine, shard_maker
-from megadistill.pipelines.measuring import Prompts, Response
+from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.preparation.domain import Domain, TokenCounts
 from megadistill.pipelines.replanning import PLANS
 from megadistill.pipelines.workspace import Workspace
@@ -142,7 +142,9 @@ class _Probe:
         work_s = self._machine.generation_s(2 * ROWS[self._machine.on_gpu], lengths)
         return self._machine.shards_s(len(self.shards), work_s)
 
-    def lengths(self, responses: Mapping[str, Mapping[str, Sequence[Response]]]) -> SampledLengths:
+    def lengths(
+        self, responses: Mapping[str, Mapping[str, Sequence[SampledResponse]]]
+    ) -> SampledLengths:
         """Derive the limits from each model's responses to each kind of prompts."""
         on_domain = {role: sets["domain"] for role, sets in responses.items()}
         on_general = responses["base"]["general"]
@@ -177,7 +179,7 @@ class _Probe:
         context = self._prompt_tokens + self._thought_cap + self._answer_cap + 1
         served = self._machine.served(path, context)
         model = ModelArgument.of(role, served)
-        arguments = measuring.ProbeArguments(
+        arguments = measuring.LengthProbeArguments(
             model=model,
             date=self._config.date,
             gpu=self._machine.on_gpu,
@@ -187,10 +189,10 @@ class _Probe:
         make = shard_maker(self._machine)
         return make(f"answers of {role}", measuring.probe, arguments, model.gpus)
 
-    def _is_cut(self, response: Response) -> bool:
+    def _is_cut(self, response: SampledResponse) -> bool:
         return response.is_thinking or response.thought_tokens > self._thought_cap
 
-    def _thoughts(self, samples: Sequence[Sequence[Response]]) -> Thoughts:
+    def _thoughts(self, samples: Sequence[Sequence[SampledResponse]]) -> Thoughts:
         """Give room to the thoughts of every model, each of which has one of the `samples`."""
         thinking = [one for one in samples if any(r.thought_tokens for r in one)]
         mean = limit = 0.0
@@ -216,12 +218,12 @@ class _Probe:
         limit = self._config.thought_tokens or round(THOUGHT_FACTOR * counts.p95) + END_TOKENS
         return Thoughts(max(sampled.mean, counts.mean), max(sampled.limit, limit))
 
-    def _answer_limit(self, responses: Sequence[Response]) -> int:
+    def _answer_limit(self, responses: Sequence[SampledResponse]) -> int:
         answered = [one for one in responses if not self._is_cut(one)]
         lengths = [one.answer_tokens for one in answered if one.ended]
         return _limit(lengths, len(answered), ANSWER_FACTOR, self._answer_cap) if answered else 0
 
-    def _cut_off(self, role: str, kind: str, responses: Sequence[Response]) -> str | None:
+    def _cut_off(self, role: str, kind: str, responses: Sequence[SampledResponse]) -> str | None:
         """Describe a model whose thoughts mostly exceed the limit, or return None."""
         count = sum(map(self._is_cut, responses))
         if 2 * count <= len(responses):

@@ -17,8 +17,8 @@ from megadistill.launch.layout import Layout, NodePlan
 from megadistill.planning.estimate import (
     ENGINE_BYTES,
     GIB,
-    Job,
     Lengths,
+    PlannedJob,
     forward_flops,
     step_seconds,
     trainer_memory,
@@ -286,12 +286,12 @@ class Machine:
                 shares = ({"rollout.memory_fraction": one} for one in COLOCATED_FRACTIONS)
                 yield [size | adapters | COLOCATED | share for share in shares]
 
-    def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> Job:
+    def _job(self, config: RunConfig, lengths: Lengths, hardware: Hardware) -> PlannedJob:
         teachers = {
             name: self.base if teacher.path == self.config.base else self.student
             for name, teacher in config.teachers.items()
         }
-        return Job(
+        return PlannedJob(
             config=config,
             student=self.student,
             teachers=teachers,

@@ -45,7 +45,7 @@ OPENING_TOKENS = 12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Response:
+class SampledResponse:
     """A model's response to one prompt."""
 
     token_ids: tuple[int, ...]
@@ -64,7 +64,7 @@ class Response:
         return len(self.token_ids) - self.thought_tokens
 
 
-Responses = dict[str, list[Response]]
+Responses = dict[str, list[SampledResponse]]
 """The name of a set of prompts -> one response per prompt."""
 
 
@@ -101,7 +101,7 @@ class SampleArguments(ModelArguments):
     prompts: dict[str, Prompts]
 
 
-class ProbeArguments(SampleArguments):
+class LengthProbeArguments(SampleArguments):
     """Arguments of the shard that shows how long a model's thoughts and answers are."""
 
     whole: tuple[str, ...]
@@ -132,7 +132,9 @@ class _Model:
         self._tokenizer = load_tokenizer(self._served.path)
         self._engine = start_batch_engine(EngineSettings.of(self._served, gpu=arguments.gpu))
 
-    def respond(self, items: Sequence[Item], max_tokens: int, temperature: float) -> list[Response]:
+    def respond(
+        self, items: Sequence[Item], max_tokens: int, temperature: float
+    ) -> list[SampledResponse]:
         if not items:
             return []
         prompts = [self._prompt(item, max_tokens) for item in items]
@@ -151,7 +153,7 @@ class _Model:
             )
         return [responses[key] for key in range(len(items))]
 
-    def mean_nll(self, items: Sequence[Item], responses: Sequence[Response]) -> list[float]:
+    def mean_nll(self, items: Sequence[Item], responses: Sequence[SampledResponse]) -> list[float]:
         sequences = []
         for item, response in zip(items, responses, strict=True):
             length = len(response.token_ids)
@@ -173,7 +175,7 @@ def as_response(
     token_ids: Sequence[int],
     *,
     ended: bool,
-) -> Response:
+) -> SampledResponse:
     """Decode a response, and count the tokens of its thought."""
     text = response_text(tokenizer, prompt, token_ids)
     parts = split_thought(text)
@@ -181,14 +183,14 @@ def as_response(
     if parts.thought is not None:
         answer_tokens = len(tokenizer.encode(parts.answer, add_special_tokens=False)) + ended
         thought_tokens = max(1, len(token_ids) - answer_tokens)
-    return Response(
+    return SampledResponse(
         token_ids=tuple(token_ids), text=text, ended=ended, thought_tokens=thought_tokens
     )
 
 
 def _greedy_responses(
     model: _Model, items: Sequence[Item], max_tokens: int, thinking_max_tokens: int
-) -> list[Response]:
+) -> list[SampledResponse]:
     """Answer each item, and again with the longer limit if a response that thinks is truncated."""
     answers = model.respond(items, max_tokens, temperature=0.0)
     if thinking_max_tokens > max_tokens:
@@ -199,7 +201,7 @@ def _greedy_responses(
     return answers
 
 
-def probe(directory: Path, arguments: ProbeArguments) -> None:
+def probe(directory: Path, arguments: LengthProbeArguments) -> None:
     """Answer every prompt greedily, but only for as long as it shows a length (shard function)."""
     model = _Model(arguments)
     responses = {}
@@ -260,7 +262,7 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     write_atomic(directory / RESULT, TypeAdapter(Measurement).dump_json(measurement).decode())
 
 
-def is_full(response: Response, base_tokens: int) -> bool:
+def is_full(response: SampledResponse, base_tokens: int) -> bool:
     """Return whether a response has an answer that is not far shorter than `base_tokens`."""
     if response.is_thinking:
         return False
@@ -268,7 +270,10 @@ def is_full(response: Response, base_tokens: int) -> bool:
 
 
 def _answer(
-    item: Item, response: Response, reference: Reference | None = None, score: float | None = None
+    item: Item,
+    response: SampledResponse,
+    reference: Reference | None = None,
+    score: float | None = None,
 ) -> Answer:
     return Answer(
         id=item.id,
@@ -280,7 +285,7 @@ def _answer(
     )
 
 
-def read_responses(shard: Upstream) -> Mapping[str, Sequence[Response]]:
+def read_responses(shard: Upstream) -> Mapping[str, Sequence[SampledResponse]]:
     """Read the output of a finished `sample` shard."""
     responses = read_as(Responses, shard.outputs[0] / RESULT)
     assert responses is not None

@@ -7,7 +7,12 @@ import shutil
 from pathlib import Path
 
 from megadistill.convert.model_card import CARD_FILE
-from megadistill.support.atomic import atomic_directory, link_or_copy, remove_torn, write_atomic
+from megadistill.support.atomic import (
+    atomic_directory,
+    link_or_copy,
+    remove_incomplete,
+    write_atomic,
+)
 from megadistill.support.hashing import fingerprint, hash_of
 from megadistill.support.json_files import read_json
 from megadistill.support.user_files import foreign_names
@@ -46,7 +51,7 @@ def place_model(source: Path, target: Path, card: str) -> None:
         _refresh_card(target, card, stored, manifest)
         return
     _check_disposable(target)
-    remove_torn(target.parent, target.name)
+    remove_incomplete(target.parent, target.name)
     with atomic_directory(target, replace=True) as staging:
         for name, file in files.items():
             (staging / name).parent.mkdir(exist_ok=True)

@@ -17,7 +17,7 @@ from megadistill.pipelines.recover import fit_plan as recover_fit_plan
 from megadistill.pipelines.recover import training_plan as recover_plan
 from megadistill.pipelines.recover.fitting import LOWER_WEIGHTS
 from megadistill.pipelines.specialize import plan as specialize_plan
-from megadistill.pipelines.specialize.refining import Rewriter
+from megadistill.pipelines.specialize.refining import RewriterChoice
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import CHECKPOINT_BYTES, WEIGHT_COPIES, num_trained
@@ -54,7 +54,7 @@ def recovery_needs(workspace: Workspace, machine: Machine, general: Domain, *, f
     check_engine(machine)
     if _is_testing(workspace):
         return Needs(disk=0.0)
-    stored = workspace.decision("plan", recover_plan.Plan)
+    stored = workspace.decision("plan", recover_plan.TrainingPlan)
     if stored is not None and workspace.has_finished(f"round-{len(stored.round_steps)}"):
         blends = len(recover_plan.BLEND_SHARES) * _model_bytes(machine)
         return Needs(disk=_used_bytes(workspace.root) + blends)
@@ -81,7 +81,7 @@ def fitting_needs(machine: Machine, layout: Fit | None, tokens: int | None = Non
     return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained), tokens)
 
 
-def training_needs(machine: Machine, plan: recover_plan.Plan) -> Needs:
+def training_needs(machine: Machine, plan: recover_plan.TrainingPlan) -> Needs:
     """Estimate the needs of a method of `recover` that only trains."""
     model = _model_bytes(machine)
     trials = len(plan.rates) if len(plan.rates) > 1 else 0
@@ -105,9 +105,9 @@ def specialization_needs(comparison: Comparison) -> Needs:
     model = _model_bytes(machine)
     if _is_testing(workspace):
         return Needs(disk=0.0)
-    plan = workspace.decision("plan", specialize_plan.Plan)
+    plan = workspace.decision("plan", specialize_plan.SpecializationPlan)
     if plan is None or not all(map(workspace.has_finished, plan.fits)):
-        plan = specialize_plan.make_plan(config, comparison, Rewriter(None, ""))
+        plan = specialize_plan.make_plan(config, comparison, RewriterChoice(None, ""))
     peaks = [(2 + MAX_FITS) * model] if plan.fit_rounds else []  # SFT's best, and saved blocks.
     for method, layout in plan.fits.items():
         if workspace.has_finished(method):

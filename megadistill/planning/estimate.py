@@ -51,7 +51,7 @@ instead of 15.18 ms, of which 6.58 and 6.44 ms do not depend on the context.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class PlannedJob:
     """A run together with its hardware and process layout."""
 
     config: RunConfig
@@ -98,7 +98,7 @@ class Job:
         return 4 if self.config.precision == "fp32" else 2
 
 
-def step_seconds(job: Job) -> dict[str, float]:
+def step_seconds(job: PlannedJob) -> dict[str, float]:
     """Estimate the seconds of each phase of a step.
 
     Rollout time that overlaps other phases is not counted. Neither are checkpoints, which are
@@ -161,7 +161,7 @@ def fixed_shares(config: RunConfig) -> dict[str, float]:
     }
 
 
-def _fixed_s(job: Job, shares: Mapping[str, float]) -> tuple[float, float]:
+def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float]:
     """Estimate the seconds per step of scoring the fixed answers, and of training on them."""
     lengths = job.lengths
     teachers = job.config.algorithm.fixed_teachers
@@ -180,14 +180,14 @@ def _fixed_s(job: Job, shares: Mapping[str, float]) -> tuple[float, float]:
     return score_s, training_passes(job) * pass_s(job.student)
 
 
-def _with_batch(job: Job, fraction: float, responses: int) -> Job:
+def _with_batch(job: PlannedJob, fraction: float, responses: int) -> PlannedJob:
     """Return the job with a fraction of its prompts, and `responses` to each."""
     size = max(1, round(fraction * job.config.batch.size))
     batch = job.config.batch.model_copy(update={"size": size, "responses": responses})
     return replace(job, config=job.config.model_copy(update={"batch": batch}))
 
 
-def served_s(job: Job, name: str) -> float:
+def served_s(job: PlannedJob, name: str) -> float:
     """Estimate the seconds in which a teacher's servers score a whole batch."""
     server = job.config.teachers[name].serve
     assert server is not None
@@ -205,7 +205,7 @@ def served_s(job: Job, name: str) -> float:
     return load * flops / (hardware.flops * hardware.pass_share * width)
 
 
-def training_passes(job: Job) -> float:
+def training_passes(job: PlannedJob) -> float:
     """Return the cost of training on a sequence, in forward passes."""
     config = job.config
     passes: float = 3 if config.student.lora is None else 2  # frozen weights need no gradient
@@ -214,7 +214,7 @@ def training_passes(job: Job) -> float:
     return passes + {"none": 0, "selective": 0.75, "full": 1}[config.parallel.recompute]
 
 
-def publish_s(job: Job) -> float:
+def publish_s(job: PlannedJob) -> float:
     """Estimate the seconds of one weight sync."""
     config = job.config
     hardware = job.hardware
@@ -226,7 +226,7 @@ def publish_s(job: Job) -> float:
     return published * job.weight_bytes / rate
 
 
-def _waiting_s(job: Job, seconds: Mapping[str, float]) -> float:
+def _waiting_s(job: PlannedJob, seconds: Mapping[str, float]) -> float:
     """Estimate how long the trainers wait for rollouts, given the `seconds` of the other phases."""
     rollout = job.config.rollout
     assert rollout is not None
@@ -257,7 +257,7 @@ def _waiting_s(job: Job, seconds: Mapping[str, float]) -> float:
     return max(0.0, period_s - trainer_s) + tail_s(work) / job.config.steps
 
 
-def _overlapped_share(job: Job) -> float:
+def _overlapped_share(job: PlannedJob) -> float:
     """Return the fraction of a step's rollouts that can be scored before the last one finishes."""
     lengths = job.lengths
     tokens = job.sequences * (lengths.prompt + lengths.response)
@@ -305,7 +305,7 @@ def _local_parameters(spec: ModelSpec, parallel: ParallelConfig) -> float:
 
 
 def _pass_s(
-    job: Job,
+    job: PlannedJob,
     spec: ModelSpec,
     prompt: float,
     response: float,
@@ -330,7 +330,9 @@ def _pass_s(
     return replica_pass_s(job, spec, load * flops, load * tokens, batches)
 
 
-def replica_pass_s(job: Job, spec: ModelSpec, flops: float, tokens: float, batches: int) -> float:
+def replica_pass_s(
+    job: PlannedJob, spec: ModelSpec, flops: float, tokens: float, batches: int
+) -> float:
     """Estimate the seconds of a forward pass in which one replica runs `batches` micro-batches."""
     parallel = job.config.parallel
     hardware = job.hardware
@@ -348,7 +350,7 @@ def replica_pass_s(job: Job, spec: ModelSpec, flops: float, tokens: float, batch
     return (matmul_s + moved_bytes / hardware.node_link) * bubble
 
 
-def _shared_tokens(job: Job, prompt: float, response: float) -> float:
+def _shared_tokens(job: PlannedJob, prompt: float, response: float) -> float:
     """Estimate how many tokens per sequence are saved by sharing prefixes within a micro-batch."""
     batch = job.config.batch
     prefix = min(job.lengths.prefix, prompt)
@@ -359,7 +361,7 @@ def _shared_tokens(job: Job, prompt: float, response: float) -> float:
     return prompt - prefix / together - (prompt - prefix) / min(batch.responses, together)
 
 
-def update_s(job: Job) -> float:
+def update_s(job: PlannedJob) -> float:
     """Estimate the seconds to reduce fp32 gradients, update a shard and all-gather the weights."""
     parallel = job.config.parallel
     hardware = job.hardware
@@ -371,7 +373,7 @@ def update_s(job: Job) -> float:
     return moved_bytes / link + OPTIMIZER_TRAFFIC * parameters / shards / hardware.bandwidth
 
 
-def engine_model(job: Job) -> EngineModel:
+def engine_model(job: PlannedJob) -> EngineModel:
     """Derive an engine's costs from the model and the hardware."""
     rollout = job.config.rollout
     spec = job.student
@@ -400,7 +402,7 @@ def engine_model(job: Job) -> EngineModel:
     )
 
 
-def cache_bytes(job: Job) -> int:
+def cache_bytes(job: PlannedJob) -> int:
     """Return the KV cache bytes per token over all layers. Each GPU holds at least one KV head."""
     spec = job.student
     rollout = job.config.rollout
@@ -414,7 +416,7 @@ def cache_bytes(job: Job) -> int:
     return spec.cached_values(rollout.tp) * value_bytes + round(state_bytes / length)
 
 
-def cache_tokens(job: Job) -> float:
+def cache_tokens(job: PlannedJob) -> float:
     """Return an engine's KV cache capacity in tokens, negative if the weights do not fit."""
     rollout = job.config.rollout
     assert rollout is not None
@@ -424,7 +426,7 @@ def cache_tokens(job: Job) -> float:
     return (available - job.student.num_parameters * job.weight_bytes) / cache_bytes(job)
 
 
-def trainer_memory(job: Job) -> dict[str, float]:
+def trainer_memory(job: PlannedJob) -> dict[str, float]:
     """Estimate a trainer rank's memory in bytes, by part, on the fullest (first) pipeline stage."""
     config = job.config
     spec = job.student
@@ -451,7 +453,7 @@ def trainer_memory(job: Job) -> dict[str, float]:
     }
 
 
-def teacher_parameters(job: Job) -> list[float]:
+def teacher_parameters(job: PlannedJob) -> list[float]:
     """Count the parameters that one trainer rank holds of each distinct teacher."""
     config = job.config
     teachers = {model.path: job.teachers[name] for name, model in config.trainer_teachers.items()}
@@ -460,7 +462,7 @@ def teacher_parameters(job: Job) -> list[float]:
     return [_local_parameters(teacher, config.parallel) for teacher in teachers.values()]
 
 
-def _activation_bytes(job: Job) -> float:
+def _activation_bytes(job: PlannedJob) -> float:
     """Estimate the activation bytes per token: the inputs of norms, matmuls and attention.
 
     The first pipeline stage holds as many micro-batches as there are stages, so all layers count.
@@ -483,14 +485,14 @@ def _activation_bytes(job: Job) -> float:
     return job.weight_bytes * (spec.num_layers * stored + layer)
 
 
-def _trainer_cores(job: Job) -> float:
+def _trainer_cores(job: PlannedJob) -> float:
     """Return the number of CPU cores per trainer rank, or 1 on GPUs."""
     if not (cores := job.hardware.cores * len(job.layout.nodes)):
         return 1
     return min(job.config.parallel.threads or cores, cores / job.layout.trainer_world)
 
 
-def _engine_width(job: Job) -> float:
+def _engine_width(job: PlannedJob) -> float:
     """Return the number of GPUs or CPU cores per engine."""
     rollout = job.config.rollout
     assert rollout is not None

@@ -13,7 +13,7 @@ from megadistill.config.distillation import (
     TopKLoss,
 )
 from megadistill.launch.sbatch_options import memory_parameters
-from megadistill.planning.estimate import GIB, Job, teacher_parameters, trainer_memory
+from megadistill.planning.estimate import GIB, PlannedJob, teacher_parameters, trainer_memory
 from megadistill.planning.served import cpu_server_memory
 
 TOKEN_BYTES = 128
@@ -22,7 +22,7 @@ GPU_PROCESS_BYTES = 4e9
 """The assumed host memory of the libraries in a process that drives a GPU."""
 
 
-def batch_memory(job: Job) -> dict[str, float]:
+def batch_memory(job: PlannedJob) -> dict[str, float]:
     """Estimate the host bytes, by part, that a rank of the last pipeline stage holds of a batch.
 
     Each replica holds its share of the batch, and a packed copy of one micro-batch.
@@ -45,7 +45,7 @@ def batch_memory(job: Job) -> dict[str, float]:
     }
 
 
-def host_memory(job: Job) -> dict[str, float]:
+def host_memory(job: PlannedJob) -> dict[str, float]:
     """Estimate a trainer rank's host memory in bytes, by part."""
     device = trainer_memory(job)
     if job.hardware.cores:
@@ -59,7 +59,7 @@ def host_memory(job: Job) -> dict[str, float]:
     }
 
 
-def engine_memory(job: Job) -> float:
+def engine_memory(job: PlannedJob) -> float:
     """Estimate the host bytes of one engine with all its workers."""
     rollout = job.config.rollout
     if rollout is None:
@@ -71,7 +71,7 @@ def engine_memory(job: Job) -> float:
     return rollout.tp * GPU_PROCESS_BYTES + (rollout.placement == "colocated") * weights
 
 
-def node_memory(job: Job) -> float:
+def node_memory(job: PlannedJob) -> float:
     """Estimate the host bytes of the fullest node."""
     rank = sum(host_memory(job).values())
     engine = engine_memory(job)
@@ -84,7 +84,7 @@ def node_memory(job: Job) -> float:
     )
 
 
-def server_memory(job: Job) -> list[float]:
+def server_memory(job: PlannedJob) -> list[float]:
     """Estimate the host bytes of each teacher's server, in index order."""
     return [
         cpu_server_memory(job, name, server)
@@ -94,7 +94,7 @@ def server_memory(job: Job) -> list[float]:
     ]
 
 
-def host_problems(job: Job) -> list[str]:
+def host_problems(job: PlannedJob) -> list[str]:
     """Report if a node needs more host memory than the job requests from Slurm."""
     request = _requested_memory(job.config.cluster)
     needed = node_memory(job) / GIB
@@ -118,7 +118,7 @@ def _requested_memory(cluster: ClusterConfig) -> tuple[str, int] | None:
     return None
 
 
-def _table_bytes(job: Job) -> int:
+def _table_bytes(job: PlannedJob) -> int:
     """Return the bytes of top-K tables per token. An entry is an ID and a log-prob, of 4 each."""
     algorithm = job.config.algorithm
     if isinstance(algorithm, RaftConfig):
@@ -136,7 +136,7 @@ def _table_bytes(job: Job) -> int:
     return max([sampled, *(loss.size * (20 if loss.side == "student" else 8) for loss in tables)])
 
 
-def _state_bytes(job: Job) -> int:
+def _state_bytes(job: PlannedJob) -> int:
     """Return the bytes per token of a rank's slice of the teacher's last hidden state."""
     algorithm = job.config.algorithm
     fixed = algorithm.fixed_losses()

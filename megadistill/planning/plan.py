@@ -16,7 +16,7 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.metrics import read_metrics
-from megadistill.planning.estimate import GIB, Job, Lengths, step_seconds, trainer_memory
+from megadistill.planning.estimate import GIB, Lengths, PlannedJob, step_seconds, trainer_memory
 from megadistill.planning.gpus import requested_gpu
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
@@ -46,7 +46,7 @@ def make_job(
     *,
     prompt_tokens: float | None = None,
     response_tokens: float | None = None,
-) -> Job:
+) -> PlannedJob:
     """Collect everything that the estimates need.
 
     `hardware` defaults to the GPUs that `cluster` describes, or else to H100s, if the run has GPUs.
@@ -73,7 +73,7 @@ def make_job(
             log.warning("%s", gpu.assumption)
     else:
         machine = measured_cpu(student, config.precision, config.batch.micro_batch_tokens)
-    return Job(
+    return PlannedJob(
         config=config,
         student=student,
         teachers={key.removeprefix("teachers."): spec for key, spec in specs.items()},
@@ -103,7 +103,7 @@ def kept_fraction(config: RunConfig) -> float:
     return statistics.fmean(branch.mass or 1.0 for branch in branches) if branches else 1.0
 
 
-def show_plan(job: Job, price: float | None = None, run: RunDir | None = None) -> None:
+def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = None) -> None:
     """Print the estimates, next to the measurements of `run` if given, and any suggestions."""
     console = plain_console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
@@ -193,7 +193,7 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
     return length, statistics.fmean(answers or [0]), len(prefix)
 
 
-def _headline(job: Job) -> str:
+def _headline(job: PlannedJob) -> str:
     lengths = job.lengths
     cluster = job.config.cluster
     engines = job.config.rollout.engines if job.config.rollout else 0
@@ -250,7 +250,7 @@ def _median(run: RunDir, key: str) -> float:
     return statistics.median(row.get(key, 0.0) for row in rows) if rows else 0.0
 
 
-def _totals(job: Job, step_s: float, price: float | None) -> str:
+def _totals(job: PlannedJob, step_s: float, price: float | None) -> str:
     lengths = job.lengths
     steps = job.config.steps
     tokens = job.sequences * (lengths.response or lengths.answer)

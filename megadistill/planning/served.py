@@ -3,22 +3,22 @@
 from collections.abc import Iterator
 
 from megadistill.config.teachers import TeacherServerConfig
-from megadistill.planning.estimate import ENGINE_BYTES, GIB, Job, served_s
+from megadistill.planning.estimate import ENGINE_BYTES, GIB, PlannedJob, served_s
 
 
-def weight_bytes(job: Job, name: str) -> float:
+def weight_bytes(job: PlannedJob, name: str) -> float:
     """Return the size of a served teacher's weights, or 0 if its architecture is unknown."""
     precision = job.config.teachers[name].precision or job.config.precision
     spec = job.served.get(name)
     return spec.num_parameters * (4 if precision == "fp32" else 2) if spec else 0
 
 
-def cpu_server_memory(job: Job, name: str, server: TeacherServerConfig) -> float:
+def cpu_server_memory(job: PlannedJob, name: str, server: TeacherServerConfig) -> float:
     """Estimate the bytes of one server in a CPU run."""
     return weight_bytes(job, name) + server.kv_cache_gib * GIB + job.hardware.process_bytes
 
 
-def served_problems(job: Job) -> Iterator[str]:
+def served_problems(job: PlannedJob) -> Iterator[str]:
     """Describe the served teachers whose weights do not fit on their GPUs."""
     for name, server in dict(job.config.teacher_servers).items():
         available = server.tp * (server.memory_fraction * job.hardware.memory - ENGINE_BYTES)
@@ -31,7 +31,7 @@ def served_problems(job: Job) -> Iterator[str]:
             )
 
 
-def describe_scorers(job: Job) -> Iterator[str]:
+def describe_scorers(job: PlannedJob) -> Iterator[str]:
     """Describe the served teachers, other tokenizers and rewards, and what is not modeled."""
     for name, teacher in job.config.teachers.items():
         if teacher.endpoint is not None:

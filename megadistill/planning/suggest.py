@@ -13,7 +13,7 @@ from megadistill.launch.layout import layout
 from megadistill.planning.estimate import (
     ENGINE_BYTES,
     GIB,
-    Job,
+    PlannedJob,
     cache_tokens,
     step_seconds,
     trainer_memory,
@@ -40,7 +40,7 @@ CONTEXT = 8192
 """The minimum sequence length per context-parallel rank. Shorter sequences are not split."""
 
 
-def problems(job: Job) -> list[str]:
+def problems(job: PlannedJob) -> list[str]:
     """Describe everything that does not fit, each with the settings that would help."""
     messages = list(served_problems(job))
     parts = trainer_memory(job)
@@ -81,19 +81,19 @@ def problems(job: Job) -> list[str]:
     return messages
 
 
-def quickest(job: Job) -> Job | None:
+def quickest(job: PlannedJob) -> PlannedJob | None:
     """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
     fitting = (other for other in _candidates(job) if not problems(other))
     return min(fitting, key=lambda other: sum(step_seconds(other).values()), default=None)
 
 
-def differences(job: Job, other: Job) -> list[str]:
+def differences(job: PlannedJob, other: PlannedJob) -> list[str]:
     """Return the command-line overrides that turn `job` into `other`."""
     old, new = (leaves(each.config.model_dump(mode="json")) for each in (job, other))
     return [f"{key}={json.dumps(value)}" for key, value in new.items() if value != old[key]]
 
 
-def _candidates(job: Job) -> Iterator[Job]:
+def _candidates(job: PlannedJob) -> Iterator[PlannedJob]:
     """Yield every plausible layout, simplest first, so that the simplest wins a tie."""
     nodes = job.config.cluster.nodes
     gpus = 0 if job.hardware.cores else job.config.cluster.gpus_per_node
@@ -166,7 +166,7 @@ def process_counts(cores: int) -> list[int]:
     return sorted({size for size in SIZES if size <= cores} | eighths - {0})
 
 
-def _parallel_configs(job: Job) -> Iterator[ParallelConfig]:
+def _parallel_configs(job: PlannedJob) -> Iterator[ParallelConfig]:
     unchanged = job.config.parallel.model_dump(include={"threads", "keep_heap"})
     if cores := job.hardware.cores * job.config.cluster.nodes:
         yield from (

@@ -57,7 +57,7 @@ SLACK_TOKENS = 8
 """Extra context, because a prompt's text may take more tokens than were sampled for it."""
 
 
-class ModelArguments(ShardArguments):
+class CandidateArguments(ShardArguments):
     """The arguments that both kinds of shards have."""
 
     model: ModelArgument
@@ -68,7 +68,7 @@ class ModelArguments(ShardArguments):
     gpu: bool
 
 
-class SampleArguments(ModelArguments):
+class CandidateSampleArguments(CandidateArguments):
     """Arguments of a shard that samples slice `part` of `of` of `limit` candidates."""
 
     limit: int
@@ -82,7 +82,7 @@ class SampleArguments(ModelArguments):
     """0 if no answers are needed."""
 
 
-class ScoreArguments(ModelArguments):
+class CandidateScoreArguments(CandidateArguments):
     """Arguments of a shard that scores the candidates of one sampling shard."""
 
     items: Upstream
@@ -111,10 +111,10 @@ def rejection_reason(prompt: str, turn: UserTurn, min_words: int) -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Sampler:
+class CandidateSampler:
     """Samples prompts, and the answers to the usable ones, on one engine."""
 
-    arguments: SampleArguments
+    arguments: CandidateSampleArguments
     turn: UserTurn
     engine: BatchEngine
     context: int
@@ -194,7 +194,7 @@ class Sampler:
             yield response.key, rows[response.key] | answer
 
 
-def sample(directory: Path, arguments: SampleArguments) -> None:
+def sample(directory: Path, arguments: CandidateSampleArguments) -> None:
     """Run a sampling shard, skipping the candidates that are already saved."""
     indices = part_of(range(arguments.limit), arguments.part, arguments.of)
     key_of = RowNamer(arguments)
@@ -209,7 +209,7 @@ def sample(directory: Path, arguments: SampleArguments) -> None:
     context += SLACK_TOKENS
     engine = _start_engine(arguments, context)
     likeliest = engine.next_tokens(turn.prefix)
-    sampler = Sampler(
+    sampler = CandidateSampler(
         arguments=arguments,
         turn=turn,
         engine=engine,
@@ -225,7 +225,7 @@ def sample(directory: Path, arguments: SampleArguments) -> None:
     engine.close()
 
 
-def score(directory: Path, arguments: ScoreArguments) -> None:
+def score(directory: Path, arguments: CandidateScoreArguments) -> None:
     """Run a scoring shard: compute how much less likely its model finds each candidate's span.
 
     An answer's score is in nats. A prompt's is in nats per token, so that length is no advantage.
@@ -257,7 +257,7 @@ def score(directory: Path, arguments: ScoreArguments) -> None:
     engine.close()
 
 
-def _start_engine(arguments: ModelArguments, context: int) -> BatchEngine:
+def _start_engine(arguments: CandidateArguments, context: int) -> BatchEngine:
     model = arguments.model.served
     if context > model.max_model_len:
         raise ValueError(

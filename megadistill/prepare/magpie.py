@@ -119,7 +119,7 @@ def _plan(config: PromptsConfig) -> StagedWork:
     excluded = pool_fingerprints(PoolConfig(sources=config.exclude), "exclude")
     contents = (*_benchmark_hashes(config), *excluded)
     shared = {
-        key: candidates.ModelArguments(
+        key: candidates.CandidateArguments(
             model=ModelArgument.of(key, model),
             prefer=config.prefer if config.against else None,
             date=config.date,
@@ -147,7 +147,9 @@ def _plan(config: PromptsConfig) -> StagedWork:
     return work
 
 
-def _sample_shards(config: PromptsConfig, shared: candidates.ModelArguments) -> list[Shard[Any]]:
+def _sample_shards(
+    config: PromptsConfig, shared: candidates.CandidateArguments
+) -> list[Shard[Any]]:
     engine = config.model.engine
     make_shard = ShardMaker(gpu=shared.gpu, threads=engine.threads)
     num_shards = min(config.shards.count, config.num_candidates)
@@ -157,7 +159,7 @@ def _sample_shards(config: PromptsConfig, shared: candidates.ModelArguments) -> 
     )
     shards = []
     for part in range(num_shards):
-        arguments = candidates.SampleArguments(
+        arguments = candidates.CandidateSampleArguments(
             **dict(shared),
             limit=config.num_candidates,
             part=part,
@@ -172,12 +174,14 @@ def _sample_shards(config: PromptsConfig, shared: candidates.ModelArguments) -> 
     return shards
 
 
-def _score_shards(sampled: ShardedStage, shared: candidates.ModelArguments) -> list[Shard[Any]]:
+def _score_shards(sampled: ShardedStage, shared: candidates.CandidateArguments) -> list[Shard[Any]]:
     engine = shared.model.served.engine
     make_shard = ShardMaker(gpu=shared.gpu, threads=engine.threads)
     shards = []
     for part, shard in enumerate(sampled.shards):
-        arguments = candidates.ScoreArguments(**dict(shared), items=sampled.upstream([shard]))
+        arguments = candidates.CandidateScoreArguments(
+            **dict(shared), items=sampled.upstream([shard])
+        )
         shards.append(make_shard(f"score {part}", candidates.score, arguments, engine.tp))
     return shards
 

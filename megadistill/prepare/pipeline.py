@@ -21,7 +21,7 @@ from megadistill.prepare import card, conversations, files, mixture
 from megadistill.prepare.cleaning import Cleaner, Measure, describe_dropped
 from megadistill.prepare.overlap import BenchmarkItems
 from megadistill.prepare.texts import num_words
-from megadistill.support.atomic import atomic_files, remove_torn
+from megadistill.support.atomic import atomic_files, remove_incomplete
 
 log = logging.getLogger(__name__)
 NO_MIRROR = (
@@ -51,7 +51,7 @@ def run_preparation(config: PrepareConfig, download_only: bool = False) -> str:
             f"{min(conflicts)}: the output would overwrite this input file. Change `name` or "
             "`output_dir`."
         )
-    remove_torn(folder, config.name)
+    remove_incomplete(folder, config.name)
     try:
         with atomic_files(folder, config.name) as staging:
             write_format(staging)

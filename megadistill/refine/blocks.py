@@ -20,7 +20,7 @@ import pyarrow.parquet as pq
 from megadistill.compat import format_1_shards
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.workflow.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
-from megadistill.support.atomic import atomic_file, remove_torn
+from megadistill.support.atomic import atomic_file, remove_incomplete
 from megadistill.support.hashing import content_hash
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ class Blocks:
         self._columns = {**columns, KEY: "string"}
         self._pending: dict[int, dict[int, Row]] = {}
         self._saved: set[int] = set()
-        remove_torn(directory)
+        remove_incomplete(directory)
         (directory / FAILED).unlink(missing_ok=True)
         self._reuse_saved_rows()
         self._reuse_format_1_rows()

@@ -19,7 +19,7 @@ APOSTROPHE = "\u2019"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class RewriteRules:
     """Banned phrases and openings, and whether the final answer must be preserved."""
 
     phrases: Sequence[str]
@@ -27,7 +27,7 @@ class Rules:
     check_final_answer: bool
 
 
-def rejection_reason(text: str, answer: str, rules: Rules) -> str | None:
+def rejection_reason(text: str, answer: str, rules: RewriteRules) -> str | None:
     """Return the reason why `text` cannot replace `answer`, or None if it can."""
     lowered = text.lower().replace(APOSTROPHE, "'")
     if not text.strip():

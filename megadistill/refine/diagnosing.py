@@ -41,7 +41,7 @@ from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import without_reasoning
 from megadistill.refine.records import TOOL_CALL, load_records
 from megadistill.refine.report import write_report
-from megadistill.refine.similarity import Encoder, SentenceEncoder, Vectors, embed
+from megadistill.refine.similarity import SentenceEmbedder, SentenceEncoder, Vectors, embed
 from megadistill.refine.thinking import limit_of, rewriter_engine
 from megadistill.report import stats
 from megadistill.resolve import resolve
@@ -220,7 +220,9 @@ def answer_nlls(
     return [by_index.get(n) for n in range(len(joined))]
 
 
-def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: int) -> Values:
+def measure(
+    cases: pd.DataFrame, encoder: SentenceEmbedder, accept: float | None, seed: int
+) -> Values:
     """Compute the report's metrics from provenance rows joined with MODEL_COLUMNS."""
     scored = cases.dropna(subset=["raw_nll", "refined_nll"])
     changed = cases[cases.original != cases.refined]
@@ -251,7 +253,7 @@ def measure(cases: pd.DataFrame, encoder: Encoder, accept: float | None, seed: i
     }
 
 
-def embedding_stats(cases: pd.DataFrame, encoder: Encoder) -> Values:
+def embedding_stats(cases: pd.DataFrame, encoder: SentenceEmbedder) -> Values:
     """Compute the mean of 1 - cos(R, F), and the MMD^2 from R and from F to B."""
     raw, refined = (embed(list(cases[name]), encoder) for name in ("original", "refined"))
     divergence = 1 - np.einsum("nd,nd->n", raw, refined)

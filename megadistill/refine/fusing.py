@@ -24,7 +24,7 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
 from megadistill.launch.workflow.shards import Upstream
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
-from megadistill.refine.checking import Rules, rejection_reason
+from megadistill.refine.checking import RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes
 from megadistill.refine.thinking import CutThoughts, is_cut_candidate, limit_of
@@ -69,7 +69,7 @@ class FuseArguments(PartArguments):
     templates: tuple[str, str]
     """Hashes of the fusion template and the judge template."""
     models: dict[str, ModelArgument]
-    rules: Rules
+    rules: RewriteRules
     tau: float
     rewrites: Upstream
     similarities: Upstream
@@ -78,7 +78,7 @@ class FuseArguments(PartArguments):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
+class FusedAnswer:
     """A fused answer and the judges' scores for it."""
 
     text: str
@@ -102,7 +102,7 @@ class Fuser:
     models: Mapping[str, ChatModel]
     template: Template
     judge_template: Template
-    rules: Rules
+    rules: RewriteRules
     seed: int = 0
     thinking_max_tokens: int | None = None
 
@@ -112,7 +112,7 @@ class Fuser:
         The returned row holds the best candidate, or the reason why the original answer is kept.
         """
         usage = {name: Usage() for name in (self.settings.model, *self.settings.judges)}
-        candidates: list[Candidate] = []
+        candidates: list[FusedAnswer] = []
         try:
             for number in range(self.settings.rounds):
                 text, truncated = await self._attempt(record, rewrite, number, usage)
@@ -120,7 +120,7 @@ class Fuser:
                     "cut" if truncated else rejection_reason(text, record.raw_answer, self.rules)
                 )
                 scores = {} if fault else await self._judge(record, text, usage)
-                candidates.append(Candidate(text=text, fault=fault, scores=scores))
+                candidates.append(FusedAnswer(text=text, fault=fault, scores=scores))
                 if good_enough(candidates[-1], self.settings.accept):
                     break
             reason = None
@@ -204,18 +204,18 @@ def parse_score(text: str) -> float | None:
     return score if 0 <= score <= 1 else None
 
 
-def good_enough(candidate: Candidate, accept: float) -> bool:
+def good_enough(candidate: FusedAnswer, accept: float) -> bool:
     """Return whether the candidate's mean score is at least `accept`."""
     return candidate.mean is not None and candidate.mean >= accept - ROUNDING
 
 
-def best(candidates: Sequence[Candidate]) -> int | None:
+def best(candidates: Sequence[FusedAnswer]) -> int | None:
     """Return the index of the first candidate with the highest mean, or None if none was scored."""
     means = {n: mean for n, c in enumerate(candidates) if (mean := c.mean) is not None}
     return max(means, key=lambda n: (means[n], -n)) if means else None
 
 
-def _candidate_row(candidate: Candidate) -> Row:
+def _candidate_row(candidate: FusedAnswer) -> Row:
     scores = [{"judge": judge, "score": score} for judge, score in candidate.scores.items()]
     values = {"text": candidate.text, "fault": candidate.fault}
     return values | {"scores": scores, "mean": candidate.mean}

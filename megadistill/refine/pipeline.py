@@ -174,7 +174,7 @@ class Pipeline:
         for part, rewritten in zip(
             self.parts(records, len(rewrites.shards)), rewrites.shards, strict=True
         ):
-            arguments = similarity.MeasureArguments(
+            arguments = similarity.SimilarityArguments(
                 **dict(part),
                 settings=settings.model_copy(update={"tau": 0.0, "batch_size": 1}),
                 encoder=encoder,
@@ -268,7 +268,7 @@ def hashes_of(refined: RefinedArguments, stages: Sequence[ShardedStage]) -> str:
         match stage.shards[0].arguments:
             case rewriting.RewriteArguments() as args:
                 hashes[stage.name] = {"model": args.model, "template": args.template}
-            case similarity.MeasureArguments() as args:
+            case similarity.SimilarityArguments() as args:
                 hashes[stage.name] = {"encoder": args.encoder}
             case fusing.FuseArguments() as args:
                 models = {name: model.identity for name, model in sorted(args.models.items())}

@@ -32,7 +32,7 @@ from megadistill.inference.thought_limits import generate_with_thoughts
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import Runtime
 from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer
-from megadistill.refine.checking import Rules, rejection_reason
+from megadistill.refine.checking import RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
 from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine
 from megadistill.resolve import resolve
@@ -127,9 +127,9 @@ class Rewriter:
         return chat_options(record, self.settings.enable_thinking, self.date)
 
 
-def rules_of(settings: RewriteConfig) -> Rules:
+def rules_of(settings: RewriteConfig) -> RewriteRules:
     """Build the rejection rules from the config."""
-    return Rules(
+    return RewriteRules(
         phrases=settings.reject_phrases,
         openings=settings.reject_openings,
         check_final_answer=settings.check_final_answer,

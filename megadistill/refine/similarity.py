@@ -25,7 +25,7 @@ COLUMNS = {"index": "int64", "similarity": "float64"}
 """Output columns. `similarity` is null if the record has no usable rewrite."""
 
 
-class MeasureArguments(PartArguments):
+class SimilarityArguments(PartArguments):
     """Arguments of a filter shard."""
 
     settings: FilterConfig
@@ -37,7 +37,7 @@ class MeasureArguments(PartArguments):
     threads: Runtime[int]
 
 
-class Encoder(Protocol):
+class SentenceEmbedder(Protocol):
     """The interface of a sentence encoder."""
 
     window: int
@@ -55,7 +55,7 @@ def passes(similarity: float, tau: float) -> bool:
     return similarity >= tau - ROUNDING
 
 
-def embed(texts: Sequence[str], encoder: Encoder) -> Vectors:
+def embed(texts: Sequence[str], encoder: SentenceEmbedder) -> Vectors:
     """Embed texts as unit vectors [N, D].
 
     A long text is split into chunks, whose unit vectors are averaged and normalized again.
@@ -97,7 +97,9 @@ def _unit(vectors_ND: Vectors) -> Vectors:
     return units
 
 
-def similarities(first: Sequence[str], second: Sequence[str], encoder: Encoder) -> list[float]:
+def similarities(
+    first: Sequence[str], second: Sequence[str], encoder: SentenceEmbedder
+) -> list[float]:
     """Compute the cosine similarity of each pair of texts, Eq. (2)."""
     if not first:
         return []
@@ -107,7 +109,7 @@ def similarities(first: Sequence[str], second: Sequence[str], encoder: Encoder) 
 
 
 class SentenceEncoder:
-    """An `Encoder` backed by a sentence-transformers model."""
+    """An `SentenceEmbedder` backed by a sentence-transformers model."""
 
     def __init__(self, config: FilterConfig, *, gpu: bool, threads: int = 1) -> None:
         os.environ["TOKENIZERS_PARALLELISM"] = "false"
@@ -143,7 +145,7 @@ class SentenceEncoder:
         return np.asarray(vectors, dtype=np.float64)
 
 
-def measure(directory: Path, arguments: MeasureArguments) -> None:
+def measure(directory: Path, arguments: SimilarityArguments) -> None:
     """Run a filter shard: compute the similarity of each rewrite to its raw answer."""
     records = arguments.read()
     rewrites = read_blocks(arguments.rewrites.outputs)

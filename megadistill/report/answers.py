@@ -17,7 +17,7 @@ from megadistill.support.terminal import plain_text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class ShownAnswer:
     """One model's answer to one prompt."""
 
     text: str
@@ -30,7 +30,7 @@ class AnsweredPrompt:
 
     pool: str
     prompt: str
-    answers: Mapping[str, Answer]
+    answers: Mapping[str, ShownAnswer]
     """Column heading -> the answer of that model."""
 
 
@@ -79,6 +79,6 @@ def answer_tables(name: str, answers: SideBySide) -> Iterator[RenderableType]:
             yield plain_text(f"Pool {pool} holds out {shown} of the {count} prompts asked for.")
 
 
-def _cell(answer: Answer, max_tokens: int) -> Text:
+def _cell(answer: ShownAnswer, max_tokens: int) -> Text:
     note = f" [truncated at {max_tokens} tokens]" if answer.is_truncated else ""
     return Text.assemble(plain_text(answer.text), (note, "dim"))

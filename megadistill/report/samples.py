@@ -39,7 +39,7 @@ class Token:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Example:
+class RolloutExample:
     """One rollout."""
 
     why: str
@@ -55,15 +55,15 @@ class Example:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Group:
+class ExampleGroup:
     """Examples of one branch at one step."""
 
     branch: str
     step: int
-    examples: Sequence[Example]
+    examples: Sequence[RolloutExample]
 
 
-def sample_groups(run: RunDir, config: RunConfig) -> list[Group]:
+def sample_groups(run: RunDir, config: RunConfig) -> list[ExampleGroup]:
     """Pick examples from each branch's first and last step."""
     wanted = _steps_to_show(run)
     if not wanted:
@@ -73,7 +73,7 @@ def sample_groups(run: RunDir, config: RunConfig) -> list[Group]:
     for step, branch in wanted[:MAX_GROUPS]:
         examples = _examples(run.rollout_file(step), branch, decode)
         if examples:
-            groups.append(Group(branch=branch, step=step, examples=examples))
+            groups.append(ExampleGroup(branch=branch, step=step, examples=examples))
     return groups
 
 
@@ -122,7 +122,7 @@ def _steps_to_show(run: RunDir) -> list[tuple[int, str]]:
     ]
 
 
-def _examples(file: Path, branch: str, decode: Decode) -> list[Example]:
+def _examples(file: Path, branch: str, decode: Decode) -> list[RolloutExample]:
     """Choose a branch's examples. The file is read twice, so that it need not fit in memory."""
     summaries = []
     means = []
@@ -197,7 +197,7 @@ def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float | None]) -> di
     return chosen
 
 
-def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Example:
+def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> RolloutExample:
     count = min(len(row["response_ids"]), MAX_TOKENS)
     texts = decode(row["response_ids"][:count])
     aligned_R = _aligned(row)
@@ -215,7 +215,7 @@ def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> Examp
         )
         for index, text in enumerate(texts)
     ]
-    return Example(
+    return RolloutExample(
         why=why,
         prompt=prompt_text(row["messages"]),
         tokens=tokens,

@@ -62,7 +62,7 @@ class Response:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class RewardResult:
     """The result of scoring one response with one function."""
 
     value: float | None = None
@@ -73,7 +73,7 @@ class Outcome:
     """The values that the function passed to `log_metric`."""
 
 
-Reward = Callable[[Response], Outcome]
+Reward = Callable[[Response], RewardResult]
 
 
 def load_reward(config: RewardConfig) -> Reward:
@@ -90,7 +90,7 @@ def load_reward(config: RewardConfig) -> Reward:
     if config.kind == "ifeval":
         ifeval.checker()
     verify = partial(_match, config) if isinstance(config, MatchReward) else VERIFIERS[config.kind]
-    return lambda response: Outcome(value=verify(response))
+    return lambda response: RewardResult(value=verify(response))
 
 
 def load_custom(config: CustomConfig) -> Callable[..., Any]:
@@ -121,7 +121,7 @@ def _call_custom(
     takes_any: bool,
     bound: Collection[str],
     response: Response,
-) -> Outcome:
+) -> RewardResult:
     """Call a function as TRL's `GRPOTrainer` would for a batch of one response."""
     metrics: dict[str, float] = {}
     # As in a dataset, a column that this row lacks is None.
@@ -143,7 +143,7 @@ def _call_custom(
     if inspect.iscoroutine(result):
         result = _event_loop().run_until_complete(result)
     finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
-    return Outcome(value=_only_value(result), metrics=finite)
+    return RewardResult(value=_only_value(result), metrics=finite)
 
 
 @lru_cache(maxsize=1)

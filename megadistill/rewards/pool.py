@@ -15,7 +15,7 @@ from multiprocessing import Pipe
 import psutil
 
 from megadistill.config.rewards import RewardConfig
-from megadistill.rewards.functions import Outcome, Response
+from megadistill.rewards.functions import Response, RewardResult
 
 START_TIMEOUT_S = 600.0
 """Time limit for a worker to import its function."""
@@ -37,7 +37,7 @@ class RewardPool:
         for worker in self._workers:
             worker.wait_until_ready()
 
-    def submit(self, response: Response) -> Future[Outcome]:
+    def submit(self, response: Response) -> Future[RewardResult]:
         """Queue a response. Its time limit starts when a worker takes it."""
         return self._threads.submit(self._score, response)
 
@@ -47,7 +47,7 @@ class RewardPool:
         for worker in self._workers:
             worker.stop()
 
-    def _score(self, response: Response) -> Outcome:
+    def _score(self, response: Response) -> RewardResult:
         worker = self._idle.get()
         try:
             return worker.score(response)
@@ -71,7 +71,7 @@ class _Worker:
             raise ValueError(f"{self._key}: the function could not be loaded: {error}")
         self._is_ready = True
 
-    def score(self, response: Response) -> Outcome:
+    def score(self, response: Response) -> RewardResult:
         if self._process.poll() is not None:
             self._link.close()
             self._start()
@@ -102,13 +102,13 @@ class _Worker:
         self._link.send(self._config)
         self._is_ready = False
 
-    def _receive(self, timeout_s: float) -> Outcome:
+    def _receive(self, timeout_s: float) -> RewardResult:
         try:
             if self._link.poll(timeout_s):
-                outcome: Outcome = self._link.recv()
+                outcome: RewardResult = self._link.recv()
                 return outcome
         except (EOFError, ConnectionError):
             self.stop()
-            return Outcome(error=f"its process ended with code {self._process.returncode}")
+            return RewardResult(error=f"its process ended with code {self._process.returncode}")
         self.stop()
-        return Outcome(error=f"it took more than {timeout_s:g} s")
+        return RewardResult(error=f"it took more than {timeout_s:g} s")

@@ -14,7 +14,7 @@ from megadistill.config.rewards import CustomReward
 from megadistill.data.records import accepted_answers
 from megadistill.inference.thought_limits import are_most
 from megadistill.inference.thoughts import response_text, split_thought
-from megadistill.rewards.functions import Outcome, Response
+from megadistill.rewards.functions import Response, RewardResult
 from megadistill.rewards.pool import RewardPool
 from megadistill.types import Rollout
 
@@ -42,7 +42,7 @@ class _Tally:
     first_error: str = ""
     metrics: dict[str, list[float]] = field(default_factory=dict)
 
-    def add(self, outcome: Outcome, prompt_id: str) -> None:
+    def add(self, outcome: RewardResult, prompt_id: str) -> None:
         self.count += 1
         self.num_scored += outcome.value is not None
         if outcome.error is not None:

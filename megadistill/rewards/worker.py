@@ -1,7 +1,7 @@
 """A process that runs one reward function: `python -m megadistill.rewards.worker DESCRIPTOR`.
 
 It receives the function's config and then responses over the socket `DESCRIPTOR`, and answers each
-with an `Outcome`. It exits when the socket is closed.
+with an `RewardResult`. It exits when the socket is closed.
 """
 
 import random
@@ -13,7 +13,7 @@ from multiprocessing.connection import Connection
 
 import numpy as np
 
-from megadistill.rewards.functions import Outcome, Response, Reward, load_reward
+from megadistill.rewards.functions import Response, Reward, RewardResult, load_reward
 from megadistill.support.extensions import ExtensionError, user_code
 
 
@@ -22,14 +22,14 @@ def serve(link: Connection) -> None:
     try:
         reward = load_reward(link.recv())
     except ValueError as error:
-        link.send(Outcome(error=str(error)))
+        link.send(RewardResult(error=str(error)))
         return
-    link.send(Outcome())
+    link.send(RewardResult())
     while True:
         link.send(_score(reward, link.recv()))
 
 
-def _score(reward: Reward, response: Response) -> Outcome:
+def _score(reward: Reward, response: Response) -> RewardResult:
     # A function that draws random numbers must give the same reward after a resume.
     seed = zlib.crc32(repr((response.step, response.messages, response.token_ids)).encode())
     random.seed(seed)
@@ -38,7 +38,7 @@ def _score(reward: Reward, response: Response) -> Outcome:
         with user_code("it"):
             return reward(response)
     except ExtensionError as error:
-        return Outcome(error=str(error).removeprefix("import_path: "))
+        return RewardResult(error=str(error).removeprefix("import_path: "))
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ class Job:
 
 
 @dataclass(slots=True)
-class Batch:
+class StepJobs:
     """The jobs that can join one step."""
 
     size: int
@@ -81,8 +81,8 @@ class Scheduler:
         self._num_steps = num_steps
         # If no job is ever carried, groups stay whole anyway, and their jobs can be scored at once.
         self._group_sizes = (group_sizes or {}) if self._carry else {}
-        self._batches: dict[int, Batch] = {}
-        self._batch_of: dict[Job, Batch] = {}
+        self._batches: dict[int, StepJobs] = {}
+        self._batch_of: dict[Job, StepJobs] = {}
 
     def steps_ahead(self, step: int) -> range:
         """Return the later steps that may be sampled once `step` has begun."""
@@ -123,7 +123,7 @@ class Scheduler:
             if job.step < step:
                 self.carried.append(job)
             else:
-                batch = self._batches.setdefault(job.step, Batch(size=0))
+                batch = self._batches.setdefault(job.step, StepJobs(size=0))
                 batch.size += 1
                 self._add(batch, job.index, job)
 
@@ -209,7 +209,7 @@ class Scheduler:
         )
         return max(ages, default=0)
 
-    def _open(self, step: int) -> Batch:
+    def _open(self, step: int) -> StepJobs:
         """Return the batch of `step`, after adding the jobs that were carried from its pools."""
         batch = self._batches[step]
         if batch.has_carried or self._carry is None:
@@ -232,7 +232,7 @@ class Scheduler:
                 break
         return pools
 
-    def _add(self, batch: Batch, index: int, job: Job) -> None:
+    def _add(self, batch: StepJobs, index: int, job: Job) -> None:
         batch.jobs[index] = job
         batch.num_finished += job.is_ready
         self._batch_of[job] = batch

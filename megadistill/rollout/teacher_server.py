@@ -26,7 +26,13 @@ from megadistill.config import RunConfig
 from megadistill.resolve import teacher_directory
 from megadistill.rollout import frames, wire
 from megadistill.rollout.backend.vllm_arguments import unused_by_vllm, vllm_environment
-from megadistill.rollout.server.serve import WAKE_EVERY_S, Job, WebServer, application, read_frame
+from megadistill.rollout.server.serve import (
+    WAKE_EVERY_S,
+    QueuedRequest,
+    WebServer,
+    application,
+    read_frame,
+)
 from megadistill.rollout.vllm_server import LOCALHOST, follow_parent
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
@@ -35,13 +41,13 @@ from megadistill.support.listening import listen_address
 
 log = logging.getLogger("megadistill.rollout.teacher_server")
 
-SCORE = TypeAdapter(wire.Score)
+SCORE = TypeAdapter(wire.ScoreBatch)
 
 
 class ScoringEngine(Protocol):
     """The interface that the server needs from a teacher's engine."""
 
-    def score(self, body: wire.Score) -> Iterator[wire.Scores | wire.Alive]: ...
+    def score(self, body: wire.ScoreBatch) -> Iterator[wire.SequenceScores | wire.Alive]: ...
     def close(self) -> None: ...
 
 
@@ -50,7 +56,7 @@ class TeacherServer:
 
     def __init__(self, engine: ScoringEngine, token: str, host: str) -> None:
         self._engine = engine
-        self._jobs: queue.Queue[Job] = queue.Queue()
+        self._jobs: queue.Queue[QueuedRequest] = queue.Queue()
         self._progress = 0
         """A counter that the engine's thread advances for as long as it is not stuck."""
         app = application(token)
@@ -74,15 +80,15 @@ class TeacherServer:
                 raise
             job.cancelled.set()  # This ends its heartbeats.
 
-    def _serve(self, job: Job) -> None:
-        assert isinstance(job.body, wire.Score)
+    def _serve(self, job: QueuedRequest) -> None:
+        assert isinstance(job.body, wire.ScoreBatch)
         if job.cancelled.is_set():
             return
         # Sending each line at once would make the two threads compete for the GIL.
         lines = []
         for line in self._engine.score(job.body):
             self._progress += 1
-            if isinstance(line, wire.Scores):
+            if isinstance(line, wire.SequenceScores):
                 lines.append(line)
         for line in lines:
             job.answer(line)
@@ -90,12 +96,12 @@ class TeacherServer:
 
     async def _handle(self, request: Request) -> Response:
         body = await read_frame(request, SCORE)
-        job = Job("/score", body, asyncio.get_running_loop(), framed=True)
+        job = QueuedRequest("/score", body, asyncio.get_running_loop(), framed=True)
         self._jobs.put(job)
         self._send_heartbeats(job, self._progress)
         return StreamingResponse(_stream(job), media_type=frames.MEDIA_TYPE)
 
-    def _send_heartbeats(self, job: Job, progress: int) -> None:
+    def _send_heartbeats(self, job: QueuedRequest, progress: int) -> None:
         """Send `Alive` while the engine makes progress, even on the requests before this one."""
         if job.cancelled.is_set():
             return
@@ -104,7 +110,7 @@ class TeacherServer:
         job.loop.call_later(wire.HEARTBEAT_S, self._send_heartbeats, job, self._progress)
 
 
-async def _stream(job: Job) -> AsyncIterator[bytes]:
+async def _stream(job: QueuedRequest) -> AsyncIterator[bytes]:
     """Yield a job's response, with all the lines that are ready in each chunk."""
     try:
         while True:

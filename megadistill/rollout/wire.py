@@ -374,7 +374,7 @@ class ScoredSpan(Message):
         return self
 
 
-class Score(Message):
+class ScoreBatch(Message):
     """Sequences for a teacher to score as one batch."""
 
     sequences: Annotated[list[ScoredSpan], Field(min_length=1)]
@@ -382,7 +382,7 @@ class Score(Message):
     """Number of most probable tokens to return at each position."""
 
 
-class Scores(Message):
+class SequenceScores(Message):
     """A teacher's log-probs of one sequence."""
 
     kind: Literal["scores"] = "scores"
@@ -433,7 +433,8 @@ class Failure(Message):
 
 BatchLine = Opened | Header | Paused | Snapshot | End | Failure
 Line = Annotated[
-    BatchLine | Held | Sequence | Scores | Alive | Loaded | Done, Field(discriminator="kind")
+    BatchLine | Held | Sequence | SequenceScores | Alive | Loaded | Done,
+    Field(discriminator="kind"),
 ]
 
 
@@ -458,7 +459,7 @@ class EngineAddress(Message):
     """The reason why it could not start. In that case `port` is 0."""
 
 
-Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty | Score
-FRAMED = (Open, Add, Keys, Hold, Score)
+Body = Open | Add | Keys | Hold | Generate | More | Weights | Meeting | Stream | Empty | ScoreBatch
+FRAMED = (Open, Add, Keys, Hold, ScoreBatch)
 """The requests that are sent as binary frames."""
 LINE: TypeAdapter[Line] = TypeAdapter(Line)

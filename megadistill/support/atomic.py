@@ -1,7 +1,7 @@
 """Atomic writes of files and directories: write under a temporary name, then rename.
 
 The temporary name is `.NAME.RANDOM.tmp`, in the target's directory. It is deleted after an error,
-and `remove_torn` deletes the ones that killed writers leave behind. `sync=False` skips the fsync,
+and `remove_incomplete` deletes the ones that killed writers leave behind. `sync=False` skips the fsync,
 which can take a minute on a busy disk. Use it for data that need not survive a machine crash.
 """
 
@@ -64,7 +64,7 @@ def link_or_copy(source: Path, target: Path) -> None:
 def atomic_files(folder: Path, name: str) -> Iterator[Path]:
     """Yield a temporary directory whose files move into `folder` only if the block succeeds.
 
-    They replace files of the same name. `name` is the name under which `remove_torn` finds the
+    They replace files of the same name. `name` is the name under which `remove_incomplete` finds the
     leftovers of a killed writer.
     """
     folder.mkdir(parents=True, exist_ok=True)
@@ -123,13 +123,13 @@ def move_directory(source: Path, target: Path) -> None:
         try:
             source.rename(target)
         except OSError:
-            remove_torn(target.parent, target.name)
+            remove_incomplete(target.parent, target.name)
             with atomic_directory(target) as temporary:
                 shutil.copytree(source, temporary, dirs_exist_ok=True)
     discard(source, has_copy, ignore_errors=True)
 
 
-def remove_torn(directory: Path, name: str = "*") -> None:
+def remove_incomplete(directory: Path, name: str = "*") -> None:
     """Delete the temporary files and directories of `name` that killed writers left behind.
 
     A directory that is still being written is locked and therefore kept. Files have no such
@@ -158,7 +158,7 @@ def sync_tree(directory: Path) -> dict[str, int]:
 
 @contextmanager
 def _new_directory(temporary: Path, target: Path) -> Iterator[None]:
-    """Create the temporary directory and lock it, so that `remove_torn` leaves it alone."""
+    """Create the temporary directory and lock it, so that `remove_incomplete` leaves it alone."""
     with _errors_name_target(temporary, target):
         temporary.mkdir()
         with try_lock_directory(temporary):

@@ -11,7 +11,7 @@ from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import imitated_models
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.trainer.parts import Parts
 
 
@@ -67,7 +67,7 @@ def export(parts: Parts, target: Path) -> None:
             pass  # Every rank must take part in all the gathers.
         return
     if student.lora is not None and adapter_only:
-        remove_torn(target.parent, target.name)
+        remove_incomplete(target.parent, target.name)
         with atomic_directory(target) as directory:
             write_adapter(directory, tensors, student.lora, student.path)
             base = resolve("model", student.path)

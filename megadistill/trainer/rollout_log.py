@@ -23,7 +23,7 @@ import pyarrow as pa
 
 from megadistill.rollout.store import ROLLOUT_SCHEMA, columns, record_batches, write_parquet
 from megadistill.rundir import RunDir
-from megadistill.support.atomic import atomic_file, remove_torn
+from megadistill.support.atomic import atomic_file, remove_incomplete
 from megadistill.trainer.collect import Batch
 from megadistill.types import Rollout
 
@@ -165,7 +165,7 @@ def _batches(entries: Sequence[_Entry]) -> Iterator[pa.RecordBatch]:
 
 
 def _write_step(file: Path, batches: Iterator[pa.RecordBatch]) -> None:
-    remove_torn(file.parent, file.name)
+    remove_incomplete(file.parent, file.name)
     with atomic_file(file, sync=False) as temporary:
         write_parquet(temporary, SCHEMA, batches)
 

@@ -10,7 +10,7 @@ from megadistill.algorithms.peers import shared_errors
 from megadistill.algorithms.protocol import ScoringPlan
 from megadistill.data.tokens.teacher_view import TeacherViews, paired
 from megadistill.rewards.rewarder import Rewarder, Rewards
-from megadistill.trainer.teachers import Answer, Question, Teachers
+from megadistill.trainer.teachers import Question, Teachers, TeacherScores
 from megadistill.trainer.timing import timed
 from megadistill.types import (
     FloatArray,
@@ -192,7 +192,7 @@ class RolloutScorer:
         spans: Mapping[int, TokenSpan],
         student: Mapping[int, TokenScores],
         times: dict[str, float],
-    ) -> dict[str, Callable[[], list[Answer]]]:
+    ) -> dict[str, Callable[[], list[TeacherScores]]]:
         """Ask each group's teacher, also about the student's top-K IDs if the algorithm says so."""
         plan = self.plan
         top = {index: s.top_k.ids_RK for index, s in student.items() if s.top_k}
@@ -237,9 +237,9 @@ class RolloutScorer:
         return rows
 
 
-def _unscored(rollout: Rollout) -> Answer:
+def _unscored(rollout: Rollout) -> TeacherScores:
     """Return the stand-in for the teacher's scores in a branch that has none."""
-    return Answer(
+    return TeacherScores(
         scores=TokenScores(logprobs_R=rollout.logprobs_R),
         aligned_R=np.zeros(len(rollout.logprobs_R), bool),
     )

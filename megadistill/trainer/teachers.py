@@ -36,7 +36,7 @@ class Question:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Answer:
+class TeacherScores:
     """A teacher's scores of one response, at the student's positions and IDs."""
 
     scores: TokenScores
@@ -65,7 +65,7 @@ class Teachers:
         request: ScoreRequest,
         *,
         at_ids: bool = False,
-    ) -> Callable[[], list[Answer]]:
+    ) -> Callable[[], list[TeacherScores]]:
         """Have a teacher score this replica's responses, and return a function for the answers.
 
         A served teacher works in the background until then. Both calls must be made on all ranks.
@@ -74,13 +74,13 @@ class Teachers:
         ids = [question.ids_RK for question in questions if question.ids_RK is not None]
         if (aligner := self.aligners.get(name)) is None:
             wait = self._start(replica, name, spans, request, ids if at_ids else None)
-            return lambda: [Answer(scores=self._known(name, scores)) for scores in wait()]
+            return lambda: [TeacherScores(scores=self._known(name, scores)) for scores in wait()]
         alignments = [self._align(name, question) for question in questions]
         spans = list(map(Alignment.span, alignments, spans))
         ids = list(map(aligner.teacher_ids, alignments, ids))
         wait = self._start(replica, name, spans, request, ids if at_ids else None)
         return lambda: [
-            Answer(
+            TeacherScores(
                 scores=aligner.student_scores(alignment, scores, asked.rollout, asked.ids_RK),
                 aligned_R=alignment.aligned_R,
             )

@@ -45,7 +45,7 @@ ADVICE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Placement:
+class EngineGpus:
     """The GPUs of a vLLM engine. The trainer is always on GPU 0."""
 
     name: str
@@ -58,16 +58,16 @@ class Placement:
         return self.gpus == (0,)
 
 
-def placements(context: StageContext) -> list[Placement]:
+def placements(context: StageContext) -> list[EngineGpus]:
     """List the placements that this machine has enough GPUs for."""
     if not context.gpu:
-        return [Placement(name="")]
+        return [EngineGpus(name="")]
     count = torch.cuda.device_count()
-    available = [Placement(name="colocated: ", gpus=(0,))]
+    available = [EngineGpus(name="colocated: ", gpus=(0,))]
     if count > 1:
-        available.append(Placement(name="own GPU: ", gpus=(1,)))
+        available.append(EngineGpus(name="own GPU: ", gpus=(1,)))
     if count > 2:
-        available.append(Placement(name="tp 2: ", gpus=(1, 2)))
+        available.append(EngineGpus(name="tp 2: ", gpus=(1, 2)))
     return available
 
 
@@ -84,7 +84,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
         yield needs_gpu("CUDA engines, sleep and wake, NCCL, tp 2")
 
 
-def make_run(context: StageContext, placement: Placement) -> RunDir:
+def make_run(context: StageContext, placement: EngineGpus) -> RunDir:
     """Create a run directory whose student both the trainer and the engine load."""
     rollout = {
         "placement": "colocated" if placement.shared else "dedicated",
@@ -106,7 +106,7 @@ def make_run(context: StageContext, placement: Placement) -> RunDir:
 
 
 @contextmanager
-def serving(run: RunDir, placement: Placement) -> Iterator[None]:
+def serving(run: RunDir, placement: EngineGpus) -> Iterator[None]:
     """Start the engine process, and kill it on exit."""
     with run.log_file("engine-0", 0).open("wb") as log:
         process = subprocess.Popen(
@@ -122,7 +122,7 @@ def serving(run: RunDir, placement: Placement) -> Iterator[None]:
         process.wait()
 
 
-def compare(run: RunDir, placement: Placement) -> Iterator[Finding]:
+def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
     """Compare the engine's log-probs with the trainer's, before and after weight sync."""
     start = time.monotonic()
     config = run.load_config()
@@ -147,7 +147,7 @@ Way = Callable[[int], int]
 
 
 def weight_sync_methods(
-    trainer: Engine, pool: EnginePool, run: RunDir, placement: Placement
+    trainer: Engine, pool: EnginePool, run: RunDir, placement: EngineGpus
 ) -> dict[str, Way]:
     """Return the placement's weight sync methods. NCCL cannot send within a single GPU."""
 

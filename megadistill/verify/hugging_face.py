@@ -13,7 +13,7 @@ from megadistill.convert.tensor_names import is_encoder, plain_name
 from megadistill.resolve import read_settings
 from megadistill.support.text_config import is_wrapper
 from megadistill.types import Sample, TokenSpan
-from megadistill.verify.parity import Measured
+from megadistill.verify.parity import ParityValues
 
 
 def read_model(
@@ -70,7 +70,7 @@ def gradients_of(model: torch.nn.Module) -> dict[str, Tensor]:
 
 def measure_oracle(
     model_dir: Path, samples: Sequence[Sample], dtype: torch.dtype, device: str
-) -> Measured:
+) -> ParityValues:
     """Run each sample without packing. The loss is `-sum(weights * log-probs)`."""
     model = read_model(model_dir, dtype, device)
     logprobs = []
@@ -82,4 +82,4 @@ def measure_oracle(
         logprobs.append(rows.detach().cpu().numpy())
         loss += sample_loss.item()
     gradients = {name: tensor.float().cpu().numpy() for name, tensor in gradients_of(model).items()}
-    return Measured(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)
+    return ParityValues(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)

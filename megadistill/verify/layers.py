@@ -20,7 +20,7 @@ from megadistill.verify.findings import StageContext, at_most, needs_gpu
 from megadistill.verify.hugging_face import measure_oracle
 from megadistill.verify.parity import (
     Layout,
-    Measured,
+    ParityValues,
     measure_all,
     measure_engine,
     random_samples,
@@ -58,14 +58,14 @@ class Case:
     device: str
     precision: Literal["fp32", "bf16"]
     samples: Sequence[Sample]
-    expected: Measured
+    expected: ParityValues
     limits: Mapping[str, float]
 
     def config(self, layout: Layout) -> Any:
         """Build the config of a run with this model and `layout`."""
         return run_config(self.directory, layout, device=self.device, precision=self.precision)
 
-    def judged(self, found: Measured, layout: str = "alone") -> Iterator[Finding]:
+    def judged(self, found: ParityValues, layout: str = "alone") -> Iterator[Finding]:
         """Compare the results of a layout with the reference."""
         for quantity, gap in gaps(found, self.expected, self.samples).items():
             yield at_most(f"{self.name}, {layout}: {quantity}", gap, self.limits[quantity], ADVICE)
@@ -126,7 +126,9 @@ def make_case(
     )
 
 
-def gaps(found: Measured, expected: Measured, samples: Sequence[Sample]) -> dict[str, float]:
+def gaps(
+    found: ParityValues, expected: ParityValues, samples: Sequence[Sample]
+) -> dict[str, float]:
     """Compute the errors of `found` against `expected`.
 
     These are the mean log-prob error in nats, the loss error divided by the total absolute token

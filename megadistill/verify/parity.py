@@ -33,7 +33,7 @@ MICRO_BATCH_TOKENS = 48
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
+class ParityValues:
     """The log-probs, loss and gradients that one implementation computes for some samples."""
 
     logprobs: FloatArray
@@ -100,19 +100,19 @@ def nll(
     }
 
 
-def measure_engine(config: RunConfig, samples: Sequence[Sample]) -> Measured:
+def measure_engine(config: RunConfig, samples: Sequence[Sample]) -> ParityValues:
     """Measure a run's student. This is a collective operation; rank 0 gets the gradients."""
     engine = Engine(config)
     logprobs = engine.score(STUDENT, [sample.span for sample in samples])
     loss = engine.measure(samples, nll)["loss"]
     gradients = {n: t.float().cpu().numpy() for n, t in engine.gradients(samples, nll)}
     engine.close()
-    return Measured(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)
+    return ParityValues(logprobs=np.concatenate(logprobs), loss=loss, gradients=gradients)
 
 
 def measure_all(
     configs: Sequence[tuple[RunConfig, int]], samples: Sequence[Sample]
-) -> list[Measured]:
+) -> list[ParityValues]:
     """Measure each config in turn, each with its own rendezvous port. Call this on every rank."""
     results = []
     for config, port in configs:

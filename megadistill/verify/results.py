@@ -19,14 +19,14 @@ from megadistill.support.escaping import markdown_text, single_line
 from megadistill.support.terminal import plain_text
 from megadistill.verify.doctor import COLOURS, STACK, Finding
 from megadistill.verify.findings import Device
-from megadistill.verify.stages import Outcome
+from megadistill.verify.stages import StageResult
 
 WORDS = {"pass": "passed", "warn": "warning", "fail": "failed", "skip": "skipped"}
 MAX_SHOWN = 2
 """Number of measurements in a stage's summary line. The files list all of them."""
 
 
-def write_results(folder: Path, device: Device, outcomes: Sequence[Outcome]) -> None:
+def write_results(folder: Path, device: Device, outcomes: Sequence[StageResult]) -> None:
     """Write `verify.json` and `verify.md` with the outcomes so far."""
     report = {"date": date.today().isoformat(), "device": device, **machine()}
     stages = [{**asdict(outcome), "verdict": outcome.verdict} for outcome in outcomes]
@@ -52,7 +52,7 @@ def processor_name() -> str:
     return next(named, platform.machine())
 
 
-def stage_summary(outcome: Outcome) -> tuple[str, str]:
+def stage_summary(outcome: StageResult) -> tuple[str, str]:
     """Return a stage's summary, and the advice for its first warning or failure."""
     problems = [finding for finding in outcome.findings if finding.verdict in ("warn", "fail")]
     numbers = [f for f in outcome.findings if f.value is not None] or list(outcome.findings)
@@ -64,7 +64,7 @@ def stage_summary(outcome: Outcome) -> tuple[str, str]:
     return text, next((finding.advice for finding in problems), "")
 
 
-def table(outcomes: Sequence[Outcome]) -> Table:
+def table(outcomes: Sequence[StageResult]) -> Table:
     """Format the outcomes as a table with one row per stage."""
     result = Table(box=None, pad_edge=False)
     for heading in ("", "stage", "seconds", "found", "what to do"):
@@ -76,7 +76,7 @@ def table(outcomes: Sequence[Outcome]) -> Table:
     return result
 
 
-def markdown(report: dict[str, Any], outcomes: Sequence[Outcome]) -> Iterator[str]:
+def markdown(report: dict[str, Any], outcomes: Sequence[StageResult]) -> Iterator[str]:
     """Yield the Markdown report: the machine, a summary of each stage, and all findings."""
     versions = ", ".join(f"{name} {version}" for name, version in report["versions"].items())
     hardware = [report["hardware"]["processor"], *report["hardware"]["gpus"]]

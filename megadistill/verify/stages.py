@@ -41,7 +41,7 @@ LIMITS_S: Mapping[str, Mapping[Device, float]] = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class StageResult:
     """The findings and duration of one stage."""
 
     stage: str
@@ -65,7 +65,7 @@ def chosen_stages(only: str | None) -> list[str]:
 
 def run_stage(
     name: str, device: Device, out: Path, *, quick: bool, limit_s: float | None = None
-) -> Outcome:
+) -> StageResult:
     """Run a stage until it finishes or times out, then kill any processes that it started.
 
     The stage works in a new directory under `out`, which is kept only if the stage fails.
@@ -94,7 +94,7 @@ def run_stage(
         advice = f"see {log}; rerun with: megadistill verify --only {name}"
         found = f"{problem}{after}: {last_line or 'no output'}"
         findings.append(Finding(check="the stage", verdict="fail", found=found, advice=advice))
-    outcome = Outcome(stage=name, seconds=time.monotonic() - start, findings=tuple(findings))
+    outcome = StageResult(stage=name, seconds=time.monotonic() - start, findings=tuple(findings))
     if outcome.verdict != "fail":
         shutil.rmtree(folder)
     return outcome

@@ -12,7 +12,7 @@ from megadistill.convert.hf_files import writing_model
 from megadistill.convert.peft_files import write_adapter
 from megadistill.convert.weight_files import weight_map
 from megadistill.resolve import ADAPTER_WEIGHTS
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.weight_sync.checksum import Checksum, file_checksum
 
 SHARD_BYTES = 1 << 30
@@ -59,7 +59,7 @@ def publish_files(
     are removed first. Raises `ValueError` if there are no tensors.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    remove_torn(directory)
+    remove_incomplete(directory)
     final = directory / f"version-{version:06d}"
     total = Checksum()
     is_empty = True
@@ -85,7 +85,7 @@ def publish_adapter(
     """Write only the student's adapters like `publish_files`, as a `peft` directory."""
     assert student.lora is not None
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    remove_torn(directory)
+    remove_incomplete(directory)
     final = directory / f"version-{version:06d}"
     with atomic_directory(final, replace=True, sync=False) as temporary:
         write_adapter(temporary, tensors, student.lora, student.path)

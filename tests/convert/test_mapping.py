@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from megadistill.convert.families import ModelSpec, parse_spec, read_spec
-from megadistill.convert.layouts import GateUp, QueryKeyValue, Vocabulary
+from megadistill.convert.layouts import GateUp, QueryKeyValue, VocabularySharded
 from megadistill.convert.mapping import (
     check_names,
     entries,
@@ -139,10 +139,10 @@ def test_gate_and_up_are_sharded_separately() -> None:
 def test_vocabulary_padding_is_zero_and_dropped() -> None:
     spec = dataclasses.replace(parse_spec(config()), vocab_size=3)
     full = torch.ones(3, 2, dtype=torch.bfloat16)
-    pieces = [Vocabulary().shard(full, 5, rank) for rank in range(5)]
+    pieces = [VocabularySharded().shard(full, 5, rank) for rank in range(5)]
     assert [float(piece.sum()) for piece in pieces] == [2, 2, 2, 0, 0]
     assert {(tuple(piece.shape), piece.dtype) for piece in pieces} == {((1, 2), torch.bfloat16)}
-    (kept,) = Vocabulary().split(spec, Vocabulary().unshard(pieces))
+    (kept,) = VocabularySharded().split(spec, VocabularySharded().unshard(pieces))
     assert torch.equal(kept, full)
 
 

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from megadistill.evaluate import sandbox
-from megadistill.evaluate.sandbox import Limits, Outcome, missing, run_python
+from megadistill.evaluate.sandbox import Limits, ProgramResult, missing, run_python
 
 pytestmark = [
     pytest.mark.integration,
@@ -20,7 +20,7 @@ pytestmark = [
 PATIENT = Limits(wall_s=20.0, cpu_s=3)
 
 
-def run(program: str, stdin: str = "", limits: Limits = PATIENT) -> Outcome:
+def run(program: str, stdin: str = "", limits: Limits = PATIENT) -> ProgramResult:
     return run_python(program, stdin, limits)
 
 

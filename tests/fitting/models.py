@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 
 from megadistill.convert.model_card import Origin
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, Teacher
+from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.solver import solve_model
 from megadistill.verify.hugging_face import read_model
 from tests.megatron.oracle import CASES, write_model
@@ -48,7 +48,7 @@ def random_rows(token_ids, count, seed=0, longest=26):
     rows = []
     for _ in range(count):
         tokens = generator.choices(token_ids, k=generator.randint(4, longest))
-        rows.append(Row((*PREFIX, *tokens), len(PREFIX) + generator.randint(3, len(tokens))))
+        rows.append(TokenRow((*PREFIX, *tokens), len(PREFIX) + generator.randint(3, len(tokens))))
     return tuple(rows)
 
 

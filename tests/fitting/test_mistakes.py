@@ -5,10 +5,10 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from megadistill.fitting import mistakes
-from megadistill.fitting.calibration import TeacherRows
+from megadistill.fitting.calibration import CalibrationRows
 from megadistill.fitting.mistakes import largest_divergences, with_wrong_rows
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, num_distinct_tokens
+from megadistill.fitting.rows import TokenRow, num_distinct_tokens
 from megadistill.verify.hugging_face import read_model
 from tests.fitting.models import DOMAIN_IDS, PREFIX, fine_tuned, random_rows, small_model
 
@@ -44,10 +44,10 @@ def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):
     tensors = load_file(model / "model.safetensors")
     tensors["model.embed_tokens.weight"][RARE] *= -1
     save_file(tensors, model / "model.safetensors", {"format": "pt"})
-    wrong = [Row((*PREFIX, 30 + n, RARE, 11), 6) for n in range(3)]
+    wrong = [TokenRow((*PREFIX, 30 + n, RARE, 11), 6) for n in range(3)]
     checked = (*random_rows(DOMAIN_IDS, 5), *wrong)
-    later = (Row((*PREFIX, RARE), 5),)
-    teacher = TeacherRows(path=str(base), rows=(Row(PREFIX, 4),), spare=checked + later)
+    later = (TokenRow((*PREFIX, RARE), 5),)
+    teacher = CalibrationRows(path=str(base), rows=(TokenRow(PREFIX, 4),), spare=checked + later)
     tokens = num_distinct_tokens(checked)
     divergences = dict(zip(wrong, largest_by_transformers(base, model, wrong), strict=True))
     worst_first = sorted(wrong, key=divergences.get, reverse=True)

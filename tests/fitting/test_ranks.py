@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from megadistill.fitting import solver
-from megadistill.fitting.calibration import Calibration, TeacherRows
+from megadistill.fitting.calibration import Calibration, CalibrationRows
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import Ranks, is_first_process, outside_launcher
 from megadistill.fitting.rounds import Round
@@ -50,7 +50,7 @@ def test_two_ranks_produce_the_same_model_as_one(tmp_path):
 def test_only_the_first_rank_looks_for_unfinished_work(tmp_path, monkeypatch):
     """On NFS, a rank that has found a file missing may not see it once rank 0 has written it."""
     base = small_model("qwen2_tied", tmp_path)
-    teachers = tuple(TeacherRows(path=t.path, rows=t.rows) for t in two_teachers(base, base, 2))
+    teachers = tuple(CalibrationRows(path=t.path, rows=t.rows) for t in two_teachers(base, base, 2))
     calibration = Calibration(teachers=teachers, tokens=1, answer_tokens=1, seed=0)
     paths = {"target": tmp_path / "fit", "work": tmp_path / "work"}
     one = Round(calibration=calibration, previous=None, general_weight=1.0, **paths)

@@ -15,7 +15,7 @@ from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
 from megadistill.fitting.embeddings import PRIOR_COUNT
 from megadistill.fitting.least_squares import RIDGE, Sums
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, Teacher
+from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.summary import Fallback, fallback_sentences
 from tests.convert.conftest import read_all
 from tests.fitting.dense import dense_fit
@@ -29,7 +29,7 @@ def distinct_rows(seed, count=14):
     rows = []
     for first in range(10, 10 + count):
         tokens = (*PREFIX, first, *generator.choices(range(10, 90), k=generator.randint(4, 24)))
-        rows.append(Row(tokens, generator.randint(len(PREFIX) + 1, len(tokens))))
+        rows.append(TokenRow(tokens, generator.randint(len(PREFIX) + 1, len(tokens))))
     return tuple(rows)
 
 
@@ -178,7 +178,7 @@ def unchanged_weights(paths, directory):
 def test_experts_without_tokens_keep_the_average_and_the_card_says_so(tmp_path):
     base = small_model("qwen3_moe", tmp_path)
     paths = [fine_tuned(base, tmp_path / "specialist"), base]
-    teachers = [replace(one, rows=(Row((10,), 1),)) for one in two_teachers(*paths)]
+    teachers = [replace(one, rows=(TokenRow((10,), 1),)) for one in two_teachers(*paths)]
     fallbacks = fit(teachers, tmp_path / "fit")
     unchanged = unchanged_weights(paths, tmp_path)
     assert all(".experts." in name for name in unchanged)

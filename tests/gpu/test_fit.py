@@ -12,7 +12,7 @@ from megadistill.convert.merging import merge_linear
 from megadistill.fitting import chunks, solver
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, Teacher
+from megadistill.fitting.rows import Teacher, TokenRow
 from tests.convert.conftest import read_all
 from tests.fitting.chat_models import divergence, questions, write_chat_models
 from tests.fitting.models import fine_tuned, fit, kl, logprobs, small_model, two_teachers
@@ -42,7 +42,7 @@ def teachers_of(directory, name):
 
 def peak_bytes(directory, count, device):
     """Fit on one GPU, on rows that fill whole chunks, and return its peak memory."""
-    rows = tuple(Row((10 + n, *range(20, 35)), 8) for n in range(count))
+    rows = tuple(TokenRow((10 + n, *range(20, 35)), 8) for n in range(count))
     paths = (directory / f"{DENSE}-tuned", directory / DENSE)
     gc.collect()  # The models of an earlier fit still hold their rotary frequencies.
     torch.cuda.reset_peak_memory_stats()

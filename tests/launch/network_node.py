@@ -53,14 +53,14 @@ def main(verb: str, path: Path, number: int) -> int:
     if verb in ("trainer", "engine"):
         {"trainer": trainer, "engine": engine}[verb](RunDir(path), number)
         return 0
-    from megadistill.launch.node_checks import Probe, probe_network
+    from megadistill.launch.node_checks import NodeProbe, probe_network
     from megadistill.launch.runtime.node import run_node
     from megadistill.launch.runtime.node_context import NodeContext
     from tests.launch.fake_node import QUICK
 
     context = NodeContext(node=number, num_nodes=2, hosts=("node1", "node2"), launch_id="test")
     if verb == "probe":
-        probe = Probe(host=context.host)
+        probe = NodeProbe(host=context.host)
         passed = probe_network(path, context, probe)
         sys.stdout.write(probe.network_problem or probe.address)
         return 0 if passed else 1

@@ -11,8 +11,8 @@ import pytest
 
 from megadistill.launch.layout import layout
 from megadistill.launch.runtime.heartbeats import (
+    AttemptFailure,
     AttemptOutcome,
-    Failure,
     Heartbeat,
     Heartbeats,
     await_launch,
@@ -83,8 +83,8 @@ def attempt(run: RunDir, tmp_path: Path) -> Attempt:
     return Attempt(referee, mine, theirs)
 
 
-def failure(node: int, what: str, when: float) -> Failure:
-    return Failure(node=node, what=what, when=when)
+def failure(node: int, what: str, when: float) -> AttemptFailure:
+    return AttemptFailure(node=node, what=what, when=when)
 
 
 @pytest.mark.integration

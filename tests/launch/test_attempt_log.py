@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.launch.runtime.attempt_log import error_text, note_failure, read_ended
-from megadistill.launch.runtime.heartbeats import Failure
+from megadistill.launch.runtime.heartbeats import AttemptFailure
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config
 
@@ -16,8 +16,10 @@ def run(tmp_path: Path) -> RunDir:
     return run
 
 
-def failure(what: str, detail: str = "", node: int = 1) -> Failure:
-    return Failure(node=node, what=f"{what} on node {node} (host{node})", when=0.0, detail=detail)
+def failure(what: str, detail: str = "", node: int = 1) -> AttemptFailure:
+    return AttemptFailure(
+        node=node, what=f"{what} on node {node} (host{node})", when=0.0, detail=detail
+    )
 
 
 def test_error_matching_ignores_ranks_and_numbers() -> None:

@@ -340,7 +340,7 @@ def test_as_a_stage_of_a_campaign_the_pipeline_requeues_its_own_job(tmp_path, qu
         assert shard.waits()[0] == list(queue) == [job]
         run_shard(*queue.pop(job))
     queue["99"] = []
-    assert phase_status.Snapshot.of(root).is_queued
+    assert phase_status.PipelineState.of(root).is_queued
     assert continue_in(shard.path, root) == 3
 
 

@@ -8,7 +8,7 @@ import pytest
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.workflow.phase_records import PhaseRecord, PipelineRecord
 from megadistill.pipelines import comparison, measuring
-from megadistill.pipelines.measuring import Response, as_response, is_full
+from megadistill.pipelines.measuring import SampledResponse, as_response, is_full
 from megadistill.pipelines.running import _has_results
 from tests.pipelines.simulation import LARGE, StoppedError, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
@@ -163,7 +163,7 @@ def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(
         return [], lambda: None
 
     def respond(items, max_tokens, temperature):
-        response = Response(
+        response = SampledResponse(
             token_ids=(7,) * min(350, max_tokens),
             text="",
             ended=max_tokens >= 350,

@@ -10,10 +10,10 @@ from megadistill.convert.families import read_spec
 from megadistill.pipelines import averages
 from megadistill.pipelines.model_directory import place_model
 from megadistill.pipelines.preparation.checks import input_problems
-from megadistill.pipelines.preparation.inputs import Request, pipeline_config
+from megadistill.pipelines.preparation.inputs import PipelineRequest, pipeline_config
 from megadistill.pipelines.preparation.model_pair import fit_problem, with_comparable_models
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
-from megadistill.pipelines.recover.training import PLAN, Round
+from megadistill.pipelines.recover.training import PLAN, TrainingRound
 from megadistill.pipelines.workspace import Workspace
 from megadistill.preflight import check_model
 from megadistill.resolve import resolve
@@ -41,7 +41,7 @@ def _no_gpus(monkeypatch):
 
 def config_of(specialist, base):
     settings = {"base": base, "output": base.parent / "out"}
-    return pipeline_config(RecoverConfig, Request(target=specialist, settings=settings))
+    return pipeline_config(RecoverConfig, PipelineRequest(target=specialist, settings=settings))
 
 
 def assert_recoverable(specialist, base):
@@ -130,7 +130,7 @@ def test_work_that_began_without_a_resized_copy_resumes_without_one(tmp_path):
     other = Workspace(workspace.config.model_copy(update={"output": str(tmp_path / "other")}))
     resized = with_comparable_models(other).config
     for one in (workspace, other):
-        one.decided(PLAN, Round, lambda: Round(1, repairs=False))
+        one.decided(PLAN, TrainingRound, lambda: TrainingRound(1, repairs=False))
     assert with_comparable_models(workspace).config.base == str(base)
     assert with_comparable_models(other).config.base == resized.base != str(base)
 

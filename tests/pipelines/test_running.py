@@ -310,8 +310,8 @@ def test_a_missing_extra_is_reported_unless_it_is_not_needed(cli, monkeypatch):
 def test_nodes_or_a_site_profile_ask_for_slurm(toy, monkeypatch, options, expected):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
     Path("site.yaml").write_text("cluster: {nodes: 2, gpu_type: h100}")
-    placement = inputs.Placement(**{k: v for k, v in options.items() if k != "overrides"})
-    request = inputs.Request(
+    placement = inputs.ClusterOptions(**{k: v for k, v in options.items() if k != "overrides"})
+    request = inputs.PipelineRequest(
         target="tuned",
         settings={"base": "base"},
         placement=placement,

@@ -14,7 +14,7 @@ from megadistill.pipelines.specialize import refining as specialize_refining
 from megadistill.pipelines.specialize.plan import batch_and_steps, checkpoint_settings, default_rate
 from megadistill.pipelines.specialize.refining import choose_rewriter
 from megadistill.pipelines.specialize.selection import (
-    Criteria,
+    SpecializationCriteria,
     best,
     best_balance,
     score_to_beat,
@@ -38,7 +38,7 @@ def candidate(score, kl, ended=1.0):
 
 
 BASE = candidate(0.2, 0.0, ended=0.9)
-judged = Criteria(base=BASE, min_domain_score=0.25).judged
+judged = SpecializationCriteria(base=BASE, min_domain_score=0.25).judged
 
 
 def test_the_papers_data_and_model_get_the_papers_settings():
@@ -170,7 +170,7 @@ def test_the_settings_of_raft_contradict_a_method_without_it(method, key, value)
 
 def test_endings_count_only_if_the_references_fit_in_the_length_limit():
     endless = candidate(0.6, 0.1, ended=0.3)
-    criteria = Criteria(base=replace(BASE, ended_fraction=0.0), min_domain_score=0.25)
+    criteria = SpecializationCriteria(base=replace(BASE, ended_fraction=0.0), min_domain_score=0.25)
     assert criteria.judged(endless).rejection
     assert replace(criteria, checks_endings=False).judged(endless).rejection is None
 

@@ -20,8 +20,8 @@ from megadistill.launch.layout import layout
 from megadistill.planning import utilisation
 from megadistill.planning.estimate import (
     GIB,
-    Job,
     Lengths,
+    PlannedJob,
     cache_bytes,
     cache_tokens,
     forward_flops,
@@ -50,7 +50,7 @@ LLAMA_8B: Tree = {
 }
 
 
-def job(nodes: int, gpus: int, **changes: Tree) -> Job:
+def job(nodes: int, gpus: int, **changes: Tree) -> PlannedJob:
     """CaMOPD of an 8B model, as the paper's, on H100s."""
     placed: Tree = {"placement": "dedicated", "engines": nodes * gpus // 2, "max_tokens": 8192}
     if nodes == 1:
@@ -59,7 +59,7 @@ def job(nodes: int, gpus: int, **changes: Tree) -> Job:
     tree = camopd_tree(device="auto", batch={"size": 512}, rollout=placed, cluster=cluster)
     config = parse(RunConfig, tree | changes)
     spec = parse_spec(LLAMA_8B)
-    return Job(
+    return PlannedJob(
         config=config,
         student=spec,
         teachers={"general": spec, "domain": spec},

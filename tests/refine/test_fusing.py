@@ -22,11 +22,11 @@ from megadistill.inference.templates import load_template
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.refine.assembly import describe
 from megadistill.refine.blocks import read_blocks
-from megadistill.refine.checking import Rules
+from megadistill.refine.checking import RewriteRules
 from megadistill.refine.fusing import (
     FUSE_FIELDS,
     JUDGE_FIELDS,
-    Candidate,
+    FusedAnswer,
     Fuser,
     best,
     good_enough,
@@ -68,7 +68,7 @@ def fuse(server: Endpoint, judges: Sequence[str] = ("strong",)) -> dict[str, Any
             models=models,
             template=load_template("packaged:fuse-v1", FUSE_FIELDS),
             judge_template=load_template("packaged:judge-v1", JUDGE_FIELDS),
-            rules=Rules(phrases=["reference answer"], openings=[], check_final_answer=True),
+            rules=RewriteRules(phrases=["reference answer"], openings=[], check_final_answer=True),
         )
         row = await fuser.fuse_record(RECORD, "Indeed, a fig.")
         for model in models.values():
@@ -111,16 +111,16 @@ def test_ties_go_to_the_earliest_candidate(serve: Serve) -> None:
 
 def test_judges_have_equal_weight_and_the_threshold_is_inclusive() -> None:
     means = [
-        Candidate(text="", scores={"a": 0.7, "b": 0.9}),
-        Candidate(text="", scores={"a": 0.1, "b": None}),
-        Candidate(text="", scores={"a": None}),
+        FusedAnswer(text="", scores={"a": 0.7, "b": 0.9}),
+        FusedAnswer(text="", scores={"a": 0.1, "b": None}),
+        FusedAnswer(text="", scores={"a": None}),
     ]
     assert [candidate.mean for candidate in means] == [pytest.approx(0.8), 0.1, None]
     # 0.7 + 0.9 + 0.8 sums to less than 2.4 in binary.
-    third = Candidate(text="", scores={"a": 0.7, "b": 0.9, "c": 0.8})
+    third = FusedAnswer(text="", scores={"a": 0.7, "b": 0.9, "c": 0.8})
     assert good_enough(means[0], 0.8)
     assert good_enough(third, 0.8)
-    assert not good_enough(Candidate(text="", scores={"a": 0.7999}), 0.8)
+    assert not good_enough(FusedAnswer(text="", scores={"a": 0.7999}), 0.8)
     assert best(means) == 0
     assert best([means[2]]) is None
 

@@ -34,7 +34,7 @@ class NegatingEngine:
         self.sizes.append(len(body.sequences))
         for index, span in enumerate(body.sequences):
             values = self.sign * span.token_ids_N[-span.num_scored :].astype(np.float32)
-            yield wire.Scores(
+            yield wire.SequenceScores(
                 id=index, logprobs_R=values, top_ids=span.token_ids_N[:0], top_logprobs=values[:0]
             )
 

@@ -10,7 +10,7 @@ import pytest
 from megadistill.support.atomic import (
     atomic_directory,
     atomic_files,
-    remove_torn,
+    remove_incomplete,
     sync_tree,
     write_atomic,
 )
@@ -52,7 +52,7 @@ def test_a_failed_write_preserves_the_old_content(tmp_path: Path, sync: bool) ->
 def test_cleanup_skips_writes_in_progress(tmp_path: Path) -> None:
     with atomic_files(tmp_path, "set") as made, atomic_directory(tmp_path / "out"):
         (made / "a").write_text("1")
-        remove_torn(tmp_path)
+        remove_incomplete(tmp_path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "out"]
 
 
@@ -127,10 +127,10 @@ def test_leftovers_of_killed_writers_can_be_removed_by_name(tmp_path: Path) -> N
         "        file.touch()\n        os._exit(0)"
     )
     subprocess.run([sys.executable, "-c", killed], cwd=tmp_path, check=True)
-    remove_torn(tmp_path, "model")
+    remove_incomplete(tmp_path, "model")
     left = sorted(path.name.rsplit(".", 2)[0] for path in tmp_path.iterdir())
     assert left == [".file", ".model.b"]
-    remove_torn(tmp_path)
+    remove_incomplete(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 

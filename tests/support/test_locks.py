@@ -11,7 +11,7 @@ import threading
 
 import pytest
 
-from megadistill.support.atomic import atomic_directory, remove_torn
+from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.locks import held_lock, is_locked
 
 
@@ -51,10 +51,10 @@ def test_a_temporary_directory_under_a_plain_flock_is_not_removed(tmp_path):
     temporary.mkdir()
     handle = os.open(temporary, os.O_RDONLY)
     fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    remove_torn(tmp_path)
+    remove_incomplete(tmp_path)
     assert temporary.exists()
     os.close(handle)
-    remove_torn(tmp_path)
+    remove_incomplete(tmp_path)
     assert not temporary.exists()
 
 
@@ -77,7 +77,7 @@ def test_another_error_is_raised_unless_the_lock_is_best_effort(tmp_path, monkey
 def test_directories_are_written_and_cleaned_up_without_locks(tmp_path, monkeypatch, code):
     fail_flock(monkeypatch, code)
     (tmp_path / ".model.0123abcd.tmp").mkdir()
-    remove_torn(tmp_path)
+    remove_incomplete(tmp_path)
     with atomic_directory(tmp_path / "model") as temporary:
         (temporary / "weights").touch()
     assert [path.name for path in tmp_path.iterdir()] == ["model"]

@@ -86,7 +86,7 @@ class ReferenceTeacher:
         self.before()
         for index, span in reversed(list(enumerate(body.sequences))):
             top = distributions(self.model, span.token_ids_N)[-span.num_scored :].topk(body.top_k)
-            yield wire.Scores(
+            yield wire.SequenceScores(
                 id=index,
                 logprobs_R=logprobs(self.model, span.token_ids_N)[-span.num_scored :],
                 top_ids=top.indices.int().numpy().ravel(),

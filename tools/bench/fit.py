@@ -27,7 +27,7 @@ from transformers import AutoModel
 from megadistill.convert.model_card import Origin
 from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
-from megadistill.fitting.rows import Row, Teacher
+from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.solver import compute_dtype, solve_model
 from megadistill.verify.small_run import make_model
 
@@ -57,18 +57,20 @@ def write_models(directory: Path, blocks: int, heads: int) -> int:
     return vocab_size
 
 
-def random_rows(tokens: int, vocab_size: int, seed: str) -> tuple[Row, ...]:
+def random_rows(tokens: int, vocab_size: int, seed: str) -> tuple[TokenRow, ...]:
     """Return rows with `tokens` tokens in all."""
     generator = random.Random(seed)
     rows = []
     while tokens:
         length = min(tokens, generator.randint(*ROW_TOKENS))
-        rows.append(Row(tuple(generator.choices(range(vocab_size), k=length)), (length + 1) // 2))
+        rows.append(
+            TokenRow(tuple(generator.choices(range(vocab_size), k=length)), (length + 1) // 2)
+        )
         tokens -= length
     return tuple(rows)
 
 
-def padded_batches(rows: Sequence[Row], device: torch.device) -> list[torch.Tensor]:
+def padded_batches(rows: Sequence[TokenRow], device: torch.device) -> list[torch.Tensor]:
     """Group rows by length into batches as large as the fit's, and pad them on the right."""
     left = sorted((row.token_ids for row in rows), key=len, reverse=True)
     batches = []
@@ -92,7 +94,7 @@ def seconds_of(function: Callable[[], object], device: torch.device) -> float:
 
 
 @torch.no_grad()
-def forward_seconds(directory: Path, rows: Sequence[Row], device: torch.device) -> float:
+def forward_seconds(directory: Path, rows: Sequence[TokenRow], device: torch.device) -> float:
     """Time transformers' forward pass, after one batch to warm up."""
     model = AutoModel.from_pretrained(directory, dtype=compute_dtype(device)).to(device)
     batches = padded_batches(rows, device)

@@ -11,7 +11,12 @@ import time
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from megadistill.launch.runtime.heartbeats import NO_SPACE, Failure, Heartbeats, attempt_directory
+from megadistill.launch.runtime.heartbeats import (
+    NO_SPACE,
+    AttemptFailure,
+    Heartbeats,
+    attempt_directory,
+)
 from megadistill.rundir import RunDir
 from megadistill.support.json_files import as_kind, read_json_lines
 
@@ -36,7 +41,7 @@ class Attempt:
     """The last log lines of the process that failed."""
 
 
-def note_failure(run: RunDir, attempt: int, failure: Failure) -> Attempt | None:
+def note_failure(run: RunDir, attempt: int, failure: AttemptFailure) -> Attempt | None:
     """Record a failed attempt; return the previous failure if it had the same error and step."""
     failures = [entry for entry in read_ended(run).values() if entry.error]
     current = Attempt(
@@ -83,7 +88,7 @@ def attempt_numbers(run: RunDir) -> list[int]:
     return sorted(int(directory.name.removeprefix("attempt-")) for directory in directories)
 
 
-def error_text(failure: Failure) -> str:
+def error_text(failure: AttemptFailure) -> str:
     """Build a signature that is equal for repeats of one failure.
 
     It consists of the summary and the last log line, without numbers or the node on which a role

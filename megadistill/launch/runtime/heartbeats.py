@@ -40,7 +40,7 @@ resume must not blame the others.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class AttemptFailure:
     """The reason why an attempt cannot continue."""
 
     node: int
@@ -67,7 +67,7 @@ class Heartbeat:
     """`done` means that all trainers on this node exited successfully."""
     stop: str | None = None
     """The reason, if this node was asked to checkpoint and stop the run."""
-    failure: Failure | None = None
+    failure: AttemptFailure | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,7 +76,7 @@ class AttemptOutcome:
 
     status: Literal["done", "stopped", "failed"]
     message: str
-    failure: Failure | None = None
+    failure: AttemptFailure | None = None
     """The root cause, if the attempt failed."""
 
 

@@ -19,8 +19,8 @@ from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
 from megadistill.launch.runtime.heartbeats import (
+    AttemptFailure,
     AttemptOutcome,
-    Failure,
     Heartbeats,
     attempt_directory,
     join_launch,
@@ -296,21 +296,21 @@ class Node:
                 self.processes.end(self.timeouts.grace_s, ask_stacks=end.status == "failed")
                 return end
 
-    def failure(self, exited: Exit) -> Failure:
+    def failure(self, exited: Exit) -> AttemptFailure:
         summary = f"{exited.describe()} on node {self.context.node} ({self.context.host})"
         if user_error := exited.mistake():
             summary = f"{summary}: {user_error}"
-            return Failure(node=self.context.node, what=summary)
+            return AttemptFailure(node=self.context.node, what=summary)
         if not os.statvfs(self.run.path).f_bavail:  # The role could not even log a full disk.
             summary += f"; {self.run.path}: {os.strerror(errno.ENOSPC)}"
-        failure = Failure(node=self.context.node, what=summary, detail=exited.tail())
+        failure = AttemptFailure(node=self.context.node, what=summary, detail=exited.tail())
         self.say(f"{summary}; the last lines of {exited.log}:\n{failure.detail}")
         return failure
 
     def give_up(self, error: BaseException) -> None:
         """Tell the other nodes that the node process itself has failed."""
         summary = f"node {self.context.node} ({self.context.host}): {type(error).__name__}: {error}"
-        failure = Failure(node=self.context.node, what=summary)
+        failure = AttemptFailure(node=self.context.node, what=summary)
         if self.context.node == 0:
             self.heartbeats.declare_outcome(failure.outcome())
         else:
@@ -339,7 +339,7 @@ class Node:
                 self.say(self.resume())  # Node 0 normally does this, but it is gone.
         return {"done": DONE, "stopped": STOPPED, "failed": FAILED}[end.status]
 
-    def conclude_failure(self, end: AttemptOutcome, failure: Failure) -> AttemptOutcome:
+    def conclude_failure(self, end: AttemptOutcome, failure: AttemptFailure) -> AttemptOutcome:
         """Log the failure and requeue the job, unless the previous failure was the same."""
         self.say(f"attempt {self.launch.attempt}: {end.message}")
         if failure.node and failure.detail:

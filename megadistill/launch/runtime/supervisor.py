@@ -5,7 +5,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from megadistill.launch.layout import Layout
-from megadistill.launch.runtime.heartbeats import AttemptOutcome, Failure, Heartbeat, Heartbeats
+from megadistill.launch.runtime.heartbeats import (
+    AttemptFailure,
+    AttemptOutcome,
+    Heartbeat,
+    Heartbeats,
+)
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.rundir import RunDir
 
@@ -70,7 +75,7 @@ class Leader:
             self._stopping_at = time.monotonic()
             self.run.request_stop(reasons[0])
 
-    def lost_nodes(self) -> list[Failure]:
+    def lost_nodes(self) -> list[AttemptFailure]:
         lost = []
         for node in self.others():
             silent = self.heartbeats.silent_s(node)
@@ -81,7 +86,7 @@ class Leader:
                 lost.append(self.blame(node, f"has sent no heartbeat for {silent:.0f} s"))
         return lost
 
-    def failed(self, failures: list[Failure]) -> AttemptOutcome | None:
+    def failed(self, failures: list[AttemptFailure]) -> AttemptOutcome | None:
         """Wait `settle_s` for further failures, then report the earliest as the root cause."""
         self._failed_at = self._failed_at or time.monotonic()
         if time.monotonic() - self._failed_at < self.timeouts.settle_s:
@@ -102,7 +107,7 @@ class Leader:
                 message=f"stopped at {position} ({self.run.stop_file.read_text()})",
             )
         summary = f"all trainers ended with exit code 0 at {position}, but the run is not done"
-        return Failure(node=0, what=summary).outcome()
+        return AttemptFailure(node=0, what=summary).outcome()
 
     def unfinished(self, beats: Mapping[int, Heartbeat]) -> list[int]:
         trainer_nodes = [node.node for node in self.plan.nodes if node.trainers]
@@ -130,8 +135,8 @@ class Leader:
             return self.blame(late[0], summary).outcome()
         return None
 
-    def blame(self, node: int, what: str) -> Failure:
-        return Failure(node=node, what=f"node {node} ({self.context.hosts[node]}) {what}")
+    def blame(self, node: int, what: str) -> AttemptFailure:
+        return AttemptFailure(node=node, what=f"node {node} ({self.context.hosts[node]}) {what}")
 
 
 @dataclass(slots=True, kw_only=True)
@@ -157,7 +162,7 @@ class Follower:
         silent = now - self._started_at if silent is None else silent
         if silent > self.timeouts.silence_s:
             summary = f"node 0 ({self.context.hosts[0]}) has sent no heartbeat for {silent:.0f} s"
-            return Failure(node=0, what=summary).outcome()
+            return AttemptFailure(node=0, what=summary).outcome()
         return None
 
 

@@ -30,7 +30,7 @@ CANCEL_WAIT_S = 10.0
 """How long `cancel` waits for a canceled job that may have been submitting others."""
 
 
-class Alarm(Protocol):
+class RunWarning(Protocol):
     """A warning that a training run is damaging its model."""
 
     @property
@@ -43,10 +43,10 @@ class Alarm(Protocol):
     def summary(self) -> str: ...
 
 
-ReadAlarms = Callable[[RunDir], Sequence[Alarm]]
+ReadAlarms = Callable[[RunDir], Sequence[RunWarning]]
 
 
-def no_alarms(_run: RunDir) -> Sequence[Alarm]:
+def no_alarms(_run: RunDir) -> Sequence[RunWarning]:
     """Report no warnings."""
     return ()
 
@@ -77,7 +77,7 @@ class ProgressPrinter:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class PipelineState:
     """The state of a pipeline at one moment."""
 
     root: Path
@@ -88,7 +88,7 @@ class Snapshot:
     """Whether a process is running the pipeline."""
 
     @classmethod
-    def of(cls, root: Path, patience_s: float = slurm.PERSON_PATIENCE_S) -> "Snapshot":
+    def of(cls, root: Path, patience_s: float = slurm.PERSON_PATIENCE_S) -> "PipelineState":
         check_format(root)
         # Read the queue before the files, so as not to miss a job that hands over to the next.
         had_driver = _has_driver(root)
@@ -152,7 +152,7 @@ class Snapshot:
 
 def show(root: Path, console: Console, read_alarms: ReadAlarms = no_alarms) -> None:
     """Print the phases and stages so far, any warnings and errors, and the ETA or the report."""
-    snapshot = Snapshot.of(root)
+    snapshot = PipelineState.of(root)
     if snapshot.record.entered:
         console.print(snapshot.table())
     for phase in snapshot.record.entered:
@@ -165,11 +165,11 @@ def watch(root: Path, console: Console, read_alarms: ReadAlarms = no_alarms) -> 
     """Print the progress until the pipeline ends. Raises `ValueError` unless it has finished."""
     show(root, console, read_alarms)
     printer = ProgressPrinter(read_alarms)
-    first = snapshot = Snapshot.of(root, slurm.SQUEUE_PATIENCE_S)
+    first = snapshot = PipelineState.of(root, slurm.SQUEUE_PATIENCE_S)
     while snapshot.is_active and not snapshot.record.is_finished:
         time.sleep(slurm.WAIT_POLL_S)
         shown = snapshot.record.reached
-        snapshot = Snapshot.of(root, slurm.SQUEUE_PATIENCE_S)
+        snapshot = PipelineState.of(root, slurm.SQUEUE_PATIENCE_S)
         for number, phase in enumerate(snapshot.record.entered[shown:], start=shown + 1):
             say(phase.heading(number))
         if snapshot.record.entered:

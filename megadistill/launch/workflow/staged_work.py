@@ -297,7 +297,7 @@ class StagedWork:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class StagesRecord:
     """The contents of `stages.json`."""
 
     directory: Path
@@ -312,17 +312,17 @@ def write_plan(root: Path, stages: Sequence[Stage]) -> None:
 
 def write_records(root: Path, records: Sequence[StageRecord]) -> None:
     """Store the list of stages, given their records."""
-    plan = Plan(directory=Path.cwd(), stages=tuple(records))
+    plan = StagesRecord(directory=Path.cwd(), stages=tuple(records))
     write_atomic(root / PLAN, json.dumps(asdict(plan), default=str))
 
 
-def read_plan(root: Path) -> Plan:
+def read_plan(root: Path) -> StagesRecord:
     """Read the list of stages. Raises `ValueError` if the directory has none."""
     check_format(root)
     if format_1_campaign.is_format_1(root):
-        return Plan(directory=Path.cwd(), stages=format_1_campaign.stage_records(root))
+        return StagesRecord(directory=Path.cwd(), stages=format_1_campaign.stage_records(root))
     try:
-        plan = read_as(Plan, root / PLAN)
+        plan = read_as(StagesRecord, root / PLAN)
     except ValueError:
         raise ValueError(
             f"{root / PLAN}: damaged, found no stages in it. Rerun the command of the campaign, "

@@ -332,7 +332,7 @@ def status_of(found: Status, jobs: Sequence[str], live: Mapping[str, str] | None
     return "stopped" if found == "not submitted" and jobs else found
 
 
-def work_off(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_S) -> int:
+def run_array_task(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_S) -> int:
     """Run the shards of one array task.
 
     The task requeues itself on Slurm's time limit warning, or when its shards wait for other jobs.
@@ -377,7 +377,7 @@ def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[Shar
     executor.update_parameters(array_parallelism=limits.concurrency)
     with submission():
         jobs = executor.map_array(
-            work_off, shares, [limits.tries] * num_tasks, [grace_s] * num_tasks
+            run_array_task, shares, [limits.tries] * num_tasks, [grace_s] * num_tasks
         )
     job: str = jobs[0].job_id.split("_")[0]
     add_job(stage.root, job, [folder.path.name for folder in folders])

@@ -28,7 +28,7 @@ from packaging.version import Version
 
 from megadistill.convert.adapters import PART
 from megadistill.megatron.checkpoint.optimizer_state import owned_state
-from megadistill.megatron.checkpoint.saving import Plan
+from megadistill.megatron.checkpoint.saving import RankSavePlan
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.adapters import sharded_adapters
 from megadistill.megatron.training import Student
@@ -38,7 +38,7 @@ Extra = Mapping[str, Any]  # JSON data that the caller gets back from `load`.
 
 
 @calls_megatron
-def plan(student: Student, directory: Path, extra: Extra) -> Plan:
+def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
     """Plan this rank's share of a checkpoint in an empty or new directory.
 
     Rank 0's `directory` and `extra` are used. All ranks must be able to reach the directory, and
@@ -72,7 +72,7 @@ def plan(student: Student, directory: Path, extra: Extra) -> Plan:
     )
     writer, metadata = captured
     buckets = FileSystemWriterAsync.preload_tensors(writer.write_buckets, non_blocking=False)
-    return Plan(
+    return RankSavePlan(
         directory=Path(shared[0]),
         rank=student.world.rank,
         num_ranks=student.world.size,

@@ -33,7 +33,7 @@ POLL_S = 0.05
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class RankSavePlan:
     """One rank's share of a checkpoint."""
 
     directory: Path
@@ -52,7 +52,7 @@ class Plan:
 class Saving:
     """A checkpoint that is being written in the background."""
 
-    def __init__(self, plan: Plan, complete: Complete) -> None:
+    def __init__(self, plan: RankSavePlan, complete: Complete) -> None:
         context = get_context("fork")
         self._report, report = context.Pipe(duplex=False)
         self._process = context.Process(target=_write, args=(plan, complete, report))
@@ -76,7 +76,7 @@ class Saving:
         return True
 
 
-def _write(plan: Plan, complete: Complete, report: connection.Connection) -> None:
+def _write(plan: RankSavePlan, complete: Complete, report: connection.Connection) -> None:
     """Write this rank's files and receipt. This is the main function of the writer process."""
     try:
         _release_free_heap()
@@ -102,7 +102,7 @@ def _release_free_heap() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def _write_files(plan: Plan) -> tuple[list[Any], dict[str, str]]:
+def _write_files(plan: RankSavePlan) -> tuple[list[Any], dict[str, str]]:
     """Write the files, and return PyTorch's result for each item and each file's CRC-32."""
     write_results = []
     crc32 = {}
@@ -117,7 +117,7 @@ def _write_files(plan: Plan) -> tuple[list[Any], dict[str, str]]:
     return write_results, crc32
 
 
-def _finish(plan: Plan, complete: Complete) -> None:
+def _finish(plan: RankSavePlan, complete: Complete) -> None:
     """Wait for the other ranks' writers, then write the metadata that completes the checkpoint."""
     results = []
     crc32 = {}

@@ -17,7 +17,7 @@ ChooseTopK = Callable[[Tensor, int], tuple[Tensor, Tensor]]
 """`(scores_TE, K) -> (scores_TK, experts_TK)`."""
 
 
-class Choice:
+class RoutingHook:
     """A hook on a router's top-K selection, used in place of Megatron's `RouterReplay`.
 
     `RouterReplay` tracks one micro-batch at a time, but a pipeline stage has several in flight.
@@ -57,11 +57,11 @@ class Choice:
         return scores_TK, experts_TK
 
 
-def observe_routers(model: GPTModel, device: torch.device) -> dict[int, Choice]:
-    """Install a `Choice` in every router on this stage, and return them by global layer index."""
+def observe_routers(model: GPTModel, device: torch.device) -> dict[int, RoutingHook]:
+    """Install a `RoutingHook` in each router of this stage. Return them by global layer index."""
     choices = {}
     for layer in model.decoder.layers:
-        choice = Choice(layer.mlp.router.num_experts, device)
+        choice = RoutingHook(layer.mlp.router.num_experts, device)
         choices[layer.layer_number - 1] = layer.mlp.router.router_replay = choice
     return choices
 
@@ -69,7 +69,7 @@ def observe_routers(model: GPTModel, device: torch.device) -> dict[int, Choice]:
 def replay_routing(
     model: torch.nn.Module, routing_TLK: Tensor | None, tp: dist.ProcessGroup
 ) -> None:
-    """Pass the next micro-batch's recorded routing to every router that has a `Choice`."""
+    """Pass the next micro-batch's recorded routing to every router that has a `RoutingHook`."""
     decoder = get_attr_wrapped_model(model, "decoder")
     if decoder.config.num_moe_experts is None:
         return
@@ -82,7 +82,7 @@ def replay_routing(
             choice.expect(recorded_TK, recomputes=recomputes)
 
 
-def expert_load(choices: Mapping[int, Choice], num_layers: int) -> dict[str, float]:
+def expert_load(choices: Mapping[int, RoutingHook], num_layers: int) -> dict[str, float]:
     """Compute the step's expert load balance metrics over all ranks.
 
     - `experts/busiest`: the largest ratio of an expert's tokens to the mean, in any layer.

@@ -34,7 +34,7 @@ _GENERIC_NAME = re.compile(r"exports?|model|final|merged|adapter|(checkpoint|ste
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Placement:
+class ClusterOptions:
     """The options that say where a pipeline runs."""
 
     nodes: int | None = None
@@ -44,14 +44,14 @@ class Placement:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class PipelineRequest:
     """The arguments of a command. Each takes precedence over those before it."""
 
     target: PathLike
     """A model, a YAML config, or the output directory of a pipeline."""
     settings: Mapping[str, object] = field(default_factory=dict)
     """The values of the options by config key. None stands for an option that was not given."""
-    placement: Placement = Placement()
+    placement: ClusterOptions = ClusterOptions()
     overrides: Overrides = ()
 
 
@@ -60,7 +60,7 @@ def file_source(path: PathLike | None) -> Tree | None:
     return None if path is None else {"kind": "file", "path": os.fspath(path)}
 
 
-def pipeline_config(kind: type[Kind], request: Request) -> Kind:
+def pipeline_config(kind: type[Kind], request: PipelineRequest) -> Kind:
     """Build a config with absolute paths, and fill in its base model and output directory.
 
     Raises `ValueError`.
@@ -123,7 +123,7 @@ def _set(tree: Tree, key: str, value: object) -> None:
     tree[name] = value
 
 
-def _placed(tree: Tree, request: Request) -> Tree:
+def _placed(tree: Tree, request: PipelineRequest) -> Tree:
     """Apply the placement and the overrides, and decide on Slurm and the number of GPUs."""
     placement = request.placement
     if placement.local and (placement.nodes or 1) > 1:

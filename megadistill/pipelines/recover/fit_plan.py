@@ -15,7 +15,7 @@ from megadistill.pipelines.comparison import Comparison, ComparisonSizes
 from megadistill.pipelines.fits import Fits, fit_tokens
 from megadistill.pipelines.machine import Fit
 from megadistill.pipelines.recover.training_plan import (
-    Batch,
+    BatchSizes,
     choose_batch,
     merge_s,
     recovery_tree,
@@ -48,7 +48,7 @@ class FitPlan:
     sizes: ComparisonSizes
     tokens: int
     """The calibration tokens per model in the first round."""
-    batch: Batch
+    batch: BatchSizes
     layout: Fit | None
     """The layout of the run, or None if the method does not train or no layout fits in memory."""
     steps: int
@@ -67,7 +67,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
     machine = comparison.machine
 
     @cache
-    def layout(batch: Batch) -> Fit | None:
+    def layout(batch: BatchSizes) -> Fit | None:
         if config.method == "fit":
             return None
         tree = distillation_tree(config, comparison, batch)
@@ -130,7 +130,7 @@ def fits_of(config: RecoverConfig, comparison: Comparison, plan: FitPlan) -> Fit
 
 
 def distillation_tree(
-    config: RecoverConfig, comparison: Comparison, batch: Batch
+    config: RecoverConfig, comparison: Comparison, batch: BatchSizes
 ) -> dict[str, Any]:
     """Return the config of the run, without its starting point and optimizer."""
     tree = recovery_tree(config, comparison, batch, comparison.general.train.path)

@@ -3,7 +3,7 @@
 from megadistill.config import RunConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
-from megadistill.pipelines.recover.training_plan import Batch
+from megadistill.pipelines.recover.training_plan import BatchSizes
 from megadistill.pipelines.report.findings import Candidate, Choice
 
 
@@ -35,7 +35,7 @@ def untrained_choice(config: RecoverConfig, *, has_layout: bool) -> Choice:
     return Choice(setting="Distillation", value="None", reason=reason)
 
 
-def training_choice(batch: Batch, run: RunConfig, start: str, *, helped: bool) -> Choice:
+def training_choice(batch: BatchSizes, run: RunConfig, start: str, *, helped: bool) -> Choice:
     """Describe the run, and whether its model was kept."""
     value = (
         f"{run.steps} steps at a learning rate of {run.optimizer.lr:.1e}, on {batch.general} "

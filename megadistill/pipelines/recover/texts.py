@@ -12,7 +12,7 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.machine import Fit
 from megadistill.pipelines.measurement import Measurement
-from megadistill.pipelines.recover.training_plan import DOMAIN_SCALE, Plan
+from megadistill.pipelines.recover.training_plan import DOMAIN_SCALE, TrainingPlan
 from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.pipelines.selection import START_GAIN, START_KEPT, Criteria
 
@@ -110,7 +110,7 @@ def prompts_choice(kept: int, candidates: int) -> Choice:
 
 
 def method_choices(
-    config: RecoverConfig, plan: Plan, criteria: Criteria, start: Candidate
+    config: RecoverConfig, plan: TrainingPlan, criteria: Criteria, start: Candidate
 ) -> list[Choice]:
     """Describe the method, the starting point, the response length and the layout."""
     batch = plan.batch
@@ -157,7 +157,7 @@ def layout_choice(layout: Fit) -> Choice:
     )
 
 
-def rate_choice(config: RecoverConfig, plan: Plan, rate: float) -> Choice:
+def rate_choice(config: RecoverConfig, plan: TrainingPlan, rate: float) -> Choice:
     """Describe the choice of the learning rate."""
     tried = " and ".join(f"{one:.1e}" for one in plan.rates)
     if config.learning_rate is not None:

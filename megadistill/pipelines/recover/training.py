@@ -26,8 +26,8 @@ from megadistill.pipelines.recover.training_plan import (
     REPAIR_SCALE,
     REPAIR_STEPS,
     WARMUP_STEPS,
-    Batch,
-    Plan,
+    BatchSizes,
+    TrainingPlan,
     make_plan,
     recovery_tree,
     revised_plan,
@@ -47,7 +47,7 @@ MAX_STRETCH = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Round:
+class TrainingRound:
     """The shape of a round, which is stored because it may depend on timings and on the limit."""
 
     steps: int
@@ -59,7 +59,7 @@ class Round:
 class TrainingRecovery(Recovery):
     """A recovery by training alone."""
 
-    plan: Plan
+    plan: TrainingPlan
     _pace: float | None = None
     """The ratio of the last run's real step time to its modeled one."""
 
@@ -71,7 +71,7 @@ class TrainingRecovery(Recovery):
         plan = current_plan(
             workspace,
             PLAN,
-            Plan,
+            TrainingPlan,
             lambda: make_plan(config, comparison, spent_s),
             lambda old: revised_plan(config, comparison, old, spent_s),
         )
@@ -179,7 +179,9 @@ class TrainingRecovery(Recovery):
         """Train one round from `student`, validate its exports, and return the last of them."""
         plan = self.plan
         name = f"round-{number}"
-        shape = self.workspace.decided(name, Round, lambda: self._round(number, criteria, student))
+        shape = self.workspace.decided(
+            name, TrainingRound, lambda: self._round(number, criteria, student)
+        )
         steps = shape.steps
         batch, fit = plan.batch, plan.fit
         if shape.repairs:
@@ -212,7 +214,13 @@ class TrainingRecovery(Recovery):
         return self.record(criteria, trained)[-1]
 
     def _tree(
-        self, name: str, student: Candidate, prompts: Path, batch: Batch, steps: int, rate: float
+        self,
+        name: str,
+        student: Candidate,
+        prompts: Path,
+        batch: BatchSizes,
+        steps: int,
+        rate: float,
     ) -> dict[str, Any]:
         tree = recovery_tree(self.config, self.comparison, batch, prompts)
         optimizer: dict[str, Any] = {"lr": rate}
@@ -221,20 +229,20 @@ class TrainingRecovery(Recovery):
         changes = {"name": name, "steps": steps, "student": {"path": student.path}}
         return tree | changes | {"optimizer": optimizer}
 
-    def _round(self, number: int, criteria: Criteria, student: Candidate) -> Round:
+    def _round(self, number: int, criteria: Criteria, student: Candidate) -> TrainingRound:
         """Fill the round's part of the remaining time, at the speed of the last run."""
         plan = self.plan
         repairs = number > 1 and criteria.needs_repair(student)
         planned = plan.round_steps[number - 1]
         if self.config.steps is not None:
-            return Round(planned, repairs)
+            return TrainingRound(planned, repairs)
         steps = planned * (REPAIR_STEPS if repairs else 1)
         if (available_s := self.timeline.training_s(f"train {number}")) is not None:
             slowdown = self.timeline.slowdown
             stepping_s = available_s - slowdown * self.comparison.machine.run_start_s
             step_s = (self._pace or slowdown) * (plan.repair_fit if repairs else plan.fit).step_s
             steps = min(stepping_s / step_s, MAX_STRETCH * steps)
-        return Round(whole_steps(self.config, steps), repairs)
+        return TrainingRound(whole_steps(self.config, steps), repairs)
 
     def _finish(self, run: Gang, fit: Fit) -> None:
         """Note the speed of a finished run, and free its disk space."""

@@ -51,7 +51,7 @@ MERGE_BYTES_PER_S = 2e8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Batch:
+class BatchSizes:
     """The prompts of one step."""
 
     general: int
@@ -63,13 +63,13 @@ class Batch:
         """The size of a step with only one branch, at about the same cost."""
         return 2 * self.general
 
-    def for_repair(self) -> "Batch":
+    def for_repair(self) -> "BatchSizes":
         """Return the batch of a round that must win back part of the domain score."""
         return replace(self, domain=REPAIR_PROMPTS * self.domain)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class TrainingPlan:
     """Everything about a recovery that is decided before the first measurement."""
 
     sizes: ComparisonSizes
@@ -77,7 +77,7 @@ class Plan:
     """The specialist's share of each weight average."""
     prompts: int
     """The number of general prompts to sample, or 0 if the user has some."""
-    batch: Batch
+    batch: BatchSizes
     rates: tuple[float, ...]
     """The learning rates to try. With only one, there are no trials."""
     trial_steps: int
@@ -93,19 +93,19 @@ class Plan:
     """The factor on the chosen rate, if `rates` were planned before LoRA was turned on or off."""
 
 
-def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> Plan:
+def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> TrainingPlan:
     """Plan the most work that fits in the budget. The sizes of `comparison` are only a start."""
     machine = comparison.machine
 
     @cache
-    def fit(batch: Batch, beside: int) -> Fit:
+    def fit(batch: BatchSizes, beside: int) -> Fit:
         tree = recovery_tree(config, comparison, batch, comparison.general.train.path)
         may_adapt = config.method != "camopd" and beside == 1
         return machine.fit(
             tree, step_lengths(comparison, batch), beside=beside, may_adapt=may_adapt
         )
 
-    def plan_for(effort: float) -> Plan:
+    def plan_for(effort: float) -> TrainingPlan:
         sizes = comparison.sizes_at(effort)
         batch = choose_batch(config, comparison, effort)
         rates = _rates(config, machine, fit(batch, 1), effort)
@@ -122,7 +122,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         steps = config.steps or round((120 if machine.on_gpu else 48) * effort / length_cost)
         trial_steps = round(TRIAL_STEPS * math.sqrt(effort))
         general_draws = batch.general * (steps + trial_steps)
-        plan = Plan(
+        plan = TrainingPlan(
             sizes=sizes,
             shares=_shares(config, effort),
             prompts=0
@@ -143,7 +143,9 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
     return largest_plan(plan_for, None if config.minutes is None else 60 * config.minutes - spent_s)
 
 
-def revised_plan(config: RecoverConfig, comparison: Comparison, old: Plan, spent_s: float) -> Plan:
+def revised_plan(
+    config: RecoverConfig, comparison: Comparison, old: TrainingPlan, spent_s: float
+) -> TrainingPlan:
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = comparison.workspace
     rounds = [f"round-{number}" for number in range(1, len(old.round_steps) + 1)]
@@ -176,7 +178,7 @@ def whole_steps(config: RecoverConfig, steps: float) -> int:
 
 
 def recovery_tree(
-    config: RecoverConfig, comparison: Comparison, batch: Batch, general_prompts: Path
+    config: RecoverConfig, comparison: Comparison, batch: BatchSizes, general_prompts: Path
 ) -> dict[str, Any]:
     """Return the config of a run that starts from the specialist, without its optimizer."""
     tree = run_tree(
@@ -230,7 +232,7 @@ def sampling_s(
     return machine.shards_s(1, writing_s) + machine.shards_s(1, ranking_s) + MERGE_S
 
 
-def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -> Batch:
+def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -> BatchSizes:
     """Choose the response length, and give both branches about the same number of tokens."""
     machine = comparison.machine
     domain = comparison.domain
@@ -248,10 +250,10 @@ def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -
     domain_cost -= 0 if machine.on_gpu else domain.prefix_tokens
     ratio = min(max(general_cost / max(domain_cost, 1), 0.5), 4)
     rows = min(round(ratio * general), domain.train.count)
-    return Batch(general=general, domain=rows, response_tokens=tokens)
+    return BatchSizes(general=general, domain=rows, response_tokens=tokens)
 
 
-def step_lengths(comparison: Comparison, batch: Batch) -> Lengths:
+def step_lengths(comparison: Comparison, batch: BatchSizes) -> Lengths:
     """Return the mean lengths of a step's sequences."""
     domain = comparison.domain
     limit = batch.response_tokens
@@ -281,7 +283,7 @@ def merge_s(machine: Machine) -> float:
     return MERGE_S + 2 * machine.student.num_parameters / MERGE_BYTES_PER_S
 
 
-def _adapter_scale(plan: Plan) -> float:
+def _adapter_scale(plan: TrainingPlan) -> float:
     return ADAPTER_RATE_FACTOR if plan.fit.has_adapters else 1
 
 
@@ -307,7 +309,7 @@ def _round_steps(config: RecoverConfig, steps: int) -> tuple[int, ...]:
     return (steps // 2, steps - steps // 2)
 
 
-def _seconds(config: RecoverConfig, comparison: Comparison, plan: Plan) -> dict[str, float]:
+def _seconds(config: RecoverConfig, comparison: Comparison, plan: TrainingPlan) -> dict[str, float]:
     machine = comparison.machine
     average_s = merge_s(machine)
     seconds = {

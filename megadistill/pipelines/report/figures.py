@@ -28,7 +28,7 @@ OTHER_MEANING = "An additional benchmark, scored by its own protocol."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Series:
+class MetricSeries:
     """A metric, with the results on each item that paired comparisons need."""
 
     metric: Metric
@@ -62,7 +62,7 @@ class Series:
         return first if (first_mean > second_mean) == self.metric.higher_is_better else second
 
 
-def all_series(findings: Findings) -> dict[str, Series]:
+def all_series(findings: Findings) -> dict[str, MetricSeries]:
     """Compute the columns of the table."""
     measured = {key: tested.measurement for key, tested in findings.tested.items()}
     base = measured["base"]
@@ -118,7 +118,7 @@ def _figure(interval: Interval | None, unit: Unit, count: int, note: str = "") -
 
 def _series(
     by_model: Mapping[str, Sequence[float]], unit: Unit, *, title: str, scope: str, meaning: str
-) -> Series:
+) -> MetricSeries:
     figures = {}
     values = {}
     for model, items in by_model.items():
@@ -139,7 +139,7 @@ def _series(
         title=title, figures=figures, scope=scope, meaning=meaning, higher_is_better=not is_kl
     )
     weights = {model: np.ones(len(values_I)) for model, values_I in values.items()}
-    return Series(metric=metric, values=values, weights=weights, is_general=is_kl)
+    return MetricSeries(metric=metric, values=values, weights=weights, is_general=is_kl)
 
 
 def _benchmark_columns(directory: Path, models: Sequence[str]) -> list[compare.Column]:
@@ -147,7 +147,7 @@ def _benchmark_columns(directory: Path, models: Sequence[str]) -> list[compare.C
     return compare.read_columns(systems) if systems else []
 
 
-def _benchmark_series(column: compare.Column) -> Series:
+def _benchmark_series(column: compare.Column) -> MetricSeries:
     benchmark = column.benchmark
     summary = column.summary
     unit: Unit = "fraction" if benchmark.is_share else "nats"
@@ -188,7 +188,7 @@ def _benchmark_series(column: compare.Column) -> Series:
         meaning=meaning,
         higher_is_better=summary.get("higher_is_better", benchmark.higher_is_better),
     )
-    return Series(
+    return MetricSeries(
         metric=metric,
         values={model: one.values_I for model, one in paired.items()},
         weights={model: one.weights_I for model, one in paired.items()},
@@ -196,7 +196,7 @@ def _benchmark_series(column: compare.Column) -> Series:
     )
 
 
-def recovery_headlines(series: Mapping[str, Series], model: str) -> dict[str, Headline]:
+def recovery_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[str, Headline]:
     """Compute how much general ability a model regained, and how much domain score it kept."""
     if model in ("base", "specialist"):
         return {}
@@ -213,7 +213,7 @@ def recovery_headlines(series: Mapping[str, Series], model: str) -> dict[str, He
     return headlines
 
 
-def _regained(series: Series, model: str) -> Figure:
+def _regained(series: MetricSeries, model: str) -> Figure:
     """Compute (model - specialist) / (base - specialist), if the specialist lost anything."""
     figures = series.metric.figures
     count = figures[model].count
@@ -238,7 +238,7 @@ def _regained(series: Series, model: str) -> Figure:
     return Figure(unit="ratio", count=count, note=note)
 
 
-def _kept(series: Series, model: str) -> Figure:
+def _kept(series: MetricSeries, model: str) -> Figure:
     """Compute model / specialist, if the specialist's score is clearly above zero."""
     figures = series.metric.figures
     value_I = series.values[model]
@@ -251,7 +251,7 @@ def _kept(series: Series, model: str) -> Figure:
     return _figure(ratio, "ratio", len(value_I), note)
 
 
-def difference_headlines(series: Mapping[str, Series]) -> dict[str, Headline]:
+def difference_headlines(series: Mapping[str, MetricSeries]) -> dict[str, Headline]:
     """Compute the paired differences of the fit and of RAFT from SFT."""
     headlines = {}
     for method, prefix in (("fit", "fit_"), ("raft", "")):
@@ -301,7 +301,7 @@ def shortfalls(findings: Findings, domain: Metric, kept: Headline | None) -> Ite
     yield warning
 
 
-def regressions(series: Mapping[str, Series], returned: str | None) -> Iterator[str]:
+def regressions(series: Mapping[str, MetricSeries], returned: str | None) -> Iterator[str]:
     """Yield a warning for each general metric on which the specialist beats the returned model."""
     if returned is None:
         return
@@ -314,7 +314,7 @@ def regressions(series: Mapping[str, Series], returned: str | None) -> Iterator[
             )
 
 
-def unconfirmed_gain(domain: Series, returned: str | None) -> Iterator[str]:
+def unconfirmed_gain(domain: MetricSeries, returned: str | None) -> Iterator[str]:
     """Yield a warning unless the test rows confirm that a specialized model beats its base."""
     if returned is not None and domain.winner(returned, "base") != returned:
         yield (

@@ -43,7 +43,7 @@ from megadistill.pipelines.specialize.plan import (
     POOL,
     RUNS,
     Method,
-    Plan,
+    SpecializationPlan,
     fits_of,
     make_plan,
     method_tree,
@@ -53,15 +53,15 @@ from megadistill.pipelines.specialize.plan import (
 from megadistill.pipelines.specialize.refining import (
     Refined,
     Refinement,
-    Rewriter,
+    RewriterChoice,
     choose_rewriter,
     plan_refinement,
     sample_rows,
 )
 from megadistill.pipelines.specialize.selection import (
     WANTED_GAIN_SHARE,
-    Criteria,
     Finalist,
+    SpecializationCriteria,
     best,
     best_balance,
     gain_share,
@@ -122,9 +122,9 @@ class Specialization:
     config: SpecializeConfig
     workspace: Workspace
     comparison: Comparison
-    rewriter: Rewriter
+    rewriter: RewriterChoice
     refinement: Refinement | None
-    plan: Plan
+    plan: SpecializationPlan
     timeline: Timeline
     rows: Mapping[Method, Path]
     """Each run's training rows. With a rewriter, RAFT's are a sample of as many as it will see.
@@ -132,7 +132,7 @@ class Specialization:
     """
     caveats: list[str]
     _base: Measurement = field(init=False)
-    _criteria: Criteria = field(init=False)
+    _criteria: SpecializationCriteria = field(init=False)
     _candidates: list[Candidate] = field(default_factory=list)
     _runs: dict[Method, Gang] = field(default_factory=dict)
     _refined: Refined | None = None
@@ -147,7 +147,7 @@ class Specialization:
         stages = [answers, replace(stage, needs=[answers.name])]
         yield self.timeline.phase("base", "Measuring the base model", stages)
         self._base = measurements(stage, models)["base"]
-        self._criteria = Criteria(
+        self._criteria = SpecializationCriteria(
             base=self._candidate("base", Model(BASE_LABEL, "base", self.config.base), self._base),
             min_domain_score=score_to_beat(self._base.domain_scores),
             checks_endings=specialize_texts.measures_whole_answers(self.comparison),
@@ -418,7 +418,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
     )
     parameters = machine.base.num_parameters
     rewriter = workspace.decided(
-        "rewriter", Rewriter, lambda: choose_rewriter(config, comparison.metric, parameters)
+        "rewriter", RewriterChoice, lambda: choose_rewriter(config, comparison.metric, parameters)
     )
     if needs_plan(workspace):
         check_resources(machine, specialization_needs(comparison))
@@ -429,7 +429,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
     plan = current_plan(
         workspace,
         "plan",
-        Plan,
+        SpecializationPlan,
         lambda: make_plan(config, comparison, rewriter, spent_s),
         lambda old: revised_plan(config, comparison, rewriter, old, spent_s),
     )

@@ -16,7 +16,7 @@ from megadistill.pipelines.fits import Fits, fit_tokens
 from megadistill.pipelines.machine import Fit, Machine
 from megadistill.pipelines.recover.training_plan import ADAPTER_RATE_FACTOR
 from megadistill.pipelines.run_configs import run_tree
-from megadistill.pipelines.specialize.refining import Rewriter, refining_s
+from megadistill.pipelines.specialize.refining import RewriterChoice, refining_s
 from megadistill.planning.estimate import Lengths
 
 Method = Literal["raft", "sft"]
@@ -68,7 +68,7 @@ class RunSize:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class SpecializationPlan:
     """The sizes and layouts of a specialization. The defaults describe a plan of version 0.3."""
 
     sizes: ComparisonSizes
@@ -135,8 +135,8 @@ def checkpoint_settings(steps: int, count: int) -> dict[str, int]:
 
 
 def make_plan(
-    config: SpecializeConfig, comparison: Comparison, rewriter: Rewriter, spent_s: float = 0.0
-) -> Plan:
+    config: SpecializeConfig, comparison: Comparison, rewriter: RewriterChoice, spent_s: float = 0.0
+) -> SpecializationPlan:
     """Plan the most work that fits in the budget. Raises `ValueError` if training cannot fit."""
     machine = comparison.machine
     domain = comparison.domain
@@ -170,7 +170,7 @@ def make_plan(
         factor = SFT_CAP_FACTOR if method == "sft" and config.steps is None else 1
         return RunSize(*batch_and_steps(rows, factor * cap * effort, gpus, config.steps))
 
-    def plan_for(effort: float) -> Plan:
+    def plan_for(effort: float) -> SpecializationPlan:
         size = size_of(methods[0], effort)
         raft = size_of("raft", effort)
         layouts = {one: layout(one, size_of(one, effort).batch_size) for one in methods}
@@ -181,7 +181,7 @@ def make_plan(
         has_fit = config.method in ("auto", "fit")
         rounds = FIT_ROUNDS if effort >= ALL_ROUNDS_EFFORT else 1
         refines = "raft" in fits and rewriter.path is not None
-        plan = Plan(
+        plan = SpecializationPlan(
             sizes=_sizes(comparison, effort),
             steps=size.steps,
             batch_size=size.batch_size,
@@ -203,8 +203,12 @@ def make_plan(
 
 
 def revised_plan(
-    config: SpecializeConfig, comparison: Comparison, rewriter: Rewriter, old: Plan, spent_s: float
-) -> Plan:
+    config: SpecializeConfig,
+    comparison: Comparison,
+    rewriter: RewriterChoice,
+    old: SpecializationPlan,
+    spent_s: float,
+) -> SpecializationPlan:
     """Plan the unfinished runs for other hardware, and keep what finished work depends on."""
     workspace = comparison.workspace
     finished = {method: one for method, one in old.fits.items() if workspace.has_finished(method)}
@@ -225,14 +229,16 @@ def revised_plan(
     return replace(new, seconds=_seconds(new, replace(comparison, sizes=new.sizes), rewriter))
 
 
-def fits_of(plan: Plan, comparison: Comparison, specialist: str) -> Fits:
+def fits_of(plan: SpecializationPlan, comparison: Comparison, specialist: str) -> Fits:
     """Return the maker of the plan's fits of an SFT model."""
     return Fits(
         comparison=comparison, specialist=specialist, tokens=plan.fit_tokens, rounds=plan.fit_rounds
     )
 
 
-def _seconds(plan: Plan, comparison: Comparison, rewriter: Rewriter) -> dict[str, float]:
+def _seconds(
+    plan: SpecializationPlan, comparison: Comparison, rewriter: RewriterChoice
+) -> dict[str, float]:
     """Model the duration of each phase."""
     machine = comparison.machine
 
@@ -284,7 +290,7 @@ def method_tree(
     return tree | {"name": method, "student": base, "algorithm": algorithm}
 
 
-def schedule_tree(plan: Plan, steps: int, rate: float) -> dict[str, Any]:
+def schedule_tree(plan: SpecializationPlan, steps: int, rate: float) -> dict[str, Any]:
     """Return the steps, optimizer and checkpoints of a run."""
     warmup_steps = min(max(2, steps // 20), steps - 1)
     return {

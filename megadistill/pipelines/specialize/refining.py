@@ -44,7 +44,7 @@ For example, add `fusion`, or set `diagnose: {}` for a report, and rerun the pip
 
 
 @dataclass(frozen=True, slots=True)
-class Rewriter:
+class RewriterChoice:
     """The model that rewrites the answers, or None, and the reason for that."""
 
     path: str | None
@@ -70,23 +70,25 @@ class Refinement:
     """Writes the result once the stages are done."""
 
 
-def choose_rewriter(config: SpecializeConfig, metric: MatchConfig, parameters: int) -> Rewriter:
+def choose_rewriter(
+    config: SpecializeConfig, metric: MatchConfig, parameters: int
+) -> RewriterChoice:
     """Decide whether to refine, given the base model's number of parameters."""
     if config.method in ("fit", "sft"):
-        return Rewriter(None, "Only RAFT trains on refined answers.")
+        return RewriterChoice(None, "Only RAFT trains on refined answers.")
     if not config.refine:
-        return Rewriter(None, "It was turned off with `refine`.")
+        return RewriterChoice(None, "It was turned off with `refine`.")
     if metric.kind != "token_f1":
         unused = "" if config.rewriter is None else " --rewriter is not used."
-        return Rewriter(
+        return RewriterChoice(
             None,
             f"The answers are compared exactly ({metric_title(metric)}), so rewriting them would "
             f"change the target.{unused}",
         )
     if config.rewriter is not None:
-        return Rewriter(config.rewriter, "The rewriter was set with --rewriter.")
+        return RewriterChoice(config.rewriter, "The rewriter was set with --rewriter.")
     if parameters < MIN_REWRITER_PARAMETERS:
-        return Rewriter(
+        return RewriterChoice(
             None,
             f"With {parameters / 1e6:,.0f}M parameters, the base model is too small to rewrite "
             f"answers, which takes about {MIN_REWRITER_PARAMETERS / 1e9:g}B. Name a larger model "
@@ -95,12 +97,12 @@ def choose_rewriter(config: SpecializeConfig, metric: MatchConfig, parameters: i
     try:
         resolve("model", DEFAULT_ENCODER)
     except ValueError:
-        return Rewriter(
+        return RewriterChoice(
             None,
             f"Rewrites are checked with {DEFAULT_ENCODER}, which is not on this machine and could "
             "not be downloaded. To refine, download it and start again with another --output.",
         )
-    return Rewriter(config.base, "The base model rewrites them itself, as in the RAFT paper.")
+    return RewriterChoice(config.base, "The base model rewrites them itself, as in the RAFT paper.")
 
 
 def sample_rows(train: Path, count: int, target: Path) -> Path:

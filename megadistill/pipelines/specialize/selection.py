@@ -37,7 +37,7 @@ def score_to_beat(base_scores: Sequence[float]) -> float:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Criteria:
+class SpecializationCriteria:
     """The conditions under which a trained model is better than the base model."""
 
     base: Candidate

@@ -11,15 +11,15 @@ from megadistill.fitting.summary import FitSummary
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.outcome import best_model_setting
 from megadistill.pipelines.report.findings import Candidate, Choice
-from megadistill.pipelines.specialize.plan import Method, Plan, row_limit
-from megadistill.pipelines.specialize.refining import Refined, Rewriter
+from megadistill.pipelines.specialize.plan import Method, SpecializationPlan, row_limit
+from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
 from megadistill.pipelines.specialize.selection import Finalist
 
 SHARED_SETTINGS = ("steps", "batch.size", "optimizer.lr")
 NO_ROOM_FOR_RAFT = "RAFT is left out, because it does not fit in memory. Raise --gpus or --nodes."
 
 
-def refinement_choice(rewriter: Rewriter, refined: Refined | None) -> Choice:
+def refinement_choice(rewriter: RewriterChoice, refined: Refined | None) -> Choice:
     """Describe the refinement, or why there was none."""
     if refined is None:
         value = "Skipped; RAFT trains on the original answers"
@@ -32,7 +32,13 @@ def refinement_choice(rewriter: Rewriter, refined: Refined | None) -> Choice:
 
 
 def training_choices(
-    config: SpecializeConfig, plan: Plan, method: Method, run: RunConfig, *, steps: int, rows: int
+    config: SpecializeConfig,
+    plan: SpecializationPlan,
+    method: Method,
+    run: RunConfig,
+    *,
+    steps: int,
+    rows: int,
 ) -> Iterator[Choice]:
     """Describe a run from its file, which was written with `steps` and may have been edited."""
     name = method.upper()
@@ -116,7 +122,7 @@ def checkpoint_choice(method: Finalist, candidate: Candidate, root: Path) -> Cho
     )
 
 
-def length_caveats(comparison: Comparison, plan: Plan) -> Iterator[str]:
+def length_caveats(comparison: Comparison, plan: SpecializationPlan) -> Iterator[str]:
     """Yield what the length limits leave out."""
     prompts = comparison.domain.prompt_tokens
     answers = comparison.domain.answer_tokens
@@ -139,7 +145,7 @@ def measures_whole_answers(comparison: Comparison) -> bool:
     return comparison.sizes.answer_tokens >= comparison.domain.answer_tokens.p95
 
 
-def comparison_caveats(runs: Mapping[Method, RunConfig], plan: Plan) -> Iterator[str]:
+def comparison_caveats(runs: Mapping[Method, RunConfig], plan: SpecializationPlan) -> Iterator[str]:
     """Yield the ways in which the two runs differ, apart from their loss."""
     if len(runs) < 2:
         return

@@ -65,7 +65,7 @@ class HostedEngine(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class QueuedRequest:
     """One request that is queued for, or running on, the engine's thread."""
 
     path: str
@@ -165,10 +165,10 @@ class EngineServer:
     def __init__(self, engine: HostedEngine, token: str, host: str) -> None:
         self.engine = engine
         self._batches = getattr(engine, "batches", None) or Batches(GenerateDecoder(engine))
-        self._job: Job | None = None
+        self._job: QueuedRequest | None = None
         self._progress = 0
         """A counter that the engine's thread advances for as long as it is not stuck."""
-        self._jobs: queue.Queue[Job] = queue.Queue()
+        self._jobs: queue.Queue[QueuedRequest] = queue.Queue()
         app = application(token)
         app.add_api_route("/health", self._health)
         for path in BODIES:
@@ -205,7 +205,7 @@ class EngineServer:
         """Stop listening once the pending responses have been sent."""
         self._web.close()
 
-    def _serve(self, job: Job) -> None:
+    def _serve(self, job: QueuedRequest) -> None:
         """Run one job. The response to `Open` stays open until its batch ends."""
         self._job = job
         self._batches.drop_abandoned()
@@ -223,7 +223,7 @@ class EngineServer:
         self._job = None
         job.answer(None)
 
-    def _run_job(self, job: Job) -> Iterator[wire.Line]:
+    def _run_job(self, job: QueuedRequest) -> Iterator[wire.Line]:
         body = job.body
         if isinstance(body, wire.Generate):
             if body.version != self.engine.version:
@@ -246,7 +246,7 @@ class EngineServer:
             self._run_command(job)
             yield wire.Done()
 
-    def _run_command(self, job: Job) -> None:
+    def _run_command(self, job: QueuedRequest) -> None:
         if isinstance(job.body, wire.Meeting):
             self.engine.meet(job.body)
         elif job.path == "/sleep":
@@ -274,7 +274,7 @@ class EngineServer:
             return self._extend_batch(body)
         if isinstance(body, wire.Keys):
             return self._fetch_or_release(path, body)
-        job = Job(path, body, asyncio.get_running_loop(), framed=framed)
+        job = QueuedRequest(path, body, asyncio.get_running_loop(), framed=framed)
         if isinstance(body, wire.Add):
             return self._queue_addition(job, body)
         self._jobs.put(job)
@@ -290,7 +290,7 @@ class EngineServer:
             background=BackgroundTask(_cancel, job),
         )
 
-    def _send_heartbeats(self, job: Job, interval_s: float, progress: int) -> None:
+    def _send_heartbeats(self, job: QueuedRequest, interval_s: float, progress: int) -> None:
         """Send `Alive` at every interval until the response ends, unless the engine is stuck."""
 
         def beat() -> None:
@@ -316,7 +316,7 @@ class EngineServer:
         lines: list[wire.Line] = [*sequences, wire.End(count=len(sequences))]
         return StreamingResponse(_frames_of(lines), media_type=frames.MEDIA_TYPE)
 
-    def _queue_addition(self, job: Job, body: wire.Add) -> Response:
+    def _queue_addition(self, job: QueuedRequest, body: wire.Add) -> Response:
         """Confirm `body` without waiting for the engine. Errors appear in the batch's response."""
         if self._batches.is_open(body.batch):
             self._jobs.put(job)
@@ -357,7 +357,7 @@ async def read_frame(request: Request, schema: TypeAdapter[Body]) -> Body:
     return bodies[0]
 
 
-async def _cancel(job: Job) -> None:
+async def _cancel(job: QueuedRequest) -> None:
     job.cancelled.set()
 
 
@@ -366,7 +366,7 @@ async def _frames_of(lines: Sequence[wire.Line]) -> AsyncIterator[bytes]:
         yield frames.encode(line)
 
 
-async def stream(job: Job, line: wire.Line | None) -> AsyncIterator[bytes]:
+async def stream(job: QueuedRequest, line: wire.Line | None) -> AsyncIterator[bytes]:
     """Yield a job's response, starting with `line`. If the client disconnects, cancel the job."""
     try:
         while line is not None:

@@ -119,9 +119,11 @@ class TeacherServers:
             wire.ScoredSpan(token_ids_N=span.token_ids_N, num_scored=span.num_scored)
             for span in spans
         ]
-        body = wire.Score(sequences=sequences, top_k=top_k)
+        body = wire.ScoreBatch(sequences=sequences, top_k=top_k)
         lines = server.ask("/score", body, idle_s=self._timeout_s, total_s=math.inf)
-        scores = {line.id: _scores(line, top_k) for line in lines if isinstance(line, wire.Scores)}
+        scores = {
+            line.id: _scores(line, top_k) for line in lines if isinstance(line, wire.SequenceScores)
+        }
         if scores.keys() != set(range(len(spans))):
             raise EngineError(
                 f"{server.name}: /score: found {len(scores)} sequences, expected {len(spans)}"
@@ -129,7 +131,7 @@ class TeacherServers:
         return [scores[index] for index in range(len(spans))]
 
 
-def _scores(line: wire.Scores, top_k: int) -> TokenScores:
+def _scores(line: wire.SequenceScores, top_k: int) -> TokenScores:
     if not top_k:
         return TokenScores(logprobs_R=line.logprobs_R)
     top = TopK(

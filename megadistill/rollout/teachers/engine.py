@@ -37,7 +37,7 @@ class TeacherEngine:
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))
         self._names = map(str, itertools.count())
 
-    def score(self, body: wire.Score) -> Iterator[wire.Scores | wire.Alive]:
+    def score(self, body: wire.ScoreBatch) -> Iterator[wire.SequenceScores | wire.Alive]:
         """Score the sequences as one batch. Yield a heartbeat after each step of the engine."""
         for index, sequence in enumerate(body.sequences):
             self._check(index, sequence)
@@ -102,13 +102,13 @@ def teacher_arguments(config: RunConfig, name: str) -> dict[str, Any]:
     }
 
 
-def _scores(output: RequestOutput, index: int, num_scored: int, top_k: int) -> wire.Scores:
+def _scores(output: RequestOutput, index: int, num_scored: int, top_k: int) -> wire.SequenceScores:
     """Read the last positions of vLLM's flat lists, which have K + 1 entries per position."""
     flat = output.prompt_logprobs
     start = flat.start_indices[-num_scored]
     logprobs_RC = np.asarray(flat.logprobs[start:], np.float32).reshape(num_scored, top_k + 1)
     ids_RC = np.asarray(flat.token_ids[start:], np.int32).reshape(num_scored, top_k + 1)
-    return wire.Scores(
+    return wire.SequenceScores(
         id=index,
         logprobs_R=logprobs_RC[:, 0],
         top_ids=ids_RC[:, 1:].ravel(),

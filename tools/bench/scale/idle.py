@@ -12,7 +12,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from megadistill.planning.estimate import Job, step_seconds
+from megadistill.planning.estimate import PlannedJob, step_seconds
 from tools.bench.scale.idle_jobs import medical_job
 from tools.bench.scale.idle_simulation import simulate
 
@@ -33,7 +33,7 @@ COLUMNS = {
 }
 
 
-def simulated_rows(title: str, jobs: Iterable[tuple[str, Job]]) -> list[dict[str, Any]]:
+def simulated_rows(title: str, jobs: Iterable[tuple[str, PlannedJob]]) -> list[dict[str, Any]]:
     """Simulate the named jobs, print a Markdown table of them, and return all their figures."""
     print(f"\n{title} (simulated)\n")
     print("|", " | ".join(COLUMNS), "|")

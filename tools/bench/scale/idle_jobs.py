@@ -5,7 +5,7 @@ from pathlib import Path
 from megadistill.config import RunConfig, load
 from megadistill.convert.families import parse_spec
 from megadistill.launch.layout import layout
-from megadistill.planning.estimate import Job
+from megadistill.planning.estimate import PlannedJob
 from megadistill.planning.hardware import H100
 from megadistill.planning.lengths import Lengths
 from megadistill.planning.plan import kept_fraction
@@ -24,11 +24,11 @@ LENGTHS = Lengths(prompt=256, response=8192, longest=32768)
 RECIPES = Path(__file__).parents[3] / "configs" / "camopd"
 
 
-def medical_job(recipe: str, overrides: str = "") -> Job:
+def medical_job(recipe: str, overrides: str = "") -> PlannedJob:
     """Describe a recipe of `configs/camopd`, with overrides as on the command line."""
     config = load(RunConfig, RECIPES / f"{recipe}.yaml", overrides.split())
     spec = parse_spec(QWEN3_8B)
-    return Job(
+    return PlannedJob(
         config=config,
         student=spec,
         teachers=dict.fromkeys(config.teachers, spec),

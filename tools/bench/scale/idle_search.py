@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from megadistill.planning.estimate import Job
+from megadistill.planning.estimate import PlannedJob
 from megadistill.planning.hardware import H100
 from megadistill.planning.suggest import quickest
 from tools.bench.scale.idle import MODES, simulated_rows, write_results
@@ -41,7 +41,7 @@ SETTINGS = (
 )
 
 
-def best_layouts() -> Iterator[tuple[str, Job]]:
+def best_layouts() -> Iterator[tuple[str, PlannedJob]]:
     """Yield the planner's fastest layout for each policy, named after both."""
     for policy, overrides in POLICIES.items():
         job = quickest(medical_job("medical_async", overrides))
@@ -54,7 +54,7 @@ def best_layouts() -> Iterator[tuple[str, Job]]:
         yield f"{policy}: {engines}; {trainers}, recompute {parallel.recompute}", job
 
 
-def assumptions() -> Iterator[tuple[str, Job]]:
+def assumptions() -> Iterator[tuple[str, PlannedJob]]:
     """Yield the recipe with one assumption of the model changed at a time."""
     job = medical_job("medical_async")
     for name, hardware in {

@@ -47,7 +47,7 @@ class Outcome:
     share_at_cap: float
 
 
-def simulate(job: estimate.Job, seed: int = 0) -> Outcome:
+def simulate(job: estimate.PlannedJob, seed: int = 0) -> Outcome:
     """Simulate all steps of an on-policy run with `rollout.dispatch: queue`."""
     return Simulation(job, seed).run()
 
@@ -55,7 +55,7 @@ def simulate(job: estimate.Job, seed: int = 0) -> Outcome:
 class Simulation:
     """The state of one simulated run."""
 
-    def __init__(self, job: estimate.Job, seed: int) -> None:
+    def __init__(self, job: estimate.PlannedJob, seed: int) -> None:
         config = job.config
         algorithm = Mopd.of(config, {})
         if config.rollout is None or config.rollout.dealing != "queue":
