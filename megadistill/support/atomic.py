@@ -1,8 +1,8 @@
 """Atomic writes of files and directories: write under a temporary name, then rename.
 
 The temporary name is `.NAME.RANDOM.tmp`, in the target's directory. It is deleted after an error,
-and `remove_incomplete` deletes the ones that killed writers leave behind. `sync=False` skips the fsync,
-which can take a minute on a busy disk. Use it for data that need not survive a machine crash.
+and `remove_incomplete` deletes the ones that killed writers leave behind. `sync=False` skips the
+fsync, which can take a minute on a busy disk. Use it for data that need not survive a crash.
 """
 
 import filecmp
@@ -64,8 +64,8 @@ def link_or_copy(source: Path, target: Path) -> None:
 def atomic_files(folder: Path, name: str) -> Iterator[Path]:
     """Yield a temporary directory whose files move into `folder` only if the block succeeds.
 
-    They replace files of the same name. `name` is the name under which `remove_incomplete` finds the
-    leftovers of a killed writer.
+    They replace files of the same name. `name` is the name under which `remove_incomplete` finds
+    the leftovers of a killed writer.
     """
     folder.mkdir(parents=True, exist_ok=True)
     temporary = _temporary_path(folder / name)
