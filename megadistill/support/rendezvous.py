@@ -12,8 +12,10 @@ JOIN_TIMEOUT = timedelta(minutes=20)
 """Time for all ranks to join. They start together, but import times can differ by minutes."""
 
 
-def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # type: ignore[name-defined]
-    """Open the store at MASTER_ADDR and MASTER_PORT; rank 0 hosts it.
+def open_store(
+    rank: int, size: int, timeout: timedelta, delay: timedelta = timedelta()
+) -> dist.TCPStore:  # type: ignore[name-defined]
+    """Open the store at MASTER_ADDR and MASTER_PORT; rank 0 hosts it and may be `delay` late.
 
     The engines' workers connect to it later for weight sync (`weight_sync.broadcast`). The store
     has no authentication, so it binds only MASTER_ADDR if possible. By default torch binds all
@@ -34,7 +36,7 @@ def open_store(rank: int, size: int, timeout: timedelta) -> dist.TCPStore:  # ty
         port,
         size,
         is_master=rank == 0,
-        timeout=min(timeout, JOIN_TIMEOUT),
+        timeout=min(timeout, JOIN_TIMEOUT + delay),
         master_listen_fd=None if listener is None else listener.detach(),
     )
     store.set_timeout(timeout)
