@@ -18,7 +18,8 @@ from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.loop import train
-from megadistill.trainer.setup import Parts
+from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState
 from megadistill.types import Rollout
 from tests.fake_engines import FakeRolloutEngine
@@ -105,14 +106,19 @@ def test_a_shipped_method_trains(method: str, models: Path, tmp_path: Path) -> N
     engine = Engine(config)
     algorithm = make_algorithm(config, make_tokenizer([]), {})
     assert isinstance(algorithm, Mopd)
-    parts = Parts(run=run, config=config, engine=engine)
-    parts.algorithm = algorithm
-    parts.sampler = Sampler(HonestEngine(models / "domain"), config.rollout, seed=0, num_steps=2)
+    sampler = Sampler(HonestEngine(models / "domain"), config.rollout, seed=0, num_steps=2)
     pools = {name: make_pool(name) for name in config.algorithm.pools.values()}
-    parts.collector = OnPolicyCollector(
-        algorithm, pools, engine, parts.sampler, {}, config.batch.responses
+    collector = OnPolicyCollector(algorithm, pools, engine, sampler, {}, config.batch.responses)
+    parts = TrainerParts(
+        run=run,
+        config=config,
+        engine=engine,
+        algorithm=algorithm,
+        collector=collector,
+        sampler=sampler,
+        metrics=MetricWriter(run.metrics_file, config.log, config.name, 0),
+        rollout_log=open_rollout_log(run, collector.replica),
     )
-    parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
     before = {name: tensor.clone() for name, tensor in engine.hf_tensors()}
     with closing(parts):
         train(parts, RunState(models={}))

@@ -12,10 +12,10 @@ from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import imitated_models
 from megadistill.support.atomic import atomic_directory, remove_incomplete
-from megadistill.trainer.parts import Parts
+from megadistill.trainer.parts import TrainerParts
 
 
-def export_step(parts: Parts, steps_taken: int) -> None:
+def export_step(parts: TrainerParts, steps_taken: int) -> None:
     """Export the student every `checkpoint.export_every` steps before the last.
 
     Must be called on all ranks.
@@ -25,7 +25,7 @@ def export_step(parts: Parts, steps_taken: int) -> None:
         export(parts, parts.run.step_export(steps_taken))
 
 
-def export_final(parts: Parts) -> None:
+def export_final(parts: TrainerParts) -> None:
     """Export the trained student, unless `checkpoint.export` is off.
 
     Must be called on all ranks.
@@ -41,7 +41,7 @@ def export_final(parts: Parts) -> None:
     export(parts, target)
 
 
-def check_own_export(parts: Parts, target: Path) -> None:
+def check_own_export(parts: TrainerParts, target: Path) -> None:
     """Raise `ValueError` unless this run wrote `target`, judging by its model card.
 
     A run finds its own export if it was killed after exporting but before it was marked as done.
@@ -52,7 +52,7 @@ def check_own_export(parts: Parts, target: Path) -> None:
         raise ValueError(export_conflict_message(str(target)))
 
 
-def export(parts: Parts, target: Path) -> None:
+def export(parts: TrainerParts, target: Path) -> None:
     """Write the student to `target` atomically, one tensor at a time.
 
     An existing `target` is taken to be this run's and is left as it is.

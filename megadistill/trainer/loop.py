@@ -29,10 +29,9 @@ from megadistill.trainer.collect import Batch
 from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import check_fp8_scores
 from megadistill.trainer.guard import Guard
-from megadistill.trainer.parts import Parts, make_room, shares_gpus
+from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import pending_share
 from megadistill.trainer.probe import compare_gradients
-from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed
@@ -42,15 +41,13 @@ from megadistill.types import Sample, Scored, StepResult, TokenScores
 log = logging.getLogger(__name__)
 
 
-def train(parts: Parts, state: RunState) -> None:
+def train(parts: TrainerParts, state: RunState) -> None:
     """Train from `state` until the last step, or until the run is asked to stop.
 
     Must be called on all ranks.
     """
     config = parts.config
     engine = parts.engine
-    if parts.replica.is_leader:
-        parts.rollout_log = RolloutLog(parts.run, parts.replica.index, parts.replica.count)
 
     # A new run first evaluates the untrained student, as the baseline of every curve.
     if state.step == 0:
@@ -114,7 +111,7 @@ def train(parts: Parts, state: RunState) -> None:
     finish(parts)
 
 
-def collect(parts: Parts, step: int) -> Batch:
+def collect(parts: TrainerParts, step: int) -> Batch:
     """Free GPU memory for colocated engines, then collect this step's batch.
 
     Must be called on all ranks.
@@ -128,7 +125,7 @@ def collect(parts: Parts, step: int) -> Batch:
     return batch
 
 
-def prefetch_teacher(parts: Parts, step: int) -> None:
+def prefetch_teacher(parts: TrainerParts, step: int) -> None:
     """Start copying the first teacher of `step` to the GPU in the background.
 
     Colocated engines need that memory first, so nothing is prefetched in that placement.
@@ -150,7 +147,7 @@ def learning_rate(config: OptimizerConfig, step: int, num_steps: int) -> float:
 
 
 def take_step(
-    parts: Parts, samples: Sequence[Sample], rate: float, accepts: Accepts, state: RunState
+    parts: TrainerParts, samples: Sequence[Sample], rate: float, accepts: Accepts, state: RunState
 ) -> StepResult:
     """Take one optimizer step on every replica's `samples` at learning rate `rate`.
 
@@ -185,7 +182,7 @@ def trainable_samples(samples: Sequence[Sample], peers: Replicas = ALONE) -> Seq
     return trainable if any(peers.gather(len(trainable))) else samples[:1]
 
 
-def utilisation(parts: Parts, samples: Sequence[Sample], seconds: float) -> dict[str, float]:
+def utilisation(parts: TrainerParts, samples: Sequence[Sample], seconds: float) -> dict[str, float]:
     """Return the MFU metrics of a step, to which each replica's `samples` contribute their part.
 
     Must be called on all ranks.
@@ -197,7 +194,9 @@ def utilisation(parts: Parts, samples: Sequence[Sample], seconds: float) -> dict
     return {name: sum(share[name] for share in shares) for name in shares[0]}
 
 
-def fill_student_logprobs(parts: Parts, batch: Batch, result: StepResult, *, first: bool) -> Batch:
+def fill_student_logprobs(
+    parts: TrainerParts, batch: Batch, result: StepResult, *, first: bool
+) -> Batch:
     """Fill in student log-probs from the training forward pass if there was no scoring pass.
 
     Until now such a batch held the rollout engine's log-probs in their place. The `first` batch is
@@ -237,7 +236,7 @@ def with_trained_logprobs(batch: Batch, result: StepResult) -> dict[int, Scored]
     }
 
 
-def evaluate(parts: Parts, steps_taken: int) -> dict[str, float]:
+def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """Compute held-out metrics every `evaluate.every` steps and after the last.
 
     Must be called on all ranks.
@@ -252,13 +251,13 @@ def evaluate(parts: Parts, steps_taken: int) -> dict[str, float]:
     return metrics
 
 
-def weight_memory(parts: Parts) -> dict[str, float]:
+def weight_memory(parts: TrainerParts) -> dict[str, float]:
     """Return the size of this rank's weights, with and without sharing between models."""
     shared_gib, unshared_gib = parts.engine.weights_gib()
     return {"memory/weights_gib": shared_gib, "memory/weights_apart_gib": unshared_gib}
 
 
-def teacher_lengths(parts: Parts) -> dict[str, float]:
+def teacher_lengths(parts: TrainerParts) -> dict[str, float]:
     """Measure the teachers' held-out responses, as a baseline for the student's.
 
     A response counts as truncated if it reaches either its own length limit or the rollouts'.
@@ -274,15 +273,20 @@ def teacher_lengths(parts: Parts) -> dict[str, float]:
     return metrics
 
 
-def log_start(parts: Parts, measured: Mapping[str, float]) -> None:
+def log_start(parts: TrainerParts, measured: Mapping[str, float]) -> None:
     """Log the measurements of the untrained student as step 0."""
-    if parts.metrics is not None:
+    if parts.engine.is_writer:
+        assert parts.metrics is not None
         parts.metrics.write(0, {"branch": "start", **parts.start_metrics, **measured})
         report_progress(parts, 0, "start")
 
 
 def log_step(
-    parts: Parts, steps_taken: int, batch: Batch, result: StepResult, extra: Mapping[str, float]
+    parts: TrainerParts,
+    steps_taken: int,
+    batch: Batch,
+    result: StepResult,
+    extra: Mapping[str, float],
 ) -> None:
     """Write the step's rollouts, and on rank 0 its metrics, progress, log line and new warnings.
 
@@ -291,8 +295,9 @@ def log_step(
     with shared_errors(parts.replica):
         if parts.rollout_log is not None:
             parts.rollout_log.write(steps_taken, batch)
-    if parts.metrics is None:
+    if not parts.engine.is_writer:
         return
+    assert parts.metrics is not None
     max_norm = parts.config.optimizer.clip_grad
     values = {
         "loss": result.loss,
@@ -313,18 +318,18 @@ def log_step(
         log.warning("%s", text)
 
 
-def alarms(parts: Parts) -> list[Alarm]:
+def alarms(parts: TrainerParts) -> list[Alarm]:
     """Derive the run's warnings from the metrics that it has logged so far."""
     return find_alarms(parts.config, read_metrics(parts.run.metrics_file))
 
 
-def report_progress(parts: Parts, steps_taken: int, phase: str, done: bool = False) -> None:
+def report_progress(parts: TrainerParts, steps_taken: int, phase: str, done: bool = False) -> None:
     """Write the progress file that the launcher and `megadistill status` read."""
     steps = parts.config.steps
     parts.run.write_progress({"step": steps_taken, "steps": steps, "phase": phase, "done": done})
 
 
-def save_checkpoint(parts: Parts, state: RunState) -> None:
+def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
     """Start saving `state`, the weights, and the rollouts that are pending for later steps.
 
     Must be called on all ranks.
@@ -333,7 +338,7 @@ def save_checkpoint(parts: Parts, state: RunState) -> None:
     save(parts.run, parts.engine, state, parts.config.checkpoint.keep, pending=pending_share(parts))
 
 
-def flush_rollouts(parts: Parts) -> None:
+def flush_rollouts(parts: TrainerParts) -> None:
     """Wait until the rollout log is complete, so that no checkpoint is ahead of it.
 
     Must be called on all ranks.
@@ -343,7 +348,7 @@ def flush_rollouts(parts: Parts) -> None:
             parts.rollout_log.flush()
 
 
-def finish(parts: Parts) -> None:
+def finish(parts: TrainerParts) -> None:
     """Wait for the last checkpoint, export the student, and mark the run as done.
 
     The checkpoint comes first, so that no training is lost if the export fails.
@@ -353,7 +358,8 @@ def finish(parts: Parts) -> None:
     parts.engine.await_save(wait=True)
     export_final(parts)
     parts.engine.barrier()
-    if parts.metrics is not None:
+    if parts.engine.is_writer:
+        assert parts.metrics is not None
         parts.metrics.close()
         shutil.rmtree(parts.run.pools, ignore_errors=True)
         report_progress(parts, parts.config.steps, "done", done=True)

@@ -1,6 +1,9 @@
 """The components of a run on one trainer rank, which every phase of the loop receives."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
+from importlib import import_module
+from typing import cast
 
 from megadistill.algorithms import OnPolicy, Supervised
 from megadistill.config import RunConfig
@@ -19,30 +22,30 @@ from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Replica
 
 
-@dataclass
-class Parts:
-    """The components of a run on this rank. Only rank 0 has `metrics` and a `sampler`."""
+@dataclass(frozen=True, kw_only=True)
+class TrainerParts:
+    """The components of a run on this rank. `engine.is_writer` tells whether it is rank 0."""
 
     run: RunDir
     config: RunConfig
     engine: Engine
     """The training engine. The rollout engines are reached through `sampler`."""
-    algorithm: OnPolicy | Supervised = field(init=False)
-    collector: Collector = field(init=False)
+    algorithm: OnPolicy | Supervised
+    collector: Collector
     sampler: Sampler | None = None
+    """Rank 0's connection to the rollout engines, if the run has any."""
     heldout: Heldout = field(default_factory=Heldout)
     metrics: MetricWriter | None = None
+    """Rank 0's writer of `metrics.jsonl`."""
     utilisation: Utilisation | None = None
-    """The FLOPs counter behind the MFU metrics, set by `assemble`."""
-    published: int = 0
-    """The weight version that the rollout engines hold. Version 0 is the initial student."""
+    """The FLOPs counter behind the MFU metrics."""
     fetcher: Fetcher = field(default_factory=Fetcher)
     """The connection through which a replica's leader gets its rollouts from the engines."""
     rollout_log: RolloutLog | None = None
-    """The writer of this replica's rollouts, which `train` opens on each leader."""
+    """The writer of this replica's rollouts, which only its leader has."""
     teachers: Teachers = field(default_factory=Teachers)
     rewarder: Rewarder | None = None
-    start_metrics: dict[str, float] = field(default_factory=dict)
+    start_metrics: Mapping[str, float] = field(default_factory=dict)
     """The measurements of the startup, which a new run logs as part of step 0."""
 
     @property
@@ -62,13 +65,20 @@ class Parts:
             self.metrics.close()
 
 
+def __getattr__(name: str) -> type[TrainerParts]:
+    """Provide `Parts`, the assignable class of earlier releases."""
+    if name != "Parts":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return cast(type[TrainerParts], import_module("megadistill.compat.trainer_parts").Parts)
+
+
 def shares_gpus(config: RunConfig) -> bool:
     """Return whether the rollout engines are colocated with the trainers on the same GPUs."""
     rollout = config.rollout
     return config.on_gpu and rollout is not None and rollout.placement == "colocated"
 
 
-def make_room(parts: Parts) -> None:
+def make_room(parts: TrainerParts) -> None:
     """Free GPU memory for colocated engines that are about to wake up.
 
     Must be called on all ranks.

@@ -14,7 +14,7 @@ from megadistill.rollout.pool.responses import not_begun
 from megadistill.rollout.protocol import Ticket
 from megadistill.rollout.sampler import Pending
 from megadistill.rollout.store import read_rollouts, write_rollouts
-from megadistill.trainer.parts import Parts
+from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState, WriteShare, restore_ahead
 from megadistill.trainer.whole_batch import replica_of
 from megadistill.types import Prompt, Rollout
@@ -26,7 +26,7 @@ PER_FILE = 128
 """The number of rollouts in a file, and so in a leader's memory at a time."""
 
 
-def pending_share(parts: Parts) -> WriteShare | None:
+def pending_share(parts: TrainerParts) -> WriteShare | None:
     """Return a function that writes this rank's share of the pending rollouts to a checkpoint.
 
     Must be called on all ranks.
@@ -48,7 +48,7 @@ def pending_share(parts: Parts) -> WriteShare | None:
     return write
 
 
-def restore_pending(parts: Parts, state: RunState) -> None:
+def restore_pending(parts: TrainerParts, state: RunState) -> None:
     """Give the sampler the pending rollouts of the checkpoint that `state` came from.
 
     Must be called on all ranks, once rank 0 is connected to the engines.

@@ -29,7 +29,7 @@ from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.own_process import run_alone
 from megadistill.trainer.collect import OnPolicyCollector
-from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.startup import common_tokenizer
 from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
@@ -44,7 +44,7 @@ CONFLICT = 1.0
 """The difference in a token's log-prob, in nats, above which two teachers conflict."""
 
 
-def compare_gradients(parts: Parts, steps_taken: int) -> dict[str, float]:
+def compare_gradients(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """Compare the branches' gradients if the algorithm or `evaluate.probe` asks.
 
     A schedule that adapts to counteracting gradients updates itself here. The probe only reports.

@@ -25,7 +25,7 @@ from megadistill.rollout.store import ROLLOUT_SCHEMA, columns, record_batches, w
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import atomic_file, remove_incomplete
 from megadistill.trainer.collect import Batch
-from megadistill.types import Rollout
+from megadistill.types import Replica, Rollout
 
 SCHEMA = pa.unify_schemas(
     [
@@ -130,6 +130,11 @@ class RolloutLog:
     def _merges(self, step: int) -> bool:
         """Return whether it is this leader's turn. Rank 0 has none, as it also schedules."""
         return 1 + step % (self._count - 1) == self._index
+
+
+def open_rollout_log(run: RunDir, replica: Replica) -> RolloutLog | None:
+    """Open the replica's log on its leader, and return None on its other ranks."""
+    return RolloutLog(run, replica.index, replica.count) if replica.is_leader else None
 
 
 def store_rollouts(file: Path, batch: Batch) -> None:

@@ -4,8 +4,8 @@ import logging
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
-from typing import cast
 
 from transformers import PreTrainedTokenizerBase
 
@@ -33,24 +33,26 @@ from megadistill.rundir import RunDir
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
 from megadistill.trainer import startup
-from megadistill.trainer.collect import AnswerCollector, OnPolicyCollector
-from megadistill.trainer.parts import Parts, make_room, shares_gpus
+from megadistill.trainer.collect import AnswerCollector, Collector, OnPolicyCollector
+from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import restore_pending
 from megadistill.trainer.pools import open_pools, read_pools, share_pools, wait_for_pools
+from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, fingerprint, model_fingerprints, restore
 from megadistill.trainer.teacher_noise import measure_noise
 from megadistill.trainer.teacher_setup import open_teachers
+from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.template_check import check_templates
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
-from megadistill.types import Prompt, Replica, Rollout
+from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
 
 TEXTS_WAIT_S = 3600.0
 """How long to wait for another run that is sampling the same held-out texts, in seconds."""
 
 
-def assemble(run: RunDir) -> tuple[Parts, RunState]:
+def assemble(run: RunDir) -> tuple[TrainerParts, RunState]:
     """Load the data and models, connect to the engines, and restore the run.
 
     Must be called on all ranks.
@@ -62,38 +64,89 @@ def assemble(run: RunDir) -> tuple[Parts, RunState]:
     pools, sampler, engine = _start(run, config, tokenizer, views)
     state = restore(run, engine, config)
     _check_engine(engine, pools, state)
-    parts = Parts(run=run, config=config, engine=engine)
-    if engine.is_writer:
-        parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
-        for line in startup.describe_run(run, pools):
-            logging.info(line)
-    parts.algorithm = algorithm = make_algorithm(config, tokenizer, state.algorithm)
-    replica = replica_for(engine, algorithm)
-    if config.algorithm.rewarded_pools:
-        parts.rewarder = Rewarder(config, tokenizer, is_leader=replica.is_leader)
-    if config.rollout is not None:
-        if engine.is_writer:
-            parts.sampler = sampler or _connect(run, config, engine.size)
-        if engine.replica.is_leader:
-            parts.fetcher = Fetcher.connect(run, config.rollout)
-        restore_pending(parts, state)
-    if isinstance(algorithm, Supervised):
-        (pool,) = config.algorithm.pools.values()
-        parts.collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors, replica)
-    else:
-        parts.teachers = open_teachers(config, tokenizer, views, run, replica)
-        parts.collector = _on_policy_collector(parts, replica, pools, tokenizer, views, state)
-    parts.heldout = _heldout(parts, pools, tokenizer, views)
-    if parts.published != state.step:
+    parts = _build(run, engine, sampler, pools, tokenizer, views, state)
+    restore_pending(parts, state)
+    heldout = _heldout(parts, pools, tokenizer, views)
+    if engine.broadcast(parts.sampler is not None and parts.sampler.version != state.step):
         send_student(parts, state.step)
-    parts.start_metrics = measure_noise(parts, pools, views, is_new=state.step == 0)
+    start_metrics = measure_noise(parts, pools, views, is_new=state.step == 0)
     if parts.rewarder is not None:
-        with shared_errors(replica):
+        with shared_errors(parts.replica):
             parts.rewarder.wait_until_ready()
     engine.barrier()
-    gpu = engine.world.device.type == "cuda"
-    parts.utilisation = Utilisation(config, engine.size, gpu=gpu)
-    return parts, state
+    return replace(parts, heldout=heldout, start_metrics=start_metrics), state
+
+
+def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
+    run: RunDir,
+    engine: Engine,
+    sampler: Sampler | None,
+    pools: Mapping[str, PromptPool],
+    tokenizer: PreTrainedTokenizerBase,
+    views: TeacherViews,
+    state: RunState,
+) -> TrainerParts:
+    """Build the components that need no sampling. Only colocated engines have a `sampler` yet."""
+    config = engine.config
+    metrics = None
+    if engine.is_writer:
+        metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+        for line in startup.describe_run(run, pools):
+            logging.info(line)
+    algorithm = make_algorithm(config, tokenizer, state.algorithm)
+    replica = replica_for(engine, algorithm)
+    rewarder = None
+    if config.algorithm.rewarded_pools:
+        rewarder = Rewarder(config, tokenizer, is_leader=replica.is_leader)
+
+    fetcher = Fetcher()
+    if config.rollout is not None:
+        if engine.is_writer:
+            sampler = sampler or _connect(run, config, engine.size)
+        if engine.replica.is_leader:
+            fetcher = Fetcher.connect(run, config.rollout)
+
+    collector: Collector
+    if isinstance(algorithm, Supervised):
+        teachers = Teachers()
+        (pool,) = config.algorithm.pools.values()
+        collector = AnswerCollector(algorithm, pools[pool], tokenizer, state.cursors, replica)
+    else:
+        teachers = open_teachers(config, tokenizer, views, run, replica)
+        if state.step == 0:
+            _check_equal_starts(engine, algorithm, pools)
+        collector = OnPolicyCollector(
+            algorithm,
+            pools,
+            engine,
+            sampler if config.algorithm.needs_rollouts else None,
+            state.cursors,
+            config.batch.responses,
+            views,
+            replica=replica,
+            fetcher=fetcher,
+            teachers=teachers,
+            rewarder=rewarder,
+            tokenizer=tokenizer,
+        )
+        if sampler and sampler.scheduler.continuous and config.algorithm.needs_rollouts:
+            max_age = sampler.scheduler.max_age()  # This needs the schedule from the collector.
+            logging.info("continuous sampling: a trained token is at most %d steps old", max_age)
+
+    return TrainerParts(
+        run=run,
+        config=config,
+        engine=engine,
+        algorithm=algorithm,
+        collector=collector,
+        sampler=sampler,
+        metrics=metrics,
+        utilisation=Utilisation(config, engine.size, gpu=engine.world.device.type == "cuda"),
+        fetcher=fetcher,
+        rollout_log=open_rollout_log(run, replica),
+        teachers=teachers,
+        rewarder=rewarder,
+    )
 
 
 def _start(
@@ -150,45 +203,17 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
     )
 
 
-def _on_policy_collector(
-    parts: Parts,
-    replica: Replica,
-    pools: Mapping[str, PromptPool],
-    tokenizer: PreTrainedTokenizerBase,
-    views: TeacherViews,
-    state: RunState,
-) -> OnPolicyCollector:
-    """Check a new run's teachers against the student, and build the collector of its rollouts."""
-    config = parts.config
-    engine = parts.engine
-    algorithm = cast(OnPolicy, parts.algorithm)
-    if state.step == 0:
-        branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
-        for branch in branch_by_teacher.values():
-            startup.check_equal_start(config, branch, pools, engine.score)
-    sampler = parts.sampler if config.algorithm.needs_rollouts else None
-    collector = OnPolicyCollector(
-        algorithm,
-        pools,
-        engine,
-        sampler,
-        state.cursors,
-        config.batch.responses,
-        views,
-        replica=replica,
-        fetcher=parts.fetcher,
-        teachers=parts.teachers,
-        rewarder=parts.rewarder,
-        tokenizer=tokenizer,
-    )
-    if sampler and config.rollout and config.rollout.is_continuous:
-        max_age = sampler.scheduler.max_age()  # This needs the collector's `pools_at`.
-        logging.info("continuous sampling: a trained token is at most %d steps old", max_age)
-    return collector
+def _check_equal_starts(
+    engine: Engine, algorithm: OnPolicy, pools: Mapping[str, PromptPool]
+) -> None:
+    """Check each of a new run's teachers against the student."""
+    branch_by_teacher = {branch.teacher: branch for branch in algorithm.branches.values()}
+    for branch in branch_by_teacher.values():
+        startup.check_equal_start(engine.config, branch, pools, engine.score)
 
 
 def _heldout(
-    parts: Parts,
+    parts: TrainerParts,
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
     views: TeacherViews,
@@ -222,7 +247,9 @@ def start_file(config: RunConfig, texts: Texts) -> Path | None:
     return Path(resolve_path(config.evaluate.texts)) / f"start-{content_hash(identity)}.json"
 
 
-def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool], views: TeacherViews) -> Texts:
+def _teacher_texts(
+    parts: TrainerParts, pools: Mapping[str, PromptPool], views: TeacherViews
+) -> Texts:
     """Sample the teachers' held-out answers once, leaving the last teacher in the engines.
 
     Runs that share the texts wait for whichever samples them first, so shared texts use a fixed
@@ -241,12 +268,11 @@ def _teacher_texts(parts: Parts, pools: Mapping[str, PromptPool], views: Teacher
             version = teacher_version(list(config.teachers).index(teacher))
         rollouts: list[Rollout] = []
         if parts.sampler is not None:
-            if parts.published != version:
+            if parts.sampler.version != version:
                 weights = sampling_teacher(config, config.teachers[teacher])
                 parts.sampler.publish(version, published_at(weights))
             seeds = [seed_for(seed, version, prompt.id) for prompt in prompts]
             rollouts = parts.sampler.generate(prompts, seeds, max_tokens)
-        parts.published = version
         return parts.engine.broadcast(rollouts)
 
     heldout = config.evaluate.heldout

@@ -4,11 +4,11 @@ import time
 
 from megadistill.resolve import resolve
 from megadistill.rollout.protocol import FIRST_TEACHER_VERSION
-from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.weight_sync.files import publish_adapter, publish_files, published_at
 
 
-def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
+def sync_weights(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """Send the student to the engines if a weight sync is due, and return its metrics.
 
     With asynchronous rollouts the engines sample `rollout.max_staleness` steps ahead, so they
@@ -22,7 +22,7 @@ def sync_weights(parts: Parts, steps_taken: int) -> dict[str, float]:
     return send_student(parts, steps_taken)
 
 
-def send_student(parts: Parts, version: int) -> dict[str, float]:
+def send_student(parts: TrainerParts, version: int) -> dict[str, float]:
     """Send the student's weights to the engines, and return metrics on rank 0.
 
     A round of sampling ends first, but continuously sampled rollouts stay in flight. The engines
@@ -45,7 +45,7 @@ def send_student(parts: Parts, version: int) -> dict[str, float]:
             raise AssertionError("only rank 0 receives tensors")
     else:
         parts.sampler.wait_for_round()
-        if adapter_only and parts.published >= FIRST_TEACHER_VERSION:
+        if adapter_only and parts.sampler.version >= FIRST_TEACHER_VERSION:
             # The adapter applies to the initial student, but the engines hold a teacher.
             parts.sampler.publish(0, published_at(resolve("model", student.path)))
         start = time.perf_counter()
@@ -60,6 +60,5 @@ def send_student(parts: Parts, version: int) -> dict[str, float]:
             num_bytes = parts.sampler.stream(version, tensors).num_bytes
         seconds = time.perf_counter() - start
         metrics = {"publish/gb": num_bytes / 1e9, "publish/gb_per_s": num_bytes / 1e9 / seconds}
-    parts.published = version
     parts.engine.barrier()
     return metrics

@@ -6,7 +6,7 @@ import math
 import re
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -29,8 +29,9 @@ from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.loop import learning_rate, train
-from megadistill.trainer.parts import Parts
+from megadistill.trainer.parts import Parts, TrainerParts
 from megadistill.trainer.pending import restore_pending
+from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState, restore
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
@@ -136,7 +137,7 @@ OFFSETS = {"general": 0.5, "domain": 0.25}
 class Stage:
     """One attempt at a run, with its fakes at hand."""
 
-    parts: Parts
+    parts: TrainerParts
     state: RunState
     trainer: FakeTrainer
     engines: AgreeingEngine
@@ -189,28 +190,32 @@ def assemble(run: RunDir, trainer: FakeTrainer) -> Stage:
     sampler = Sampler(engines, config.rollout, seed=config.seed, num_steps=config.steps)
     algorithm = make_algorithm(config, make_tokenizer([]), state.algorithm)
     assert isinstance(algorithm, Mopd)
-    parts = Parts(run=run, config=config, engine=cast(Engine, trainer))
-    parts.sampler = sampler if trainer.is_writer else None
-    restore_pending(parts, state)
-    parts.algorithm = algorithm
-    parts.collector = OnPolicyCollector(
-        algorithm,
-        POOLS,
-        trainer,
-        parts.sampler,
-        state.cursors,
-        replica=replica_for(trainer, algorithm),
-    )
+    own_sampler = sampler if trainer.is_writer else None
+    replica = replica_for(trainer, algorithm)
+    metrics = None
     if trainer.is_writer:
-        parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+        metrics = MetricWriter(run.metrics_file, config.log, config.name, state.step)
+    parts = TrainerParts(
+        run=run,
+        config=config,
+        engine=cast(Engine, trainer),
+        algorithm=algorithm,
+        collector=OnPolicyCollector(
+            algorithm, POOLS, trainer, own_sampler, state.cursors, replica=replica
+        ),
+        sampler=own_sampler,
+        metrics=metrics,
+        rollout_log=open_rollout_log(run, replica),
+    )
+    restore_pending(parts, state)
 
     def sample(teacher: str, prompts: Sequence[Prompt], max_tokens: int) -> list[Rollout]:
         return sampler.generate(prompts, [0] * len(prompts), max_tokens)
 
     file = run.path / "state" / "heldout.json"
     texts = teacher_texts(config.evaluate.heldout, POOLS, file, sample, trainer)
-    parts.heldout = Heldout(texts=texts, teachers={"all": "domain"})
-    if parts.published != state.step:
+    parts = replace(parts, heldout=Heldout(texts=texts, teachers={"all": "domain"}))
+    if state.step:
         send_student(parts, state.step)
     return Stage(parts, state, trainer, engines)
 
@@ -229,6 +234,18 @@ def test_a_run_takes_all_steps_and_is_marked_done(tmp_path: Path) -> None:
     assert len(stage.trainer.rates) == 5
     progress = stage.run.read_progress()
     assert (progress.step, progress.steps, progress.done) == (5, 5, True)
+
+
+def test_a_program_can_assign_its_parts_as_in_earlier_releases(tmp_path: Path) -> None:
+    expected = attempt(tmp_path / "new").train()
+    stage = attempt(tmp_path / "old")
+    parts = Parts(stage.run, stage.parts.config, stage.parts.engine)
+    for name in ("algorithm", "collector", "sampler", "metrics", "heldout"):
+        setattr(parts, name, getattr(stage.parts, name))
+    train(parts, stage.state)
+    assert list(map(numbers, stage.rows)) == list(map(numbers, expected.rows))
+    assert parts.published == 5
+    assert stage.run.rollout_file(5).exists()
 
 
 def test_a_step_with_a_non_finite_gradient_is_skipped(tmp_path: Path) -> None:
@@ -644,7 +661,7 @@ def test_zero_weight_samples_are_excluded_from_the_step(tmp_path: Path) -> None:
     """The student starts as its domain teacher: what it wrote there has no gap."""
     stage = attempt(tmp_path, algorithm=VANILLA | {"importance": {"kind": "mis"}}, steps=2)
     stage.trainer.offsets["domain"] = 0.0
-    stage.parts.utilisation = Counting()
+    stage.parts = replace(stage.parts, utilisation=Counting())
     trained = stage.train().rows[1]
     rows = pq.read_table(stage.run.rollout_file(1)).to_pylist()
     assert len({row["branch"] for row in rows}) == 2

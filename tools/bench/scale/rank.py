@@ -23,7 +23,7 @@ from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rundir import RunDir
 from megadistill.trainer import loop, rollout_log, setup
 from megadistill.trainer.collect import OnPolicyCollector
-from megadistill.trainer.parts import Parts
+from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.state import RunState
 from tools.bench.scale import peers
 from tools.bench.scale.cases import POOL, STEPS, Case
@@ -101,17 +101,17 @@ def _engine(case: Case, run: RunDir, rank: int, unmeasured: CpuTimer) -> Engine:
     return engine
 
 
-def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Parts:
+def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> TrainerParts:
     """Connect the components as `setup.assemble` does, without a tokenizer or startup checks."""
     config = engine.config
     assert config.rollout is not None
-    parts = Parts(run=run, config=config, engine=engine)
-    parts.algorithm = algorithm = Mopd.of(config, {})
-    parts.fetcher = Fetcher.connect(run, config.rollout)
-    parts.utilisation = Utilisation(config, engine.size, gpu=False)
+    algorithm = Mopd.of(config, {})
+    fetcher = Fetcher.connect(run, config.rollout)
+    metrics = None
+    sampler = None
     if engine.is_writer:
-        parts.metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
-        parts.sampler = sampler = setup._connect(run, config, engine.size)
+        metrics = MetricWriter(run.metrics_file, config.log, config.name, 0)
+        sampler = setup._connect(run, config, engine.size)
         take_tickets = sampler.take_tickets
 
         def take_next_chunk(step: int) -> Any:
@@ -122,7 +122,18 @@ def _parts(case: Case, run: RunDir, engine: Engine, wanted: Semaphore) -> Parts:
     prompts = PromptTable.open(POOL, run.path.parent / "prompts.arrow")
     pool = PromptPool(name=POOL, train=prompts, heldout=[], num_dropped=0, seed=0)
     replica = None if case.whole_batch else engine.replica
-    parts.collector = OnPolicyCollector(
-        algorithm, {POOL: pool}, engine, parts.sampler, {}, replica=replica, fetcher=parts.fetcher
+    collector = OnPolicyCollector(
+        algorithm, {POOL: pool}, engine, sampler, {}, replica=replica, fetcher=fetcher
     )
-    return parts
+    return TrainerParts(
+        run=run,
+        config=config,
+        engine=engine,
+        algorithm=algorithm,
+        collector=collector,
+        sampler=sampler,
+        metrics=metrics,
+        utilisation=Utilisation(config, engine.size, gpu=False),
+        fetcher=fetcher,
+        rollout_log=rollout_log.open_rollout_log(run, collector.replica),
+    )
