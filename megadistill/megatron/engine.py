@@ -7,7 +7,6 @@ methods take a whole batch and return the whole result on every rank. They are t
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -36,6 +35,7 @@ from megadistill.megatron.offload import TeacherOffloader
 from megadistill.megatron.replica import STUDENT as STUDENT
 from megadistill.megatron.replica import EngineReplica, Models, notes_rank_on_error
 from megadistill.megatron.scoring import Scorable, check_request
+from megadistill.megatron.timeouts import group_timeout, join_delay
 from megadistill.megatron.training import Accepts, Student, require_finite
 from megadistill.megatron.transport import ReplicaPeers
 from megadistill.megatron.world import connect, disconnect, most_memory_gib, pick_device
@@ -54,9 +54,6 @@ from megadistill.types import (
 
 R = TypeVar("R")
 
-SLACK = timedelta(minutes=30)
-"""How long ranks wait for each other, on top of the time that rank 0 may spend on rollouts."""
-
 
 class Engine:
     """The training engine: it scores with all models, and trains, exports and saves the student."""
@@ -74,9 +71,12 @@ class Engine:
         checked_specs(config, device)
         # Rows beyond the smallest vocabulary are padding or unused, so they get no probability.
         vocab_size = num_shared_ids(config)
-        rollout_time = timedelta(seconds=config.rollout.timeout_s if config.rollout else 0)
         self.world = connect(
-            config.parallel, device=device, seed=config.seed, timeout=rollout_time + SLACK
+            config.parallel,
+            device=device,
+            seed=config.seed,
+            timeout=group_timeout(config),
+            join_delay=join_delay(config),
         )
         student, self._spec = load_student(config, vocab_size, self.world)
         self._student = Student(student.model, config.optimizer, self.world, trains=trains)
@@ -288,7 +288,10 @@ class Engine:
 
     @notes_rank_on_error
     def broadcast(self, value: R) -> R:
-        """Return rank 0's `value` on every rank. The other ranks' arguments are ignored."""
+        """Return rank 0's `value` on every rank. The other ranks' arguments are ignored.
+
+        They wait for rank 0 on the host. Rank 0 may return before they arrive.
+        """
         values = [value]
         self.world.await_first()
         dist.broadcast_object_list(values, src=0)
@@ -303,7 +306,8 @@ class Engine:
 
     @notes_rank_on_error
     def barrier(self) -> None:
-        """Wait for all ranks."""
+        """Wait for all ranks, on the host for as long as rank 0 is busy."""
+        self.world.await_first()
         dist.barrier()
 
     @notes_rank_on_error

@@ -67,12 +67,13 @@ class World:
         if self.device.type != "cuda" or self.size == 1:
             return
         store = dist.distributed_c10d._get_default_store()
-        number = next(self.meetings)
-        if self.rank == 0:
-            store.set(f"meeting/{number}", "")
-            store.delete_key(f"meeting/{number - 2}")  # Every rank is past that one by now.
-        else:
-            store.wait([f"meeting/{number}"])
+        key = f"meeting/{next(self.meetings)}"
+        if self.rank != 0:
+            store.wait([key])
+        # Rank 0 creates the key, but only the last rank to pass may delete it. Rank 0 can be
+        # several meetings ahead, because the root of an NCCL broadcast does not wait.
+        if store.add(key, 1) == self.size:
+            store.delete_key(key)
 
     def release_memory(self) -> None:
         """Release PyTorch's cached GPU memory on all ranks.
@@ -104,13 +105,19 @@ class World:
 
 @calls_megatron
 def connect(
-    parallel: ParallelConfig, *, device: torch.device, seed: int, timeout: timedelta
+    parallel: ParallelConfig,
+    *,
+    device: torch.device,
+    seed: int,
+    timeout: timedelta,
+    join_delay: timedelta = timedelta(),
 ) -> World:
     """Connect to the other trainer processes and create the parallel groups.
 
     RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe the job; without them the process runs
     alone. CPUs use Gloo. GPUs use NCCL, and LOCAL_RANK or SLURM_LOCALID selects the device. Raises
-    `ValueError` if the layout does not fit the number of processes.
+    `ValueError` if the layout does not fit the number of processes. Rank 0 may join `join_delay`
+    later than the others.
 
     Must be called on all ranks.
     """
@@ -125,7 +132,7 @@ def connect(
     opened_here = not dist.is_initialized()
     if opened_here:
         _check_size(parallel, int(os.environ.get("WORLD_SIZE", "1")))
-        _open(device, timeout)
+        _open(device, timeout, join_delay)
     _check_size(parallel, dist.get_world_size())
     parallel_state.initialize_model_parallel(
         parallel.tp,
@@ -182,11 +189,11 @@ def pick_device(wanted: str, gpus_per_node: int) -> torch.device:
     return torch.device(name)
 
 
-def _open(device: torch.device, timeout: timedelta) -> None:
+def _open(device: torch.device, timeout: timedelta, join_delay: timedelta) -> None:
     backend = "nccl" if device.type == "cuda" else "gloo"
     if "RANK" in os.environ:
         rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        store = open_store(rank, size, timeout)
+        store = open_store(rank, size, timeout, join_delay)
     else:
         # A single process uses an in-memory store, which needs no free port.
         rank, size = 0, 1

@@ -17,6 +17,12 @@ from megatron.core.transformer.transformer_config import TransformerConfig
 from megatron.core.transformer.utils import is_layer_window_attention
 from torch import Tensor
 from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+KERNELS = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
+"""All but cuDNN's, whose backward pass can return NaN if there is a mask (pytorch#196678)."""
+QUERY_BLOCK = 1024
+"""The number of queries that attend to their sliding windows in one call on a GPU."""
 
 
 def gather_zigzag(local_SBGD: Tensor, group: torch.distributed.ProcessGroup) -> Tensor:
@@ -81,7 +87,7 @@ class CoreAttention(torch.nn.Module):
             return self._packed(query, key, value, packed_seq_params)
         if self.cp_group.size() > 1:
             return self._context_parallel(query, key, value)
-        return self._attend(query, key, value, self._mask(query))
+        return self._sequence(query, key, value)
 
     def _packed(
         self, query_THD: Tensor, key_TGD: Tensor, value_TGD: Tensor, packed: PackedSeqParams
@@ -93,7 +99,7 @@ class CoreAttention(torch.nn.Module):
             torch.split(value_TGD[:, None], lengths),
             strict=True,
         )
-        return torch.cat([self._attend(q, k, v, self._mask(q)) for q, k, v in sequences]).squeeze(1)
+        return torch.cat([self._sequence(q, k, v) for q, k, v in sequences]).squeeze(1)
 
     def _context_parallel(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         key, value = gather_zigzag(key, self.cp_group), gather_zigzag(value, self.cp_group)
@@ -101,17 +107,31 @@ class CoreAttention(torch.nn.Module):
         local_positions = zigzag_positions(query.size(0), self.cp_group, key.device)
         return self._attend(query, key, value, self._visible(local_positions, positions))
 
-    def _mask(self, query: Tensor) -> Tensor | None:
-        """Return the sliding window mask for a full sequence, or None if it is plainly causal."""
-        if self.window is None or query.size(0) <= self.window:
-            return None
-        positions = torch.arange(query.size(0), device=query.device)
-        return self._visible(positions, positions)
+    def _sequence(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        """Attend within a full sequence.
+
+        On a GPU, each block of queries gets only the keys of its sliding windows. One mask for the
+        whole sequence would keep 2 GiB per layer for the backward pass at 32K tokens.
+        """
+        length = query.size(0)
+        if self.window is None or length <= self.window:
+            return self._attend(query, key, value, None)
+        positions = torch.arange(length, device=query.device)
+        block = QUERY_BLOCK if query.is_cuda else length
+        outputs = []
+        for start in range(0, length, block):
+            rows = slice(start, start + block)
+            columns = slice(max(start - self.window + 1, 0), start + block)
+            mask = self._visible(positions[rows], positions[columns])
+            outputs.append(self._attend(query[rows], key[columns], value[columns], mask))
+        return torch.cat(outputs)
 
     def _visible(self, query_positions: Tensor, key_positions: Tensor) -> Tensor:
         """Return the boolean mask of the keys that each query may attend to."""
-        distance = query_positions[:, None] - key_positions[None, :]
-        return (distance >= 0) & (distance < (self.window or math.inf))
+        visible = key_positions <= query_positions[:, None]
+        if self.window is not None:
+            visible &= key_positions > query_positions[:, None] - self.window
+        return visible
 
     def _attend(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> Tensor:
         """Map `[S, B, H, D]` to `[S, B, H D]`, causally unless a mask (True: attend) is given.
@@ -124,15 +144,16 @@ class CoreAttention(torch.nn.Module):
             k, v = (t.repeat_interleave(q.size(1) // t.size(1), dim=1) for t in (k, v))
         else:
             q, k, v = q.float(), k.float(), v.float()
-        out = functional.scaled_dot_product_attention(
-            q,
-            k,
-            v,
-            attn_mask=mask,
-            is_causal=mask is None,
-            scale=self.scale,
-            enable_gqa=q.size(1) != k.size(1),
-        )
+        with sdpa_kernel(KERNELS):
+            out = functional.scaled_dot_product_attention(
+                q,
+                k,
+                v,
+                attn_mask=mask,
+                is_causal=mask is None,
+                scale=self.scale,
+                enable_gqa=q.size(1) != k.size(1),
+            )
         # Flatten to 2D for the reason given in `RMSNormColumnParallelLinear.forward`.
         rows = out.permute(2, 0, 1, 3).reshape(-1, q.size(1) * q.size(3)).to(value.dtype)
         return rows.view(query.size(0), query.size(1), -1)

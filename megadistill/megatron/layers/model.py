@@ -5,6 +5,7 @@ The last pipeline stage returns hidden states, not logits. Log-probs come from t
 """
 
 import importlib.util
+import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -119,9 +120,7 @@ def build_model(
     if world.is_last_stage:
         _return_hidden_states(model)
         model.output_layer.scale = spec.logit_scale
-    # Concatenate the frequencies of all rotary embeddings. Each layer selects its own.
-    inv_freqs = [frequencies(rotary, spec.max_positions) for rotary in spec.rotaries]
-    model.rotary_pos_emb.inv_freq = torch.cat(inv_freqs)
+    _configure_rope(model, spec)
     if spec.norms != "before":
         add_output_norms(model, world.device)
     if spec.residual_scale != 1:
@@ -219,6 +218,15 @@ def output_weight(model: GPTModel) -> torch.nn.Parameter:
         model.shared_embedding_or_output_weight() if tied else model.output_layer.weight
     )
     return weight
+
+
+def _configure_rope(model: GPTModel, spec: ModelSpec) -> None:
+    """Concatenate the frequencies of all rotary embeddings. Each layer selects its own."""
+    rope = model.rotary_pos_emb
+    rope.inv_freq = torch.cat([frequencies(rotary, spec.max_positions) for rotary in spec.rotaries])
+    # Bypass Megatron's cache, which keeps the angles of the last 32 lengths on the GPU. Nearly
+    # every micro-batch has a new length, and its angles take only one outer product.
+    rope.forward = partial(inspect.unwrap(type(rope).forward), rope)
 
 
 def _scale_embeddings(

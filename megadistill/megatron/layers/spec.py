@@ -41,7 +41,8 @@ from megadistill.megatron.layers.self_attention import SelfAttention
 
 HOPPER = (9, 0)
 """The lowest compute capability on which cuDNN attention supports packed sequences."""
-MAX_FUSED_HEAD_DIM = 256
+WIDE_FLASH_ATTENTION = ((8, 0), (9, 0), (10, 0), (12, 0))
+"""The compute capabilities on which Transformer Engine gives flash-attn heads of 256 channels."""
 
 
 class RMSNorm(torch.nn.RMSNorm):
@@ -145,15 +146,21 @@ def _layer_spec(
 
 
 def has_fused_attention(config: TransformerConfig) -> bool:
-    """Return whether Transformer Engine has a fused attention kernel for this model on this GPU.
+    """Return whether Transformer Engine has fused attention for both passes of this layer.
 
-    Without one it silently pads all packed sequences to the longest and stores every attention
+    Otherwise it silently pads all packed sequences to the longest and stores every attention
     score, which takes 4 GiB per head and sequence at 32K tokens in fp32.
     """
     head_dim = config.kv_channels
-    if config.params_dtype == torch.float32 or head_dim % 8 or head_dim > MAX_FUSED_HEAD_DIM:
+    if config.params_dtype == torch.float32 or head_dim % 8:
         return False
-    return torch.cuda.get_device_capability() >= HOPPER or find_spec("flash_attn") is not None
+    capability = torch.cuda.get_device_capability()
+    limits = []
+    if capability >= HOPPER:  # On newer GPUs, cuDNN has no backward pass for wide heads.
+        limits.append(256 if capability == HOPPER else 128)
+    if find_spec("flash_attn") is not None:
+        limits.append(256 if capability in WIDE_FLASH_ATTENTION else 192)
+    return any(head_dim <= limit for limit in limits)
 
 
 def _torch_layer(config: TransformerConfig) -> ModuleSpec:
