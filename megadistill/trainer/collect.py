@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms import OnPolicy, Selection, Sft, Supervised
 from megadistill.algorithms.fixed import fixed_rollout, num_fixed
 from megadistill.algorithms.fp8_budget import score_errors
-from megadistill.algorithms.peers import portable, shared_errors
+from megadistill.algorithms.peers import merge, shared_errors
 from megadistill.algorithms.sharding import branch_shard, select
 from megadistill.data.pools import PromptPool, answer_counts, token_counts
 from megadistill.data.tokens.targets import answered_ids
@@ -26,6 +26,7 @@ from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
+from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.scoring import Finish, RolloutScorer
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.timing import timed as timed
@@ -231,6 +232,20 @@ class OnPolicyCollector:
         """Score each branch's rollouts, which are the same on all ranks."""
         return list(self._score_shared(rollouts).values())
 
+    def score_again(self, batch: Batch) -> Batch:
+        """Score a collected batch in the engine's current precision, and repeat its selection.
+
+        The responses keep their replicas and their rewards.
+        """
+        before = dict(zip(batch.indices, batch.scored, strict=True))
+        kinds = {index: (item.branch, item.rollout.is_fixed) for index, item in before.items()}
+        rollouts = {index: item.rollout for index, item in before.items()}
+        scored = self._score_owned(rollouts, merge(self.replica, kinds), with_student=False)
+        shard = {i: replace(item, rewards=before[i].rewards) for i, item in scored.items()}
+        selection = select(self._algorithm, shard, self.replica)
+        metrics = {**batch.metrics, **selection.metrics}
+        return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
+
     def fp8_errors(self, step: int, count: int) -> dict[str, float]:
         """Score `shard_aside` in FP8 and again in bf16, and return the differences as metrics."""
         rollouts = self._rollouts_aside(step, count)
@@ -385,16 +400,10 @@ class OnPolicyCollector:
 
     def _take_tickets(self, step: int) -> tuple[dict[int, Ticket], bool]:
         """Return rank 0's next tickets and whether they are the last, or raise its error."""
-        try:
-            taken = self._sampler.take_tickets(step) if self._sampler else ({}, False)
-        except Exception as error:
-            self._engine.broadcast(portable(error))
-            raise
-        received = self._engine.broadcast(taken)
-        if isinstance(received, Exception):
-            received.add_note("raised on rank 0")
-            raise received
-        return received
+        sampler = self._sampler
+        return from_first_rank(
+            self._engine, lambda: sampler.take_tickets(step) if sampler else ({}, False)
+        )
 
     def _assign(
         self,
@@ -426,12 +435,14 @@ class OnPolicyCollector:
     def _rollouts_aside(self, step: int, count: int) -> dict[str, list[Rollout]]:
         """Return the unscored responses of `shard_aside` by branch, on every rank."""
         positions, fixed = self._split(dict.fromkeys(self._branches, range(count)), 0)
-        sampled: list[Rollout] = []
-        with shared_errors(self.replica):
-            if self._sampler is not None and positions:
-                prompts = self._prompts(positions, 1)
-                sampled = self._sampler.aside(step, [prompt.load() for prompt in prompts])
-        rest = iter(self._engine.broadcast(sampled))
+
+        def sample() -> list[Rollout]:
+            if self._sampler is None or not positions:
+                return []
+            prompts = self._prompts(positions, 1)
+            return self._sampler.aside(step, [prompt.load() for prompt in prompts])
+
+        rest = iter(from_first_rank(self._engine, sample))
         rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}
         for name, drawn in fixed.items():
             pool = self._pools[self._branches[name].pool]
@@ -445,14 +456,30 @@ class OnPolicyCollector:
         lengths = {i: len(r.prompt.token_ids) + len(r.response_ids_R) for i, r in rollouts.items()}
         prompts = {index: (r.prompt.pool, r.prompt.id) for index, r in rollouts.items()}
         owned = self._assign(branch_of, lengths, prompts, [0] * self.replica.count)
-        # The sampled responses are scored together, and each branch's fixed answers apart.
+        kinds = {index: (name, rollouts[index].is_fixed) for index, name in branch_of.items()}
+        return self._score_owned({i: rollouts[i] for i in owned}, kinds, with_student=True)
+
+    def _score_owned(
+        self,
+        owned: Mapping[int, Rollout],
+        kinds: Mapping[int, tuple[str, bool]],
+        *,
+        with_student: bool,
+    ) -> dict[int, Scored]:
+        """Score the sampled responses together, and each branch's fixed answers apart.
+
+        `kinds` has the branch of every replica's responses, and whether each is fixed.
+        `with_student` forces a student's pass over the fixed ones.
+        """
         groups: dict[str | None, dict[int, str]] = {}
-        for index, name in branch_of.items():
-            groups.setdefault(name if rollouts[index].is_fixed else None, {})[index] = name
+        for index, (name, is_fixed) in kinds.items():
+            groups.setdefault(name if is_fixed else None, {})[index] = name
         scored: dict[int, Scored] = {}
         for fixed, members in groups.items():
-            scorer = self._scorer.for_fixed(fixed, with_student=True) if fixed else self._scorer
-            scored |= scorer.score({i: rollouts[i] for i in owned if i in members}, members, {})
+            scorer = self._scorer
+            if fixed:
+                scorer = scorer.for_fixed(fixed, with_student=with_student)
+            scored |= scorer.score({i: owned[i] for i in owned if i in members}, members, {})
         return {index: scored[index] for index in owned}
 
     def _switch_metrics(self) -> dict[str, float]:

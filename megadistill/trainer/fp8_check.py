@@ -1,11 +1,14 @@
-"""The periodic check that scoring in FP8 stays within its error budget."""
+"""The checks of FP8 scores against bf16 and the rollout engines, and the fallback to bf16."""
 
 import logging
 from dataclasses import replace
 
 from megadistill.algorithms.fp8_budget import over_budget
-from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.launch.runtime.final_errors import CheckError
+from megadistill.megatron.loading import precision_of
+from megadistill.trainer.collect import Batch, OnPolicyCollector
 from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.startup import check_first_batch, first_batch_problem
 from megadistill.trainer.state import RunState
 from megadistill.trainer.timing import timed
 
@@ -17,7 +20,7 @@ def check_fp8_scores(parts: Parts, state: RunState) -> tuple[RunState, dict[str,
 
     Returns the run state and the measured errors. If an error exceeds its budget, all models score
     in bf16 for the rest of the run, which the returned state records. With
-    `checks.fp8_over_budget: refuse`, this raises `RuntimeError` instead.
+    `checks.fp8_over_budget: refuse`, this raises `CheckError` instead.
 
     Must be called on all ranks.
     """
@@ -34,8 +37,39 @@ def check_fp8_scores(parts: Parts, state: RunState) -> tuple[RunState, dict[str,
     if not problems:
         return state, metrics
     message = f"FP8 scores differ too much from bf16 at step {state.step}: {'; '.join(problems)}"
-    if checks.fp8_over_budget == "refuse":
-        raise RuntimeError(f"{message}. Set checks.fp8_over_budget=bf16 to score in bf16 instead.")
+    return _fall_back(parts, state, message), metrics
+
+
+def check_first_scores(parts: Parts, state: RunState, batch: Batch) -> tuple[RunState, Batch]:
+    """Compare the student's scores of the first sampled batch with the rollout engines'.
+
+    The error budget covers gaps, in which the student's and the teacher's rounding partly cancel,
+    so FP8 can pass it and fail here. Such a batch is scored again in bf16. If it passes then, FP8
+    counts as over its budget. Otherwise this raises `CheckError`. Later batches are not checked.
+
+    Must be called on all ranks.
+    """
+    if state.step and not batch.checks_engines:
+        return state, batch
+    config = parts.config
+    problem = first_batch_problem(batch.selection.metrics, config.checks)
+    is_fp8 = parts.engine.scores_fp8 and precision_of(config, config.student).startswith("fp8")
+    if problem is None or not is_fp8:
+        check_first_batch(batch.selection.metrics, config.checks, config.rollout)
+        return state, batch
+    message = f"FP8 scores differ too much from the rollout engines'. {problem}"
+    if not isinstance(parts.collector, OnPolicyCollector):
+        raise CheckError(f"{message}. Raise that limit, or set the student's precision to bf16.")
+    parts.engine.scores_fp8 = False
+    batch = parts.collector.score_again(batch)
+    check_first_batch(batch.selection.metrics, config.checks, config.rollout)
+    return _fall_back(parts, state, message), batch
+
+
+def _fall_back(parts: Parts, state: RunState, message: str) -> RunState:
+    """Score in bf16 for the rest of the run, or raise `CheckError` if the config refuses that."""
+    if parts.config.checks.fp8_over_budget == "refuse":
+        raise CheckError(f"{message}. Set checks.fp8_over_budget=bf16 to score in bf16 instead.")
     log.warning("%s. All models now score in bf16; training stays in FP8.", message)
     parts.engine.scores_fp8 = False
-    return replace(state, scores_fp8=False), metrics
+    return replace(state, scores_fp8=False)

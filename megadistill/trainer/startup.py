@@ -9,6 +9,7 @@ from transformers import PreTrainedTokenizerBase
 
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
+from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ChecksConfig
 from megadistill.convert.families import num_shared_ids, vocabulary_size
 from megadistill.data.manifest import FILE, RELEASED, reread_pools
@@ -17,6 +18,7 @@ from megadistill.data.tokens.teacher_view import teacher_tokenizer
 from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokens.tokenizer_files import check_same_end
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
+from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rewards.checks import check_rewards
@@ -141,7 +143,7 @@ def check_vocabularies(
         mass = float(np.exp(top.logprobs_RK.astype(np.float64)).sum())
         num_ids = len(np.unique(top.ids_RK[(top.ids_RK >= 0) & (top.ids_RK < size)]))
         if num_ids != size or not abs(mass - 1) <= MASS_TOLERANCE:  # NaN also fails.
-            raise RuntimeError(
+            raise CheckError(
                 f"{name}: padded vocabulary rows have nonzero probability. {num_ids} of its {size} "
                 f"token ids have a total probability of {mass:.6f}; expected all of them to sum "
                 f"to 1 (within {MASS_TOLERANCE})."
@@ -181,7 +183,7 @@ def check_packing(
         limits = PACKING_LIMITS[(model.precision or config.precision) == "fp32"]
         for other_R, limit in zip(others, limits, strict=True):
             if not (change := float(np.abs(packed_R - other_R).mean())) <= limit:  # NaN also fails.
-                raise RuntimeError(
+                raise CheckError(
                     f"{name}: a sequence's log-probs change by {change:.3g} on average ({limit} "
                     "allowed) with the sequences that are packed beside it, so a kernel ignores "
                     "their boundaries. Run `megadistill verify` on this machine."
@@ -227,14 +229,14 @@ def check_equal_start(
     teacher = np.concatenate(score(branch.teacher, spans))
     max_difference = float(np.abs(student - teacher).max())
     if max_difference != 0:  # Also true for NaN.
-        raise RuntimeError(
+        raise CheckError(
             f"The student starts as teacher {branch.teacher!r}, but their log-probs differ by up "
             f"to {max_difference:.3g} (0 allowed). The two models are not running the same code."
         )
 
 
-def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> None:
-    """Raise `RuntimeError` if the rollout and training engines disagree on the student's policy."""
+def first_batch_problem(metrics: Mapping[str, float], limits: ChecksConfig) -> str | None:
+    """Describe how the rollout and training engines disagree on the student, or return None."""
     allowed = {
         "log_ratio_absolute": ("max_mean_log_ratio", limits.max_mean_log_ratio),
         "masked_fraction": ("max_masked_fraction", limits.max_masked_fraction),
@@ -245,12 +247,29 @@ def check_first_batch(metrics: Mapping[str, float], limits: ChecksConfig) -> Non
             continue
         key, limit = allowed[quantity]
         if not value <= limit:  # NaN also fails.
-            raise RuntimeError(
+            return (
                 f"In the first batch of branch {branch!r}, {quantity} is {value:.4f}, but "
-                f"checks.{key} allows {limit}. The rollout engine is not sampling from the student "
-                "being trained; check its weights, tokenizer and precision, including "
-                "rollout.kv_cache_dtype."
+                f"checks.{key} allows {limit}"
             )
+    return None
+
+
+def check_first_batch(
+    metrics: Mapping[str, float], limits: ChecksConfig, rollout: RolloutConfig | None = None
+) -> None:
+    """Raise `CheckError` if the rollout and training engines disagree on the student's policy."""
+    problem = first_batch_problem(metrics, limits)
+    if problem is None:
+        return
+    if rollout is not None and rollout.kv_cache_dtype == "fp8":
+        raise CheckError(
+            f"{problem}. The engines' FP8 KV cache changes their log-probs. Set "
+            "rollout.kv_cache_dtype=auto, or raise the limit if the difference is acceptable."
+        )
+    raise CheckError(
+        f"{problem}. The rollout engine is not sampling from the student being trained; check its "
+        "weights, tokenizer and precision."
+    )
 
 
 def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
@@ -260,7 +279,7 @@ def check_pools(pools: Mapping[str, PromptPool], config: RunConfig) -> None:
 
 
 def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writes: bool) -> None:
-    """Raise `ConfigError` if the prompts have changed, unless `data.accept_changes` is set.
+    """Raise `CheckError` if the prompts have changed, unless `data.accept_changes` is set.
 
     `marks` is the current data manifest. If `writes` is true, it is saved in the run directory.
     """
@@ -274,7 +293,7 @@ def check_data(run: RunDir, config: RunConfig, marks: Mapping[str, str], *, writ
         lines = [f"{key}: {change}" for key, change in changed.items()]
         problem = "The prompts have changed since the run began:"
         advice = "Restore them, or set data.accept_changes=true to continue with the new ones."
-        raise ConfigError("\n  ".join([problem, *lines, advice]))
+        raise CheckError("\n  ".join([problem, *lines, advice]))
     if writes and (changed or reread or not stored):
         write_atomic(run.data_file, json.dumps(marks, indent=1))
     if writes and reread:

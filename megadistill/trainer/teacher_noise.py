@@ -5,13 +5,13 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from megadistill.algorithms.peers import shared_errors
 from megadistill.config import ConfigError
 from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.report.noise import describe_noise
 from megadistill.rollout.seeds import seed_for
+from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import Parts, make_room
 from megadistill.trainer.teachers import Question, Teachers
 from megadistill.trainer.whole_batch import WholeBatch
@@ -71,13 +71,12 @@ def _sample(parts: Parts, pools: Mapping[str, PromptPool], teacher: str) -> list
     branch = next((branch for branch in branches if branch.teacher == teacher), branches[0])
     prompts = pools[branch.pool].train[:NOISE_PROMPTS]
     seeds = [seed_for(config.seed, -1, prompt.id) for prompt in prompts]
+    limit = min(NOISE_TOKENS, config.rollout.max_tokens)
+    sampler = parts.sampler
     make_room(parts)
-    rollouts = []
-    with shared_errors(parts.replica):
-        if parts.sampler is not None:
-            limit = min(NOISE_TOKENS, config.rollout.max_tokens)
-            rollouts = parts.sampler.generate(prompts, seeds, limit)
-    return parts.engine.broadcast(rollouts)
+    return from_first_rank(
+        parts.engine, lambda: sampler.generate(prompts, seeds, limit) if sampler else []
+    )
 
 
 def _logprobs(parts: Parts, teacher: str, questions: Sequence[Question]) -> list[FloatArray]:

@@ -1,5 +1,6 @@
 """NCCL process groups: gloo carries the data, and NCCL's rules for tensors and ranks are enforced."""
 
+import collections
 import contextlib
 import functools
 import weakref
@@ -11,23 +12,38 @@ from torch.distributed import distributed_c10d as c10d
 from megadistill.support.gloo import GlooOfOneDevice
 from tests.emulator import devices, memory
 from tests.emulator.memory import HOST
+from tests.emulator.waiting import CollectiveLog
 
 UNSUPPORTED_DTYPES = (torch.int16, torch.uint16, torch.uint32, torch.uint64)
 POINT_TO_POINT = ("send", "recv_")
+SLOTS = 8
+SLOT_BYTES = 1024
+"""The root of a broadcast runs ahead by this many messages of this size. Real slots are larger."""
 
 _host_groups = set()
 """Names of the groups that were asked for as gloo groups. All others stand for NCCL groups."""
 _bound_device = None
 """The GPU of this rank's default group."""
+_log = None
+_log_names = []
+"""This rank's `CollectiveLog`, and the name of every rank's."""
+_in_flight = collections.deque()
+"""The broadcasts that this rank has sent without waiting for their receivers."""
 
 
 def check_collective(func, args, tensors, indices):
-    """Raise if NCCL would reject these tensors."""
+    """Raise if NCCL would reject these tensors, and record which ranks the collective waits for."""
     name = func.overloadpacket.__name__
     boxed = next(argument for argument in args if isinstance(argument, torch.ScriptObject))
-    if "barrier" in name or dist.ProcessGroup.unbox(boxed).group_name in _host_groups:
+    group = dist.ProcessGroup.unbox(boxed)
+    if group.group_name in _host_groups:
         return
-    _check_tensors(name, tensors, indices, _bound_device)
+    if "barrier" not in name:
+        _check_tensors(name, tensors, indices, _bound_device)
+    if _log is not None and name not in POINT_TO_POINT and group.size() > 1:
+        ranks = dist.get_process_group_ranks(group)
+        awaited = [ranks[args[2]]] if name == "broadcast_" else ranks
+        _log.enter(name, group.group_name, [_log_names[rank] for rank in awaited])
 
 
 def _check_tensors(name, tensors, indices, bound_device):
@@ -81,7 +97,7 @@ class ProcessGroupNCCL:
 
 
 def _init_process_group(real, backend=None, *args, device_id=None, **kwargs):
-    global _bound_device
+    global _bound_device, _log
     _host_groups.clear()
     _bound_device = None if device_id is None else memory.index_of(device_id)
     real("gloo", *args, **kwargs)
@@ -90,8 +106,40 @@ def _init_process_group(real, backend=None, *args, device_id=None, **kwargs):
         return
     store, rank = c10d._get_default_store(), dist.get_rank()
     _announce_gpu(store, rank, memory.index_of(device_id))
+    log = CollectiveLog(memory.index_of(device_id))
+    store.set(f"emulated-log/{rank}", log.name)
     dist.barrier()
-    _check_distinct_gpus(store, rank, dist.get_world_size())
+    size = dist.get_world_size()
+    _check_distinct_gpus(store, rank, size)
+    _log_names[:] = [store.get(f"emulated-log/{other}").decode() for other in range(size)]
+    _log = log
+
+
+def _destroy_process_group(real, group=None):
+    global _log
+    while _in_flight:
+        _in_flight.popleft().wait()
+    if group is None and _log is not None:
+        _log.close()
+        _log = None
+    real(group)
+
+
+def _without_waiting_root(real):
+    """Let the root of a small broadcast return at once, as in NCCL. gloo waits for the receivers."""
+
+    @functools.wraps(real)
+    def broadcast(tensor, src=None, group=None, async_op=False, group_src=None):
+        is_root = src == dist.get_rank() or group_src == dist.get_rank(group)
+        fits = tensor.is_contiguous() and tensor.nbytes <= SLOT_BYTES
+        if async_op or not (is_root and fits) or _get_backend(group) == "gloo":
+            return real(tensor, src, group, async_op, group_src)
+        while _in_flight and (len(_in_flight) == SLOTS or _in_flight[0].is_completed()):
+            _in_flight.popleft().wait()
+        _in_flight.append(real(tensor.detach().clone(), src, group, True, group_src))
+        return None
+
+    return broadcast
 
 
 def _new_group(real, ranks=None, timeout=None, backend=None, pg_options=None, **kwargs):
@@ -137,6 +185,10 @@ def install(_torch):
     c10d._get_object_coll_device = _object_device
     dist.init_process_group = functools.partial(_init_process_group, dist.init_process_group)
     dist.new_group = functools.partial(_new_group, dist.new_group)
+    dist.destroy_process_group = functools.partial(
+        _destroy_process_group, dist.destroy_process_group
+    )
+    dist.broadcast = c10d.broadcast = _without_waiting_root(c10d.broadcast)
     dist._coalescing_manager = _coalescing_manager
     dist.get_backend = _get_backend
     dist.ProcessGroupNCCL = ProcessGroupNCCL

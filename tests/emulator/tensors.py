@@ -120,6 +120,8 @@ class Functions(TorchFunctionMode):
         kwargs = kwargs or {}
         if func in METHODS and not _is_sharded(args):
             return METHODS[func](*args, **kwargs)
+        if func is torch._C._nn.scaled_dot_product_attention:
+            _check_attention(*args, **kwargs)
         outer = call.device, call.arguments
         call.device, call.arguments = None, args
         try:
@@ -136,6 +138,14 @@ class Functions(TorchFunctionMode):
             return _create(func, args, kwargs, device)
         finally:
             call.device, call.arguments = outer
+
+
+def _check_attention(query, key, value, attn_mask=None, *_args, **_kwargs):
+    """Refuse the kernel whose backward pass can return NaN on Hopper (pytorch#196678)."""
+    is_half_on_gpu = device_index(query) != HOST and query.dtype.itemsize == 2
+    uses_cudnn = is_half_on_gpu and torch.backends.cuda.cudnn_sdp_enabled()
+    if uses_cudnn and attn_mask is not None and query.requires_grad:
+        raise RuntimeError("cuDNN's backward pass of masked attention can return NaN")
 
 
 def _is_sharded(args):

@@ -1,16 +1,18 @@
 """Lets vLLM's CPU build serve an engine that megadistill has configured for a GPU.
 
 The model runs on the CPU. The worker only accounts for the GPU memory that it would hold, and it
-refuses to touch its weights while they would be offloaded.
+refuses to touch its weights while they would be offloaded, or to sample beside a waiting NCCL rank.
 """
 
+import copy
 import functools
 import os
 from pathlib import Path
 
 from megadistill.support.processor import multiplies_bf16
-from tests.emulator import devices
+from tests.emulator import devices, vllm_rules
 from tests.emulator.environment import STATE
+from tests.emulator.waiting import check_no_rank_waits
 
 KV_CACHE_BYTES = 256 << 20
 FRACTION = "EMULATED_GPU_MEMORY_FRACTION"
@@ -21,9 +23,10 @@ EVENTS = "engine-events"
 
 
 def translate_arguments(arg_utils):
-    """Replace the arguments that only the CUDA build can honor."""
+    """Check the arguments as the CUDA build would, and replace those that only it can honor."""
     os.environ |= {"OMP_NUM_THREADS": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
     validate = arg_utils.EngineArgs.__post_init__
+    create_config = arg_utils.EngineArgs.create_engine_config
 
     def post_init(arguments):
         if arguments.tensor_parallel_size > len(devices.visible()):
@@ -31,12 +34,15 @@ def translate_arguments(arg_utils):
                 f"World size ({arguments.tensor_parallel_size}) is larger than the number of "
                 f"available GPUs ({len(devices.visible())})."
             )
+        arguments.for_gpu = copy.copy(arguments)
         os.environ[FRACTION] = str(arguments.gpu_memory_utilization)
         os.environ[SLEEP_MODE] = str(int(arguments.enable_sleep_mode))
         arguments.enable_sleep_mode = False
         arguments.enforce_eager = True
         arguments.enable_chunked_prefill = False
-        arguments.max_num_batched_tokens = max(arguments.max_model_len, 2048)
+        arguments.max_num_batched_tokens = max(
+            arguments.max_model_len, arguments.max_num_seqs, 2048
+        )
         arguments.kv_cache_memory_bytes = KV_CACHE_BYTES
         arguments.gpu_memory_utilization = 0.01  # the CPU build reads it as a share of the host's
         if not multiplies_bf16():
@@ -46,13 +52,20 @@ def translate_arguments(arg_utils):
     def post_init_on_gpus(arguments):
         (post_init if devices.visible() else validate)(arguments)
 
+    def check_and_create_config(arguments, usage_context=None, **options):
+        if devices.visible():
+            vllm_rules.check_engine(arguments.for_gpu, usage_context and usage_context.name)
+        return create_config(arguments, usage_context, **options)
+
     arg_utils.EngineArgs.__post_init__ = post_init_on_gpus
+    arg_utils.EngineArgs.create_engine_config = check_and_create_config
 
 
 def account_for_memory(cpu_worker):
     """Make each worker hold its share of one emulated GPU, except while it sleeps."""
     worker_class = cpu_worker.CPUWorker
     init_device = worker_class.init_device
+    execute_model = worker_class.execute_model
 
     def init_device_and_reserve(worker):
         init_device(worker)
@@ -60,9 +73,17 @@ def account_for_memory(cpu_worker):
             worker.reservation = devices.Reservation(worker.local_rank)
             _reserve(worker)
 
+    @functools.wraps(execute_model)
+    def check_and_execute(worker, scheduled):
+        if devices.visible():
+            vllm_rules.check_requests(scheduled)
+        return execute_model(worker, scheduled)
+
+    worker_class.execute_model = check_and_execute
     worker_class.init_device = init_device_and_reserve
     worker_class.sleep = _sleep
     worker_class.wake_up = _wake_up
+    worker_class.execute_model = _only_undisturbed(worker_class.execute_model)
     for name in ("execute_model", "start_weight_update", "update_weights", "add_lora"):
         setattr(worker_class, name, _only_awake(getattr(worker_class, name)))
 
@@ -87,6 +108,16 @@ def _wake_up(worker, tags=None):
 def _record(event):
     with (Path(os.environ[STATE]) / EVENTS).open("a") as file:
         file.write(f"{event}\n")
+
+
+def _only_undisturbed(execute_model):
+    @functools.wraps(execute_model)
+    def checked(worker, scheduler_output):
+        if hasattr(worker, "reservation") and scheduler_output.total_num_scheduled_tokens:
+            check_no_rank_waits(worker.local_rank)
+        return execute_model(worker, scheduler_output)
+
+    return checked
 
 
 def _only_awake(method):

@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import warnings
+import weakref
 from functools import partial
 from unittest.mock import Mock, patch
 
@@ -15,14 +16,15 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import ModelConfig, ParallelConfig, StudentConfig
 from megadistill.megatron.compat import adam, cpu
 from megadistill.megatron.engine import STUDENT, Engine
-from megadistill.megatron.layers import model
+from megadistill.megatron.layers import attention, model, spec
 from megadistill.rollout.wire import Meeting
 from megadistill.verify.parity import measure_engine
 from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu.mistakes import plant_all
+from tests.gpu import collectives
+from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
 from tests.megatron.ranks import compare, nll, run_config
@@ -43,6 +45,9 @@ def run_all(directory, fp32_cases, bf16_cases, fp8_cases):
         "bf16": {name: measure(directory, *case) for name, case in bf16_cases.items()},
         "adapters": compare_adapted(directory, {"tp2 sp": SP})["tp2 sp"],
         "attention": torch_attention_heads(directory),
+        "blackwell": wide_heads_on_blackwell(directory),
+        "waiting": waiting(directory),
+        "rope tables": rope_tables_kept(directory),
         "idle rank": score_on_idle_rank(directory),
         "dropout resumed": resume_with_dropout(directory),
         "from cpu": continue_cpu_checkpoint(directory),
@@ -59,6 +64,7 @@ def run_all(directory, fp32_cases, bf16_cases, fp8_cases):
 
 
 SP = {"tp": 2, "sequence_parallel": True}
+WIDE_SAMPLES = random_samples((30, 19))
 CONVERTED = ("qwen3_untied", "qwen2_moe")
 FP8_RESUMING = ("qwen2_moe", "fp8_current", (SP | {"ep": 2},))
 
@@ -100,6 +106,44 @@ def torch_attention_heads(directory):
         heads = {(call.args[0].size(1), call.args[1].size(1)) for call in attend.call_args_list}
         found[precision, capability] = heads
     return found
+
+
+def wide_heads_on_blackwell(directory):
+    """Train heads of 256 channels with a sliding window, as the product does and in two wrong ways."""
+    train = partial(measure, directory, "wide_heads", {}, {}, WIDE_SAMPLES)
+    attend = Mock(wraps=functional.scaled_dot_product_attention)
+    mistakes = {
+        "unfused": patch.object(spec, "has_fused_attention", return_value=True),
+        "cudnn": patch.object(attention, "sdpa_kernel", contextlib.nullcontext),
+    }
+    with patch.object(torch.cuda, "get_device_capability", return_value=(10, 0)):
+        with (
+            patch.object(attention, "QUERY_BLOCK", 8),
+            patch.object(functional, "scaled_dot_product_attention", attend),
+        ):
+            found = {"measured": train()}
+        for name, mistake in mistakes.items():
+            with mistake, opened(directory / "wide_heads", {}, precision="bf16") as engine:
+                found[name] = error_of(engine.sketch, WIDE_SAMPLES, nll)
+    masks = [call.kwargs["attn_mask"] for call in attend.call_args_list]
+    return found | {"mask": max(tuple(mask.shape) for mask in masks if mask is not None)}
+
+
+def waiting(directory):
+    with opened(directory / "shallow", {"dp": 2}) as engine:
+        late = collectives.broadcast_to_late_rank(engine)
+        return {"late rank": late, **collectives.waits_while_sampling(engine)}
+
+
+def rope_tables_kept(directory):
+    """Return whether the RoPE angles of each of two passes are still in memory afterward."""
+    tables = []
+    with opened(directory / "shallow", {"dp": 2}) as engine:
+        rope = engine._student.model.rotary_pos_emb
+        rope.register_forward_hook(lambda _rope, _inputs, table: tables.append(weakref.ref(table)))
+        for length in (9, 20):
+            engine.replica.score(STUDENT, random_spans((length,)))
+        return [table() is not None for table in tables]
 
 
 def fp8_matmuls(directory):

@@ -111,10 +111,10 @@ def plant_all(directory):
     for name, plant in MISTAKES.items():
         precision = "fp8_current" if "FP8" in name else "bf16"
         engine = Engine(run_config(directory / "shallow", {"dp": 2}, precision=precision))
-        errors[name] = _error_of(plant, engine, directory)
+        errors[name] = error_of(plant, engine, directory)
         parallel_state.destroy_model_parallel()
         renew_world()
-    errors["two ranks on one GPU"] = _error_of(_two_ranks_on_one_gpu)
+    errors["two ranks on one GPU"] = error_of(_two_ranks_on_one_gpu)
     return errors
 
 
@@ -124,7 +124,7 @@ def _two_ranks_on_one_gpu():
         dist.ProcessGroupNCCL(store, dist.get_rank(), 2, dist.ProcessGroupNCCL.Options())
 
 
-def _error_of(function, *args):
+def error_of(function, *args):
     try:
         function(*args)
     except (AssertionError, OSError, RuntimeError, TypeError, ValueError) as error:

@@ -61,12 +61,19 @@ FP8["qwen3 blockwise"] = ("whole_blocks", SP, {"precision": "fp8_blockwise"}, SA
 ON_CPU = {"fp8_current": "fp8_emulated", "fp8_blockwise": "fp8_emulated_blockwise"}
 
 
+def write_wide_heads(models):
+    window = {"use_sliding_window": True, "sliding_window": 5, "max_window_layers": 0}
+    model = make_model("qwen3", vocab_size=VOCAB_SIZE, num_hidden_layers=1, head_dim=256, **window)
+    save_model(model, models / "wide_heads")
+
+
 @pytest.fixture(scope="module")
 def measured(models, tmp_path_factory):
     shape = {"vocab_size": VOCAB_SIZE, "num_hidden_layers": 1}
     save_model(make_model("qwen3_moe", **shape), models / "one_moe_layer")
     blocks = {"hidden_size": 256, "intermediate_size": 256, "head_dim": 64}
     save_model(make_model("qwen3", **shape, **blocks), models / "whole_blocks")
+    write_wide_heads(models)
     peft_oracle.write_reference(models, "qwen2_tied", LENGTHS)
     for name in jobs.CONVERTED:
         hf_to_megatron(models / name, models / f"{name}.converted")
@@ -92,9 +99,13 @@ def test_fp32_agrees_with_transformers(name, model, measured):
 @pytest.mark.parametrize("name", BF16)
 def test_bf16_is_about_as_close_to_fp32_as_bf16_in_transformers(name, measured, models):
     model, _, _, samples = BF16[name]
-    exact = measure_oracle(models / model, samples, torch.float32, "cpu")
-    theirs = gaps(measure_oracle(models / model, samples, torch.bfloat16, "cpu"), exact, samples)
-    ours = gaps(measured["bf16"][name], exact, samples)
+    assert_close_in_bf16(measured["bf16"][name], models / model, samples)
+
+
+def assert_close_in_bf16(found, model_dir, samples):
+    exact = measure_oracle(model_dir, samples, torch.float32, "cpu")
+    theirs = gaps(measure_oracle(model_dir, samples, torch.bfloat16, "cpu"), exact, samples)
+    ours = gaps(found, exact, samples)
     assert ours["log-probs"] <= BF16_SHARE * theirs["log-probs"]
     assert ours["gradient"] <= BF16_SHARE * theirs["gradient"]
 
@@ -139,6 +150,34 @@ def test_torch_attends_where_transformer_engine_would_store_all_scores(measured)
         ("bf16", (8, 0)): {(4, 4)},
         ("fp32", (9, 0)): {(4, 4)},
     }
+
+
+def test_wide_heads_train_on_blackwell_with_masks_of_bounded_size(measured, models):
+    found = measured["blackwell"]
+    assert_close_in_bf16(found["measured"], models / "wide_heads", jobs.WIDE_SAMPLES)
+    assert found["mask"] == (8, 8 + 5 - 1)
+
+
+def test_the_emulator_rejects_unfused_attention_and_cudnn_with_a_mask(measured):
+    assert "convert_thd_to_bshd" in measured["blackwell"]["unfused"]
+    assert "NaN" in measured["blackwell"]["cudnn"]
+
+
+def test_a_rank_that_is_three_broadcasts_late_gets_them_all(measured):
+    values, leftover_keys = measured["waiting"]["late rank"]
+    assert values == [[(0, 0), (0, 1), (0, 2)]] * 2
+    assert leftover_keys == []
+
+
+def test_no_rank_waits_in_nccl_while_rank_0_uses_the_engines(measured):
+    found = measured["waiting"]
+    assert found["probes"] == found["teacher noise"] == ["undisturbed"] * 2
+    assert found["barrier"] == ["undisturbed"]
+    assert "waits in NCCL (allgather_)" in found["shared_errors"][0]
+
+
+def test_no_rope_table_stays_on_the_gpu(measured):
+    assert measured["rope tables"] == [False, False]
 
 
 def test_a_rank_with_one_kv_head_scores_no_token_or_one(measured):

@@ -51,6 +51,8 @@ class AttemptFailure:
     """Seconds since the epoch. The earliest failure on any node is treated as the root cause."""
     detail: str = ""
     """The last log lines of the process that failed."""
+    is_final: bool = False
+    """Whether another attempt would fail in the same way."""
 
     def outcome(self) -> "AttemptOutcome":
         """Return the outcome of an attempt that ends with this failure."""

@@ -18,6 +18,7 @@ from megadistill.config import RunConfig, load
 from megadistill.launch.allowed_paths import check_run_roots
 from megadistill.launch.layout import Layout, NodePlan, describe, layout
 from megadistill.launch.runtime.attempt_log import close_attempts, note_failure
+from megadistill.launch.runtime.final_errors import is_final
 from megadistill.launch.runtime.heartbeats import (
     AttemptFailure,
     AttemptOutcome,
@@ -300,7 +301,9 @@ class Node:
         summary = f"{exited.describe()} on node {self.context.node} ({self.context.host})"
         if user_error := exited.mistake():
             summary = f"{summary}: {user_error}"
-            return AttemptFailure(node=self.context.node, what=summary)
+            return AttemptFailure(
+                node=self.context.node, what=summary, is_final=is_final(exited.log)
+            )
         if not os.statvfs(self.run.path).f_bavail:  # The role could not even log a full disk.
             summary += f"; {self.run.path}: {os.strerror(errno.ENOSPC)}"
         failure = AttemptFailure(node=self.context.node, what=summary, detail=exited.tail())
@@ -340,7 +343,7 @@ class Node:
         return {"done": DONE, "stopped": STOPPED, "failed": FAILED}[end.status]
 
     def conclude_failure(self, end: AttemptOutcome, failure: AttemptFailure) -> AttemptOutcome:
-        """Log the failure and requeue the job, unless the previous failure was the same."""
+        """Log the failure and requeue the job, unless the failure has repeated or would repeat."""
         self.say(f"attempt {self.launch.attempt}: {end.message}")
         if failure.node and failure.detail:
             self.say(f"last lines of its log:\n{failure.detail}")
@@ -350,6 +353,11 @@ class Node:
             self.say(f"{reason}; not retrying: {previous.error}")
             return replace(end, message=f"{end.message} ({reason})")
         if self.context.job_id is None:
+            return end
+        if failure.is_final:
+            self.say(
+                "not requeued because this error would repeat; fix it and submit the run again"
+            )
             return end
         problem = self.ask_for_requeue()
         self.say(problem or f"job {self.context.job_id} is requeued")

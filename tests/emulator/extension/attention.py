@@ -25,7 +25,7 @@ __all__ = [
 
 THD = NVTE_QKV_Format.NVTE_THD
 SBHD = NVTE_QKV_Format.NVTE_SBHD
-MAX_HEAD_DIM = 256
+HOPPER = (9, 0)
 
 
 def get_fused_attn_backend(
@@ -33,12 +33,14 @@ def get_fused_attn_backend(
     num_attn_heads, num_gqa_groups, max_seqlen_q, max_seqlen_kv, head_dim_qk, head_dim_v,
     window_size_left, window_size_right, return_max_logit, cuda_graph, deterministic,
 ):  # fmt: skip
-    """Apply those of the real conditions on Hopper that megadistill's models can violate."""
+    """Apply those of the real conditions that megadistill's models can violate."""
     is_packed = qkv_layout.name.startswith("NVTE_T")
+    capability = torch.cuda.get_device_capability()
+    max_head_dim = 256 if capability == HOPPER or not is_training else 128
     supported = (
         int(q_dtype) in (DType.kFloat16, DType.kBFloat16)
-        and all(size % 8 == 0 and size <= MAX_HEAD_DIM for size in (head_dim_qk, head_dim_v))
-        and (not is_packed or "PADDING" in attn_mask_type.name)
+        and all(size % 8 == 0 and size <= max_head_dim for size in (head_dim_qk, head_dim_v))
+        and (not is_packed or ("PADDING" in attn_mask_type.name and capability >= HOPPER))
     )
     backends = NVTE_Fused_Attn_Backend
     return backends.NVTE_F16_arbitrary_seqlen if supported else backends.NVTE_No_Backend

@@ -1,0 +1,69 @@
+"""How ranks wait for each other under NCCL's rules. Runs on each of two ranks."""
+
+import time
+from types import SimpleNamespace
+
+import torch.distributed as dist
+
+from megadistill.algorithms.peers import shared_errors
+from megadistill.trainer import teacher_noise
+from megadistill.trainer.collect import OnPolicyCollector
+from tests.emulator.waiting import check_no_rank_waits
+from tests.tiny import camopd_tree, decisions, make_config
+from tests.trainer.test_collect import POOLS
+
+SAMPLING_S = 1.0
+
+
+def broadcast_to_late_rank(engine):
+    """Let rank 0 finish three broadcasts before rank 1 starts; return the values and leftover keys."""
+    store = dist.distributed_c10d._get_default_store()
+    if not engine.is_writer:
+        store.wait(["sent"])
+    values = [engine.broadcast((engine.rank, number)) for number in range(3)]
+    store.set("sent", "")
+    return engine.join([values]), [n for n in range(3) if store.check([f"meeting/{n}"])]
+
+
+def waits_while_sampling(engine):
+    """Return what the emulator says about rank 1's GPU while rank 0 works, or its work's error."""
+
+    def sample(*_arguments, seconds=SAMPLING_S):
+        deadline = time.monotonic() + seconds
+        while time.monotonic() < deadline:
+            check_no_rank_waits(1)
+            time.sleep(0.05)
+        raise RuntimeError("undisturbed")
+
+    def in_shared_errors():
+        with shared_errors(engine.replica):
+            if engine.is_writer:
+                sample(seconds=30)
+
+    def before_barrier():
+        try:
+            if engine.is_writer:
+                sample()
+        finally:
+            engine.barrier()
+
+    sampler = SimpleNamespace(aside=sample, generate=sample, fetcher=None)
+    own = {"engine": engine, "replica": engine.replica}
+    own["sampler"] = sampler if engine.is_writer else None
+    collector = OnPolicyCollector(decisions(), POOLS, cursors={}, **own)
+    parts = SimpleNamespace(config=make_config(camopd_tree()), **own)
+    ways = {
+        "probes": lambda: collector.shard_aside(0, 1),
+        "teacher noise": lambda: teacher_noise._sample(parts, POOLS, "general"),
+        "barrier": before_barrier,
+        "shared_errors": in_shared_errors,
+    }
+    found = {}
+    for name, way in ways.items():
+        errors = []
+        try:
+            way()
+        except RuntimeError as error:
+            errors.append(str(error))
+        found[name] = engine.join(errors)
+    return found

@@ -1,0 +1,83 @@
+"""A first batch that fails because of FP8 is scored again in bf16, or its error names FP8."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from megadistill.launch.runtime.final_errors import CheckError
+from megadistill.trainer.fp8_check import check_first_scores
+from tests.trainer.test_loop import FakeTrainer, attempt, numbers
+
+pytestmark = pytest.mark.megatron  # The loop imports the real engine's type.
+
+FP8 = {"precision": "fp8_emulated"}
+
+
+@pytest.fixture(autouse=True)
+def fp8_lowers_every_score(monkeypatch):
+    """The gaps stay the same, so the error budget passes, but the engines disagree by 0.25."""
+    score = FakeTrainer.score
+
+    def rounded(trainer, model, spans):
+        return [one - np.float32(0.25 * trainer.scores_fp8) for one in score(trainer, model, spans)]
+
+    monkeypatch.setattr(FakeTrainer, "score", rounded)
+
+
+def use_fp8(stage):
+    stage.trainer.scores_fp8 = True
+    return stage
+
+
+def checked(stage):
+    return check_first_scores(stage.parts, stage.state, stage.parts.collector.collect(0))
+
+
+def test_the_batch_becomes_the_one_that_bf16_scoring_collects(tmp_path, caplog):
+    _, expected = checked(attempt(tmp_path / "bf16", **FP8))
+    stage = use_fp8(attempt(tmp_path / "fp8", **FP8))
+    state, batch = checked(stage)
+    assert numbers(batch.metrics) == numbers(expected.metrics)
+    for ours, theirs in zip(batch.selection.samples, expected.selection.samples, strict=True):
+        np.testing.assert_array_equal(ours.weights_R, theirs.weights_R)
+    assert (state.scores_fp8, stage.trainer.scores_fp8) == (False, False)
+    assert "log_ratio_absolute is 0.2500" in caplog.text
+
+
+def test_scoring_again_keeps_the_rewards(tmp_path):
+    collector = attempt(tmp_path, **FP8).parts.collector
+    batch = collector.collect(0)
+    scored = [replace(item, rewards={"r": float(n)}) for n, item in enumerate(batch.scored)]
+    again = collector.score_again(replace(batch, scored=scored))
+    assert [item.rewards["r"] for item in again.scored] == [0, 1, 2, 3]
+
+
+def test_a_batch_within_the_limits_stays_in_fp8(tmp_path):
+    stage = use_fp8(attempt(tmp_path, checks={"max_mean_log_ratio": 0.3}, **FP8))
+    state, batch = checked(stage)
+    assert batch.metrics["general/log_ratio_absolute"] == 0.25
+    assert (state.scores_fp8, stage.trainer.scores_fp8) == (True, True)
+
+
+def test_a_refusal_names_fp8(tmp_path):
+    stage = use_fp8(attempt(tmp_path, checks={"fp8_over_budget": "refuse"}, **FP8))
+    with pytest.raises(CheckError, match=r"FP8.*0\.2500.*checks\.fp8_over_budget=bf16") as raised:
+        checked(stage)
+    assert "not sampling" not in str(raised.value)
+
+
+@pytest.mark.parametrize("action", ["bf16", "refuse"])
+def test_an_engine_that_also_disagrees_in_bf16_is_not_blamed_on_fp8(action, tmp_path):
+    stage = use_fp8(attempt(tmp_path, checks={"fp8_over_budget": action}, **FP8))
+    stage.engines.error = 0.5
+    with pytest.raises(CheckError, match=r"0\.5000.*not sampling from the student"):
+        checked(stage)
+
+
+def test_an_fp8_kv_cache_is_named(tmp_path):
+    stage = attempt(tmp_path, rollout={"kv_cache_dtype": "fp8", "max_tokens": 8})
+    stage.engines.error = 0.125
+    with pytest.raises(CheckError, match=r"0\.1250.*rollout\.kv_cache_dtype=auto") as raised:
+        checked(stage)
+    assert "not sampling" not in str(raised.value)
