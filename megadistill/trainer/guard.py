@@ -1,7 +1,7 @@
 """Skipping of optimizer steps whose loss or gradient norm spikes or is not finite."""
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Any
 
@@ -12,6 +12,11 @@ log = logging.getLogger(__name__)
 
 WINDOW = 16
 """The number of a branch's recent steps that define a spike. Detection starts once it is full."""
+LEVEL_STEPS = 3
+"""The number of a branch's latest spikes that must agree to count as a lasting change."""
+
+Steps = list[list[float]]
+"""The loss and the gradient norm of some steps, oldest first. A non-finite step has no values."""
 
 
 class Guard:
@@ -24,51 +29,112 @@ class Guard:
         """Restore the result of an earlier `state()` call, which is empty for a new run."""
         self._config = config
         self._skipped: int = state.get("skipped", 0)
-        self._seen: dict[str, list[list[float]]] = dict(state.get("seen", {}))
+        """The number of consecutive skipped steps, of any branches."""
+        self._seen: dict[str, Steps] = dict(state.get("seen", {}))
+        """Each branch's latest accepted steps."""
+        self._streaks: dict[str, Steps] = dict(state.get("streaks", {}))
+        """The steps that each branch has skipped since its last accepted one."""
 
     def state(self) -> dict[str, Any]:
         """Return the JSON state that a resumed run needs. It is empty for most runs."""
-        state = {"skipped": self._skipped, "seen": self._seen}
+        state = {"skipped": self._skipped, "seen": dict(self._seen), "streaks": dict(self._streaks)}
         return {name: value for name, value in state.items() if value}
 
     def accepts(self, branch: str, loss: float, grad_norm: float) -> bool:
         """Return whether to take the step.
 
-        Raises `FloatingPointError` if more than `checks.max_skipped_steps` in a row would be
-        skipped.
+        Raises `FloatingPointError` if the branch has already skipped `checks.max_skipped_steps`
+        of its steps in a row, unless its spikes have settled at a new level. For a non-finite
+        step, consecutive skips of any branches count too.
         """
+        streak = self._streaks.get(branch, [])
         try:
             require_finite(loss, grad_norm)
-            if self._config.max_spike is not None:
-                self._check_for_spike(branch, loss, grad_norm)
         except FloatingPointError as error:
-            if self._skipped >= self._config.max_skipped_steps:
-                if self._skipped:
-                    error.add_note(
-                        f"The previous {self._skipped} step(s) were skipped, which is the limit "
-                        "set by checks.max_skipped_steps."
-                    )
-                raise
-            self._skipped += 1
-            log.warning("Skipping this step. %s", error)
+            self._skip(branch, [], error, max(len(streak), self._skipped))
             return False
+        values = [loss, grad_norm]
+        if spike := self._find_spike(branch, values):
+            latest = [*streak, values][-LEVEL_STEPS:]
+            if len(streak) < self._config.max_skipped_steps or not self._is_level(branch, latest):
+                self._skip(branch, values, spike, len(streak))
+                return False
+            log.warning(
+                "Branch %s has settled at a loss of about %.4g and a gradient norm of about %.4g. "
+                "Its steps are taken again, and spikes are now measured from that level.",
+                branch,
+                *values,
+            )
+            self._seen[branch] = _moved_to(self._seen[branch], latest)
+        if self._config.max_spike is not None:
+            self._seen[branch] = [*self._seen.get(branch, []), values][-WINDOW:]
         self._skipped = 0
+        self._streaks.pop(branch, None)
         return True
 
-    def _check_for_spike(self, branch: str, loss: float, grad_norm: float) -> None:
-        """Raise if a value is over `max_spike` median absolute deviations above its median."""
-        assert self._config.max_spike is not None
+    def _skip(
+        self, branch: str, values: list[float], error: FloatingPointError, num_before: int
+    ) -> None:
+        """Record a skipped step, or raise `error` if too many were skipped before it."""
+        if num_before >= self._config.max_skipped_steps:
+            if num_before:
+                error.add_note(
+                    f"Before this step of branch {branch}, {num_before} step(s) were skipped, "
+                    "which is the limit set by checks.max_skipped_steps."
+                )
+            raise error
+        self._skipped += 1
+        self._streaks[branch] = [*self._streaks.get(branch, []), values]
+        log.warning("Skipping this step. %s", error)
+
+    def _find_spike(self, branch: str, values: Sequence[float]) -> FloatingPointError | None:
+        """Describe a value that is over `max_spike` median absolute deviations above its median."""
         history = self._seen.get(branch, [])
+        if self._config.max_spike is None or len(history) < WINDOW:
+            return None
         names = ("loss", "gradient norm before clipping")
-        for name, value, recent in zip(
-            names, (loss, grad_norm), zip(*history, strict=True), strict=False
-        ):
-            center = median(recent)
-            deviation = median(abs(earlier - center) for earlier in recent)
-            if len(history) == WINDOW and value > center + self._config.max_spike * deviation:
-                raise FloatingPointError(
+        for name, value, (center, deviation) in zip(names, values, _spreads(history), strict=True):
+            if value > center + self._config.max_spike * deviation:
+                return FloatingPointError(
                     f"The {name} is {value:.4g}, but recent steps of branch {branch} had "
                     f"{center:.4g} +- {deviation:.2g}. This spike exceeds checks.max_spike = "
                     f"{self._config.max_spike:g} deviations, so the weights were not updated."
                 )
-        self._seen[branch] = [*history, [loss, grad_norm]][-WINDOW:]
+        return None
+
+    def _is_level(self, branch: str, spikes: Steps) -> bool:
+        """Return whether `spikes` differ by at most the spike threshold, or half of their rise."""
+        assert self._config.max_spike is not None
+        if len(spikes) == 1 or not all(spikes):
+            return False
+        columns = zip(*spikes, strict=True)
+        for values, (center, deviation) in zip(columns, _spreads(self._seen[branch]), strict=True):
+            tolerated = max(self._config.max_spike * deviation, abs(median(values) - center) / 2)
+            if max(values) - min(values) > tolerated:
+                return False
+        return True
+
+
+def _spreads(steps: Steps) -> list[tuple[float, float]]:
+    """Return the median and the median absolute deviation of the loss and of the gradient norm."""
+    spreads = []
+    for values in zip(*steps, strict=True):
+        center = median(values)
+        spreads.append((center, median(abs(value - center) for value in values)))
+    return spreads
+
+
+def _moved_to(history: Steps, level: Steps) -> Steps:
+    """Center `history` on a new level, so that detection continues without a pause.
+
+    Its noise grows in proportion to the gradient norm. A history without noise is discarded.
+    """
+    (old_loss, loss_deviation), (old_norm, norm_deviation) = _spreads(history)
+    if not (loss_deviation and norm_deviation):
+        return []
+    (new_loss, _), (new_norm, _) = _spreads(level)
+    scale = max(new_norm / old_norm, 1.0)
+    return [
+        [new_loss + scale * (loss - old_loss), new_norm + scale * (norm - old_norm)]
+        for loss, norm in history
+    ]

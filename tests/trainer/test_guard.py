@@ -1,5 +1,6 @@
 """Which steps are left out, and when the run ends by them."""
 
+import json
 import logging
 import math
 import re
@@ -43,3 +44,38 @@ def test_a_successful_step_resets_the_skip_counter() -> None:
     guard = Guard(ChecksConfig(max_skipped_steps=1), {})
     for norm in (math.inf, 1.0, math.inf, 1.0):
         assert guard.accepts("all", 1.0, norm) == math.isfinite(norm)
+
+
+def domain_decisions(norms):
+    """Run a 3:1 schedule that resumes before every domain step, whose usual norm is 1."""
+    config = ChecksConfig(max_skipped_steps=2, max_spike=20)
+    guard = Guard(config, {})
+    for step, norm in enumerate([1.0] * WINDOW + norms):
+        noise = 1 + 0.02 * math.sin(2 * step)
+        assert all(guard.accepts("general", noise, noise) for _ in range(3))
+        guard = Guard(config, json.loads(json.dumps(guard.state(), allow_nan=False)))
+        is_accepted = guard.accepts("domain", noise, norm * noise)
+        if step >= WINDOW:
+            yield is_accepted
+
+
+@pytest.mark.parametrize("level", [1.6, 50.0])
+def test_a_lasting_rise_becomes_the_level_from_which_spikes_are_measured(level) -> None:
+    decisions = list(domain_decisions([level] * 3 + [3 * level] + [level] * 20))
+    assert decisions == [False, False, True, False] + [True] * 20
+
+
+@pytest.mark.parametrize("norms", [[math.nan] * 3, [2.0, 4.0, 8.0], [2.0, math.inf, 2.0]])
+def test_other_branches_do_not_reset_the_count_of_a_failing_branch(norms) -> None:
+    decisions = domain_decisions(norms)
+    assert [next(decisions), next(decisions)] == [False, False]
+    with pytest.raises(FloatingPointError, match=r"branch domain, 2 .*max_skipped_steps"):
+        next(decisions)
+
+
+def test_the_state_of_an_earlier_release_keeps_its_count_and_history() -> None:
+    state = {"skipped": 1, "seen": {"domain": list(map(list, USUAL))}}
+    guard = Guard(ChecksConfig(max_skipped_steps=2, max_spike=10), state)
+    assert not guard.accepts("domain", 1.1, 60.0)
+    with pytest.raises(FloatingPointError, match="nan"):
+        guard.accepts("domain", math.nan, 6.0)

@@ -270,7 +270,7 @@ def test_a_run_stopped_by_bad_steps_saves_its_state_and_can_resume(
     assert re.search(r"\b1 .*checks\.max_skipped_steps", note)
     weights, again = stage.trainer.weights, attempt(tmp_path, checks=checks)
     assert (again.state.step, again.trainer.weights) == (3, weights)
-    assert again.state.guard == {"skipped": 1}
+    assert again.state.guard == {"skipped": 1, "streaks": {"general": [[]]}}
     assert again.train().run.read_progress().done
 
 
