@@ -46,6 +46,8 @@ class Ticket:
     """That engine's name for it."""
     rollout: Rollout | None = None
     """The rollout itself, if no engine holds it because it was sampled in this process."""
+    branch: str | None = None
+    """The branch that drew its prompt, which `Sampler.take_tickets` fills in if it is known."""
 
     @classmethod
     def of(cls, rollout: Rollout) -> Self:
@@ -90,13 +92,17 @@ class DrawnPrompt:
     prompts: Sequence[Prompt]
     row: int
     """Its index in `prompts`."""
+    branch: str | None = None
+    """The branch that drew it, which its response keeps if it is carried to a later step."""
 
     @classmethod
-    def draw(cls, pool: "PromptPool", positions: range) -> Iterator[Self]:
+    def draw(
+        cls, pool: "PromptPool", positions: range, branch: str | None = None
+    ) -> Iterator[Self]:
         """Yield the prompts that `PromptPool.draw` returns at these positions."""
         for row in pool.rows(positions.start, len(positions)):
             prompt = pool.train[row]
-            yield cls(id=prompt.id, pool=prompt.pool, prompts=pool.train, row=row)
+            yield cls(id=prompt.id, pool=prompt.pool, prompts=pool.train, row=row, branch=branch)
 
     def load(self) -> Prompt:
         """Read the prompt from its pool."""

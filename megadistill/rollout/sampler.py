@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 
 import torch
@@ -51,6 +51,7 @@ class Pending:
     carries: int
     source: Prompt | Ticket
     """Its prompt if it has not begun, and otherwise its complete or partial rollout."""
+    branch: str | None = None
     is_copy: bool = False
     """Whether `source` is a copy of a sequence in flight, which must be released once saved."""
 
@@ -143,8 +144,10 @@ class Sampler:
         with self._changed:
             steps = [s for s in batches if s < self._num_steps and not self.is_admitted(s)]
             for step in steps:
-                jobs = self.scheduler.admit(step, [prompt.pool for prompt in batches[step]])
-                self._unfinished |= zip(jobs, batches[step], strict=True)
+                prompts = batches[step]
+                branches = [p.branch if isinstance(p, DrawnPrompt) else None for p in prompts]
+                jobs = self.scheduler.admit(step, [prompt.pool for prompt in prompts], branches)
+                self._unfinished |= zip(jobs, prompts, strict=True)
             if steps and not self._config.is_continuous:
                 self._start_round(steps)
         self._feed_stream()
@@ -165,7 +168,10 @@ class Sampler:
                 raise self._error
             jobs = self.scheduler.close(step) if is_last else self.scheduler.finished(step)
             new = {index: job for index, job in jobs.items() if job in self._tickets}
-            tickets = {index: self._tickets.pop(job) for index, job in new.items()}
+            tickets = {
+                index: replace(self._tickets.pop(job), branch=job.branch)
+                for index, job in new.items()
+            }
             self._taken += tickets.values()
             for index, job in new.items():
                 self._check_age(job, tickets[index])
@@ -233,6 +239,7 @@ class Sampler:
                     step=job.step,
                     index=job.index,
                     carries=job.carries,
+                    branch=job.branch,
                     source=loaded(sources[job]),
                     is_copy=job in copies,
                 )
@@ -245,7 +252,13 @@ class Sampler:
             jobs = []
             for item in pending:
                 source = item.source
-                job = Job(step=item.step, index=item.index, pool=source.pool, carries=item.carries)
+                job = Job(
+                    step=item.step,
+                    index=item.index,
+                    pool=source.pool,
+                    branch=item.branch,
+                    carries=item.carries,
+                )
                 jobs.append(job)
                 if isinstance(source, Ticket) and source.finish_reason != "cut":
                     job.is_finished = True
@@ -510,8 +523,8 @@ class Sampler:
             self._metrics["rollout/staleness_max"] = max(ages)
         if self._config.is_continuous and step + 1 == self._num_steps and self.scheduler.carried:
             log.warning(
-                "%d carried responses were not trained on, because the schedule did not draw "
-                "from their pool again as it had planned to.",
+                "%d carried responses were not trained on, because the schedule did not sample "
+                "their branch again as it had planned to.",
                 len(self.scheduler.carried),
             )
         self._taken = []

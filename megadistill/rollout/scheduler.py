@@ -5,7 +5,7 @@
 
 Step t trains the weights of version t. With both `tail: carry` and `max_staleness: n`, the
 prompts of step t are admitted once the engines have version t - n. A response joins step t or one
-of the next `carry.max_carries` steps that draw from its pool, which bounds its age (`max_age`).
+of the next `carry.max_carries` steps of its branch, which bounds its age (`max_age`).
 
 Rewards compare the responses to one prompt, so those form a group that joins a step as a whole.
 """
@@ -29,6 +29,10 @@ class Job:
     index: int
     """The prompt's position in that step."""
     pool: str
+    branch: str | None = None
+    """The branch that drew its prompt. Releases up to 0.3 did not store it, and a job without
+    one can join any step that draws from its pool.
+    """
     carries: int = 0
     """Number of steps that it could have joined, but was not finished for."""
     is_finished: bool = False
@@ -39,6 +43,10 @@ class Job:
     def is_ready(self) -> bool:
         """Whether it can be trained on, because its whole group is finished."""
         return self.is_finished and all(job.is_finished for job in self.group)
+
+    def can_join(self, pools: Collection[str], branches: Collection[str | None]) -> bool:
+        """Return whether it belongs in a step that samples these pools and branches."""
+        return self.pool in pools if self.branch is None else self.branch in branches
 
 
 @dataclass(slots=True)
@@ -74,8 +82,10 @@ class Scheduler:
         self.continuous = config.is_continuous
         """Whether sequences stay in flight across steps and weight syncs."""
         self.pools_at = pools_at
+        self.branches_at: Callable[[int], Collection[str]] | None = None
+        """Returns the branches that a step is expected to sample. Jobs with a branch need it."""
         self.carried: list[Job] = []
-        """The jobs that wait for the next step that draws from their pool."""
+        """The jobs that wait for the next step of their branch."""
         self._config = config
         self._carry = config.carry if config.tail == "carry" else None
         self._num_steps = num_steps
@@ -105,9 +115,14 @@ class Scheduler:
         """Return whether `step` has been admitted and not closed."""
         return step in self._batches
 
-    def admit(self, step: int, pools: Sequence[str]) -> list[Job]:
-        """Create the jobs of `step`, given the pool of each of its prompts."""
-        jobs = [Job(step=step, index=index, pool=pool) for index, pool in enumerate(pools)]
+    def admit(
+        self, step: int, pools: Sequence[str], branches: Sequence[str | None] = ()
+    ) -> list[Job]:
+        """Create the jobs of `step`, given the pool and the branch of each of its prompts."""
+        jobs = [
+            Job(step=step, index=index, pool=pool, branch=branches[index] if branches else None)
+            for index, pool in enumerate(pools)
+        ]
         self.restore(step, jobs)
         return jobs
 
@@ -166,9 +181,9 @@ class Scheduler:
         batch = self._open(step)
         unfinished = [job for job in batch.jobs.values() if not job.is_finished]
         # `tail: carry` alone never waits at the end of a run, and leaves the last responses unused.
-        ending = self._last_drawn(step, {job.pool for job in unfinished}) if self.continuous else ()
+        ending = self._without_later_step(step, set(unfinished)) if self.continuous else ()
         batch.required = {
-            job for job in unfinished if job.carries >= self._carry.most or job.pool in ending
+            job for job in unfinished if job.carries >= self._carry.most or job in ending
         }
 
     def num_missing(self, step: int) -> int:
@@ -195,42 +210,46 @@ class Scheduler:
         """Return the largest number of steps between sampling a token and training on it."""
         if self._carry is None or self._carry.after == 1:
             return self._config.max_staleness
-        if self.pools_at is None:
+        branches_at = self.branches_at or self.pools_at
+        if branches_at is None:
             return self._config.max_staleness + self._carry.most
-        steps_by_pool: dict[str, list[int]] = {}
+        steps_by_branch: dict[str, list[int]] = {}
         for step in range(self._num_steps):
-            for pool in self.pools_at(step):
-                steps_by_pool.setdefault(pool, []).append(step)
+            for branch in branches_at(step):
+                steps_by_branch.setdefault(branch, []).append(step)
         most = self._carry.most
         ages = (
             min(self._config.max_staleness, step) + steps[min(number + most, len(steps) - 1)] - step
-            for steps in steps_by_pool.values()
+            for steps in steps_by_branch.values()
             for number, step in enumerate(steps)
         )
         return max(ages, default=0)
 
     def _open(self, step: int) -> StepJobs:
-        """Return the batch of `step`, after adding the jobs that were carried from its pools."""
+        """Return the batch of `step`, after adding the jobs that its branches carried over."""
         batch = self._batches[step]
         if batch.has_carried or self._carry is None:
             return batch
         batch.has_carried = True
         pools = {job.pool for job in batch.jobs.values()}
-        joining = [job for job in self.carried if job.pool in pools]
-        self.carried = [job for job in self.carried if job.pool not in pools]
+        branches = {job.branch for job in batch.jobs.values()}
+        joining = [job for job in self.carried if job.can_join(pools, branches)]
+        self.carried = [job for job in self.carried if not job.can_join(pools, branches)]
         joining.sort(key=lambda job: (-job.step, job.index))
         for index, job in enumerate(joining, batch.size):
             self._add(batch, index, job)
         self.review(step)
         return batch
 
-    def _last_drawn(self, step: int, pools: set[str]) -> set[str]:
-        """Return those of `pools` that no step after `step` draws from."""
+    def _without_later_step(self, step: int, jobs: set[Job]) -> set[Job]:
+        """Return those of `jobs` that can join no step after `step`."""
         for later in range(step + 1, self._num_steps):
-            pools = pools.difference(self.pools_at(later) if self.pools_at else pools)
-            if not pools:
-                break
-        return pools
+            if not jobs or self.pools_at is None:
+                return set()
+            pools = self.pools_at(later)
+            branches = self.branches_at(later) if self.branches_at else ()
+            jobs = {job for job in jobs if not job.can_join(pools, branches)}
+        return jobs
 
     def _add(self, batch: StepJobs, index: int, job: Job) -> None:
         batch.jobs[index] = job

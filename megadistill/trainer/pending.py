@@ -86,7 +86,10 @@ def _write(file: Path, items: Sequence[Pending], fetcher: Fetcher) -> None:
     ]
     write_rollouts(file, fetcher.fetch(tickets, release=False))
     fetcher.release([ticket for ticket, item in zip(tickets, items, strict=True) if item.is_copy])
-    places = [{"step": item.step, "index": item.index, "carries": item.carries} for item in items]
+    places = [
+        {"step": item.step, "index": item.index, "carries": item.carries, "branch": item.branch}
+        for item in items
+    ]
     file.with_suffix(".json").write_text(json.dumps(places))
 
 

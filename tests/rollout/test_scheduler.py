@@ -106,3 +106,19 @@ def test_a_group_joins_a_step_only_as_a_whole():
     assert not resumed.finished(1)
     resumed.finish(carried[1])
     assert list(resumed.finished(1).values()) == carried[:2]
+
+
+def test_a_carried_job_waits_for_its_own_branch_when_branches_share_a_pool():
+    config = RolloutConfig(tail="carry", max_staleness=1, carry={"after": 0.5, "most": 2})
+    order = "abab"
+    scheduler = Scheduler(config, len(order), lambda _: {"shared"})
+    scheduler.branches_at = lambda step: {order[step]}
+    for step in (0, 1):
+        first, _ = scheduler.admit(step, ["shared"] * 2, [order[step]] * 2)
+        scheduler.finish(first)
+        assert len(scheduler.members(step)) == 2
+        assert scheduler.is_complete(step)
+        scheduler.close(step)
+    scheduler.admit(2, ["shared"] * 2, ["a"] * 2)
+    assert [job.branch for job in scheduler.members(2).values()] == ["a"] * 3
+    assert len(scheduler.required(2)) == 3  # It is the branch's last step, but not the pool's.
