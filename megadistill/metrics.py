@@ -11,9 +11,12 @@ from typing import Any, Literal
 
 from megadistill.config.schema import LogConfig
 from megadistill.support.atomic import write_atomic
-from megadistill.support.json_files import read_json_lines
+from megadistill.support.json_files import parse_json_lines, read_json_lines
 
 log = logging.getLogger(__name__)
+
+Row = Mapping[str, Any]
+"""One line of `metrics.jsonl`."""
 
 ACTIVITIES = ("rollout", "score", "train", "publish", "evaluate")
 """The phases that are timed as `time/...`. Reports show the rest of a step as `other`."""
@@ -70,7 +73,63 @@ def read_metrics(file: Path) -> list[dict[str, Any]]:
 
     Every value except the branch name must be a number; otherwise this raises `ValueError`.
     """
-    rows = [row for row in read_json_lines(file) if "step" in row]
+    return _checked(file, read_json_lines(file))
+
+
+def recent_metrics(file: Path, count: int) -> list[dict[str, Any]]:
+    """Return the last `count` rows of `read_metrics`, reading only the end of the file."""
+    if not file.exists():
+        return []
+    with file.open("rb") as stream:
+        size = stream.seek(0, os.SEEK_END)
+        num_bytes = 4096 * count
+        while True:
+            stream.seek(max(size - num_bytes, 0))
+            rows = _checked(file, parse_json_lines(stream.read()))
+            if len(rows) >= count or num_bytes >= size:
+                return rows[-count:]
+            num_bytes *= 2
+
+
+class MetricFollower:
+    """A reader of a growing `metrics.jsonl` that parses each line only once."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._offset = 0
+        self._last_line = b""
+
+    def read(self) -> tuple[list[dict[str, Any]], bool]:
+        """Return the new rows, and whether they replace all earlier ones.
+
+        They do in the first call, and after a resumed run has dropped rows that were returned.
+        """
+        if not self._file.exists():
+            self._offset = 0
+            self._last_line = b""
+            return [], True
+        with self._file.open("rb") as stream:
+            # A repeated step has other timings, so an unchanged line means an unchanged past.
+            stream.seek(self._offset - len(self._last_line))
+            if stream.read(len(self._last_line)) != self._last_line:
+                self._offset = stream.seek(0)
+                self._last_line = b""
+            lines = stream.readlines()
+        if lines and not parse_json_lines(lines[-1]):
+            lines.pop()  # It may still be being written.
+        is_from_start = self._offset == 0
+        self._offset += sum(map(len, lines))
+        self._last_line = lines[-1] if lines else self._last_line
+        return _checked(self._file, parse_json_lines(b"".join(lines))), is_from_start
+
+
+def branches_of(row: Row) -> list[str]:
+    """Return the branches that a step trained. Step 0 has none."""
+    return str(row["branch"]).split("+") if row["step"] and "branch" in row else []
+
+
+def _checked(file: Path, objects: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    rows = [row for row in objects if "step" in row]
     types = {"branch": str, "step": int}
     for row in rows:
         for key, value in row.items():

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from megadistill.config.schema import LogConfig
-from megadistill.metrics import MetricWriter, read_metrics, wandb_id
+from megadistill.metrics import MetricFollower, MetricWriter, read_metrics, recent_metrics, wandb_id
 
 OFF = LogConfig(wandb="off")
 
@@ -176,3 +176,26 @@ def test_offline_runs_are_recorded_for_a_later_upload(file: Path) -> None:
     assert b"loss" in content
     assert b"general" in content
     assert steps_in(file) == [0, 1]
+
+
+@pytest.mark.parametrize("width", [1, 2000])
+def test_recent_metrics_are_the_last_complete_rows(tmp_path: Path, width: int) -> None:
+    file = tmp_path / "metrics.jsonl"
+    assert recent_metrics(file, 3) == []
+    rows = [{"step": step} | dict.fromkeys(map(str, range(width)), 0.5) for step in range(9)]
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows) + '{"step": 9')
+    for count in (1, 3, 20):
+        assert recent_metrics(file, count) == rows[-count:]
+
+
+def test_a_follower_returns_each_row_once_and_starts_over_after_a_resume(tmp_path: Path) -> None:
+    file = tmp_path / "metrics.jsonl"
+    follower = MetricFollower(file)
+    assert follower.read() == ([], True)
+    file.write_text('{"step": 1}\n{"step": 2, "lo')
+    assert follower.read() == ([{"step": 1}], True)
+    file.write_text('{"step": 1}\n{"step": 2, "loss": 5}\n')
+    assert follower.read() == ([{"step": 2, "loss": 5}], False)
+    assert follower.read() == ([], False)
+    MetricWriter(file, OFF, "tiny", 1).write(2, {"loss": 6})
+    assert follower.read() == ([{"step": 1}, {"step": 2, "loss": 6}], True)

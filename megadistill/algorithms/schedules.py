@@ -242,9 +242,12 @@ class Counteraction(BranchSchedule):
 
     def _block_of(self, step: int) -> ScheduleBlock:
         block = self.block
-        while step >= (end := block.first + block.repeats + len(self.preserving)):
-            block = ScheduleBlock(end, self.repeats, block.recovered + block.repeats)
-        return block
+        end = block.first + block.repeats + len(self.preserving)
+        if step < end:
+            return block
+        num_between, offset = divmod(step - end, self.repeats + len(self.preserving))
+        recovered = block.recovered + block.repeats + num_between * self.repeats
+        return ScheduleBlock(step - offset, self.repeats, recovered)
 
 
 def repeats_for(cosine: float, repeats: int) -> int:

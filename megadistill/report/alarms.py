@@ -5,19 +5,18 @@ docs/reference/metrics.md lists the thresholds, and results/defaults.md their ca
 """
 
 import math
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby, pairwise
 from statistics import fmean
-from typing import Any, Literal
+from typing import Literal
 
 from megadistill.config import RunConfig
 from megadistill.config.distillation import PrefixTokens, SharesSchedule
-from megadistill.metrics import read_metrics
+from megadistill.metrics import Row, branches_of, read_metrics
 from megadistill.rundir import RunDir
 
-Row = Mapping[str, Any]  # One line of metrics.jsonl.
-Kind = Literal["domain", "ending"]
+Kind = Literal["domain", "ending", "skipped"]
 
 KL_RISE = 0.12
 """The tolerated rise of the held-out KL to a preserving teacher, in nats per token."""
@@ -35,12 +34,16 @@ MOSTLY_COMPLETE = 0.1
 """The largest truncated fraction at which a teacher's held-out responses show its true length."""
 WINDOW = 16
 """The minimum number of responses over which a branch's latest metrics are averaged."""
+SKIP_WINDOW = 16
+MAX_SKIPS = 4
+"""The tolerated number of skipped steps among a branch's last `SKIP_WINDOW`."""
 CLEAR_BELOW = 0.75
 """The fraction of its threshold to which a signal must return, so that warnings do not flicker."""
 
 TITLES: Mapping[Kind, str] = {
     "domain": "the preserved domain degraded",
     "ending": "responses stopped ending",
+    "skipped": "many steps were skipped",
 }
 ADVICE: Mapping[Kind, str] = {
     "domain": (
@@ -52,6 +55,10 @@ ADVICE: Mapping[Kind, str] = {
         "Read some responses with `megadistill report`. If they repeat themselves or run past the "
         "answer, train again with a lower optimizer.lr, and check that the student and the teacher "
         "end a turn with the same token. If they are only long, raise rollout.max_tokens."
+    ),
+    "skipped": (
+        "This branch is trained less than planned, and the trainer's log says why. Lower "
+        "optimizer.lr, or raise checks.max_spike if the spikes are normal for its data."
     ),
 }
 
@@ -90,7 +97,6 @@ class _Reading:
     """One signal at one step."""
 
     signal: str
-    step: int
     severity: float
     """The change since the start, as a multiple of what is tolerated."""
     text: str
@@ -143,41 +149,117 @@ def counted(num_warnings: int) -> str:
 
 def find_alarms(config: RunConfig, rows: Sequence[Row]) -> list[Alarm]:
     """Derive at most one warning of each kind per branch, in the order of their appearance."""
-    alarms: list[Alarm | None] = []
-    for name, branch in config.algorithm.all_branches().items():
-        samples = list(_samples(config, name, rows))
-        if branch.role == "preserve":
-            readings = [
-                *_heldout_readings(config, name, rows),
-                *_gap_readings(config, name, samples),
-            ]
-            alarms.append(_follow("domain", name, readings))
-            samples = [*_sample_before_training(config, name, rows), *samples]
-        alarms.append(_follow("ending", name, _ending_readings(config, name, samples)))
-    return sorted(filter(None, alarms), key=lambda alarm: alarm.step)
+    tracker = AlarmTracker(config)
+    for row in rows:
+        tracker.add(row)
+    return tracker.alarms
 
 
-def _follow(kind: Kind, branch: str, readings: Iterable[_Reading]) -> Alarm | None:
-    """Raise a warning when any signal passes its threshold, and clear it when all have returned."""
-    alarm = None
-    raised: dict[str, str] = {}
-    for step, group in groupby(sorted(readings, key=lambda r: r.step), key=lambda r: r.step):
-        for reading in group:
+class AlarmTracker:
+    """A run's warnings, updated one step at a time in constant time and memory."""
+
+    def __init__(self, config: RunConfig) -> None:
+        self._config = config
+        self._signals: dict[str, _BranchSignals] = {}
+        self._skips: dict[str, deque[bool]] = {}
+        self._raised: dict[tuple[Kind, str], dict[str, str]] = {}
+        """The text of each signal that is past its threshold, by kind and branch."""
+        self._alarms: dict[tuple[Kind, str], Alarm | None] = {}
+
+    @property
+    def alarms(self) -> list[Alarm]:
+        """The warnings so far in the order of their appearance, including those that cleared."""
+        return sorted(filter(None, self._alarms.values()), key=lambda alarm: alarm.step)
+
+    def add(self, row: Row) -> None:
+        """Take in the metrics of the next step."""
+        if not self._signals:
+            names = self._config.algorithm.all_branches()
+            self._signals = {name: _BranchSignals(self._config, name, row) for name in names}
+        for name, signals in self._signals.items():
+            self._follow("domain", name, row["step"], signals.domain(row))
+            self._follow("ending", name, row["step"], signals.ending(row))
+        for name in branches_of(row):
+            skips = self._skips.setdefault(name, deque(maxlen=SKIP_WINDOW))
+            skips.append(bool(row.get("skipped")))
+            text = f"By step {row['step']}, it had skipped {sum(skips)} of its last {len(skips)}."
+            reading = _Reading(signal="skipped", severity=sum(skips) / MAX_SKIPS, text=text)
+            self._follow("skipped", name, row["step"], [reading])
+
+    def _follow(self, kind: Kind, branch: str, step: int, readings: Iterable[_Reading]) -> None:
+        """Raise a warning when any signal passes its threshold, and clear it when all return."""
+        raised = self._raised.setdefault((kind, branch), {})
+        for reading in readings:
             if reading.severity > 1:
                 raised[reading.signal] = reading.text
             elif reading.severity < CLEAR_BELOW:
                 raised.pop(reading.signal, None)
-        is_active = alarm is not None and alarm.is_active
+        alarm = self._alarms.get((kind, branch))
         if raised:
-            since = alarm.step if alarm is not None and is_active else step
+            since = alarm.step if alarm is not None and alarm.is_active else step
             alarm = Alarm(kind=kind, branch=branch, step=since, evidence=" ".join(raised.values()))
-        elif alarm is not None and is_active:
+        elif alarm is not None and alarm.is_active:
             alarm = replace(alarm, cleared_step=step)
-    return alarm
+        self._alarms[kind, branch] = alarm
 
 
-def _heldout_readings(config: RunConfig, name: str, rows: Sequence[Row]) -> Iterator[_Reading]:
-    """Compare the held-out metrics of a preserving branch with their first values."""
+class _BranchSignals:
+    """One branch's baselines and latest windows. Both methods must see every row, in order."""
+
+    def __init__(self, config: RunConfig, name: str, first_row: Row) -> None:
+        self._config = config
+        self._name = name
+        self._is_preserved = config.algorithm.all_branches()[name].role == "preserve"
+        self._count = _responses_per_step(config, name)
+        self._window_steps = math.ceil(WINDOW / (self._count or 1))
+
+        self._heldout = list(_heldout_signals(config, name))
+        self._first_measured: dict[str, Row] = {}
+        # A branch's first turn may come several steps after the start.
+        self._start_gap = 0.0 if _starts_at_teacher(config, name) else None
+        self._gap_samples: list[_Sample] = []
+        self._earlier_window: _Sample | None = None
+
+        self._first_sample = None
+        if self._is_preserved:
+            self._first_sample = _sample_before_training(config, name, first_row)
+        self._latest_samples: deque[_Sample] = deque(maxlen=self._window_steps)
+
+    def domain(self, row: Row) -> Iterator[_Reading]:
+        """Rate a preserving branch's held-out metrics, and its gap in disjoint windows."""
+        if not self._is_preserved:
+            return
+        for key, label, tolerated in self._heldout:
+            if key in row:
+                yield _rise(self._first_measured.setdefault(key, row), row, key, label, tolerated)
+        if (sample := _sample(row, self._name, self._count)) is None:
+            return
+        if self._start_gap is None:
+            self._start_gap = sample.gap
+        self._gap_samples.append(sample)
+        if len(self._gap_samples) == self._window_steps:
+            window = _average(self._gap_samples)
+            if self._earlier_window is not None:
+                yield _gap_reading(self._start_gap, self._earlier_window, window)
+            self._earlier_window = window
+            self._gap_samples = []
+
+    def ending(self, row: Row) -> Iterator[_Reading]:
+        """Rate the truncation and length of the responses in a sliding window."""
+        sample = _sample(row, self._name, self._count)
+        if sample is None or self._config.rollout is None:
+            return
+        if self._first_sample is None:
+            self._first_sample = sample
+            return
+        self._latest_samples.append(sample)
+        if len(self._latest_samples) == self._window_steps:
+            latest = _average(self._latest_samples)
+            yield _ending_reading(self._config, self._name, self._first_sample, latest)
+
+
+def _heldout_signals(config: RunConfig, name: str) -> Iterator[tuple[str, str, float]]:
+    """Yield the key, the label and the tolerated rise of a preserving branch's held-out metrics."""
     branches = config.algorithm.all_branches()
     branch = branches[name]
     # A pool that no branch trains on may be a test set of this domain. Another branch's is not.
@@ -185,49 +267,39 @@ def _heldout_readings(config: RunConfig, name: str, rows: Sequence[Row]) -> Iter
     for metric, heldout in config.evaluate.heldout.items():
         if heldout.teacher == branch.teacher and heldout.pool not in other_pools:
             label = f"The held-out KL to its teacher ({metric})"
-            yield from _rises(rows, f"heldout/{metric}/forward_kl", label, KL_RISE)
+            yield f"heldout/{metric}/forward_kl", label, KL_RISE
     is_only_domain = sum(other.role == "preserve" for other in branches.values()) == 1
     for metric, answers in config.evaluate.answers.items():
         if answers.pool == branch.pool or (is_only_domain and answers.pool not in other_pools):
             label = f"The NLL of the held-out answers ({metric})"
-            yield from _rises(rows, f"heldout/{metric}/nll", label, NLL_RISE)
+            yield f"heldout/{metric}/nll", label, NLL_RISE
 
 
-def _rises(rows: Sequence[Row], key: str, label: str, tolerated: float) -> Iterator[_Reading]:
+def _rise(first: Row, row: Row, key: str, label: str, tolerated: float) -> _Reading:
     """Rate a held-out metric's rise, which must also exceed two standard errors."""
-    measured = [row for row in rows if key in row]
-    for row in measured[1:]:
-        first = measured[0]
-        error = math.hypot(first.get(f"{key}_stderr", 0.0), row.get(f"{key}_stderr", 0.0))
-        yield _Reading(
-            signal=key,
-            step=row["step"],
-            severity=(row[key] - first[key]) / max(tolerated, 2 * error),
-            text=(
-                f"{label} rose from {first[key]:.2f} to {row[key]:.2f} nats per token by step "
-                f"{row['step']}."
-            ),
-        )
+    error = math.hypot(first.get(f"{key}_stderr", 0.0), row.get(f"{key}_stderr", 0.0))
+    return _Reading(
+        signal=key,
+        severity=(row[key] - first[key]) / max(tolerated, 2 * error),
+        text=(
+            f"{label} rose from {first[key]:.2f} to {row[key]:.2f} nats per token by step "
+            f"{row['step']}."
+        ),
+    )
 
 
-def _gap_readings(config: RunConfig, name: str, samples: Sequence[_Sample]) -> Iterator[_Reading]:
-    """Rate the drop of a branch's gap. A few bad responses can dominate one sample's mean."""
-    if not samples:
-        return
-    # A branch's first turn may come several steps after the start.
-    start = 0.0 if _starts_at_teacher(config, name) else samples[0].gap
-    for earlier, latest in pairwise(_windows(samples, overlap=False)):
-        low, high = sorted(_gap_severity(start, window.gap) for window in (earlier, latest))
-        yield _Reading(
-            signal="gap",
-            step=latest.step,
-            # Both windows must agree, to raise the warning as well as to clear it.
-            severity=low if low > 1 else min(high, 1.0),
-            text=(
-                f"Its mean gap fell from {start:.2f} to {latest.gap:.2f} nats per token by step "
-                f"{latest.step}, when {latest.capped:.0%} of its responses were truncated."
-            ),
-        )
+def _gap_reading(start: float, earlier: _Sample, latest: _Sample) -> _Reading:
+    """Rate the drop of a branch's gap. A few bad responses can dominate one window's mean."""
+    low, high = sorted(_gap_severity(start, window.gap) for window in (earlier, latest))
+    return _Reading(
+        signal="gap",
+        # Both windows must agree, to raise the warning as well as to clear it.
+        severity=low if low > 1 else min(high, 1.0),
+        text=(
+            f"Its mean gap fell from {start:.2f} to {latest.gap:.2f} nats per token by step "
+            f"{latest.step}, when {latest.capped:.0%} of its responses were truncated."
+        ),
+    )
 
 
 def _starts_at_teacher(config: RunConfig, name: str) -> bool:
@@ -243,14 +315,10 @@ def _gap_severity(start: float, gap: float) -> float:
     return (start - gap) / max(GAP_DROP, abs(start))
 
 
-def _ending_readings(
-    config: RunConfig, name: str, samples: Sequence[_Sample]
-) -> Iterator[_Reading]:
+def _ending_reading(config: RunConfig, name: str, first: _Sample, latest: _Sample) -> _Reading:
     """Compare a branch's truncated fraction and response length with its first sample."""
-    if config.rollout is None or not samples:
-        return
+    assert config.rollout is not None
     limit = config.rollout.max_tokens
-    first = samples[0]
     is_preserved = config.algorithm.all_branches()[name].role == "preserve"
     # A terse specialist should reach a short limit more often as it recovers. A run that trains on
     # prefixes has a short limit by design.
@@ -263,23 +331,21 @@ def _ending_readings(
         # The first step lacks the responses that it carried over, which may all be truncated.
         finished = config.rollout.carry.after
         baseline = replace(first, capped=finished * first.capped + 1 - finished)
-    for latest in _windows(samples[1:], overlap=True):
-        severity = _capped_severity(baseline, latest)
-        if is_preserved:
-            severity = max(severity, latest.tokens / max(first.tokens, 1.0) / LENGTH_FACTOR)
-        if may_grow:  # It is then a problem only if the teacher likes the responses less, too.
-            severity = min(severity, _gap_severity(first.gap, latest.gap))
-        yield _Reading(
-            signal="ending",
-            step=latest.step,
-            severity=severity,
-            text=(
-                f"From step {first.step} to step {latest.step}, the share of responses that hit "
-                f"the limit of {limit} tokens{or_looped} went from {first.capped:.0%} to "
-                f"{latest.capped:.0%}, and their mean length from {first.tokens:.0f} to "
-                f"{latest.tokens:.0f} tokens."
-            ),
-        )
+    severity = _capped_severity(baseline, latest)
+    if is_preserved:
+        severity = max(severity, latest.tokens / max(first.tokens, 1.0) / LENGTH_FACTOR)
+    if may_grow:  # It is then a problem only if the teacher likes the responses less, too.
+        severity = min(severity, _gap_severity(first.gap, latest.gap))
+    return _Reading(
+        signal="ending",
+        severity=severity,
+        text=(
+            f"From step {first.step} to step {latest.step}, the share of responses that hit "
+            f"the limit of {limit} tokens{or_looped} went from {first.capped:.0%} to "
+            f"{latest.capped:.0%}, and their mean length from {first.tokens:.0f} to "
+            f"{latest.tokens:.0f} tokens."
+        ),
+    )
 
 
 def _capped_severity(first: _Sample, latest: _Sample) -> float:
@@ -294,48 +360,49 @@ def _capped_severity(first: _Sample, latest: _Sample) -> float:
     return (latest.capped - first.capped) / max(CAPPED_RISE, 3 * math.sqrt(variance))
 
 
-def _samples(config: RunConfig, name: str, rows: Sequence[Row]) -> Iterator[_Sample]:
-    """Yield a branch's rollout metrics for each step that sampled it."""
-    keys = [f"{name}/{metric}" for metric in ("capped_fraction", "response_tokens")]
+def _responses_per_step(config: RunConfig, name: str) -> float:
+    """Return the number of responses that a branch samples in one of its first steps."""
     count = float(config.batch.size * config.batch.responses)
     schedule = getattr(config.algorithm, "schedule", None)
     if isinstance(schedule, SharesSchedule):
         count *= schedule.first_shares(list(config.algorithm.all_branches()))[name]
-    count *= 1 - config.algorithm.all_branches()[name].fixed_share
-    for row in rows:
-        if all(key in row for key in keys):
-            capped, tokens = (row[key] for key in keys)
-            gap = row.get(f"{name}/gap", 0.0)  # A branch without a teacher has none.
-            capped += row.get(f"{name}/loop_fraction", 0.0)
-            yield _Sample(step=row["step"], count=count, gap=gap, capped=capped, tokens=tokens)
+    return count * (1 - config.algorithm.all_branches()[name].fixed_share)
 
 
-def _sample_before_training(config: RunConfig, name: str, rows: Sequence[Row]) -> list[_Sample]:
+def _sample(row: Row, name: str, count: float) -> _Sample | None:
+    """Return a branch's rollout metrics, or None if the step did not sample it."""
+    keys = [f"{name}/{metric}" for metric in ("capped_fraction", "response_tokens")]
+    if not all(key in row for key in keys):
+        return None
+    capped, tokens = (row[key] for key in keys)
+    gap = row.get(f"{name}/gap", 0.0)  # A branch without a teacher has none.
+    capped += row.get(f"{name}/loop_fraction", 0.0)
+    return _Sample(step=row["step"], count=count, gap=gap, capped=capped, tokens=tokens)
+
+
+def _sample_before_training(config: RunConfig, name: str, first_row: Row) -> _Sample | None:
     """Return the teacher's held-out responses as step 0, if they stand for the untrained student's.
 
     Without them, responses that stop ending before the branch's first turn would look normal.
     """
     branch = config.algorithm.all_branches()[name]
-    if not rows or not branch.samples or not _starts_at_teacher(config, name):
-        return []
+    if not branch.samples or not _starts_at_teacher(config, name):
+        return None
     for metric, heldout in config.evaluate.heldout.items():
-        capped = rows[0].get(f"texts/{metric}/truncated", 1.0)
+        capped = first_row.get(f"texts/{metric}/truncated", 1.0)
         is_of_branch = (heldout.pool, heldout.teacher) == (branch.pool, branch.teacher)
         if is_of_branch and capped <= MOSTLY_COMPLETE:
-            tokens = rows[0][f"texts/{metric}/tokens"]
-            return [_Sample(step=0, count=heldout.prompts, gap=0.0, capped=capped, tokens=tokens)]
-    return []
+            tokens = first_row[f"texts/{metric}/tokens"]
+            return _Sample(step=0, count=heldout.prompts, gap=0.0, capped=capped, tokens=tokens)
+    return None
 
 
-def _windows(samples: Sequence[_Sample], *, overlap: bool) -> Iterator[_Sample]:
-    """Average consecutive samples into windows of at least `WINDOW` responses."""
-    size = math.ceil(WINDOW / samples[0].count) if samples else 1
-    for end in range(size, len(samples) + 1, 1 if overlap else size):
-        window = samples[end - size : end]
-        yield _Sample(
-            step=window[-1].step,
-            count=sum(sample.count for sample in window),
-            gap=fmean(sample.gap for sample in window),
-            capped=fmean(sample.capped for sample in window),
-            tokens=fmean(sample.tokens for sample in window),
-        )
+def _average(window: Sequence[_Sample]) -> _Sample:
+    """Average the samples of consecutive steps of a branch."""
+    return _Sample(
+        step=window[-1].step,
+        count=sum(sample.count for sample in window),
+        gap=fmean(sample.gap for sample in window),
+        capped=fmean(sample.capped for sample in window),
+        tokens=fmean(sample.tokens for sample in window),
+    )

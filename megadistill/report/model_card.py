@@ -4,7 +4,7 @@ from megadistill.config import RunConfig
 from megadistill.config.data import DatasetSource
 from megadistill.convert.model_card import Origin, shown
 from megadistill.data.manifest import FILE
-from megadistill.metrics import read_metrics
+from megadistill.metrics import recent_metrics
 from megadistill.rundir import RunDir, leaves
 from megadistill.support.json_files import read_json
 
@@ -17,7 +17,7 @@ def origin_of(run: RunDir, config: RunConfig) -> Origin:
     # Imported here because it loads pandas and matplotlib.
     from megadistill.report.effect import effect_table, effects  # noqa: PLC0415
 
-    steps = read_metrics(run.metrics_file)[-1]["step"]
+    steps = recent_metrics(run.metrics_file, 1)[0]["step"]
     method = (type(config.algorithm).__doc__ or "").partition("\n")[0]
     settings = leaves(config.model_dump(mode="json", include=SETTINGS))
     sources = [source for pool in config.data.pools.values() for source in pool.sources]

@@ -18,11 +18,11 @@ from megadistill.launch.runtime.attempts import (
 )
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.metrics import read_metrics
-from megadistill.report.alarms import find_alarms
 from megadistill.report.answers import read_answers
 from megadistill.report.curves import phase_timeline, run_curves
 from megadistill.report.effect import effect_table, effects
 from megadistill.report.ledger import cost_ledger, ledger_table
+from megadistill.report.metric_history import History
 from megadistill.report.noise import noise_lines
 from megadistill.report.plots import Columns, Curves, svg
 from megadistill.report.samples import SHADE_BOUNDS, sample_groups
@@ -41,6 +41,7 @@ def write_page(run: RunDir, file: Path) -> Path:
     """Write the page of a run, whether or not it has finished, and return `file`."""
     config = run.look_at_config()
     rows = read_metrics(run.metrics_file)
+    history = History(config, rows)
     state, why = run_state(run)
     progress = run.read_progress()
     attempts = read_attempts(run)
@@ -54,7 +55,8 @@ def write_page(run: RunDir, file: Path) -> Path:
         "num_attempts": len(attempts),
         "written": last_writes(run),
         "last_error": last_error(run),
-        "alarms": find_alarms(config, rows),
+        "alarms": history.warnings.alarms,
+        "skips": history.skip_lines(),
         "noise": noise_lines(rows),
         "nodes": read_nodes(run),
         "evaluations": read_evaluations(run),

@@ -2,7 +2,7 @@
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -24,8 +24,9 @@ from megadistill.launch.runtime.attempts import (
     run_state,
 )
 from megadistill.launch.workflow.on_export import read_evaluations
-from megadistill.metrics import read_metrics
-from megadistill.report.alarms import Alarm, closing_lines, counted, read_alarms
+from megadistill.metrics import MetricFollower, Row, recent_metrics
+from megadistill.report.alarms import Alarm, closing_lines, counted
+from megadistill.report.metric_history import LAST_ROWS, History
 from megadistill.report.noise import noise_lines
 from megadistill.rundir import RunDir
 from megadistill.support.escaping import shell_word
@@ -68,7 +69,6 @@ OF_BRANCH = (
 )
 """The columns of the table of branches, which shows each branch's most recent step."""
 
-LAST_ROWS = 8
 MAX_PHASE_LENGTH = 24
 """If a step's branch names are longer than this, only their number is shown."""
 LAST_ATTEMPTS = 3
@@ -88,7 +88,7 @@ WARNING_STYLE = "bold yellow"
 
 def show(run: RunDir, console: Console | None = None) -> None:
     """Print the state of a run once."""
-    (console or plain_console()).print(_view(run))
+    (console or plain_console()).print(_view(_FollowedRun(run)))
 
 
 def watch(
@@ -118,44 +118,70 @@ def watch(
         update()
 
 
+class _FollowedRun:
+    """A run with its history, which each refresh extends by the new steps."""
+
+    def __init__(self, run: RunDir) -> None:
+        self.run = run
+        self.history: History | None = None
+        """None while the run has no metrics."""
+        self._follower = MetricFollower(run.metrics_file)
+
+    def refresh(self) -> Sequence[Row]:
+        """Update the history, and return the rows that were read."""
+        rows, is_from_start = self._follower.read()
+        if is_from_start:
+            self.history = None
+        for row in rows:
+            self.history = self.history or History(self.run.look_at_config())
+            self.history.add(row)
+        return rows
+
+
 @contextmanager
 def _screen(run: RunDir, console: Console) -> Iterator[Callable[[], None]]:
     """Yield a function that refreshes a live view on a terminal, or prints new lines elsewhere."""
+    followed = _FollowedRun(run)
     if console.is_terminal:
-        with Live(_view(run), console=console, refresh_per_second=2) as live:
-            yield lambda: live.update(_view(run))
+        with Live(_view(followed), console=console, refresh_per_second=2) as live:
+            yield lambda: live.update(_view(followed))
     else:
-        yield _PlainLines(run, console).update
+        yield _PlainLines(followed, console).update
 
 
 @dataclass(slots=True)
 class _PlainLines:
     """Prints each new step and warning, and a line whenever the run starts waiting."""
 
-    run: RunDir
+    followed: _FollowedRun
     console: Console
     _step: int = -1
     _state: str = ""
     _announced: set[tuple[str, str, int, int | None]] = field(default_factory=set)
 
     def update(self) -> None:
-        state, line = _state_line(self.run)
+        run = self.followed.run
+        state, line = _state_line(run)
         if state != self._state and state in WAITS_FOR:
-            self.say(f"{self.run.path.name}: {line.plain}")
+            self.say(f"{run.path.name}: {line.plain}")
         has_just_finished = state == "done" and self._state != "done"
         self._state = state
-        for row in read_metrics(self.run.metrics_file):
+        rows = self.followed.refresh()
+        history = self.followed.history
+        if history is None:
+            return
+        for row in rows:
             if row["step"] > self._step:
                 self._step = row["step"]
-                self.say(step_line(self.run, row))
-        alarms = read_alarms(self.run)
+                self.say(step_line(run, row, history.recent))
+        alarms = history.warnings.alarms
         for alarm in alarms:
             event = (alarm.kind, alarm.branch, alarm.step, alarm.cleared_step)
             if event not in self._announced:
                 self._announced.add(event)
                 self.say(str(alarm))
         if has_just_finished:
-            for text in closing_lines(alarms):
+            for text in (*history.skip_lines(), *closing_lines(alarms)):
                 self.say(text)
 
     def say(self, line: str) -> None:
@@ -167,26 +193,32 @@ def alarm_lines(alarms: Sequence[Alarm]) -> list[Text]:
     return [plain_text(str(alarm), WARNING_STYLE if alarm.is_active else "dim") for alarm in alarms]
 
 
-def step_line(run: RunDir, row: dict[str, Any]) -> str:
-    """Format one step's metrics and the ETA as a line."""
+def step_line(run: RunDir, row: Row, recent: Iterable[Row] | None = None) -> str:
+    """Format one step's metrics and the ETA, for which `recent` rows are read unless given."""
+    if recent is None:
+        recent = recent_metrics(run.metrics_file, LAST_ROWS)
     cells = zip(COLUMNS, _cells(row), strict=True)
     named = "  ".join(f"{heading} {cell}" for (_, heading, _), cell in cells if cell)
-    return f"{named}  {_eta(run)}"
+    skipped = "  skipped" if row.get("skipped") else ""
+    return f"{named}{skipped}  {_eta(run, recent)}"
 
 
-def _view(run: RunDir) -> RenderableType:
+def _view(followed: _FollowedRun) -> RenderableType:
+    followed.refresh()
+    run = followed.run
+    history = followed.history
     progress = run.read_progress()
-    rows = read_metrics(run.metrics_file)
+    rows = list(history.recent) if history else []
     steps = run.look_at_config().steps if run.config_file.exists() else "?"
-    alarms = read_alarms(run)
+    alarms = history.warnings.alarms if history else []
     done, total = progress.step, progress.steps or steps
     return Group(
-        plain_text(f"{run.path.name}: step {done} of {total}  {_eta(run)}".rstrip()),
+        plain_text(f"{run.path.name}: step {done} of {total}  {_eta(run, rows)}".rstrip()),
         _bar(done, total if isinstance(total, int) else 1),
-        *_health(run, rows, sum(alarm.is_active for alarm in alarms)),
+        *_health(run, history, sum(alarm.is_active for alarm in alarms)),
         *alarm_lines(alarms),
         _last_steps(rows),
-        *_branches(run, rows),
+        *(_branches(history) if history else ()),
     )
 
 
@@ -210,7 +242,7 @@ def _state_line(run: RunDir) -> tuple[str, Text]:
     return state, line
 
 
-def _health(run: RunDir, rows: Sequence[dict[str, Any]], num_warnings: int) -> list[RenderableType]:
+def _health(run: RunDir, history: History | None, num_warnings: int) -> list[RenderableType]:
     """Render the state, the recent attempts, the last error, and the nodes with their roles."""
     state, line = _state_line(run)
     if num_warnings:
@@ -229,9 +261,11 @@ def _health(run: RunDir, rows: Sequence[dict[str, Any]], num_warnings: int) -> l
         lines.append(
             plain_text(f"attempt {attempt.attempt} {attempt.status}{at}: {attempt.message}")
         )
-    if rows and (memory := rows[-1].get("memory/trainer_gib")) is not None:
-        lines.append(plain_text(f"maximum trainer memory: {memory:.1f} GiB"))
-    lines += map(plain_text, noise_lines(read_metrics(run.metrics_file)))
+    if history is not None:
+        if (memory := history.recent[-1].get("memory/trainer_gib")) is not None:
+            lines.append(plain_text(f"maximum trainer memory: {memory:.1f} GiB"))
+        lines += map(plain_text, noise_lines([history.first]))
+        lines += [plain_text(text, "yellow") for text in history.skip_lines()]
     if evaluations := read_evaluations(run):
         lines.append(plain_text("; ".join(evaluations)))
     if state != "done" and (nodes := read_nodes(run)):
@@ -248,10 +282,10 @@ def _node_table(nodes: Sequence[NodeStatus]) -> Table:
     return table
 
 
-def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
+def _last_steps(rows: Sequence[Row]) -> Table:
     """Tabulate the recent steps. A narrow terminal drops columns instead of truncating numbers."""
     table = Table(box=None, pad_edge=False)
-    lines = [_cells(row) for row in rows[-LAST_ROWS:]]
+    lines = [_cells(row) for row in rows]
     widths = {
         key: max((len(cells[number]) for cells in lines), default=0)
         for number, (key, _, _) in enumerate(COLUMNS)
@@ -268,15 +302,10 @@ def _last_steps(rows: Sequence[dict[str, Any]]) -> Table:
     return table
 
 
-def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
+def _branches(history: History) -> list[Table]:
     """Tabulate each branch's most recent step, omitting empty columns."""
-    branches = run.look_at_config().algorithm.all_branches() if rows else {}
-    last = {
-        name: row
-        for name in branches
-        for row in rows
-        if row.keys() & {f"{name}/gap", f"{name}/rewarded_fraction", f"{name}/fixed/nll"}
-    }
+    branches = history.branches
+    last = {name: row for name in branches if (row := history.last_of_branch.get(name))}
     if not last:
         return []
     columns = {
@@ -300,7 +329,7 @@ def _branches(run: RunDir, rows: Sequence[dict[str, Any]]) -> list[Table]:
     return [table]
 
 
-def _cells(row: dict[str, Any]) -> list[str]:
+def _cells(row: Row) -> list[str]:
     """Format one step's values. A cell is empty if its metric is missing or only per branch."""
     branch = str(row.get("branch", ""))
     rewards = [row[key] for name in branch.split("+") if (key := f"{name}/reward") in row]
@@ -316,18 +345,13 @@ def _cell(value: Any, pattern: str) -> str:
     return "" if value is None else pattern.format(value)
 
 
-def _eta(run: RunDir) -> str:
+def _eta(run: RunDir, recent: Iterable[Row]) -> str:
     """Format the ETA from the mean of the recent steps, or the startup phase before the first."""
     progress = run.read_progress()
     if progress.done:
         return "done"
-    times = [
-        row["time/step"] + row.get("time/evaluate", 0)
-        for row in read_metrics(run.metrics_file)
-        if "time/step" in row
-    ]
+    times = [row["time/step"] + row.get("time/evaluate", 0) for row in recent if "time/step" in row]
     if not times or not progress.steps:
         return progress.phase
-    recent = times[-LAST_ROWS:]
-    seconds = (progress.steps - progress.step) * sum(recent) / len(recent)
+    seconds = (progress.steps - progress.step) * sum(times) / len(times)
     return f"ETA {int(seconds // 60)}:{int(seconds % 60):02d}"

@@ -10,11 +10,11 @@ from rich.console import Console
 from rich.table import Table
 
 from megadistill.metrics import read_metrics
-from megadistill.report.alarms import read_alarms
 from megadistill.report.answers import SideBySide, answer_tables
 from megadistill.report.compare import write_comparison
 from megadistill.report.curves import measured_rows
 from megadistill.report.effect import effect_picture, effect_table, effects
+from megadistill.report.metric_history import History
 from megadistill.report.page import write_page
 from megadistill.report.status import alarm_lines
 from megadistill.report.tradeoff import forgetting_curves, trade_picture, trade_table
@@ -34,19 +34,21 @@ def write_report(runs: Sequence[RunDir], picture: str | None, page: str | None) 
     console = _console()
     first = runs[0]
     for run in runs:
-        if not read_metrics(run.metrics_file):
+        rows = read_metrics(run.metrics_file)
+        if not rows:
             raise ValueError(
                 f"{run.path}: the run has no metrics yet; check it with `megadistill status`"
             )
         run.report.mkdir(mode=0o700, exist_ok=True)
-        steps = [row["step"] for row in measured_rows(read_metrics(run.metrics_file))]
+        steps = [row["step"] for row in measured_rows(rows)]
         if len(steps) > 1:
             title = f"{run.path.name}: held-out metrics at steps {steps[0]} and {steps[-1]}"
             console.print(terminal_table(effect_table(effects(run)), title, num_texts=2))
         else:
             message = f"{run.path.name}: no held-out evaluation after training yet"
             console.print(message)
-        for line in alarm_lines(read_alarms(run)):
+        history = History(run.look_at_config(), rows)
+        for line in (*map(plain_text, history.skip_lines()), *alarm_lines(history.warnings.alarms)):
             console.print(line)
     if len(runs) > 1:
         curves = forgetting_curves(runs)

@@ -78,9 +78,14 @@ def read_json_lines(file: Path) -> list[dict[str, Any]]:
     """Read the objects of a JSON Lines file, skipping truncated lines; empty if it is missing."""
     if not file.exists():
         return []
+    return parse_json_lines(file.read_bytes())
+
+
+def parse_json_lines(content: bytes) -> list[dict[str, Any]]:
+    """Parse the objects in a piece of a JSON Lines file, skipping truncated lines."""
     rows: list[dict[str, Any]] = []
     # An editor may have added a byte order mark, which would make the first line unparsable.
-    for line in file.read_text(encoding="utf-8-sig", errors="replace").splitlines():
+    for line in content.decode("utf-8-sig", errors="replace").splitlines():
         try:
             row = json.loads(line)
         except (ValueError, RecursionError):

@@ -20,7 +20,8 @@ from megadistill.algorithms.sharding import select
 from megadistill.config.schema import OptimizerConfig
 from megadistill.megatron.training import Accepts
 from megadistill.metrics import read_metrics
-from megadistill.report.alarms import Alarm, closing_lines, find_alarms, news
+from megadistill.report.alarms import closing_lines, news
+from megadistill.report.metric_history import History
 from megadistill.report.profile import Recorder
 from megadistill.report.status import step_line
 from megadistill.rundir import is_whole
@@ -55,6 +56,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
     # A resumed run may have been killed between its checkpoint and that step's export.
     export_step(parts, state.step)
 
+    history = History(config, read_metrics(parts.run.metrics_file) if engine.is_writer else ())
     guard = Guard(config.checks, state.guard)
     profiler = Recorder(parts.run.profile, config.log.profile if engine.is_writer else 0)
 
@@ -94,7 +96,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
 
         # 5. Log. Each replica starts writing its rollouts in the background. Rank 0 writes the
         # metrics and the progress file.
-        log_step(parts, steps_taken, batch, result, metrics | times | sync_metrics)
+        log_step(parts, steps_taken, batch, result, metrics | times | sync_metrics, history)
         profiler.step()
 
         # 6. Save. Checkpoints are written in the background while training continues. All ranks
@@ -108,7 +110,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
         export_step(parts, steps_taken)
         engine.await_save(wait=False)
 
-    finish(parts)
+    finish(parts, history)
 
 
 def collect(parts: TrainerParts, step: int) -> Batch:
@@ -287,6 +289,7 @@ def log_step(
     batch: Batch,
     result: StepResult,
     extra: Mapping[str, float],
+    history: History,
 ) -> None:
     """Write the step's rollouts, and on rank 0 its metrics, progress, log line and new warnings.
 
@@ -313,14 +316,10 @@ def log_step(
     row: dict[str, float | str] = {"branch": batch.branch, **values}
     parts.metrics.write(steps_taken, row)
     report_progress(parts, steps_taken, batch.branch)
-    log.info("%s", step_line(parts.run, {"step": steps_taken, **row}))
-    for text in news(alarms(parts), steps_taken):
+    history.add({"step": steps_taken, **row})
+    log.info("%s", step_line(parts.run, history.recent[-1], history.recent))
+    for text in news(history.warnings.alarms, steps_taken):
         log.warning("%s", text)
-
-
-def alarms(parts: TrainerParts) -> list[Alarm]:
-    """Derive the run's warnings from the metrics that it has logged so far."""
-    return find_alarms(parts.config, read_metrics(parts.run.metrics_file))
 
 
 def report_progress(parts: TrainerParts, steps_taken: int, phase: str, done: bool = False) -> None:
@@ -348,7 +347,7 @@ def flush_rollouts(parts: TrainerParts) -> None:
             parts.rollout_log.flush()
 
 
-def finish(parts: TrainerParts) -> None:
+def finish(parts: TrainerParts, history: History) -> None:
     """Wait for the last checkpoint, export the student, and mark the run as done.
 
     The checkpoint comes first, so that no training is lost if the export fails.
@@ -363,5 +362,5 @@ def finish(parts: TrainerParts) -> None:
         parts.metrics.close()
         shutil.rmtree(parts.run.pools, ignore_errors=True)
         report_progress(parts, parts.config.steps, "done", done=True)
-        for line in closing_lines(alarms(parts)):
+        for line in (*history.skip_lines(), *closing_lines(history.warnings.alarms)):
             log.warning("%s", line)

@@ -68,13 +68,14 @@ class RolloutLog:
     """
 
     def __init__(self, run: RunDir, replica_index: int = 0, replica_count: int = 1) -> None:
-        """Open the log. Replica 0 deletes the parts that an earlier attempt left behind."""
+        """Open the log. Replica 0 deletes the parts and incomplete files of earlier attempts."""
         self._run = run
         self._index = replica_index
         self._count = replica_count
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
         if replica_index == 0:
+            remove_incomplete(run.rollout_file(0).parent, "step-*.parquet")
             with suppress(FileNotFoundError):
                 shutil.rmtree(run.rollout_parts)
 
@@ -140,6 +141,7 @@ def open_rollout_log(run: RunDir, replica: Replica) -> RolloutLog | None:
 def store_rollouts(file: Path, batch: Batch) -> None:
     """Write a whole batch's rollouts and scores to `file` atomically, if it has any."""
     if batch.scored:
+        remove_incomplete(file.parent, file.name)
         _write_step(file, _batches(_entries(batch)))
 
 
@@ -170,7 +172,6 @@ def _batches(entries: Sequence[_Entry]) -> Iterator[pa.RecordBatch]:
 
 
 def _write_step(file: Path, batches: Iterator[pa.RecordBatch]) -> None:
-    remove_incomplete(file.parent, file.name)
     with atomic_file(file, sync=False) as temporary:
         write_parquet(temporary, SCHEMA, batches)
 

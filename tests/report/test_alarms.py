@@ -192,3 +192,21 @@ def test_long_responses_that_the_first_step_carried_over_raise_no_warning():
     assert kinds(0.5) == ["ending"]
     assert kinds(0.5, **carrying) == []
     assert kinds(1.0, **carrying) == ["ending"]
+
+
+def test_skipped_steps_are_shown_by_branch_and_warn_when_they_are_frequent(tmp_path):
+    rows = [
+        {"step": step, "branch": "general" if step % 4 else "domain"}
+        | ({"skipped": 1.0} if step in (1, 4, 8, 16, 20, 28) else {})
+        for step in range(1, 81)
+    ]
+    assert found(config(), rows[:27]) == []
+    assert found(config(), rows) == [("skipped", "domain", 28, 80)]
+    run = make_run(tmp_path / "run", camopd_tree())
+    write_rows(run, rows[:28])
+    console = Console(file=io.StringIO(), width=500)
+    status.show(run, console)
+    for text in (console.file.getvalue(), write_page(run, tmp_path / "page.html").read_text()):
+        assert "general skipped 1 of its 21" in text
+        assert "domain skipped 5 of its 7" in text
+    assert "5 of its last 7" in Run(run.path).status().warnings[0]

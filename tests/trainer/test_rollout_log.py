@@ -109,7 +109,10 @@ def test_parts_of_a_killed_attempt_are_neither_read_nor_merged(run, shares):
     killed[0].write(1, make_batch([0, 1, 2], "old"))
     killed[0].flush()
     assert run.rollout_files() == []
+    incomplete = run.rollout_file(1).with_name(".step-000001.parquet.0123abcd.tmp")
+    incomplete.touch()
     logs = open_logs(run, len(shares))
+    assert not incomplete.exists()
     assert not run.rollout_parts.exists()
     write(logs, 1, shares)
     assert list(response_lengths(run.rollout_files())) == [f"p{index}" for index in range(7)]

@@ -4,7 +4,7 @@ import itertools
 import os
 import secrets
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,6 +18,7 @@ from megadistill.rollout.addresses import find_engine, log_hint
 from megadistill.rollout.pool.calls import Calls, Cancelled
 from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.pool.fetcher import Fetcher
+from megadistill.rollout.pool.known_lengths import KnownLengths
 from megadistill.rollout.pool.pool_batch import IDLE_TIMEOUT_S as IDLE_TIMEOUT_S
 from megadistill.rollout.pool.pool_batch import Key, PoolBatch
 from megadistill.rollout.pool.responses import not_begun
@@ -32,6 +33,8 @@ CONTROL_TIMEOUT_S = 900
 ERROR_REPORT_WAIT_S = 5.0
 """How long to wait, after the process group breaks, for an engine to report the cause."""
 POLL_S = 0.2
+LENGTH_STEPS = 256
+"""The number of latest steps whose response lengths a resumed run reads from the rollout log."""
 
 
 @dataclass(slots=True)
@@ -40,7 +43,7 @@ class EnginePool:
 
     engines: tuple[Connection, ...]
     config: RolloutConfig
-    lengths: dict[str, int] = field(default_factory=dict)
+    lengths: Mapping[str, int] = field(default_factory=KnownLengths)
     """Length in tokens of each prompt's last response, by prompt ID."""
     _link: Link | None = None
     """The weight sync group with the workers of all engines, created by the first `stream`."""
@@ -65,7 +68,7 @@ class EnginePool:
             missing = [index for index in missing if index not in connections]
             if not missing:
                 engines = tuple(connections[index] for index in range(config.engines))
-                files = run.rollout_files() if config.dealing == "queue" else []
+                files = run.rollout_files()[-LENGTH_STEPS:] if config.dealing == "queue" else []
                 return cls(engines, config, response_lengths(files))
             if time.monotonic() - start > config.start_timeout_s:
                 raise EngineTimeoutError(
@@ -151,6 +154,8 @@ class EnginePool:
 
     def batch(self, arrived: Callable[[Key, Ticket], None]) -> PoolBatch[Key]:
         """Create an empty batch that reports each ticket to `arrived`."""
+        if not isinstance(self.lengths, KnownLengths):
+            self.lengths = KnownLengths(self.lengths)
         return PoolBatch(self.engines, self.config, self.session, self.lengths, arrived)
 
     @property

@@ -13,6 +13,7 @@ from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import frames, wire
 from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.pool.dealing import Dispatcher
+from megadistill.rollout.pool.known_lengths import KnownLengths
 from megadistill.rollout.pool.notes import note_of
 from megadistill.rollout.pool.responses import start_of
 from megadistill.rollout.protocol import Order, Quota, Source, Ticket, loaded
@@ -63,7 +64,7 @@ class PoolBatch(Generic[Key]):
         engines: Sequence[Connection],
         config: RolloutConfig,
         session: str,
-        lengths: dict[str, int],
+        lengths: KnownLengths,
         arrived: Callable[[Key, Ticket], None],
     ) -> None:
         """Create an empty batch. `arrived` is called from the reading threads.
@@ -174,9 +175,7 @@ class PoolBatch(Generic[Key]):
     def _expected_lengths(self, orders: Sequence[Order]) -> list[float]:
         if self._config.dealing == "turns":
             return [0] * len(orders)
-        known = list(self._lengths.values()) or [1]
-        mean = sum(known) / len(known)
-        longest = max(known)
+        mean, longest = self._lengths.mean_and_max()
         return [
             self._lengths.get(order.prompt_id, mean)
             if not isinstance(order.source, Ticket)
