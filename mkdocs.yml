@@ -73,6 +73,7 @@ nav:
       - Evaluation protocols: reference/evaluation-protocols.md
       - Metrics and logs: reference/metrics.md
       - Slurm behavior: reference/slurm-behavior.md
+      - What verify checks: reference/verify.md
       - Rollout engines: reference/rollout-engines.md
       - Older releases: reference/older-releases.md
   - Look up a setting:

@@ -5,7 +5,7 @@
 #   sbatch --nodes=2 slurm/verify.sh     Also test NCCL between nodes.
 #
 # It needs no model and no internet access. It prints a table of results at the end of its log and
-# writes ./verify/verify.md and verify.json. See slurm/env.sh for site settings.
+# writes verify.md, verify.json and bug-report.json to ./verify. See slurm/env.sh for site settings.
 #SBATCH --job-name=verify
 #SBATCH --nodes=1
 #SBATCH --ntasks-per-node=1

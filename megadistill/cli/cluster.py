@@ -53,23 +53,27 @@ def verify(
         str | None,
         Option(
             metavar="STAGE,...",
-            help="Run only these stages: environment, layers, head, fp8, engines, loop, slurm.",
+            help="Run only these stages: environment, layers, head, fp8, fit, engines, loop, "
+            "slurm.",
         ),
     ] = None,
     out: Annotated[
-        str, Option(metavar="DIR", help="Where to write verify.md and verify.json.")
+        str,
+        Option(metavar="DIR", help="Where to write verify.md, verify.json and bug-report.json."),
     ] = "verify",
 ) -> int:
     """Test that training computes correct results on this node.
 
     The tests go from single layers up to a short CaMOPD run, and need no network and no downloaded
-    model. The command exits with code 1 if a stage fails.
+    model. The command exits with code 1 if a stage fails. It writes bug-report.json, which holds
+    no user data, and measures the GPU rates that `plan --rates` reads.
 
     The first stage repeats the version and node checks of `megadistill doctor`. Only `doctor`
     checks a config's Slurm settings against the site's limits, so run it first.
     """
     from megadistill.launch.node_checks import gpu_lines
     from megadistill.support.terminal import plain_console
+    from megadistill.verify.bug_report import BUG_REPORT
     from megadistill.verify.results import table, write_results
     from megadistill.verify.stages import StageResult, chosen_stages, run_stage
 
@@ -80,6 +84,8 @@ def verify(
     for name in stages:
         with console.status(f"{name} ({len(outcomes) + 1} of {len(stages)})"):
             outcomes.append(run_stage(name, device, Path(out).absolute(), quick=quick))
-            write_results(Path(out), device, outcomes)
+            write_results(Path(out), device, outcomes, quick=quick)
     console.print(table(outcomes))
+    attachment = Path(out, BUG_REPORT)
+    console.print(f"To report a bug, attach {attachment}. It holds no user data.", soft_wrap=True)
     return 1 if any(outcome.verdict == "fail" for outcome in outcomes) else 0

@@ -15,7 +15,7 @@ Kind = Literal["camopd", "mopd", "raft", "sft"]
 
 
 @command(app, example="plan configs/camopd/medical.yaml --hardware h200 --price 2.5")
-def plan(
+def plan(  # noqa: PLR0913 - each is an option
     config: RunOrSource,
     overrides: Overrides = None,
     hardware: Annotated[
@@ -45,6 +45,14 @@ def plan(
     price: Annotated[
         float | None, Option(min=0, metavar="AMOUNT", help="The price of one GPU-hour.")
     ] = None,
+    rates: Annotated[
+        str | None,
+        Option(
+            metavar="FILE",
+            help="The verify.json of a GPU node. Its GPU and measured rates replace the assumed "
+            "ones.",
+        ),
+    ] = None,
 ) -> None:
     """Estimate a run's memory, time and cost.
 
@@ -57,6 +65,8 @@ def plan(
         if prompt_tokens or response_tokens:
             option = "--prompt-tokens" if prompt_tokens else "--response-tokens"
             raise ValueError(f"{option}: does not apply to a fit. Set `tokens` instead.")
+        if rates is not None:
+            raise ValueError("--rates: does not apply to a fit, whose speed `verify` does not time")
         show_plan(fit_config([config], (), {}, overrides or ()), hardware, price)
         return
     from megadistill.planning import plan as planning
@@ -69,7 +79,8 @@ def plan(
         "response_tokens": response_tokens
         or (planning.response_tokens(run, settings) if run else None),
     }
-    planning.show_plan(planning.make_job(settings, hardware, **lengths), price, run)
+    report = None if rates is None else Path(rates)
+    planning.show_plan(planning.make_job(settings, hardware, rates=report, **lengths), price, run)
 
 
 @command(

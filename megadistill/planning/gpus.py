@@ -53,21 +53,27 @@ def local_gpu(cluster: ClusterConfig) -> Gpu:
     # Inside a Slurm job, nvidia-smi lists only the job's GPUs, whatever their numbers.
     if all(one.isdecimal() and int(one) < len(lines) for one in visible):
         lines = [lines[int(one)] for one in visible]
-    cards = []
-    for line in lines[: cluster.gpus_per_node]:
-        name, _, rest = line.partition(",")
-        size = re.match(r" *(\d+) MiB", rest)  # It is "[N/A]" for unified memory and with MIG.
-        memory = (
-            1e9 * cluster.gpu_memory_gb if cluster.gpu_memory_gb else size and int(size[1]) * MIB
-        )
-        card = _gpu(name, memory)
-        cards.append(card if memory else replace(card, assumption=_assumption(name, card.hardware)))
+    cards = [listed_gpu(line, cluster) for line in lines[: cluster.gpus_per_node]]
     return min(cards, key=lambda card: card.hardware.memory, default=requested_gpu(cluster))
+
+
+def listed_gpu(line: str, cluster: ClusterConfig) -> Gpu:
+    """Describe the GPU in a line from nvidia-smi. `cluster.gpu_memory_gb` takes precedence."""
+    name, _, rest = line.partition(",")
+    size = re.match(r" *(\d+) MiB", rest)  # It is "[N/A]" for unified memory and with MIG.
+    memory = 1e9 * cluster.gpu_memory_gb if cluster.gpu_memory_gb else size and int(size[1]) * MIB
+    card = _gpu(name, memory)
+    return card if memory else replace(card, assumption=_assumption(name, card.hardware))
+
+
+def card_of(name: str | None) -> str | None:
+    """Return the entry of `GPUS` that a GPU's name stands for, or None if it is unknown."""
+    return next((key for pattern, key in CARDS.items() if _mentions(name or "", pattern)), None)
 
 
 def _gpu(name: str | None, memory: float | None) -> Gpu:
     """Describe a GPU by what is known of it. An unknown type has the speed of one of its size."""
-    key = next((key for pattern, key in CARDS.items() if _mentions(name or "", pattern)), None)
+    key = card_of(name)
     if memory is None and (size := _SIZE.search(_words(name or ""))):
         memory = 1e9 * int(size[1])
     assumption = None

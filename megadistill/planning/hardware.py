@@ -46,6 +46,8 @@ class Hardware:
     """A trainer's memory overhead in bytes: libraries, buffers and fragmentation."""
     cores: int = 0
     """The number of CPU cores of this machine, or 0 for a GPU."""
+    provenance: str = ""
+    """Which of a GPU's rates were measured, and where. It is empty if all are assumed."""
 
 
 H100 = Hardware(

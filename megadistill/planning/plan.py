@@ -5,6 +5,7 @@ import statistics
 from collections.abc import Mapping
 from contextlib import suppress
 from itertools import takewhile
+from pathlib import Path
 
 from rich.table import Table
 
@@ -20,6 +21,7 @@ from megadistill.planning.estimate import GIB, Lengths, PlannedJob, step_seconds
 from megadistill.planning.gpus import requested_gpu
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
+from megadistill.planning.measured import measured_gpu
 from megadistill.planning.served import describe_scorers
 from megadistill.planning.suggest import differences, problems, quickest
 from megadistill.preflight import data_problems, setting_problems, trainer_model_paths
@@ -38,6 +40,7 @@ MAX_MEASURED = 2000
 """The number of prompts per pool, evenly spaced, whose lengths are averaged."""
 SHORT_RESPONSE_TOKENS = 1024
 """Responses are assumed to reach a token limit up to this size, and a quarter of a larger one."""
+ASSUMED_RATES = "Modeled from assumed GPU rates (pass those of `megadistill verify` with --rates)"
 
 
 def make_job(
@@ -46,10 +49,12 @@ def make_job(
     *,
     prompt_tokens: float | None = None,
     response_tokens: float | None = None,
+    rates: Path | None = None,
 ) -> PlannedJob:
     """Collect everything that the estimates need.
 
     `hardware` defaults to the GPUs that `cluster` describes, or else to H100s, if the run has GPUs.
+    `rates` is a report of `verify`, whose GPU and measured rates are then used instead.
     The mean lengths default to those of the data and to an assumption based on
     `rollout.max_tokens`. Only the models' configs are downloaded.
     Raises `ValueError` for an invalid model or layout.
@@ -65,8 +70,14 @@ def make_job(
         raise ValueError(
             f"cluster.gpus_per_node: found 0, expected at least 1 with --hardware {hardware}"
         )
+    if rates and hardware:
+        raise ValueError("--hardware: cannot be combined with --rates, whose report names the GPU")
+    if rates and not gpus:
+        raise ValueError("--rates: applies only to a run on GPUs. `plan` measures a CPU itself.")
     student = specs.pop("student")
-    if gpus and hardware != "cpu":
+    if rates:
+        machine = measured_gpu(rates, config.cluster)
+    elif gpus and hardware != "cpu":
         gpu = requested_gpu(config.cluster)
         machine = GPUS[hardware] if hardware else gpu.hardware
         if config.cluster.gpu_type and gpu.assumption and not hardware:
@@ -108,6 +119,7 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
     console = plain_console(highlight=False)
     console.print(_headline(job), soft_wrap=True)
     if not job.hardware.cores:
+        console.print(job.hardware.provenance or ASSUMED_RATES, soft_wrap=True)
         console.print(_memory("GPU memory per trainer rank", trainer_memory(job)))
     host = _memory("host memory per trainer rank", host_memory(job))
     host.add_row("fullest node, with engines", f"{node_memory(job) / GIB:.1f}")

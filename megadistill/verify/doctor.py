@@ -5,6 +5,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -275,7 +276,10 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
             found = f"{measured['backend']} {measured['gb_per_s']:.2f} GB/s"
             advice = f"expected {expected} GB/s; see NCCL_SOCKET_IFNAME, NCCL_IB_HCA"
             good = measured["gb_per_s"] >= expected
-            yield judge("all-reduce", good, found, advice, otherwise="warn")
+            finding = judge("all-reduce", good, found, advice, otherwise="warn")
+            # Only NCCL's result is a rate of the GPUs, which `plan` may use.
+            is_nccl = measured["backend"] == "nccl"
+            yield replace(finding, value=measured["gb_per_s"] if is_nccl else None)
     elif probe["all_reduce"]:
         advice = f"open ports 20000 to 29999 between the nodes, and {ADVICE}"
         yield judge(f"{host}: all-reduce", False, probe["all_reduce"][:200], advice)

@@ -1,32 +1,38 @@
-"""The engines stage: vLLM's log-probs against the trainer's, across weight sync and sleep."""
+"""The engines stage: vLLM's log-probs across weight sync and sleep, and as a served teacher."""
 
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 
 from megadistill.config import RunConfig, load
 from megadistill.config.schema import ChecksConfig
+from megadistill.convert.families import read_spec
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
-from megadistill.launch.runtime.roles import visible_gpus
+from megadistill.launch.runtime.roles import RENDEZVOUS, visible_gpus
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rundir import RunDir
 from megadistill.types import Prompt
+from megadistill.verify import speed
 from megadistill.verify.doctor import Finding
 from megadistill.verify.findings import StageContext, at_least, at_most, figure, needs_gpu
 from megadistill.verify.parity import nll, random_samples, random_spans
+from megadistill.verify.served_teacher import TEACHER, teacher_findings
 from megadistill.verify.small_run import QWEN3_0_6B, make_model, make_models, write_run
 from megadistill.weight_sync.files import publish_files
 
 ENGINE = (sys.executable, "-m", "megadistill.rollout.vllm_server")
+TEACHER_SERVER = (sys.executable, "-m", "megadistill.rollout.teacher_server")
 START_TIMEOUT_S = {"cpu": 150, "cuda": 600}
 NUM_PROMPTS = 24
 MAX_TOKENS = 32
@@ -72,14 +78,21 @@ def placements(context: StageContext) -> list[EngineGpus]:
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
-    """Check each placement in a separate run directory."""
-    shape = QWEN3_0_6B if context.gpu and not context.quick else {}
+    """Check each placement, and then a served teacher, in separate run directories."""
+    shape = {}
+    if context.full_size:
+        shape = QWEN3_0_6B | {"max_position_embeddings": 2 * speed.MAX_TOKENS}
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     for placement in placements(context):
         run = make_run(context, placement)
-        with serving(run, placement):
+        with serving(run, "engine", placement.gpus):
             for finding in compare(run, placement):
                 yield replace(finding, check=placement.name + finding.check)
+    run = make_teacher_run(context)
+    if context.gpu:
+        torch.cuda.empty_cache()  # The server takes the GPU that the trainer has used.
+    with serving(run, "teacher", (0,) if context.gpu else ()):
+        yield from teacher_findings(run, tolerance(run.load_config()))
     if not context.gpu:
         yield needs_gpu("CUDA engines, sleep and wake, NCCL, tp 2")
 
@@ -89,15 +102,36 @@ def make_run(context: StageContext, placement: EngineGpus) -> RunDir:
     rollout = {
         "placement": "colocated" if placement.shared else "dedicated",
         "tp": max(len(placement.gpus), 1),
-        "max_tokens": MAX_TOKENS,
+        "max_tokens": speed.MAX_TOKENS if context.full_size else MAX_TOKENS,
         "max_num_seqs": NUM_PROMPTS,
         "start_timeout_s": START_TIMEOUT_S[context.device],
         "timeout_s": START_TIMEOUT_S[context.device],
         "memory_fraction": MEMORY_FRACTION,
     }
-    gpus = {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": 1}}
-    name = "engine-" + "-".join(map(str, placement.gpus))
-    file = write_run(context.folder, name, rollout=rollout, **(gpus if context.gpu else {}))
+    return create_run(context, "engine-" + "-".join(map(str, placement.gpus)), rollout=rollout)
+
+
+def make_teacher_run(context: StageContext) -> RunDir:
+    """Create a run with a served teacher. It is always tiny, so that bf16 errs little."""
+    context = replace(context, folder=context.folder / "served")
+    make_models(context.folder, partial(make_model, "qwen3"))
+    server = {
+        "max_num_seqs": NUM_PROMPTS,
+        "memory_fraction": MEMORY_FRACTION,
+        "start_timeout_s": START_TIMEOUT_S[context.device],
+    }
+    teachers = {
+        TEACHER: {"path": str(context.folder / TEACHER), "serve": server},
+        "domain": {"path": str(context.folder / "domain")},
+    }
+    return create_run(context, "teacher", teachers=teachers, evaluate={"every": 0})
+
+
+def create_run(context: StageContext, name: str, **sections: Any) -> RunDir:
+    """Create the directory of the tiny run on the stage's device, with some sections replaced."""
+    if context.gpu:
+        sections |= {"device": "cuda", "precision": "bf16", "cluster": {"gpus_per_node": 1}}
+    file = write_run(context.folder, name, **sections)
     config = load(RunConfig, file)
     run = RunDir.of(config)
     run.create(config)
@@ -106,12 +140,15 @@ def make_run(context: StageContext, placement: EngineGpus) -> RunDir:
 
 
 @contextmanager
-def serving(run: RunDir, placement: EngineGpus) -> Iterator[None]:
-    """Start the engine process, and kill it on exit."""
-    with run.log_file("engine-0", 0).open("wb") as log:
+def serving(run: RunDir, role: str, gpus: tuple[int, ...]) -> Iterator[None]:
+    """Start the process of an engine or a teacher, and kill it on exit."""
+    command = ENGINE if role == "engine" else TEACHER_SERVER
+    # As in a run, a server does not inherit the rendezvous of the trainer in this process.
+    environment = {name: value for name, value in os.environ.items() if name not in RENDEZVOUS}
+    with run.log_file(f"{role}-0", 0).open("wb") as log:
         process = subprocess.Popen(
-            [*ENGINE, str(run.path), "--index", "0"],
-            env={**os.environ, "CUDA_VISIBLE_DEVICES": visible_gpus(placement.gpus)},
+            [*command, str(run.path), "--index", "0"],
+            env=environment | {"CUDA_VISIBLE_DEVICES": visible_gpus(gpus)},
             stdout=log,
             stderr=log,
         )
@@ -120,6 +157,11 @@ def serving(run: RunDir, placement: EngineGpus) -> Iterator[None]:
     finally:
         process.kill()
         process.wait()
+
+
+def tolerance(config: RunConfig) -> float:
+    """Return the mean log-prob difference that rounding can explain, in nats."""
+    return EXACT if config.precision == "fp32" else ChecksConfig().max_mean_log_ratio
 
 
 def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
@@ -133,8 +175,11 @@ def compare(run: RunDir, placement: EngineGpus) -> Iterator[Finding]:
     with closing(Engine(config)) as trainer:
         pool = EnginePool.connect(run, config.rollout)
         yield figure("engine and trainer startup", time.monotonic() - start, " s")
-        limit = EXACT if config.precision == "fp32" else ChecksConfig().max_mean_log_ratio
+        limit = tolerance(config)
         yield at_most("log-probs against the trainer", gap(trainer, pool, 0), limit, ADVICE)
+        if placement.shared:
+            spec = read_spec(Path(config.student.path))
+            yield speed.decoding_speed(pool, spec, random_prompts(seed=0))
         yield from check_weight_sync(
             trainer, pool, weight_sync_methods(trainer, pool, run, placement), limit
         )
@@ -169,22 +214,28 @@ def check_weight_sync(
     for version, (method, sync) in enumerate(ways.items(), start=1):
         trainer.step(random_samples([30, 20], NUM_IDS), nll, learning_rate=LARGE_STEP)
         start = time.monotonic()
-        speed = sync(version) / 1e9 / (time.monotonic() - start)
-        yield figure(f"weight sync via {method}", speed, " GB/s")
+        rate = sync(version) / 1e9 / (time.monotonic() - start)
+        yield figure(f"weight sync via {method}", rate, " GB/s")
         difference = gap(trainer, pool, version)
         yield at_most(f"log-probs after weight sync via {method}", difference, limit, ADVICE)
 
 
-def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
-    """Compute the mean |log mu - log pi| of sampled tokens (engine vs. trainer), in nats."""
-    spans = random_spans([8] * NUM_PROMPTS, NUM_IDS, seed=version)
-    prompts = [
+def random_prompts(seed: int) -> Sequence[Prompt]:
+    """Create a batch of short, random prompts."""
+    spans = random_spans([8] * NUM_PROMPTS, NUM_IDS, seed=seed)
+    return [
         Prompt(
             id=str(index), pool="random", messages=(), token_ids=tuple(span.token_ids_N.tolist())
         )
         for index, span in enumerate(spans)
     ]
-    rollouts = pool.generate(prompts, range(NUM_PROMPTS), expected_version=version)
+
+
+def gap(trainer: Engine, pool: EnginePool, version: int) -> float:
+    """Compute the mean |log mu - log pi| of sampled tokens (engine vs. trainer), in nats."""
+    rollouts = pool.generate(
+        random_prompts(version), range(NUM_PROMPTS), expected_version=version, max_tokens=MAX_TOKENS
+    )
     scores = trainer.score(STUDENT, [rollout.span for rollout in rollouts])
     pairs = zip(rollouts, scores, strict=True)
     differences = [rollout.logprobs_R - logprobs_R for rollout, logprobs_R in pairs]

@@ -23,6 +23,11 @@ class StageContext:
         """Whether the stage runs on GPUs."""
         return self.device == "cuda"
 
+    @property
+    def full_size(self) -> bool:
+        """Whether the stage uses models of a realistic size."""
+        return self.gpu and not self.quick
+
 
 def at_most(check: str, value: float, limit: float, advice: str, unit: str = "") -> Finding:
     """Check a value against an upper bound. NaN fails."""

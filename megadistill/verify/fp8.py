@@ -53,7 +53,7 @@ class Passes:
 
 def findings(context: StageContext) -> Iterator[Finding]:
     """Check every FP8 recipe that the device supports."""
-    shape = QWEN3_0_6B if context.gpu and not context.quick else WHOLE_BLOCKS
+    shape = QWEN3_0_6B if context.full_size else WHOLE_BLOCKS
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     samples = random_samples([LENGTH] * NUM_SAMPLES, NUM_IDS)
 

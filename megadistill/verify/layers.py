@@ -28,6 +28,7 @@ from megadistill.verify.parity import (
 )
 from megadistill.verify.ranks import run_ranks
 from megadistill.verify.small_run import QWEN3_0_6B, Family, make_model, save_model
+from megadistill.verify.speed import training_speed
 
 LENGTHS = (7, 30, 12, 33, 70, 5)
 """Sample lengths in tokens. Several fit in one micro-batch, and one exceeds it."""
@@ -90,6 +91,8 @@ def findings(context: StageContext) -> Iterator[Finding]:
         yield from main_case.judged(
             measure_engine(main_case.config(layout), main_case.samples), name
         )
+    if context.gpu:
+        yield training_speed(context)
     if context.gpu and torch.cuda.device_count() < 2:
         yield Finding(check=", ".join(TWO_RANKS), verdict="skip", found="needs two GPUs")
         return

@@ -1,4 +1,4 @@
-"""Reports of `megadistill verify`: a terminal table, JSON and Markdown."""
+"""Reports of `megadistill verify`: a terminal table, JSON, Markdown and a bug report."""
 
 import json
 import os
@@ -15,8 +15,10 @@ from rich.table import Table
 import megadistill
 from megadistill.convert.model_card import versions_of
 from megadistill.launch.node_checks import gpu_lines
+from megadistill.planning.measured import RATES, unusable_device
 from megadistill.support.escaping import markdown_text, single_line
 from megadistill.support.terminal import plain_text
+from megadistill.verify.bug_report import BUG_REPORT, bug_report
 from megadistill.verify.doctor import COLOURS, STACK, Finding
 from megadistill.verify.findings import Device
 from megadistill.verify.stages import StageResult
@@ -24,14 +26,39 @@ from megadistill.verify.stages import StageResult
 WORDS = {"pass": "passed", "warn": "warning", "fail": "failed", "skip": "skipped"}
 MAX_SHOWN = 2
 """Number of measurements in a stage's summary line. The files list all of them."""
+LINK_RATES = {"all-reduce of the node's GPUs": "node_link", "all-reduce": "network"}
+"""A check -> the planner's rate that it measures."""
+MODEL_RATES = {
+    "training speed": "training",
+    "colocated: decoding speed": "decoding",
+    "colocated: weight sync via files": "storage",
+}
+"""The same for checks that `--quick` runs on models too small to be representative."""
 
 
-def write_results(folder: Path, device: Device, outcomes: Sequence[StageResult]) -> None:
-    """Write `verify.json` and `verify.md` with the outcomes so far."""
-    report = {"date": date.today().isoformat(), "device": device, **machine()}
+def write_results(
+    folder: Path, device: Device, outcomes: Sequence[StageResult], *, quick: bool = False
+) -> None:
+    """Write `verify.json`, `verify.md` and the bug report with the outcomes so far."""
+    report = {"date": date.today().isoformat(), "device": device, "quick": quick, **machine()}
+    is_real_gpu = unusable_device(device, report["hardware"]["gpus"]) is None
+    report["rates"] = measured_rates(outcomes, quick=quick) if is_real_gpu else {}
     stages = [{**asdict(outcome), "verdict": outcome.verdict} for outcome in outcomes]
     (folder / "verify.json").write_text(json.dumps({**report, "stages": stages}, indent=1) + "\n")
     (folder / "verify.md").write_text("\n".join(markdown(report, outcomes)) + "\n")
+    (folder / BUG_REPORT).write_text(json.dumps(bug_report(report, outcomes), indent=1) + "\n")
+
+
+def measured_rates(outcomes: Sequence[StageResult], *, quick: bool) -> dict[str, float]:
+    """Collect the rates that `plan --rates` reads, in FLOPs or bytes per second."""
+    keys = LINK_RATES if quick else LINK_RATES | MODEL_RATES
+    rates = {}
+    for outcome in outcomes:
+        for finding in outcome.findings:
+            if (key := keys.get(finding.check)) and finding.value:
+                _, unit_size, _ = RATES[key]
+                rates[key] = finding.value * unit_size
+    return rates
 
 
 def machine() -> dict[str, Any]:

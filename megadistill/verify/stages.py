@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib import import_module
 from pathlib import Path
 
@@ -25,19 +25,26 @@ from megadistill.launch.runtime.processes import Exit, kill_group
 from megadistill.support.imports import quick_imports
 from megadistill.support.json_files import as_kind, read_json_lines
 from megadistill.support.own_process import run_alone
-from megadistill.verify.doctor import Finding, Verdict
+from megadistill.verify.doctor import Finding, Verdict, judge
 from megadistill.verify.findings import Device, StageContext
+from megadistill.verify.home import home_complaint, read_only_home
+from megadistill.verify.tracebacks import Traceback, read_tracebacks
 
 LIMITS_S: Mapping[str, Mapping[Device, float]] = {
     "environment": {"cpu": 300, "cuda": 300},
     "layers": {"cpu": 600, "cuda": 900},
     "head": {"cpu": 300, "cuda": 600},
     "fp8": {"cpu": 600, "cuda": 900},
-    "engines": {"cpu": 600, "cuda": 1200},
+    "fit": {"cpu": 300, "cuda": 600},
+    "engines": {"cpu": 600, "cuda": 1800},
     "loop": {"cpu": 900, "cuda": 1800},
     "slurm": {"cpu": 300, "cuda": 900},
 }
 """Stage -> time limit in seconds per device, in dependency order."""
+SITE_STAGES = ("environment", "slurm")
+"""The stages that examine the user's own setup, and therefore keep the real home directory."""
+HOME_CHECK = "read-only home directory"
+HOME_ADVICE = "jobs need a writable home directory; in a container, mount one, and report a bug"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,6 +54,7 @@ class StageResult:
     stage: str
     seconds: float
     findings: tuple[Finding, ...]
+    tracebacks: tuple[Traceback, ...] = ()
 
     @property
     def verdict(self) -> Verdict:
@@ -68,14 +76,38 @@ def run_stage(
 ) -> StageResult:
     """Run a stage until it finishes or times out, then kill any processes that it started.
 
-    The stage works in a new directory under `out`, which is kept only if the stage fails.
+    The stage works in a new directory under `out`, which is kept only if the stage fails. Its home
+    directory is read-only. If that may be why it fails, it runs again with the real one.
     """
     limit_s = limit_s or LIMITS_S[name][device]
-    start = time.monotonic()
     out.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=out))
+
+    def new_context() -> StageContext:
+        folder = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=out))
+        return StageContext(device=device, quick=quick, folder=folder)
+
+    context = new_context()
+    if name in SITE_STAGES:
+        return _attempt(name, context, limit_s, {})
+    outcome = first = _attempt(name, context, limit_s, read_only_home(context.folder))
+    complaint = home_complaint(context.folder) if first.tracebacks else None
+    if complaint:
+        outcome = _attempt(name, new_context(), limit_s, {})
+        outcome = replace(outcome, seconds=first.seconds + outcome.seconds)
+    if outcome.verdict == "fail":
+        return outcome
+    home = judge(HOME_CHECK, not complaint, complaint or "works", HOME_ADVICE, otherwise="warn")
+    return replace(outcome, findings=(*outcome.findings, home), tracebacks=first.tracebacks)
+
+
+def _attempt(
+    name: str, context: StageContext, limit_s: float, variables: dict[str, str]
+) -> StageResult:
+    """Run a stage's process once, with `variables` added to its environment."""
+    start = time.monotonic()
+    folder = context.folder
     log = folder / "stage.log"
-    argv = [name, str(folder), device, "quick" if quick else "full"]
+    argv = [name, str(folder), context.device, "quick" if context.quick else "full"]
     with log.open("wb") as stream:
         process = subprocess.Popen(
             [sys.executable, "-m", __spec__.name, *argv],
@@ -83,7 +115,7 @@ def run_stage(
             stdout=stream,
             stderr=subprocess.STDOUT,
             start_new_session=True,
-            env=environment(device),
+            env=environment(context.device) | variables,
         )
     code = end_within(process, limit_s)
     findings = read_findings(folder)
@@ -95,8 +127,9 @@ def run_stage(
         found = f"{problem}{after}: {last_line or 'no output'}"
         findings.append(Finding(check="the stage", verdict="fail", found=found, advice=advice))
     outcome = StageResult(stage=name, seconds=time.monotonic() - start, findings=tuple(findings))
-    if outcome.verdict != "fail":
-        shutil.rmtree(folder)
+    if outcome.verdict == "fail":
+        return replace(outcome, tracebacks=read_tracebacks(folder))
+    shutil.rmtree(folder)
     return outcome
 
 

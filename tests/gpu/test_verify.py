@@ -6,9 +6,13 @@ import sys
 
 import pytest
 
+from megadistill.config.cluster import ClusterConfig
+from megadistill.planning.measured import measured_gpu
+from megadistill.verify.results import MODEL_RATES
 from megadistill.verify.stages import LIMITS_S
 from tests.emulator.vllm_cpu import EVENTS
 from tests.gpu.conftest import emulated_gpus
+from tests.verify.conftest import with_warm_vllm_cache
 
 pytestmark = [
     pytest.mark.emulated,
@@ -33,7 +37,11 @@ def directory(tmp_path_factory):
     stages = ",".join(stage for stage in LIMITS_S if stage != "slurm")
     command = [sys.executable, "-m", "megadistill", "verify", "--device", "cuda", "--quick"]
     with emulated_gpus(directory, 1, ["tests.gpu.small_verify"]):
-        subprocess.run([*command, "--only", stages, "--out", str(directory)], check=False)
+        subprocess.run(
+            [*command, "--only", stages, "--out", str(directory)],
+            check=False,
+            env=with_warm_vllm_cache(),
+        )
     return directory
 
 
@@ -59,6 +67,10 @@ def test_everything_passes_but_speed_and_the_cuda_build_of_vllm(findings):
         ("engines", "colocated: log-probs after weight sync via files"),
         ("engines", "colocated: memory freed by sleep"),
         ("engines", "colocated: log-probs after waking"),
+        ("engines", "served teacher: top-K log-probs against transformers"),
+        ("fit", "general: gain relative to the CPU's"),
+        ("layers", "read-only home directory"),
+        ("loop", "read-only home directory"),
         ("loop", "colocated: resumed"),
         ("loop", "colocated: exported"),
     ],
@@ -66,6 +78,13 @@ def test_everything_passes_but_speed_and_the_cuda_build_of_vllm(findings):
 )
 def test_a_check_that_needs_a_gpu_has_run_and_passed(check, findings):
     assert findings[check]["verdict"] == "pass"
+
+
+def test_speeds_are_measured_but_the_planner_rejects_them_as_emulated(directory, findings):
+    values = {check: finding["value"] for (_, check), finding in findings.items()}
+    assert all(values[check] > 0 for check in MODEL_RATES)
+    with pytest.raises(ValueError, match="measured on emulated GPUs"):
+        measured_gpu(directory, ClusterConfig())
 
 
 def test_the_colocated_engine_wakes_for_every_step_and_ends_asleep(directory):

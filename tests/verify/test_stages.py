@@ -12,14 +12,20 @@ import pytest
 import torch
 
 from megadistill.config.schema import ChecksConfig
+from megadistill.convert.families import parse_spec
+from megadistill.fitting import least_squares
+from megadistill.planning.estimate import engine_model
 from megadistill.rollout.pool.connection import EngineTimeoutError
-from megadistill.verify import engines, environment, fp8, head, layers, loop, slurm
+from megadistill.types import TokenScores, TopK
+from megadistill.verify import engines, environment, fit, fp8, head, layers, loop, slurm, speed
 from megadistill.verify.findings import StageContext
 from megadistill.verify.head_rows import Problem
-from megadistill.verify.parity import measure_engine
-from megadistill.verify.small_run import make_model, save_model
+from megadistill.verify.parity import measure_engine, random_spans
+from megadistill.verify.served_teacher import TOP_K, score_errors
+from megadistill.verify.small_run import QWEN3_0_6B, make_model, save_model
 from megadistill.verify.stages import chosen_stages, end_within, run_stage
 from tests.e2e.local_slurm import local_cluster
+from tools.bench.scale.idle_jobs import QWEN3_8B, medical_job
 
 HANG = (sys.executable, "-S", "-c", "import time; time.sleep(600)")
 
@@ -85,6 +91,43 @@ def test_fp8_scores_over_budget_are_reported_with_the_suggested_setting() -> Non
     assert "checks.fp8_over_budget" in bad[0].advice
 
 
+def test_a_fit_that_stays_at_the_weight_average_fails(
+    context: StageContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(least_squares, "RIDGE", 1e6)
+    assert [one.verdict for one in fit.findings(context)] == ["fail", "fail", "fail", "skip"]
+
+
+@torch.no_grad()
+def test_a_served_teacher_with_shifted_scores_or_wrong_ids_is_noticed(tmp_path: Path) -> None:
+    model = make_model(num_hidden_layers=1)
+    save_model(model, tmp_path)
+    (span,) = random_spans([12], 200)
+    ids_N = torch.from_numpy(span.token_ids_N).long()
+    logprobs_RV = model(ids_N[None]).logits[0, 3:-1].log_softmax(-1)
+    logprobs_R = logprobs_RV[range(8), ids_N[4:]].numpy()
+    top_RK, ids_RK = (one.numpy() for one in logprobs_RV.topk(TOP_K))
+
+    def errors(shift: int) -> list[float]:
+        top = TopK(ids_RK=np.roll(ids_RK, shift), logprobs_RK=top_RK)
+        scores = TokenScores(logprobs_R=np.roll(logprobs_R, shift), top_k=top)
+        return list(score_errors(tmp_path, [span], [scores]).values())
+
+    assert max(errors(0)) < engines.EXACT
+    assert min(errors(1)) > ChecksConfig().max_mean_log_ratio
+
+
+def test_the_decoding_speed_is_the_bandwidth_at_which_the_planner_takes_as_long() -> None:
+    job = replace(medical_job("medical", "rollout.tp=1"), student=parse_spec(QWEN3_8B | QWEN3_0_6B))
+    model = engine_model(job)
+    lengths = [4000] * 20 + [1000] * 4
+    running = {step: 24 if step <= 1000 else 20 for step in range(1, 4001)}
+    seconds = sum(model.decode_s(count, count * step) for step, count in running.items())
+    bandwidth = job.hardware.bandwidth * job.hardware.decode_share
+    # The rate includes the matmuls, which take 3% of the time.
+    assert 0.96 < speed.read_rate(job.student, lengths, seconds) / bandwidth < 1
+
+
 @pytest.mark.megatron
 def test_a_hung_engine_times_out_with_its_log(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
@@ -123,6 +166,7 @@ def test_a_stage_that_times_out_or_crashes_fails_and_keeps_its_log(tmp_path: Pat
     assert slow.findings[-1].found == "timed out after 0.1 s: no output"
     assert broken.findings[-1].found.startswith("exit code 1: ")
     assert "No module named 'megadistill.verify.weather'" in broken.findings[-1].found
+    assert broken.tracebacks[-1].symptoms == ("no module named",)
     (log,) = tmp_path.glob("weather-*/stage.log")
     assert str(log) in broken.findings[-1].advice
     assert "megadistill verify --only weather" in broken.findings[-1].advice

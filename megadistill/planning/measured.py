@@ -1,0 +1,104 @@
+"""Replaces the planner's assumed rates with those that `megadistill verify` measured on GPUs."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from megadistill.config.cluster import ClusterConfig
+from megadistill.planning.gpus import card_of, listed_gpu
+from megadistill.planning.hardware import Hardware
+from megadistill.support.escaping import single_line
+from megadistill.support.json_files import as_kind, read_json
+
+RATES = {
+    "training": ("training", 1e12, "TFLOP/s"),
+    "decoding": ("decoding", 1e9, "GB/s"),
+    "node_link": ("links within a node", 1e9, "GB/s"),
+    "network": ("links between nodes", 1e9, "GB/s"),
+    "storage": ("weight sync via files", 1e9, "GB/s"),
+}
+"""A rate's key in the report -> its label, and the size and name of the unit it is shown in."""
+ADVICE = "Run `megadistill verify` on one of your GPU nodes, without --quick or --only."
+
+
+@dataclass(frozen=True, slots=True)
+class _Machine:
+    gpus: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class _Report:
+    """The parts of `verify.json` or `bug-report.json` that the planner reads."""
+
+    device: str
+    hardware: _Machine
+    rates: dict[str, Annotated[float, Field(ge=1, lt=1e20)]] = field(default_factory=dict)
+    """FLOPs or bytes per second, by key of `RATES`."""
+
+
+def unusable_device(device: str, gpus: Sequence[str]) -> str | None:
+    """Describe the device if its rates are not those of one real type of GPU.
+
+    `gpus` has a line from nvidia-smi for each GPU.
+    """
+    names = {line.partition(",")[0] for line in gpus}
+    if device != "cuda":
+        return "a CPU"
+    if any("emulated" in name.lower() for name in names):
+        return "emulated GPUs"
+    if len(names) != 1:
+        return "several types of GPU" if names else "a device that nvidia-smi did not list"
+    return None
+
+
+def measured_gpu(path: Path, cluster: ClusterConfig) -> Hardware:
+    """Read the GPU and its rates from a report of `verify`, or from its output directory.
+
+    Raises `ValueError` unless they are those of a real GPU of the type that `cluster` requests.
+    """
+    file = path / "verify.json" if path.is_dir() else path
+    values = read_json(file)
+    if values is None or "stages" not in values:
+        problem = "does not exist" if values is None else "is not a report of `verify`"
+        raise ValueError(f"--rates: {file} {problem}. {ADVICE}")
+    report = as_kind(_Report, values, file)
+    if device := unusable_device(report.device, report.hardware.gpus):
+        raise ValueError(f"--rates: {file} was measured on {device}. {ADVICE}")
+    rates = {key: rate for key, rate in report.rates.items() if key in RATES}
+    if not rates:
+        raise ValueError(f"--rates: {file} holds no rates. {ADVICE}")
+    gpu = listed_gpu(report.hardware.gpus[0], cluster)
+    if card_of(cluster.gpu_type) not in (None, card_of(gpu.name)):
+        raise ValueError(
+            f"cluster.gpu_type: found {cluster.gpu_type!r}, but {file} was measured on "
+            f"{gpu.name!r}. Use a report from the GPUs that the run requests."
+        )
+    nominal = gpu.hardware
+    training = rates.get("training", nominal.pass_share * nominal.flops)
+    decoding = rates.get("decoding", nominal.decode_share * nominal.bandwidth)
+    return replace(
+        nominal,
+        pass_share=training / nominal.flops,
+        decode_share=decoding / nominal.bandwidth,
+        node_link=rates.get("node_link", nominal.node_link),
+        network=rates.get("network", nominal.network),
+        storage=rates.get("storage", nominal.storage),
+        provenance=f"{_describe(rates, gpu.name, nominal)} {gpu.assumption or ''}".strip(),
+    )
+
+
+def _describe(rates: dict[str, float], gpu: str, nominal: Hardware) -> str:
+    measured = [
+        f"{label} at {rates[key] / size:.4g} {unit}"
+        for key, (label, size, unit) in RATES.items()
+        if key in rates
+    ]
+    assumed = [label for key, (label, _, _) in RATES.items() if key not in rates]
+    assumed.append("latencies and the cost of parallelism")
+    return (
+        f"Modeled from rates measured on {single_line(gpu)}: {', '.join(measured)}.\n"
+        f"Still assumed, as for {nominal.name}: {', '.join(assumed)}."
+    )
