@@ -11,6 +11,7 @@ from megadistill.planning.lengths import Lengths
 from megadistill.planning.sampling import EngineModel
 from megadistill.planning.suggest import problems
 from megadistill.rollout.scheduler import Job
+from megadistill.rundir import RunDir
 from tools.bench.scale.idle import MODES
 from tools.bench.scale.idle_engine import Response, SimulatedEngine
 from tools.bench.scale.idle_jobs import LENGTHS, QWEN3_8B, medical_job
@@ -50,6 +51,21 @@ def test_the_asynchronous_recipe_fits_and_trains_on_the_same_responses() -> None
     slow, fast = (simulate(medical_job(name, "steps=6")) for name in ("medical", "medical_async"))
     assert (fast.responses, fast.tokens) == (6 * 512, slow.tokens)
     assert slow.max_age == 0 < fast.max_age
+
+
+def test_the_colocated_recipe_fits_and_continues_the_papers_run(tmp_path) -> None:
+    paper = medical_job("medical")
+    recipe = medical_job("medical_colocated", "name=camopd_medical")
+    longest_prompts = replace(LENGTHS, prompt=recipe.config.data.max_prompt_tokens)
+    assert not problems(replace(recipe, lengths=longest_prompts))
+    # This is the simulated cost of the best synchronous layout that the search finds.
+    assert 32 * 120 * sum(step_seconds(recipe).values()) / 3600 == pytest.approx(231, rel=0.01)
+
+    run = RunDir(tmp_path)
+    run.create(paper.config)
+    run.metrics_file.touch()  # From now on, only settings that do not affect results may change.
+    run.create(recipe.config)
+    assert run.load_config().rollout == recipe.config.rollout
 
 
 def finish_times(model: EngineModel, responses: list[Response]) -> list[float]:

@@ -3,7 +3,7 @@
     python -m tools.bench scale.idle_search [OUTPUT.json]
 
 For each policy, the planner searches the division of the GPUs, the parallel sizes, recomputation
-and the micro-batch size. Its choice is then simulated. This takes about two minutes.
+and the micro-batch size. Its choice is then simulated. This takes about three minutes.
 """
 
 import argparse
@@ -68,8 +68,28 @@ def assumptions() -> Iterator[tuple[str, PlannedJob]]:
         yield f"lengths with sigma {spread}", replace(job, lengths=replace(LENGTHS, spread=spread))
 
 
+def scenarios() -> Iterator[tuple[str, PlannedJob]]:
+    """Yield both tuned recipes with other response lengths, and with all rates changed together."""
+    faster = replace(H100, decode_share=0.9, pass_share=0.45)
+    slower = replace(
+        H100,
+        decode_share=0.65,
+        decode_s=H100.decode_s + 1e-3,
+        pass_share=0.3,
+        network=H100.network / 10,
+    )
+    for recipe in ("medical_colocated", "medical_async"):
+        job = medical_job(recipe)
+        for mean in (4096, 8192, 12288):
+            yield f"{recipe}, mean {mean}", replace(job, lengths=replace(LENGTHS, response=mean))
+        yield f"{recipe}, faster", replace(job, hardware=faster)
+        yield f"{recipe}, slower", replace(job, hardware=slower)
+        longer_tail = replace(LENGTHS, spread=1.1)
+        yield f"{recipe}, slower, sigma 1.1", replace(job, hardware=slower, lengths=longer_tail)
+
+
 def main() -> None:
-    """Print the three tables, and write their figures to the file on the command line, if any."""
+    """Print the tables, and write their figures to the file on the command line, if any."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("output", nargs="?", type=Path, help="a file for the raw figures")
     options = parser.parse_args()
@@ -78,6 +98,7 @@ def main() -> None:
         "policies": simulated_rows("The best layout of each policy", best_layouts()),
         "settings": simulated_rows("medical_async with one setting changed", changed),
         "assumptions": simulated_rows("medical_async with one assumption changed", assumptions()),
+        "scenarios": simulated_rows("The tuned recipes in other scenarios", scenarios()),
     }
     write_results(options.output, results)
 
