@@ -1,4 +1,4 @@
-"""Held-out metrics on fixed texts, used during training and by `heldout_metrics`.
+"""Held-out metrics on fixed texts, used during training, by evaluations and by pipelines.
 
 There are two kinds, both in nats per token: the full-vocabulary KL divergence between a student and
 a teacher, on answers sampled once from the teacher, and the negative log-likelihood (NLL) of given
@@ -17,10 +17,12 @@ from typing import TYPE_CHECKING
 import numpy as np
 import numpy.typing as npt
 
+from megadistill.config.inference import ServedConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.targets import answered_ids
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.types import (
@@ -36,6 +38,8 @@ from megadistill.types import (
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+    from megadistill.megatron.frozen import FrozenModels
+
 Texts = dict[str, list[TokenSpan]]
 """Name of a held-out metric -> the texts that it scores."""
 
@@ -44,6 +48,19 @@ TextRow = tuple[list[int], int] | tuple[list[int], int, list[int]]
 
 SampleFrom = Callable[[str, Sequence[Prompt], int], list[Rollout]]
 """(teacher, prompts, max_tokens) -> the teacher's answers, on every rank."""
+
+
+def load_scorer(models: Mapping[str, ServedConfig], *, context: int, gpu: bool) -> FrozenModels:
+    """Load models for `measure_texts` outside a training run, with the first one's CPU threads."""
+    # This import takes about ten seconds, and most processes do not need it.
+    from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415
+
+    return FrozenModels(
+        {name: (resolve("model", model.path), model.precision) for name, model in models.items()},
+        context=context,
+        gpu=gpu,
+        threads=next(iter(models.values())).engine.threads,
+    )
 
 
 def measure_texts(

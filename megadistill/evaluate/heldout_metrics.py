@@ -30,14 +30,13 @@ from megadistill.data.tokens.teacher_view import paired
 from megadistill.data.tokens.template_diff import first_difference, representatives
 from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
-from megadistill.evaluate.heldout import measure_texts, text_span
+from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.refine.blocks import Row, read_rows_of, write_rows
-from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt
@@ -178,9 +177,6 @@ def sample(arguments: TextsArguments, prompts: Sequence[Prompt]) -> list[list[in
 
 def measure(directory: Path, arguments: HeldoutArguments) -> None:
     """Compute all held-out metrics of one system, writing a file for each (shard function)."""
-    # This import takes about ten seconds, and no other shard needs it.
-    from megadistill.megatron.frozen import FrozenModels  # noqa: PLC0415
-
     system = arguments.system.name
     models = {system: arguments.system.served}
     tokenizer = load_tokenizer(models[system].path)
@@ -207,12 +203,7 @@ def measure(directory: Path, arguments: HeldoutArguments) -> None:
         for rows in texts.values()
         for text in rows
     )
-    engine = FrozenModels(
-        {name: (resolve("model", model.path), model.precision) for name, model in models.items()},
-        context=max(lengths),
-        gpu=arguments.gpu,
-        threads=models[system].engine.threads,
-    )
+    engine = load_scorer(models, context=max(lengths), gpu=arguments.gpu)
     for name, signal in arguments.signals.items():
         spans = [text["token_ids"][-text["num_scored"] :] for text in texts[name]]
         written = [str(tokenizer.decode(span)) for span in spans]

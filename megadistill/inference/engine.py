@@ -4,6 +4,7 @@ import gc
 import os
 import warnings
 from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Protocol
 
 from megadistill.convert.weight_checks import check_before_serving
@@ -30,11 +31,14 @@ class BatchEngine(Protocol):
     def next_tokens(self, token_ids: Sequence[int]) -> dict[int, float]:
         """Return the log-probabilities of the likeliest next tokens, by token ID."""
 
+    def load_weights(self, model: Path) -> None:
+        """Replace the weights of an idle, reloadable engine with those of a model of its shape."""
+
     def close(self) -> None:
         """Stop vLLM's workers."""
 
 
-def start_batch_engine(settings: EngineSettings) -> BatchEngine:
+def start_batch_engine(settings: EngineSettings, *, reloadable: bool = False) -> BatchEngine:
     """Prepare the process's environment for vLLM, then import and start it."""
     check_before_serving(settings.model)
     os.environ.update(vllm_environment(settings.limits.threads, gpu=settings.gpu))
@@ -48,4 +52,4 @@ def start_batch_engine(settings: EngineSettings) -> BatchEngine:
         if not settings.gpu:
             allocate_kv_cache_lazily()
         gc.freeze()  # vLLM collects garbage twice while it loads a model.
-        return VllmBatch(settings)
+        return VllmBatch(settings, reloadable=reloadable)

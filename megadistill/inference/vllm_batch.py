@@ -2,17 +2,22 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 
 import torch
 import vllm
+from vllm.config import WeightTransferConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RequestOutputKind
 from vllm.v1.engine.llm_engine import LLMEngine
 
+from megadistill.convert.weight_checks import check_before_serving
+from megadistill.convert.weight_files import weight_map
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.rollout.backend.model_files import eos_token_ids, read_model_config
 from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.rollout.backend.vllm_wrappers import register_text_model
 
 QUEUED = 4
@@ -27,12 +32,17 @@ NEXT_TOKENS = 128
 class VllmBatch:
     """A vLLM engine in this process."""
 
-    def __init__(self, settings: EngineSettings) -> None:
+    def __init__(self, settings: EngineSettings, *, reloadable: bool = False) -> None:
         self._max_queued = QUEUED * settings.limits.max_num_seqs
         self._stop_ids = eos_token_ids(settings.model)
         vocab_size = read_model_config(settings.model).get("vocab_size", NEXT_TOKENS)
         self._num_next = min(NEXT_TOKENS, vocab_size)
         arguments = vllm_arguments(settings) | IN_PROCESS | {"max_logprobs": self._num_next}
+        if reloadable:
+            arguments |= {
+                "weight_transfer_config": WeightTransferConfig(backend=BACKEND),
+                "worker_extension_cls": f"{WorkerExtension.__module__}.{WorkerExtension.__name__}",
+            }
         if not settings.gpu:
             # OMP_NUM_THREADS has no effect if torch was imported before it was set.
             torch.set_num_threads(settings.limits.threads)
@@ -89,6 +99,17 @@ class VllmBatch:
         logprobs = output.outputs[0].logprobs
         assert logprobs is not None
         return {token: entry.logprob for token, entry in logprobs[0].items()}
+
+    def load_weights(self, model: Path) -> None:
+        """Replace the weights of an idle, reloadable engine with those of a model of its shape."""
+        check_before_serving(model)
+        files = sorted({str(model / name) for name in weight_map(model).values()})
+        call = self._engine.collective_rpc
+        call("start_weight_update")
+        call("update_weights", kwargs={"update_info": {"files": files}})
+        call("finish_weight_update")
+        if not self._engine.reset_prefix_cache():
+            raise RuntimeError(f"{model}: vLLM could not clear the previous model's prefix cache.")
 
     def close(self) -> None:
         """Stop vLLM's workers."""

@@ -1,8 +1,8 @@
 """The stages that compare a pipeline's models on the same held-out rows."""
 
 import math
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -11,7 +11,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines import measuring
+from megadistill.pipelines import general_kl, measuring
 from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
@@ -20,6 +20,7 @@ from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.pruning import is_deleted, model_argument
+from megadistill.pipelines.shard_groups import grouped
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 
@@ -171,22 +172,23 @@ class Comparison:
         shards = [self._answers(self.workspace.config.base, "base", self._general)]
         if self.reference_model is not None:
             shards.append(self._answers(self.reference_model, "references", self._domain))
-        return self.workspace.stage("answers", shards, concurrency=self.machine.workers)
+        return self._stage("answers", shards)
 
     def measure_stage(self, name: str, models: Mapping[str, str], split: Split) -> ShardedStage:
         """Create the stage that measures `models`, which maps names to paths."""
         answers = self.answers_stage()
         base_answers, *references = (answers.upstream([shard]) for shard in answers.shards)
-        shards = [
-            self._measure(
-                self._model(model, path),
-                split,
-                base_answers,
-                *references,
-            )
-            for model, path in models.items()
-        ]
-        return self.workspace.stage(name, shards, concurrency=self.machine.workers)
+        estimators = self._estimators
+        if estimators != self.workspace.decision(general_kl.ESTIMATORS, general_kl.KlEstimators):
+            self.workspace.store(general_kl.ESTIMATORS, estimators)
+        measured = [self._model(model, path) for model, path in models.items()]
+        shards = [self._measure(model, split, base_answers, *references) for model in measured]
+        if not estimators.full_vocabulary:
+            return self._stage(name, shards)
+        base = self._model("base", self.workspace.config.base)
+        others = [model for model in measured if model.identity != base.identity]
+        kl_shards = [self._general_kl(model, base, split, base_answers) for model in others]
+        return self._stage(name, shards, kl_shards)
 
     def measurable(self, name: str, models: Mapping[str, str]) -> dict[str, str]:
         """Leave out the deleted models for which the validation stage `name` has no result."""
@@ -231,9 +233,12 @@ class Comparison:
         machine = self.machine
         general = self._general_lengths
         work_s = machine.generation_s(self.sizes.domain_rows[split], self._domain_lengths)
-        work_s += machine.reading_s(
+        estimators = self._estimators
+        reading_s = machine.reading_s(
             self.sizes.general_rows[split], general.prompt + general.response
         )
+        work_s += reading_s if estimators.sampled else 0.0
+        kl_s = machine.group_s(num_models, 2 * reading_s) if estimators.full_vocabulary else 0.0
         room = self.sizes.general_thought_tokens
         opening = SHORT_SHARE * (general.longest - room)
         openings = Lengths(
@@ -243,7 +248,9 @@ class Comparison:
         )
         work_s += machine.generation_s(self.sizes.general_rows[split], openings)
         work_s += machine.generation_s(SAMPLES if split == "test" else 0, general)
-        return machine.shards_s(num_models, work_s)
+        answering_s = machine.group_s(num_models, work_s)
+        is_parallel = 2 * num_models <= machine.workers
+        return max(answering_s, kl_s) if is_parallel else answering_s + kl_s
 
     def benchmarks_s(self, num_models: int) -> float:
         """Estimate the duration of `benchmark_stages`."""
@@ -254,6 +261,10 @@ class Comparison:
         lengths = Lengths(prompt=IFEVAL_PROMPT_TOKENS, response=response, longest=limit)
         work_s = self.machine.generation_s(self.ifeval_prompts, lengths)
         return self.machine.shards_s(num_models, work_s) + self.machine.shards_s(num_models, 0) / 2
+
+    @property
+    def _estimators(self) -> general_kl.KlEstimators:
+        return general_kl.choose_estimators(self.workspace, self.machine)
 
     @property
     def _general_lengths(self) -> Lengths:
@@ -267,6 +278,10 @@ class Comparison:
         limit = self.sizes.answer_tokens
         response = min(self.response_tokens, limit)
         return Lengths(prompt=self.domain.prompt_tokens.mean, response=response, longest=limit)
+
+    def _stage(self, name: str, *groups: Sequence[Shard[Any]]) -> ShardedStage:
+        workers = self.machine.workers
+        return self.workspace.stage(name, grouped(*groups, workers=workers), concurrency=workers)
 
     def _general(self, split: Split) -> Prompts:
         return Prompts(
@@ -310,9 +325,25 @@ class Comparison:
             general=self._general(split),
             base_answers=base_answers,
             samples=SAMPLES if split == "test" else 0,
+            with_nll=self._estimators.sampled,
         )
         make = shard_maker(self.machine)
         return make(f"measure {model.name}", measuring.measure, arguments, model.gpus)
+
+    def _general_kl(
+        self, model: ModelArgument, base: ModelArgument, split: Split, base_answers: Upstream
+    ) -> Shard[Any]:
+        arguments = general_kl.GeneralKlArguments(
+            model=model,
+            base=base,
+            date=self.workspace.config.date,
+            gpu=self.machine.on_gpu,
+            split=split,
+            general=self._general(split),
+            base_answers=base_answers,
+        )
+        make = shard_maker(self.machine)
+        return make(f"general KL of {model.name}", general_kl.measure_kl, arguments, gpus=1)
 
 
 def sample_shard(
@@ -333,4 +364,11 @@ def _sample_shard(
 
 def measurements(stage: ShardedStage, models: Mapping[str, str]) -> dict[str, Measurement]:
     """Read the results of a finished `Comparison.measure_stage`, by model name."""
-    return dict(zip(models, map(measuring.read_measurement, stage.outputs), strict=True))
+    results = {}
+    kls = {}
+    for shard, output in zip(stage.shards, stage.outputs, strict=True):
+        if shard.function is general_kl.measure_kl:
+            kls[shard.arguments.model.name] = general_kl.read_kls(output)
+        else:
+            results[shard.arguments.model.name] = measuring.read_measurement(output)
+    return {name: replace(results[name], forward_kl=kls.get(name, ())) for name in models}

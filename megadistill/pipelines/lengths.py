@@ -23,6 +23,7 @@ from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.preparation.domain import Domain, TokenCounts
 from megadistill.pipelines.replanning import PLANS
+from megadistill.pipelines.shard_groups import grouped
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.estimate import Lengths
 
@@ -88,7 +89,8 @@ def sample_lengths(
     if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
         yield Phase(TITLE, [], probe.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
-        stage = workspace.stage(LENGTHS, list(probe.shards.values()), concurrency=machine.workers)
+        shards = grouped(list(probe.shards.values()), workers=machine.workers)
+        stage = workspace.stage(LENGTHS, shards, concurrency=machine.workers)
         yield Phase(TITLE, [stage], probe.seconds, later_s)
         responses = {
             role: measuring.read_responses(stage.upstream([shard]))
@@ -140,7 +142,7 @@ class _Probe:
         limit = self._answer_cap if self._whole["base"] else 2 * measuring.OPENING_TOKENS
         lengths = Lengths(prompt=self._domain.prompt_tokens.mean, response=limit, longest=limit)
         work_s = self._machine.generation_s(2 * ROWS[self._machine.on_gpu], lengths)
-        return self._machine.shards_s(len(self.shards), work_s)
+        return self._machine.group_s(len(self.shards), work_s)
 
     def lengths(
         self, responses: Mapping[str, Mapping[str, Sequence[SampledResponse]]]

@@ -37,6 +37,10 @@ RUN_START_S = {False: 60.0, True: 300.0}
 
 The CPU's values were measured with a 135M model. The GPU's are assumptions.
 """
+RELOAD_SHARE = 0.2
+"""The assumed time to load another model into a running process, as a fraction of its start."""
+SCORING_BYTES = 4 * GIB
+"""The assumed GPU memory for the CUDA context and for the chunks of two models' logits."""
 WEIGHTS_SHARE = 0.6
 """The largest fraction of an engine's GPU memory that the weights fill, given enough GPUs."""
 TIGHT_FRACTION = 0.95
@@ -44,6 +48,8 @@ TIGHT_FRACTION = 0.95
 CACHED_SEQUENCES = 4
 """The number of sequences of the greatest length that an engine's KV cache holds on a CPU."""
 CPU_SEQUENCES = 64
+MAX_MODELS = 6
+"""The largest number of models in one phase."""
 COLOCATED: dict[str, Any] = {"rollout.placement": "colocated"}
 COLOCATED_FRACTIONS = (0.3, 0.45, 0.6, 0.75)
 """The shares of a GPU's memory to try for an engine that takes turns with a trainer."""
@@ -177,13 +183,24 @@ class Machine:
             return cluster.nodes * max(1, cluster.gpus_per_node // self.engine.tp)
         engine_bytes = 2 * self.weight_bytes + 2 * self.hardware.process_bytes
         fitting = int(0.8 * self.hardware.memory // engine_bytes)
-        return max(1, min(self.hardware.cores, fitting, 6))  # No phase has more than six models.
+        return max(1, min(self.hardware.cores, fitting, MAX_MODELS))
 
     @property
     def weight_bytes(self) -> int:
         """The size of the larger model in an engine."""
         parameters = max(self.student.num_parameters, self.base.num_parameters)
         return parameters * (2 if self.bf16 else 4)
+
+    @property
+    def holds_two_models(self) -> bool:
+        """Whether one device has room for both models of a full-vocabulary KL."""
+        pair_bytes = 2 * self.weight_bytes
+        if not self.on_gpu:
+            return pair_bytes + self.hardware.process_bytes <= 0.8 * self.hardware.memory
+        # Each process also keeps its two models in the host's memory.
+        host_bytes = min(self.config.cluster.gpus_per_node, MAX_MODELS) * pair_bytes
+        fits_host = host_bytes <= 0.8 * (self.host_memory or math.inf)
+        return fits_host and pair_bytes + SCORING_BYTES <= 0.8 * self.hardware.memory
 
     @property
     def _token_bytes(self) -> int:
@@ -237,6 +254,12 @@ class Machine:
     def shards_s(self, count: int, work_s: float) -> float:
         """Estimate the time of `count` shards that each start an engine and work for `work_s`."""
         return math.ceil(count / self.workers) * (ENGINE_START_S[self.on_gpu] + work_s)
+
+    def group_s(self, count: int, work_s: float) -> float:
+        """Estimate the same for shards that start only one process per worker."""
+        reloads = max(0, math.ceil(count / self.workers) - 1)
+        saved_s = reloads * (1 - RELOAD_SHARE) * ENGINE_START_S[self.on_gpu]
+        return self.shards_s(count, work_s) - saved_s
 
     def fit(
         self, tree: Mapping[str, Any], lengths: Lengths, *, beside: int = 1, may_adapt: bool = False

@@ -27,7 +27,13 @@ class Measurement:
     general_nll: tuple[float, ...]
     """The NLL of each answer that the base model sampled for a general prompt, in nats per token.
 
-    Subtracting the base model's own NLL gives an estimate of KL(base || model).
+    Subtracting the base model's own NLL gives an estimate of KL(base || model). It is empty if the
+    pipeline computes only `forward_kl`.
+    """
+    forward_kl: tuple[float, ...] = ()
+    """The full-vocabulary KL(base || model) on each of these answers.
+
+    It is empty for the base model itself, and if the pipeline computes only `general_nll`.
     """
     general_full: tuple[bool, ...] = ()
     """Whether each greedy answer to a general prompt is not cut short, as a bare label would be.
@@ -56,7 +62,11 @@ class Measurement:
         return statistics.fmean(self.general_full or [True])
 
     def general_kls(self, base: "Measurement") -> list[float]:
-        """Estimate KL(base || model) on each general text, in nats per token."""
+        """Return KL(base || model) on each general text, in nats per token."""
+        if self.forward_kl:
+            return list(self.forward_kl)
+        if not self.general_nll:  # This is the base model.
+            return [0.0] * len(self.general_full)
         return [own - other for own, other in zip(self.general_nll, base.general_nll, strict=True)]
 
     def general_kl(self, base: "Measurement") -> float:

@@ -1,34 +1,40 @@
-"""Shards that measure a model on held-out rows, each with a single start of vLLM.
+"""Shards that measure a model on held-out rows with vLLM. Models of one shape share an engine.
 
-The domain score comes from greedy answers. General ability is the likelihood of answers that the
-base model sampled once, which needs far fewer prompts than a benchmark to separate two models.
+The domain score comes from greedy answers. General ability is measured on answers that the base
+model sampled once, which needs far fewer prompts than a benchmark to separate two models.
 """
 
 import datetime
+import json
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import asdict, dataclass
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from pydantic import Field, TypeAdapter
 
 from megadistill.config.data import FileSource
+from megadistill.config.fields import added_setting
+from megadistill.config.inference import ServedConfig
 from megadistill.config.matching import MatchConfig
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.matching import Reference, reference_text, score_answer
 from megadistill.evaluate.protocol import Item
-from megadistill.inference.engine import start_batch_engine
+from megadistill.inference.engine import BatchEngine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.shared_engine import SharedEngine
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.inference.transcript import turn_text
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.pipelines.shard_groups import may_continue, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.support.atomic import write_atomic
@@ -88,11 +94,18 @@ class Prompts(ShardArguments):
 
 
 class ModelArguments(ShardArguments):
-    """The arguments that both shards have."""
+    """The arguments of every shard that runs a model."""
 
     model: ModelArgument
     date: datetime.date | None
     gpu: Runtime[bool]
+
+    @property
+    def engine_settings(self) -> EngineSettings:
+        return EngineSettings.of(self.model.served, gpu=self.gpu)
+
+
+Arguments = TypeVar("Arguments", bound=ModelArguments)
 
 
 class SampleArguments(ModelArguments):
@@ -121,23 +134,47 @@ class MeasureArguments(ModelArguments):
     base_answers: Upstream
     samples: int
     """Number of general prompts that the model also answers itself."""
+    with_nll: bool = added_setting(True)
+    """Whether to compute `Measurement.general_nll`."""
+
+
+class PromptEncoder:
+    """Tokenizes prompts with a model's own tokenizer and chat template."""
+
+    def __init__(self, served: ServedConfig, date: datetime.date | None) -> None:
+        self.tokenizer = load_tokenizer(served.path)
+        self._served = served
+        self._date = date
+
+    def prompt(self, item: Item, answer_tokens: int) -> list[int]:
+        """Tokenize a prompt. An overlong one loses its start, so that every model has every row."""
+        token_ids = prompt_ids(item, self.tokenizer, self._served.thinking, self._date)
+        return token_ids[answer_tokens + 1 - self._served.max_model_len :]
+
+    def with_responses(
+        self, items: Sequence[Item], responses: Sequence[SampledResponse]
+    ) -> list[tuple[list[int], int]]:
+        """Return the tokens of each prompt and its response, and the length of the response."""
+        sequences = []
+        for item, response in zip(items, responses, strict=True):
+            length = len(response.token_ids)
+            sequences.append(([*self.prompt(item, length), *response.token_ids], length))
+        return sequences
 
 
 class _Model:
-    """A model in vLLM, with its own tokenizer and chat template."""
+    """A model in vLLM."""
 
-    def __init__(self, arguments: ModelArguments) -> None:
-        self._served = arguments.model.served
-        self._date = arguments.date
-        self._tokenizer = load_tokenizer(self._served.path)
-        self._engine = start_batch_engine(EngineSettings.of(self._served, gpu=arguments.gpu))
+    def __init__(self, arguments: ModelArguments, engine: BatchEngine) -> None:
+        self._encoder = PromptEncoder(arguments.model.served, arguments.date)
+        self._engine = engine
 
     def respond(
         self, items: Sequence[Item], max_tokens: int, temperature: float
     ) -> list[SampledResponse]:
         if not items:
             return []
-        prompts = [self._prompt(item, max_tokens) for item in items]
+        prompts = [self._encoder.prompt(item, max_tokens) for item in items]
         requests = [
             BatchRequest(key=key, token_ids=prompt, seed=seed_for(0, 0, item.id))
             for key, (item, prompt) in enumerate(zip(items, prompts, strict=True))
@@ -146,7 +183,7 @@ class _Model:
         responses = {}
         for response in self._engine.generate(requests, sampling):
             responses[response.key] = as_response(
-                self._tokenizer,
+                self._encoder.tokenizer,
                 prompts[response.key],
                 response.token_ids,
                 ended=response.finish_reason == "stop",
@@ -154,19 +191,20 @@ class _Model:
         return [responses[key] for key in range(len(items))]
 
     def mean_nll(self, items: Sequence[Item], responses: Sequence[SampledResponse]) -> list[float]:
-        sequences = []
-        for item, response in zip(items, responses, strict=True):
-            length = len(response.token_ids)
-            sequences.append(([*self._prompt(item, length), *response.token_ids], length))
-        return self._engine.mean_nll(sequences)
+        return self._engine.mean_nll(self._encoder.with_responses(items, responses))
 
-    def close(self) -> None:
-        self._engine.close()
 
-    def _prompt(self, item: Item, answer_tokens: int) -> list[int]:
-        """Tokenize a prompt. An overlong one loses its start, so that every model has every row."""
-        token_ids = prompt_ids(item, self._tokenizer, self._served.thinking, self._date)
-        return token_ids[answer_tokens + 1 - self._served.max_model_len :]
+def _run_on_engine(
+    directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, _Model], None]
+) -> None:
+    """Start an engine, and do the work of this shard and of waiting ones that it can serve."""
+    engine = SharedEngine(arguments.engine_settings, reloadable=may_continue())
+
+    def run(output: Path, current: Arguments) -> None:
+        work(output, current, _Model(current, engine.serve(current.engine_settings)))
+
+    with closing(engine):
+        run_group(directory, arguments, run, lambda other: engine.can_serve(other.engine_settings))
 
 
 def as_response(
@@ -203,7 +241,10 @@ def _greedy_responses(
 
 def probe(directory: Path, arguments: LengthProbeArguments) -> None:
     """Answer every prompt greedily, but only for as long as it shows a length (shard function)."""
-    model = _Model(arguments)
+    _run_on_engine(directory, arguments, _probe)
+
+
+def _probe(directory: Path, arguments: LengthProbeArguments, model: _Model) -> None:
     responses = {}
     for name, prompts in arguments.prompts.items():
         items = prompts.items()
@@ -211,32 +252,36 @@ def probe(directory: Path, arguments: LengthProbeArguments) -> None:
         first_tokens = answer_tokens if name in arguments.whole else OPENING_TOKENS
         first_tokens = min(first_tokens, prompts.max_tokens)
         responses[name] = _greedy_responses(model, items, first_tokens, prompts.max_tokens)
-    model.close()
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
 
 def sample(directory: Path, arguments: SampleArguments) -> None:
     """Sample one answer to every prompt at temperature 1 (shard function)."""
-    model = _Model(arguments)
+    _run_on_engine(directory, arguments, _sample)
+
+
+def _sample(directory: Path, arguments: SampleArguments, model: _Model) -> None:
     responses = {
         name: model.respond(prompts.items(), prompts.max_tokens, temperature=1.0)
         for name, prompts in arguments.prompts.items()
     }
-    model.close()
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
 
 def measure(directory: Path, arguments: MeasureArguments) -> None:
     """Write the `Measurement` of one model (shard function)."""
+    _run_on_engine(directory, arguments, _measure)
+
+
+def _measure(directory: Path, arguments: MeasureArguments, model: _Model) -> None:
     domain = arguments.domain.items()
     general = arguments.general.items()
     references = [item.reference for item in domain]
     if arguments.references is not None:
         references = [one.text for one in read_responses(arguments.references)[arguments.split]]
-    model = _Model(arguments)
     answers = model.respond(domain, arguments.domain.max_tokens, temperature=0.0)
     base_answers = read_responses(arguments.base_answers)[arguments.split]
-    nlls = model.mean_nll(general, base_answers)
+    nlls = model.mean_nll(general, base_answers) if arguments.with_nll else []
     room = arguments.general.thought_tokens
     answer_tokens = arguments.general.max_tokens - room
     opening_tokens = math.ceil(SHORT_SHARE * answer_tokens)
@@ -245,7 +290,6 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     openings = _greedy_responses(model, general, room + opening_tokens, longest)
     shown = general[: arguments.samples]
     samples = _greedy_responses(model, shown, arguments.general.max_tokens, longest)
-    model.close()
     score = partial(score_answer, arguments.metric)
     measurement = Measurement(
         domain=tuple(
@@ -259,7 +303,8 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
         ),
         samples=tuple(map(_answer, shown, samples)),
     )
-    write_atomic(directory / RESULT, TypeAdapter(Measurement).dump_json(measurement).decode())
+    # pydantic would write a diverged model's NaN as null, which it then cannot read.
+    write_atomic(directory / RESULT, json.dumps(asdict(measurement)))
 
 
 def is_full(response: SampledResponse, base_tokens: int) -> bool:

@@ -75,11 +75,22 @@ def accuracy(model, ids_BT):
 
 
 @torch.no_grad()
-def mean_nll(model, prompt, answer):
+def forward_kl(base, model, prompt, answer):
     ids = torch.tensor([[*prompt, *answer]])
-    labels = ids.clone()
-    labels[0, : len(prompt)] = -100
-    return model(input_ids=ids, labels=labels).loss.item()
+    base_RV, own_RV = (
+        one(input_ids=ids).logits[0, len(prompt) - 1 : -1].log_softmax(-1) for one in (base, model)
+    )
+    return (base_RV.exp() * (base_RV - own_RV)).sum(-1).mean().item()
+
+
+def results(output, stage):
+    """Read the result of each shard of a stage, by its label."""
+    return {
+        json.loads((shard / "shard.json").read_text())["name"].split(" [")[0]: json.loads(
+            (shard / "output" / "result.json").read_text()
+        )
+        for shard in (output / "stages" / stage / "shards").iterdir()
+    }
 
 
 def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
@@ -128,30 +139,20 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
-    def results(stage):
-        shards = (output / "stages" / stage / "shards").iterdir()
-        return {
-            json.loads((shard / "shard.json").read_text())["name"].split()[1]: json.loads(
-                (shard / "output" / "result.json").read_text()
-            )
-            for shard in shards
-        }
-
-    tested = results("test")
+    tested = results(output, "test")
     for name, score in (("base", 0), ("specialist", 1), ("recovered", 1)):
-        assert {answer["score"] for answer in tested[name]["domain"]} == {score}
+        assert {answer["score"] for answer in tested[f"measure {name}"]["domain"]} == {score}
 
-    answers = results("answers")["base"]["test"]
+    answers = results(output, "answers")["sample base"]["test"]
     lines = (output / "data" / "general_test.jsonl").read_text().splitlines()
     questions = [
         prompt_ids(tokenizer, json.loads(line)["messages"][0]["content"]) for line in lines
     ]
-    nlls = {
-        name: [mean_nll(model, q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
-        for name, model in (("base", base), ("specialist", specialist), ("recovered", returned))
-    }
+    texts = [(q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
     tolerance = 0.01 if multiplies_bf16() else 1e-4
-    for name, expected in nlls.items():
-        assert tested[name]["general_nll"] == pytest.approx(expected, abs=tolerance)
-    kls = {name: sum(values) - sum(nlls["base"]) for name, values in nlls.items()}
-    assert kls["recovered"] < 0.25 * kls["specialist"]
+    kls = outcome.metrics["general_kl"].figures
+    for name, model in (("specialist", specialist), ("recovered", returned)):
+        expected = [forward_kl(base, model, *text) for text in texts]
+        assert tested[f"general KL of {name}"] == pytest.approx(expected, abs=tolerance)
+        assert kls[name].value == pytest.approx(sum(expected) / len(expected), abs=tolerance)
+    assert kls["recovered"].value < 0.25 * kls["specialist"].value

@@ -15,12 +15,15 @@ from megadistill.config import ConfigError, EvaluateConfig, parse
 from megadistill.config.schema import Precision
 from megadistill.evaluate import heldout_metrics
 from megadistill.evaluate.requirements import without_missing
+from megadistill.inference.model_argument import ModelArgument
 from megadistill.megatron.frozen import FrozenModels
+from megadistill.pipelines import general_kl
 from megadistill.refine.blocks import read_rows_of
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.types import TokenSpan
 from tests.evaluate.test_evaluation import World
 from tests.inference.scripted import ScriptedEngine, endpoint_tree
+from tests.pipelines.test_measuring import served, stored_texts
 from tests.tiny import Tree, make_tokenizer
 
 WORDS = [f"word{number}" for number in range(40)]
@@ -95,6 +98,15 @@ def texts_of(world: World, sampled: bool) -> list[dict[str, Any]]:
     return chosen
 
 
+def general_kls_of_recover(world: World, texts: list[dict[str, Any]]) -> list[float]:
+    prompts = [json.loads(text["messages"])[0]["content"] for text in texts]
+    base, model = (ModelArgument.of(name, served(world.path / name)) for name in SYSTEMS)
+    stored = stored_texts(world.path, prompts, texts[0]["token_ids"][-3:])
+    arguments = general_kl.GeneralKlArguments(model=model, base=base, gpu=False, **stored)
+    general_kl.measure_kl(world.path, arguments)
+    return list(general_kl.read_kls(world.path))
+
+
 @pytest.mark.megatron
 def test_per_text_metrics_match_transformers(world: World) -> None:
     # The pool's answers have two words and the end token: cut to two to tell them from the others.
@@ -105,6 +117,7 @@ def test_per_text_metrics_match_transformers(world: World) -> None:
     kl = [row["value"] for row in world.results("tuned", "kl")]
     back = [row["value"] for row in world.results("tuned", "back")]
     nll = [row["value"] for row in world.results("tuned", "nll")]
+    assert general_kls_of_recover(world, sampled) == kl
     for number, text in enumerate(sampled):
         tuned, teacher = (oracle(world, name, text) for name in ("tuned", "instruct"))
         forward = (teacher.exp() * (teacher - tuned)).sum(-1).mean()

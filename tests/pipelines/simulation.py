@@ -15,7 +15,7 @@ from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
-from megadistill.pipelines import averages, fits, measuring
+from megadistill.pipelines import averages, fits, general_kl, measuring
 from megadistill.pipelines.machine import Probe
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.recover import pipeline as recover
@@ -214,7 +214,7 @@ class Simulation:
             (output / measuring.RESULT).write_text(json.dumps(sampled))
         elif shard.function is measuring.probe:
             write_probe(arguments, output, self.thoughts, self.answer_tokens)
-        elif shard.function is measuring.measure:
+        elif shard.function in (measuring.measure, general_kl.measure_kl):
             self._measure(arguments, output)
         elif shard.function is fits.fit_round:
             self._fit(arguments, output)
@@ -235,19 +235,23 @@ class Simulation:
         (output / SUMMARY_FILE).write_bytes(TypeAdapter(FitSummary).dump_json(summary))
 
     def _measure(self, arguments, output):
-        self.measured.append(arguments)
         path = Path(arguments.model.served.path)
         assert (path / "model.safetensors").exists() or (output / measuring.RESULT).exists()
         name = str(path.relative_to(self.workspace.root)) if "out" in path.parts else path.name
         table = RESULTS | self.results
         key = max((key for key in table if key in name), key=len)
         score, kl, ended, full = (*table[key], 1.0, 1.0)[:4]
+        if isinstance(arguments, general_kl.GeneralKlArguments):
+            (output / measuring.RESULT).write_text(json.dumps([kl, kl]))
+            return
+        self.measured.append(arguments)
+        nlls = (2 + kl, 3 + kl) if arguments.with_nll else ()
         answers = tuple(
             Answer(id=str(n), prompt="q", text="a", ended=n < 100 * ended, score=score)
             for n in range(100)
         )
         measurement = Measurement(
-            domain=answers, general_nll=(2 + kl, 3 + kl), general_full=(full > 0, full > 0.5)
+            domain=answers, general_nll=nlls, general_full=(full > 0, full > 0.5)
         )
         (output / measuring.RESULT).write_bytes(TypeAdapter(Measurement).dump_json(measurement))
 

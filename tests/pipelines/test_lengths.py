@@ -173,9 +173,7 @@ def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(
 
     monkeypatch.setattr(comparison, "ifeval_stages", ifeval_stages)
     simulation, _ = simulate_recover({"ifeval": 60}, thoughts={"specialist": [300]})
-    model = SimpleNamespace(respond=respond, mean_nll=lambda *_: [1.0], close=lambda: None)
-    monkeypatch.setattr(measuring, "_Model", lambda _: model)
-    measuring.measure(tmp_path, simulation.measured[-1])
+    measuring._measure(tmp_path, simulation.measured[-1], SimpleNamespace(respond=respond))
     measurement = measuring.read_measurement(tmp_path)
     assert measurement.full_fraction == 1
     assert {one.ended for one in measurement.samples} == {True}

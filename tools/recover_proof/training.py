@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.pipelines.general_kl import ESTIMATORS
 from megadistill.pipelines.recover.fitting import FittingRecovery
 from megadistill.pipelines.recover.pipeline import read_inputs
 from megadistill.pipelines.report.findings import Candidate
@@ -120,6 +121,10 @@ def _program(
 
 def _copy_finished_shards(root: Path) -> None:
     """Reuse the work of the domain's other runs. A shard is named by a hash of its inputs."""
+    estimators = Path("decisions", f"{ESTIMATORS}.json")
+    if not (root / "stages").exists() and (file := next(root.parent.glob(f"*/{estimators}"), None)):
+        (root / estimators).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, root / estimators)
     for stage in SHARED_STAGES:
         for done in root.parent.glob(f"*/stages/{stage}/shards/*/done.json"):
             target = root / "stages" / stage / "shards" / done.parent.name

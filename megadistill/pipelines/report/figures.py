@@ -20,6 +20,7 @@ KL_MEANING = (
     "KL(base ‖ model) in nats per token, estimated on the base model's own answers to general "
     "prompts. 0 means that the model behaves like the base model. It measures drift, not quality."
 )
+FULL_KL_MEANING = KL_MEANING.replace("estimated on", "over the full vocabulary, on")
 IFEVAL_MEANING = (
     "The fraction of answers that follow all of their prompt's verifiable instructions "
     "(prompt-level strict accuracy). It played no part in training or in any choice."
@@ -67,6 +68,7 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
     measured = {key: tested.measurement for key, tested in findings.tested.items()}
     base = measured["base"]
     rows = f"{len(base.domain):,} test rows"
+    has_full_kl = any(one.forward_kl for one in measured.values())
     series = {
         "domain": _series(
             {key: one.domain_scores for key, one in measured.items()},
@@ -80,8 +82,8 @@ def all_series(findings: Findings) -> dict[str, MetricSeries]:
             {key: one.general_kls(base) for key, one in measured.items()},
             "nats",
             title="General KL",
-            scope=f"{len(base.general_nll):,} general prompts",
-            meaning=KL_MEANING,
+            scope=f"{len(base.general_kls(base)):,} general prompts",
+            meaning=FULL_KL_MEANING if has_full_kl else KL_MEANING,
         ),
         "ended": _series(
             {key: [answer.ended for answer in one.domain] for key, one in measured.items()},
