@@ -122,7 +122,8 @@ def _program(
 def _copy_finished_shards(root: Path) -> None:
     """Reuse the work of the domain's other runs. A shard is named by a hash of its inputs."""
     estimators = Path("decisions", f"{ESTIMATORS}.json")
-    if not (root / "stages").exists() and (file := next(root.parent.glob(f"*/{estimators}"), None)):
+    file = next(root.parent.glob(f"*/{estimators}"), None)
+    if file is not None and not (root / "stages" / "measure").exists():
         (root / estimators).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, root / estimators)
     for stage in SHARED_STAGES:
