@@ -82,7 +82,8 @@ share_caches() {
   export MEGADISTILL_CACHE=${MEGADISTILL_CACHE:-$HOME/.cache/megadistill}
   local entry name index mounts=
   for entry in XDG_CACHE_HOME=xdg TRITON_CACHE_DIR=triton TORCHINDUCTOR_CACHE_DIR=inductor VLLM_CACHE_ROOT=vllm \
-    VLLM_CONFIG_ROOT=vllm-config FLASHINFER_WORKSPACE_BASE=flashinfer CUDA_CACHE_PATH=cuda; do
+    VLLM_CONFIG_ROOT=vllm-config FLASHINFER_WORKSPACE_BASE=flashinfer TILELANG_CACHE_DIR=tilelang \
+    CUDA_CACHE_PATH=cuda; do
     name=${entry%=*}
     export "$name=${!name:-$MEGADISTILL_CACHE/container/${entry#*=}}"
   done

@@ -17,6 +17,7 @@ COMPILER_CACHES = {
     "VLLM_CACHE_ROOT": "vllm",
     "VLLM_CONFIG_ROOT": "vllm-config",
     "FLASHINFER_WORKSPACE_BASE": "flashinfer",
+    "TILELANG_CACHE_DIR": "tilelang",
     "CUDA_CACHE_PATH": "cuda",
 }
 """Each variable's directory under MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""

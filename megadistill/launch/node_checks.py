@@ -47,6 +47,7 @@ DEFAULT_CACHES = {
     "TRITON_CACHE_DIR": "~/.triton/cache",
     "VLLM_CACHE_ROOT": "{cache}/vllm",
     "FLASHINFER_WORKSPACE_BASE": "~",
+    "TILELANG_CACHE_DIR": "~/.tilelang/cache",
 }
 """The default cache directory for each variable; {cache} is XDG_CACHE_HOME."""
 
