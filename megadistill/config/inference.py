@@ -55,7 +55,9 @@ class EndpointConfig(Config):
     `max_repeated_errors`.
     """
     extra_body: dict[str, Any] = Field(default_factory=dict)
-    """Additional JSON fields for every request, such as `{reasoning_effort: low}`."""
+    """Additional JSON fields for every request, such as `{reasoning_effort: low}`. A field that is
+    null is left out, as in `{temperature: null, top_p: null}` for OpenAI's reasoning models.
+    """
     price_prompt: Annotated[float, Field(ge=0)] = 0.0
     """Price per million prompt tokens, for the cost summary."""
     price_completion: Annotated[float, Field(ge=0)] = 0.0

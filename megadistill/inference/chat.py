@@ -35,6 +35,10 @@ _OVERLONG = re.compile(
     re.IGNORECASE,
 )
 """How vLLM, SGLang, llama.cpp and hosted APIs word a context overflow; no error code is shared."""
+COMPLETION_LIMIT = "max_completion_tokens"
+"""The name that OpenAI's reasoning models require for `max_tokens`. Some servers ignore it."""
+_UNSUPPORTED = re.compile(r"unsupported (?:parameter|value): \W*(\w+)", re.IGNORECASE)
+"""How OpenAI's API, and proxies that quote it, name a field that the model does not accept."""
 RETRIED = (408, 409, 429)
 """Statuses that are retried, along with 5xx. Any other means that the endpoint is unusable."""
 MAX_COROUTINES = 1024
@@ -209,12 +213,16 @@ class ChatModel:
     It is set for a served model whose thought can only be found with the help of its tokenizer.
     """
     _has_warned: bool = field(init=False, default=False)
+    _limit_name: str = field(init=False, default="max_tokens")
+    """The name under which `max_tokens` is sent."""
     _client: openai.AsyncOpenAI = field(init=False)
     _slots: asyncio.Semaphore = field(init=False)
     _unanswered: Streak = field(init=False)
     _unread: Streak = field(init=False)
 
     def __post_init__(self) -> None:
+        if self.config.extra_body.get(COMPLETION_LIMIT) is not None:
+            self._limit_name = COMPLETION_LIMIT
         self._unanswered = Streak(self.name)
         self._unread = Streak(self.name)
         self._slots = asyncio.Semaphore(self.config.concurrency)
@@ -251,13 +259,13 @@ class ChatModel:
         self, request: ChatRequest, usage: Usage, *, is_optional: bool = False
     ) -> ChatResponse:
         body = self._body(request)
-        max_tokens = body["max_tokens"]
+        max_tokens = body.get("max_tokens")
         try:
             completion = await self._post(body, usage, is_optional=is_optional)
         except ContextError:
             # Many servers refuse a prompt that leaves less room than max_tokens. Without that
             # field they generate until the context is full, which is then below the cap.
-            del body["max_tokens"]
+            body.pop("max_tokens", None)
             try:
                 completion = await self._post(body, usage, is_optional=is_optional)
             except ContextError:
@@ -309,8 +317,11 @@ class ChatModel:
         failure = None
         try:
             async with self._slots:
+                fields = dict(body)
+                if "max_tokens" in fields:
+                    fields[self._limit_name] = fields.pop("max_tokens")
                 response = await self._client.post(
-                    "/chat/completions", body=body, cast_to=httpx2.Response
+                    "/chat/completions", body=fields, cast_to=httpx2.Response
                 )
             sent = response.request
         except openai.APIError as error:
@@ -320,6 +331,10 @@ class ChatModel:
         usage.requests += 1 + retries
         usage.retries += retries
         if failure is not None:
+            if "max_tokens" in fields and _unsupported_field(failure) == "max_tokens":
+                self._limit_name = COMPLETION_LIMIT
+                usage.retries += 1
+                return await self._post(body, usage, is_optional=is_optional)
             if _exceeds_context(failure):
                 log.info("%s: request too long: %s", self.name, str(failure)[:MAX_QUOTED])
                 raise ContextError from failure
@@ -363,7 +378,7 @@ class ChatModel:
         return text
 
     def _body(self, request: ChatRequest) -> dict[str, Any]:
-        """Build the JSON body of a request."""
+        """Build the JSON body of a request, without the fields that `extra_body` sets to null."""
         sampling = request.sampling
         max_tokens = sampling.max_tokens
         if isinstance(self.config, ServedConfig):  # vLLM rejects a larger value.
@@ -381,7 +396,7 @@ class ChatModel:
             body["tools"] = list(request.tools)
         # OpenAI's API lacks these parameters, so they are sent under vLLM's names.
         if request.template_kwargs:
-            configured = body.get("chat_template_kwargs", {})
+            configured = body.get("chat_template_kwargs") or {}
             body["chat_template_kwargs"] = {**configured, **request.template_kwargs}
         if sampling.top_k:
             body["top_k"] = sampling.top_k
@@ -389,6 +404,10 @@ class ChatModel:
             body["repetition_penalty"] = sampling.repetition_penalty
         if self.decode is not None:
             body |= {"skip_special_tokens": False, "spaces_between_special_tokens": False}
+        omitted = {name for name, value in self.config.extra_body.items() if value is None}
+        body = {name: value for name, value in body.items() if name not in omitted}
+        if COMPLETION_LIMIT in body:
+            body["max_tokens"] = body.pop(COMPLETION_LIMIT)  # `_post` restores the name.
         return body
 
     def _give_up(self, error: openai.APIError, *, is_optional: bool) -> NoReturn:
@@ -398,6 +417,9 @@ class ChatModel:
             body = error.response.text[:MAX_QUOTED]
             problem = f"status {status}: {body}"
             if status in REFUSED:
+                # Dropping a sampling setting would change the results, so the user must choose it.
+                if name := _unsupported_field(error):
+                    body += f" (to leave it out, add `{name}: null` to the model's `extra_body`)"
                 log.warning("%s: request rejected: %s", self.name, body)
                 sort = f"requests in a row were rejected with status {status}"
                 if not is_optional:
@@ -434,6 +456,14 @@ def _exceeds_context(error: openai.APIError) -> bool:
     if not isinstance(error, openai.APIStatusError) or error.status_code not in REFUSED:
         return False
     return error.status_code == TOO_LARGE or bool(_OVERLONG.search(error.response.text))
+
+
+def _unsupported_field(error: openai.APIError) -> str | None:
+    """Return the field because of which the server rejected a request, if it names one."""
+    if not isinstance(error, openai.APIStatusError) or error.status_code not in REFUSED:
+        return None
+    match = _UNSUPPORTED.search(error.response.text)
+    return match[1] if match else None
 
 
 def open_endpoint(name: str, config: EndpointConfig) -> ChatModel:

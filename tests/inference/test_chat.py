@@ -332,3 +332,45 @@ def test_the_api_key_comes_from_the_environment(
     assert server.headers[0]["authorization"] == "Bearer secret"
     model = open_endpoint("strong", EndpointConfig(base_url=server.url, model="m"))
     assert "none" not in repr(model)
+
+
+def reasoning_model(_: int, body: dict[str, Any]) -> Any:
+    """Reject the fields that OpenAI's reasoning models do, in the form of its errors."""
+    for name, kind in (("max_tokens", "parameter"), ("temperature", "value")):
+        if name in body:
+            return 400, json.dumps({"error": {"message": f"Unsupported {kind}: '{name}' ..."}})
+    return "A fig"
+
+
+def test_the_token_limit_is_renamed_for_a_model_that_rejects_max_tokens(serve: Serve) -> None:
+    server = serve(reasoning_model)
+    usage = Usage()
+    found = ask(server, usage, count=12, concurrency=3, extra_body={"temperature": None})
+    assert found == 12 * [ChatResponse(text="A fig", cut=False)]
+    assert [body.get("max_completion_tokens") for body in server.bodies].count(9) == 12
+    assert (usage.requests, usage.retries, usage.failed) == (15, 3, 0)
+
+
+def test_a_rejected_sampling_setting_is_never_dropped_silently(serve: Serve) -> None:
+    with pytest.raises(ValueError, match=r"temperature: null.*extra_body"):
+        ask(serve(reasoning_model), Usage(), give_up_alike=1)
+
+
+@pytest.mark.parametrize(
+    ("extra", "limits"),
+    [
+        ({"max_tokens": None}, {}),
+        ({"max_completion_tokens": 50}, {"max_completion_tokens": 50}),
+        ({"max_tokens": None, "max_completion_tokens": 50}, {"max_completion_tokens": 50}),
+    ],
+)
+def test_extra_body_removes_and_replaces_fields(serve: Serve, extra: dict, limits: dict) -> None:
+    server = serve(reasoning_model)
+    request = ChatRequest(messages=REQUEST.messages, sampling=SamplingParams(max_tokens=9, top_k=5))
+    ask(
+        server,
+        Usage(),
+        request,
+        extra_body=dict.fromkeys(["temperature", "top_p", "top_k"]) | extra,
+    )
+    assert server.bodies == [{"model": "m", "messages": REQUEST.messages, **limits}]
