@@ -33,17 +33,22 @@ from megadistill.data.tokens.tokenizer_files import (
 )
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
 from megadistill.resolve import resolve, teacher_directory
-from megadistill.rollout.backend.long_tail_checks import draft_problems, option_problems
+from megadistill.rollout.backend.long_tail_checks import (
+    draft_problems,
+    draft_vocabulary_problems,
+    option_problems,
+)
 from megadistill.rollout.backend.model_files import eos_token_ids
 from megadistill.rollout.teachers.limits import model_context, teacher_context
 from megadistill.rundir import RunDir
+from megadistill.weight_sync.memory import sync_problems
 
 CHECKPOINT_BYTES = 14
 """Checkpoint bytes per parameter: the fp32 master weight, two fp32 moments and the bf16 weight."""
 
 CPU_DELTA_NET_SIZES = {64, 128}
 MAX_UNSHARED_TOKENS = 1024
-"""The number of the student's token IDs that a teacher may lack."""
+"""The number of the student's token IDs that a teacher may lack: vLLM's limit on a logit bias."""
 WEIGHT_COPIES = 4
 """Copies of the weights on disk besides checkpoints: three for weight sync, and the export."""
 
@@ -69,6 +74,17 @@ def model_problems(config: RunConfig) -> list[str]:
     """Check the models and how they fit the settings. The trainer repeats this when it starts."""
     specs, problems = _open_models(config)
     return [*problems, *_fit_problems(specs, config)]
+
+
+def memory_warnings(config: RunConfig, gpu_bytes: float) -> list[str]:
+    """Report a weight sync that is estimated not to fit on GPUs of this size."""
+    if config.rollout is None or not config.on_gpu:
+        return []
+    try:
+        student = read_spec(resolve("model", config.student.path, download=False))
+    except ValueError:  # `machine_problems` reports it.
+        return []
+    return sync_problems(student, config, gpu_bytes)
 
 
 def _open_models(config: RunConfig) -> tuple[dict[str, ModelSpec], list[str]]:
@@ -122,7 +138,7 @@ def _served_problems(config: RunConfig, name: str, student: Path | None) -> list
         return [f"{key}.path: {error}"]
     problems = []
     if student is not None and teacher.tokenizer != "own":
-        problems += _unshared_problem(key, size, read_spec(student).vocab_size)
+        problems += _unshared_problem(config, key, size, read_spec(student).vocab_size)
     if student is not None and directory.resolve() == student.resolve():
         problems += equal_teacher_problems(config, name)
     variable = teacher.endpoint and teacher.endpoint.api_key_env
@@ -414,18 +430,19 @@ def _unshared_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> lis
 
     Engines must not sample those IDs, and on a GPU vLLM can mask only a limited number of them.
     """
+    student_size = specs["student"].vocab_size
     return [
         problem
         for name, teacher in config.teachers.items()
         if (key := f"teachers.{name}") in specs and teacher.tokenizer != "own"
-        for problem in _unshared_problem(key, specs[key].vocab_size, specs["student"].vocab_size)
+        for problem in _unshared_problem(config, key, specs[key].vocab_size, student_size)
     ]
 
 
-def _unshared_problem(key: str, size: int, student_size: int) -> list[str]:
+def _unshared_problem(config: RunConfig, key: str, size: int, student_size: int) -> list[str]:
     minimum = student_size - MAX_UNSHARED_TOKENS
     if size >= minimum:
-        return []
+        return draft_vocabulary_problems(config, key, size, student_size)
     return [
         f"{key}.path: found {size} token ids, expected at least {minimum}. A teacher may lack at "
         f"most {MAX_UNSHARED_TOKENS} of the student's {student_size}."

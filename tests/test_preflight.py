@@ -1,5 +1,6 @@
 """Start-up checks: each problem with its key, all at once, and nothing that passes by accident."""
 
+import importlib.util
 import json
 import logging
 import math
@@ -38,6 +39,7 @@ from megadistill.trainer.startup import (
     describe_run,
 )
 from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan, TopK
+from tests.emulator.vllm_rules import MAX_BIASED_TOKENS
 from tests.messages import assert_messages
 from tests.tiny import (
     Tree,
@@ -749,3 +751,34 @@ def test_an_export_that_another_run_made_is_rejected(models: Path) -> None:
     tree = tree_on(models, checkpoint={"export_dir": str(models / "old")})
     [problem] = problems(tree)
     assert re.match(r"checkpoint\.export_dir: found .* another run", problem)
+
+
+PLACES = [{}, {"serve": {}}, {"endpoint": {"base_url": "http://127.0.0.1:1/v1", "model": "m"}}]
+
+
+def with_smaller_teacher(folder: Path, lacking: int, teacher: Tree) -> Tree:
+    write_model(folder / "domain", vocab_size=100 + lacking)
+    tree = tree_on(folder, device="cuda", cluster={"gpus_per_node": 4})
+    tree["teachers"]["general"] |= teacher
+    return tree
+
+
+@pytest.mark.vllm
+@pytest.mark.parametrize("place", PLACES)
+def test_a_teacher_may_lack_as_many_ids_as_vllm_can_ban(models: Path, place: Tree) -> None:
+    package = Path(importlib.util.find_spec("vllm").origin).parent
+    source = (package / "v1/worker/gpu/sample/logit_bias.py").read_text()
+    assert f"MAX_NUM_LOGIT_BIAS_TOKENS = {MAX_BIASED_TOKENS}\n" in source
+    assert not problems(with_smaller_teacher(models, MAX_BIASED_TOKENS, place))
+    (problem,) = problems(with_smaller_teacher(models, MAX_BIASED_TOKENS + 1, place))
+    assert problem.startswith("teachers.general.path: found 100 ")
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_drafts_are_rejected_exactly_if_engines_ban_ids(models: Path, place: Tree) -> None:
+    tree = with_smaller_teacher(models, 64, place)
+    tree["rollout"]["speculative"] = {"method": "ngram"}
+    (problem,) = problems(tree)
+    assert problem.startswith("rollout.speculative: teachers.general has 100 ")
+    tree["teachers"]["general"]["tokenizer"] = "own"
+    assert not problems(tree)

@@ -87,6 +87,12 @@ def test_no_lock_has_two_builds_of_one_library(locks: tuple[str, ...]) -> None:
     }
 
 
+def test_the_gpu_locks_compiler_has_the_release_of_its_runtime_headers() -> None:
+    gpu = pins("3.12", "gpu")
+    names = ("nvidia-cuda-runtime", "nvidia-cuda-nvcc", "nvidia-cuda-crt", "nvidia-nvvm")
+    assert len({tuple(gpu[name].split(".")[:2]) for name in names}) == 1
+
+
 def test_the_gpu_lock_has_one_safe_cudnn_and_the_transformer_engine_that_is_tested() -> None:
     gpu = pins("3.12", "gpu")
     (cudnn,) = [

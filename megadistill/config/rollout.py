@@ -83,7 +83,8 @@ class RolloutConfig(LongTailConfig):
     """Time limit for an engine to start, in seconds."""
     timeout_s: PositiveInt = 3600
     """Time limit for one batch of rollouts or one weight sync, in seconds. With both `tail: carry`
-    and `max_staleness`, it limits how long the trainer waits for one step's rollouts.
+    and `max_staleness`, it limits how long the trainer waits for one step's rollouts. It also
+    limits each wait for a served teacher's scores.
     """
 
     @property

@@ -44,7 +44,9 @@ class TeacherEndpointConfig(Config):
     api_key_env: str | None = None
     """Environment variable that holds the API key. By default, no key is sent."""
     concurrency: PositiveInt = 8
-    """Maximum number of concurrent requests from each data-parallel replica."""
+    """Maximum number of concurrent requests from each data-parallel replica. If the run needs top-K
+    log-probs, it is divided among the replicas, with at least one for each.
+    """
     timeout_s: PositiveFloat = 600.0
     """Time limit for one request, in seconds."""
     tries: PositiveInt = 4

@@ -22,6 +22,7 @@ from megadistill.planning.host import batch_memory, engine_memory, server_memory
 from megadistill.planning.served import served_problems
 from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
+from megadistill.weight_sync.memory import sync_problems
 
 ADVICE = {
     "activations": (
@@ -70,6 +71,10 @@ def problems(job: PlannedJob) -> list[str]:
                     f"A trainer keeps {held / GIB:.1f} GiB while the engines sample, but they "
                     f"leave only {remaining / GIB:.1f} GiB free. Lower rollout.memory_fraction."
                 )
+            else:
+                messages += sync_problems(job.student, job.config, hardware.memory, held)
+        else:
+            messages += sync_problems(job.student, job.config, hardware.memory)
     if hardware.cores:
         available /= job.layout.trainer_world
     if needed > available:

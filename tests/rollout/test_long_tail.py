@@ -4,6 +4,7 @@ import ast
 import importlib.util
 import json
 import logging
+import re
 from pathlib import Path
 
 import pytest
@@ -11,12 +12,13 @@ import pytest
 from megadistill import check_run
 from megadistill.config import ConfigError, RunConfig, dump, load
 from megadistill.config.vllm_options import why_reserved
-from megadistill.convert.families import parse_spec
+from megadistill.convert.families import FAMILIES, parse_spec
 from megadistill.preflight import setting_problems
 from megadistill.rollout.backend import vllm_source
 from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.backend.long_tail_checks import (
     SET_ON_CPU,
+    WITHOUT_EAGLE3,
     draft_problems,
     sampling_warnings,
 )
@@ -192,15 +194,30 @@ def test_a_draft_must_fit_the_student(tmp_path, method, draft, problem):
     assert all(problem in text for text in problems)
 
 
-def test_drafts_are_rejected_with_a_logit_bias_and_on_a_cpu():
+def test_drafts_are_rejected_on_a_cpu():
     rollout = {"speculative": {"method": "ngram"}}
     specs = {"student": parse_spec(STUDENT)}
     assert not draft_problems(specs, on_gpu(**rollout))
     (problem,) = setting_problems(make_config(camopd_tree(rollout=rollout)))
     assert problem.startswith("rollout.speculative: needs a GPU")
-    specs["teachers.small"] = parse_spec(STUDENT | {"vocab_size": 500})
-    (problem,) = draft_problems(specs, on_gpu(**rollout))
-    assert problem.startswith("rollout.speculative: teachers.small has 500")
+
+
+@pytest.mark.vllm
+def test_eagle3_is_rejected_for_the_families_whose_vllm_class_lacks_it():
+    from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+
+    folder = Path(importlib.util.find_spec("vllm").origin).parent / "model_executor/models"
+    source = "".join(file.read_text() for file in folder.glob("*.py"))
+    bases = dict(re.findall(r"\nclass (\w+)\(([^)]*)\)", source))
+
+    def has_eagle3(name):
+        parents = re.findall(r"\w+", bases.get(name, ""))
+        return name == "SupportsEagle3" or any(map(has_eagle3, parents))
+
+    classes = {family: MODEL_FOR_CAUSAL_LM_MAPPING_NAMES[family] for family in FAMILIES}
+    # The families without a class of their own run in classes that support it.
+    lacking = {family for family, name in classes.items() if name in bases and not has_eagle3(name)}
+    assert lacking == set(WITHOUT_EAGLE3)
 
 
 def test_a_resumed_run_may_change_only_what_keeps_the_distribution(tmp_path):
@@ -260,3 +277,11 @@ def test_a_definition_of_loops_warns_unless_they_are_stopped():
     (warning,) = sampling_warnings(on_gpu(max_tokens=16, loops={"repeats": 4}))
     assert warning.startswith("rollout.loops: ")
     assert not [*sampling_warnings(on_gpu(max_tokens=16, loops={"repeats": 4}, stop_loops=True))]
+
+
+def test_a_served_teachers_token_budget_is_checked_too():
+    tree = camopd_tree(**ON_GPU)
+    serve = {"vllm_options": {"max_num_batched_tokens": 255}}
+    tree["teachers"]["general"] = {"path": "./large", "serve": serve}
+    (problem,) = setting_problems(make_config(tree))
+    assert re.match(r"teachers\.general\.serve\.vllm_options\..*found 255.* 256", problem)

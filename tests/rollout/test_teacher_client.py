@@ -8,11 +8,14 @@ import pytest
 
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.rollout import wire
+from megadistill.rollout.backend.long_tail_checks import sampling_warnings
 from megadistill.rollout.pool.connection import Connection, EngineError, EngineTimeoutError
 from megadistill.rollout.teachers import endpoint as teacher_endpoint
 from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.rollout.teachers.endpoint import TeacherEndpoint
+from megadistill.rundir import RunDir
 from megadistill.types import TokenSpan
+from tests.tiny import camopd_tree, make_config
 from tests.trainer.teacher_world import endpoint, save, teacher_server
 from tests.vocabularies import byte_level
 
@@ -111,3 +114,59 @@ def test_an_endpoints_errors_say_which_setting_to_check(tmp_path, monkeypatch):
             connect(base_url=url.removesuffix("/v1")).max_model_len()
     with pytest.raises(EngineError, match="ConnectError"):
         connect().score(SPANS, 0)
+
+
+def run_with(teacher, **changes):
+    tree = camopd_tree() | changes
+    tree["teachers"]["general"] = {"path": "./large", **teacher}
+    tree["rollout"]["timeout_s"] = 1
+    return make_config(tree)
+
+
+def test_the_wait_for_a_server_that_is_busy_forever_ends_with_the_runs_timeout(tmp_path):
+    release = threading.Event()
+
+    class BusyEngine:
+        def score(self, body):
+            while not release.wait(0.05):
+                yield wire.Alive()
+
+    config = run_with({"serve": {}}, runs_dir=str(tmp_path))
+    run = RunDir.of(config)
+    run.create(config)
+    with teacher_server(BusyEngine(), run.token()) as address:
+        run.teacher_file(0).parent.mkdir(parents=True, exist_ok=True)
+        run.teacher_file(0).write_text(address.model_dump_json())
+        with (
+            closing(ServedTeacher(TeacherServers.connect(run, config, "general"))) as teacher,
+            pytest.raises(EngineTimeoutError, match=r"general: .*rollout\.timeout_s \(1 s"),
+        ):
+            teacher.submit(SPANS)()
+        release.set()
+
+
+BRANCH = {"pool": "general", "teacher": "general"}
+MOPD = {"kind": "mopd", "branches": {"general": BRANCH}}
+TOP_32 = {"kind": "top_k", "size": 32}
+
+
+@pytest.mark.parametrize(
+    "algorithm",
+    [
+        MOPD,
+        MOPD | {"loss": TOP_32},
+        MOPD | {"tokens": {"kind": "accepted", "size": 32}},
+        MOPD | {"branches": {"general": BRANCH | {"fixed": {"loss": TOP_32, "share": 0.5}}}},
+        {"kind": "raft", "temperature": 1, "top_k": 32, **BRANCH},
+    ],
+)
+def test_top_k_at_an_endpoint_warns_and_divides_the_requests_among_replicas(algorithm):
+    settings = {"base_url": "http://127.0.0.1:1/v1", "model": "m"}
+    config = run_with({"endpoint": settings}, algorithm=algorithm)
+    clients = [TeacherEndpoint.of_replica(config, "general", count) for count in (1, 4, 16)]
+    assert [one.concurrency for one in clients] == ([8, 8, 8] if algorithm is MOPD else [8, 2, 1])
+    assert clients[0].wait_s == 1
+    warnings = list(sampling_warnings(config))
+    assert len(warnings) == (algorithm is not MOPD)
+    assert all(text.startswith("teachers.general.endpoint") and " 32 " in text for text in warnings)
+    assert not list(sampling_warnings(run_with({"serve": {}}, algorithm=algorithm)))

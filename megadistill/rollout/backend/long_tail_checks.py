@@ -6,9 +6,13 @@ from megadistill.config import RunConfig
 from megadistill.config.algorithm import SAMPLED, DistillationConfig
 from megadistill.config.distillation import PrefixTokens
 from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
+from megadistill.config.rollout import RolloutConfig
+from megadistill.config.teachers import TeacherServerConfig
 from megadistill.convert.families import ModelSpec
 from megadistill.resolve import read_settings, resolve
+from megadistill.rollout.backend.vllm_arguments import step_tokens
 from megadistill.rollout.backend.vllm_source import argument_problems
+from megadistill.rollout.teachers.limits import top_k_size
 from megadistill.support.text_config import text_config
 
 SET_ON_CPU = (
@@ -17,9 +21,11 @@ SET_ON_CPU = (
     "kv_cache_memory_bytes",
     "max_num_batched_tokens",
 )
-"""The vLLM arguments that megadistill sets in CPU runs only."""
-WITHOUT_EAGLE3 = ("gemma3_text", "qwen2_moe")
+"""The vLLM arguments that megadistill sets in CPU runs. In GPU runs, the user may set them."""
+WITHOUT_EAGLE3 = ("gemma3_text", "granitemoehybrid", "qwen2_moe")
 """The model families whose vLLM implementations do not return the hidden states for EAGLE-3."""
+SLOW_TOP_K = 4
+"""The top-K size from which the formatting of its replies may limit an endpoint's speed."""
 OVERSAMPLING = 2
 """The tolerated ratio of sampled tokens to trained tokens in a response."""
 
@@ -29,7 +35,7 @@ def option_problems(config: RunConfig) -> list[str]:
     if config.rollout is None:
         return []
     options = config.rollout.vllm_options
-    problems = argument_problems(options) or [*_budget_problems(config)]
+    problems = argument_problems(options) or [*_budget_problems(config, "rollout", config.rollout)]
     if not config.on_gpu:
         problems += [
             f"{name}: megadistill sets this vLLM option in CPU runs. Remove it."
@@ -42,8 +48,9 @@ def option_problems(config: RunConfig) -> list[str]:
         )
     problems = [f"rollout.vllm_options.{problem}" for problem in problems]
     for name, server in dict(config.teacher_servers).items():
-        key = f"teachers.{name}.serve.vllm_options"
-        problems += [f"{key}.{problem}" for problem in argument_problems(server.vllm_options)]
+        key = f"teachers.{name}.serve"
+        found = argument_problems(server.vllm_options) or _budget_problems(config, key, server)
+        problems += [f"{key}.vllm_options.{problem}" for problem in found]
     if config.rollout.speculative and not config.on_gpu:
         # In vLLM 0.32, `_expand_kernel_impl` writes to an integer copy of its output, so draft
         # tokens are verified at a temperature that is read from uninitialized memory.
@@ -54,14 +61,16 @@ def option_problems(config: RunConfig) -> list[str]:
     return problems
 
 
-def _budget_problems(config: RunConfig) -> Iterator[str]:
+def _budget_problems(
+    config: RunConfig, key: str, engine: RolloutConfig | TeacherServerConfig
+) -> Iterator[str]:
     """Check the tokens per engine step as vLLM's `SchedulerConfig` will when a GPU job starts."""
-    assert config.rollout is not None
-    options = config.rollout.vllm_options
-    budget = options.get("max_num_batched_tokens")
-    least, reason = config.rollout.max_num_seqs, "rollout.max_num_seqs"
-    if options.get("enable_chunked_prefill") is False and config.context > least:
-        least, reason = config.context, "the context length, because chunked prefill is off"
+    options = engine.vllm_options
+    budget = options.get("max_num_batched_tokens", step_tokens(engine))
+    context = engine.max_model_len or config.context
+    least, reason = engine.max_num_seqs, f"{key}.max_num_seqs"
+    if options.get("enable_chunked_prefill") is False and context > least:
+        least, reason = context, "the context length, because chunked prefill is off"
     if config.on_gpu and isinstance(budget, int) and budget < least:
         yield f"max_num_batched_tokens: found {budget}, expected at least {least} ({reason})"
 
@@ -72,23 +81,30 @@ def draft_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     if draft is None or "student" not in specs:
         return []
     student = specs["student"]
-    problems = [
-        f"rollout.speculative: {key} has {spec.vocab_size} token ids and the student has "
-        f"{student.vocab_size}. Engines ban the others with a logit bias, which vLLM does not "
-        "support with speculative decoding. Remove this section."
-        for key, spec in specs.items()
-        if spec.vocab_size < student.vocab_size
-    ]
+    problems = []
     if draft.method == "eagle3" and student.family in WITHOUT_EAGLE3:
         problems.append(
             f"rollout.speculative.method: found eagle3, which vLLM does not support for a "
-            f"{student.family} student. Use draft_model or ngram."
+            f"{student.family} student. Use ngram."
         )
     try:
         _check_draft_files(draft, student)
     except ValueError as error:
         problems.append(str(error))
     return problems
+
+
+def draft_vocabulary_problems(
+    config: RunConfig, teacher: str, size: int, student_size: int
+) -> list[str]:
+    """Check `rollout.speculative` against a teacher that has `size` of the student's token IDs."""
+    if config.rollout is None or config.rollout.speculative is None or size >= student_size:
+        return []
+    return [
+        f"rollout.speculative: {teacher} has {size} token ids and the student has {student_size}. "
+        "Engines ban the others with a logit bias, which vLLM does not support with speculative "
+        "decoding. Remove this section."
+    ]
 
 
 def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
@@ -119,7 +135,8 @@ def _check_draft_files(draft: SpeculativeConfig, student: ModelSpec) -> None:
 
 
 def sampling_warnings(config: RunConfig) -> Iterator[str]:
-    """Report rollout settings that are valid, but do nothing, waste work or bias the gradient."""
+    """Report engine settings that are valid, but do nothing, waste work or bias the gradient."""
+    yield from _endpoint_warnings(config)
     rollout = config.rollout
     algorithm = config.algorithm
     if rollout is None or not isinstance(algorithm, DistillationConfig):
@@ -139,3 +156,13 @@ def sampling_warnings(config: RunConfig) -> Iterator[str]:
             "rollout.kv_cache_dtype: with fp8, the engines sample from a slightly different "
             "policy, and algorithm.importance none does not correct for that. Use mask or truncate."
         )
+
+
+def _endpoint_warnings(config: RunConfig) -> Iterator[str]:
+    for name, teacher in config.teachers.items():
+        if teacher.endpoint is not None and (size := top_k_size(config, name)) >= SLOW_TOP_K:
+            yield (
+                f"teachers.{name}.endpoint: the run needs the top {size} log-probs of every token. "
+                "vLLM's API server formats them on one CPU thread, which is slow whatever its "
+                "GPUs. Use `serve` instead, or start the server with --api-server-count."
+            )

@@ -25,6 +25,9 @@ CPU_BLOCK = 128
 """Tokens per block of vLLM's KV cache on a CPU."""
 PREFILL_TOKENS = 2048
 """Maximum prompt tokens per engine step on a CPU; raised to the context length if that is more."""
+MIN_DEFAULT_STEP_TOKENS = 2048
+MAX_DEFAULT_STEP_TOKENS = 16384
+"""The range of vLLM's default number of tokens per engine step, which depends on the GPU."""
 DTYPES = {"fp32": "float32", "bf16": "bfloat16"}
 BYTES = {"float32": 4, "bfloat16": 2}
 IN_PROCESS = {
@@ -36,6 +39,8 @@ IN_PROCESS = {
 """Additional arguments for an engine that runs in this process, without vLLM's server."""
 FLASHINFER_ALL_REDUCE = "VLLM_ALLREDUCE_USE_FLASHINFER"
 FLASHINFER_SAMPLER = "VLLM_USE_FLASHINFER_SAMPLER"
+FLASHINFER_FP8 = "VLLM_BLOCKSCALE_FP8_GEMM_FLASHINFER"
+DEEP_GEMM = "VLLM_USE_DEEP_GEMM"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,8 +71,8 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
     # On a CPU without bf16 instructions, fp32 matmuls on the same weights are six times faster.
     needs_fp32 = not settings.gpu and not multiplies_bf16()
     dtype = "float32" if needs_fp32 else DTYPES[settings.precision]
-    if not settings.gpu and has_delta_net(settings.model):
-        dtype = "bfloat16"  # vLLM's CPU kernels for these layers support nothing else.
+    if has_delta_net(settings.model):
+        dtype = "bfloat16"  # None of vLLM's kernels for these layers supports fp32.
     arguments: dict[str, Any] = {
         "dtype": dtype,
         "max_model_len": settings.max_model_len,
@@ -84,6 +89,8 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
     arguments |= _text_model_arguments(settings.model)
     if settings.gpu:
         arguments["gpu_memory_utilization"] = limits.memory_fraction
+        if budget := step_tokens(limits):
+            arguments["max_num_batched_tokens"] = budget
         if limits.tp > 1 and flashinfer_switches().get(FLASHINFER_ALL_REDUCE) == "0":
             # This fusion calls FlashInfer's all-reduce regardless of the variable.
             arguments["compilation_config"] = {"pass_config": {"fuse_allreduce_rms": False}}
@@ -102,6 +109,16 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         "enable_prefix_caching": False,
         "max_num_batched_tokens": max(settings.max_model_len, PREFILL_TOKENS),
     }
+
+
+def step_tokens(limits: EngineConfig) -> int | None:
+    """Return the tokens per step of a GPU engine, or None if vLLM's default is enough.
+
+    vLLM does not start unless a step has room for one token of every running sequence.
+    """
+    if limits.max_num_seqs <= MIN_DEFAULT_STEP_TOKENS:
+        return None
+    return max(limits.max_num_seqs, MAX_DEFAULT_STEP_TOKENS)
 
 
 def _text_model_arguments(model: Path) -> dict[str, Any]:
@@ -130,6 +147,8 @@ def vllm_environment(threads: int, *, gpu: bool) -> dict[str, str]:
     }
     if gpu:
         environment |= flashinfer_switches()
+        # For FP8 models, vLLM prefers DeepGEMM without checking for the nvcc that it needs.
+        environment[DEEP_GEMM] = os.environ.get(DEEP_GEMM, "0")
     else:
         environment |= {
             "OMP_NUM_THREADS": str(threads),
@@ -152,10 +171,10 @@ def flashinfer_switches() -> dict[str, str]:
     """Return the variables that keep FlashInfer from compiling kernels while an engine starts.
 
     Without its precompiled kernels, FlashInfer runs nvcc for minutes and logs nothing, which counts
-    against the startup timeout. vLLM then uses its own sampler and all-reduce instead. A value that
-    the user has set is kept.
+    against the startup timeout. vLLM then uses its own sampler, all-reduce and FP8 matmuls instead.
+    A value that the user has set is kept.
     """
-    names = (FLASHINFER_ALL_REDUCE, FLASHINFER_SAMPLER)
+    names = (FLASHINFER_ALL_REDUCE, FLASHINFER_SAMPLER, FLASHINFER_FP8)
     defaults = {} if has_flashinfer_kernels() else dict.fromkeys(names, "0")
     return defaults | {name: os.environ[name] for name in names if name in os.environ}
 

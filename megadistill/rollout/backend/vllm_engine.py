@@ -11,11 +11,9 @@ from torch.distributed import distributed_c10d
 from vllm import SamplingParams
 from vllm.config import WeightTransferConfig
 from vllm.config.lora import MaxLoRARanks
-from vllm.engine.arg_utils import EngineArgs
 from vllm.lora.request import LoRARequest
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
-from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.config import RunConfig
 from megadistill.convert.families import num_shared_ids
@@ -24,8 +22,8 @@ from megadistill.rollout import wire
 from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.backend.model_files import student_stop_ids
 from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_start import start_vllm
 from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
-from megadistill.rollout.backend.vllm_wrappers import register_text_model
 from megadistill.rollout.server.batches import Batches, Decode, Decoded
 from megadistill.rollout.server.generate import generate
 from megadistill.rollout.server.serve import More
@@ -68,8 +66,7 @@ class VllmEngine:
         arguments = engine_arguments(config, settings)
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
-        register_text_model(settings.model)
-        self._engine = LLMEngine.from_engine_args(EngineArgs(**arguments))
+        self._engine = start_vllm(arguments)
         # Otherwise the death of a worker would go unnoticed until the next request.
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))
         self._max_model_len: int = self._engine.model_config.max_model_len

@@ -4,7 +4,7 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Protocol, Self
 
 import numpy as np
@@ -28,6 +28,8 @@ class Transport(Protocol):
     """The teacher and its location, for error messages."""
     concurrency: int
     """Number of requests to keep in flight."""
+    wait_s: float | None
+    """Seconds that the trainer waits for a batch's scores, or None for no limit."""
 
     def request_tokens(self, total: int) -> int:
         """Return the size of each request, given the `total` number of tokens to score."""
@@ -55,11 +57,31 @@ class ServedTeacher:
             requests[-1].append(span)
             room -= len(span.token_ids_N)
         futures = [self._threads.submit(self._score, request, top_k) for request in requests]
-        return lambda: [scores for future in futures for scores in future.result()]
+        return lambda: self._wait(futures)
 
     def close(self) -> None:
         """Drop the requests that have not been sent."""
         self._threads.shutdown(wait=False, cancel_futures=True)
+
+    def _wait(self, futures: Sequence[Future[list[TokenScores]]]) -> list[TokenScores]:
+        """Collect the scores in time, because other ranks are waiting in a collective."""
+        limit_s = self.transport.wait_s
+        start = time.monotonic()
+        scores: list[TokenScores] = []
+        try:
+            for future in futures:
+                left_s = None if limit_s is None else start + limit_s - time.monotonic()
+                scores += future.result(left_s)
+        except TimeoutError:
+            raise EngineTimeoutError(
+                f"{self.transport.name}: answered {sum(future.done() for future in futures)} of "
+                f"{len(futures)} requests within rollout.timeout_s ({limit_s:g} s). Give the "
+                "teacher more servers, or raise that limit."
+            ) from None
+        finally:
+            for future in futures:
+                future.cancel()
+        return scores
 
     def _score(self, spans: Sequence[TokenSpan], top_k: int) -> list[TokenScores]:
         results = self.transport.score(spans, top_k)
@@ -81,11 +103,18 @@ class TeacherServers:
     MAX_REQUEST_TOKENS = 1 << 16
 
     def __init__(
-        self, name: str, servers: Sequence[Connection], timeout_s: float, first: int = 0
+        self,
+        name: str,
+        servers: Sequence[Connection],
+        timeout_s: float,
+        first: int = 0,
+        *,
+        wait_s: float | None = None,
     ) -> None:
         """Use the `servers` in turn, starting with number `first`."""
         self.name = f"teachers.{name}"
         self.concurrency = 2 * len(servers)  # Each server has its next request while it scores.
+        self.wait_s = wait_s
         self._servers = servers
         self._timeout_s = timeout_s
         self._turns = itertools.count(first)
@@ -108,7 +137,8 @@ class TeacherServers:
                     )
                 time.sleep(POLL_S)
             servers.append(server)
-        return cls(name, servers, settings.timeout_s, first)
+        assert config.rollout is not None
+        return cls(name, servers, settings.timeout_s, first, wait_s=config.rollout.timeout_s)
 
     def request_tokens(self, total: int) -> int:
         return min(math.ceil(total / len(self._servers)), self.MAX_REQUEST_TOKENS)

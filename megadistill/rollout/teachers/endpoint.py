@@ -4,13 +4,15 @@ import logging
 import os
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import httpx2
 import numpy as np
 
+from megadistill.config import RunConfig
 from megadistill.config.teachers import TeacherEndpointConfig
 from megadistill.rollout.pool.connection import EngineError
+from megadistill.rollout.teachers.limits import top_k_size
 from megadistill.types import TokenScores, TokenSpan, TopK
 
 log = logging.getLogger(__name__)
@@ -33,9 +35,12 @@ ADVICE = {
 class TeacherEndpoint:
     """The `Transport` to an endpoint."""
 
-    def __init__(self, name: str, config: TeacherEndpointConfig) -> None:
+    def __init__(
+        self, name: str, config: TeacherEndpointConfig, *, wait_s: float | None = None
+    ) -> None:
         self.name = f"teachers.{name}.endpoint"
         self.concurrency = config.concurrency
+        self.wait_s = wait_s
         self._config = config
         self._headers = {}
         if (variable := config.api_key_env) is not None:
@@ -43,6 +48,18 @@ class TeacherEndpoint:
                 raise ValueError(f"{self.name}.api_key_env: {variable} is not set")
             self._headers["Authorization"] = f"Bearer {os.environ[variable]}"
         self._ssl = httpx2.create_ssl_context()
+
+    @classmethod
+    def of_replica(cls, config: RunConfig, name: str, num_replicas: int) -> Self:
+        """Create the client of one of a run's data-parallel replicas."""
+        settings = config.teachers[name].endpoint
+        assert settings is not None
+        assert config.rollout is not None
+        if top_k_size(config, name):
+            # The server formats such replies one by one, so more requests would only time out.
+            share = max(1, settings.concurrency // num_replicas)
+            settings = settings.model_copy(update={"concurrency": share})
+        return cls(name, settings, wait_s=config.rollout.timeout_s)
 
     def request_tokens(self, total: int) -> int:
         return REQUEST_TOKENS

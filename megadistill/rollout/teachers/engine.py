@@ -11,16 +11,13 @@ from typing import Any
 import numpy as np
 from torch.distributed import distributed_c10d
 from vllm import SamplingParams
-from vllm.engine.arg_utils import EngineArgs
 from vllm.outputs import RequestOutput
-from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.config import RunConfig
 from megadistill.convert.embedding_rows import scoring_teacher
-from megadistill.resolve import teacher_directory
 from megadistill.rollout import wire
 from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
-from megadistill.rollout.backend.vllm_wrappers import register_text_model
+from megadistill.rollout.backend.vllm_start import start_vllm
 from megadistill.rollout.teachers.limits import server_context
 from megadistill.support.gloo import GlooOfOneDevice
 
@@ -31,8 +28,7 @@ class TeacherEngine:
     def __init__(self, config: RunConfig, teacher: str) -> None:
         # The patch is never undone, because this process runs nothing but the engine.
         distributed_c10d.ProcessGroupGloo = GlooOfOneDevice  # type: ignore[misc]
-        register_text_model(teacher_directory(config.teachers[teacher]))
-        self._engine = LLMEngine.from_engine_args(EngineArgs(**teacher_arguments(config, teacher)))
+        self._engine = start_vllm(teacher_arguments(config, teacher))
         # Otherwise the death of a worker would go unnoticed until the next request.
         self._engine.model_executor.register_failure_callback(lambda: os._exit(1))
         self._names = map(str, itertools.count())

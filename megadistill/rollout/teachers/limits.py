@@ -1,6 +1,8 @@
-"""The context lengths of teachers, including served ones of any architecture."""
+"""The context lengths and top-K sizes of teachers, including served ones of any architecture."""
 
 from megadistill.config import RunConfig
+from megadistill.config.algorithm import DistillationConfig, RaftConfig
+from megadistill.config.distillation import AcceptedTokens, TopKLoss
 from megadistill.convert.families import read_spec
 from megadistill.resolve import teacher_directory
 from megadistill.rollout.backend.model_files import read_model_config
@@ -41,3 +43,17 @@ def model_context(config: RunConfig, name: str) -> int:
             raise
     settings = read_model_config(directory)
     return int(settings.get("max_position_embeddings") or settings.get("n_positions") or UNLIMITED)
+
+
+def top_k_size(config: RunConfig, name: str) -> int:
+    """Return the largest number of top log-probs per token that a run asks of a served teacher."""
+    algorithm = config.algorithm
+    if isinstance(algorithm, RaftConfig):
+        return algorithm.top_k if algorithm.teacher == name else 0
+    fixed = algorithm.fixed_losses().items()
+    parts: list[object] = [loss for key, loss in fixed if algorithm.fixed_teachers.get(key) == name]
+    scoring = {branch.teacher for branch in algorithm.all_branches().values() if branch.samples}
+    if isinstance(algorithm, DistillationConfig) and name in scoring:
+        parts += [algorithm.loss, algorithm.tokens]
+    sizes = [part.size for part in parts if isinstance(part, TopKLoss | AcceptedTokens)]
+    return max(sizes, default=0)
