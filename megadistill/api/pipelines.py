@@ -72,7 +72,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             only fits, `average` distills from a weight average, and `camopd` is the CaMOPD paper's
             method exactly.
         seed: The random seed of sampling and training.
-        nodes: Run as Slurm jobs on this many nodes.
+        nodes: Run under Slurm on this many nodes.
         gpus: GPUs per node. On this machine, the default is all of them.
         cluster: A site profile. It implies Slurm.
         local: Run on this machine, even if the settings ask for Slurm.

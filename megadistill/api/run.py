@@ -24,7 +24,8 @@ from megadistill.launch.slurm import (
     SlurmSilentError,
     live_jobs,
 )
-from megadistill.launch.workflow.staged_work import PLAN
+from megadistill.launch.workflow.phase_records import PHASES
+from megadistill.launch.workflow.records import PLAN
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.metrics import read_metrics
 from megadistill.report.alarms import current_warnings
@@ -252,8 +253,8 @@ class Run:
 
 
 def is_staged(path: Path) -> bool:
-    """Check whether a directory holds a campaign, study, evaluation or refinement."""
-    return (path / PLAN).exists() or (path / "campaign.yaml").exists()
+    """Check whether a directory holds a campaign, study, evaluation, refinement or pipeline."""
+    return any((path / name).exists() for name in (PLAN, PHASES, "campaign.yaml"))
 
 
 def _scancel_id(job: str) -> str:

@@ -1,4 +1,4 @@
-"""Commands for campaigns, which run several stages as dependent jobs, and for pipelines."""
+"""Commands for campaigns, which run several stages as dependent jobs."""
 
 import shutil
 from pathlib import Path
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Option
 
+from megadistill.cli import workflows
 from megadistill.cli.application import check_words, command, command_group, echo
 from megadistill.cli.arguments import Local, Overrides, Source, WorkDirectory
 from megadistill.support.escaping import shell_word
@@ -58,10 +59,12 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     On a machine without Slurm the stages run here, one after another, unless the campaign was
     submitted to Slurm before.
     """
+    from megadistill.compat.upgrade import upgrade_campaign
     from megadistill.launch.workflow.campaign import Campaign
 
     loaded = Campaign.load(config, overrides or ())
     check_stages(loaded)
+    upgrade_campaign(loaded)
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
         return 0 if loaded.run_here() else 1
     loaded.submit()
@@ -80,10 +83,7 @@ def status(
     directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
 ) -> None:
     """Show each stage's progress and latest error, like `megadistill status`."""
-    from megadistill.launch.workflow import staged_work
-    from megadistill.support.terminal import plain_console
-
-    staged_work.show(_root_of(directory, overrides), plain_console())
+    workflows.show(_root_of(directory, overrides), watch=False)
 
 
 @command(campaign, hidden=True, example="campaign cancel runs/embedded_table")
@@ -91,46 +91,12 @@ def cancel(
     directory: WorkDirectory, overrides: Overrides = None, _local: _UnusedLocal = False
 ) -> None:
     """Cancel the Slurm jobs of every stage, like `megadistill cancel`."""
-    jobs = cancel_jobs(_root_of(directory, overrides))
-    echo(f"cancelled: {', '.join(jobs) or 'nothing was in the queue'}")
+    from megadistill.compat.upgrade import read_plan
+    from megadistill.launch.workflow.status import cancel as cancel_workflow
 
-
-def cancel_jobs(root: Path) -> list[str]:
-    """Cancel the Slurm jobs of every stage in a directory, and return their IDs."""
-    from megadistill.launch.workflow import staged_work
-
-    return staged_work.cancel_planned(root)
-
-
-def is_pipeline(directory: str) -> bool:
-    """Return whether a directory is the output of `recover` or `specialize`."""
-    from megadistill.launch.workflow.phase_records import PHASES
-
-    return (Path(directory) / PHASES).exists()
-
-
-def pipeline_status(directory: str, *, watch: bool) -> None:
-    """Show the progress of a pipeline, once or until it ends."""
-    from megadistill.launch.workflow import phase_status
-    from megadistill.report.alarms import read_alarms
-    from megadistill.support.terminal import plain_console
-
-    display = phase_status.watch if watch else phase_status.show
-    display(Path(directory).absolute(), plain_console(), read_alarms)
-
-
-def cancel_pipeline(directory: str) -> int:
-    """Cancel the jobs of a pipeline, or stop the process that runs it."""
-    from megadistill.launch.workflow import phase_status
-
-    jobs, was_running = phase_status.cancel(Path(directory).absolute())
-    if jobs:
-        echo(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")
-    elif was_running:
-        echo(f"{directory}: the pipeline will save its work and stop")
-    else:
-        echo(f"{directory}: nothing to cancel, the pipeline is neither queued nor running")
-    return 0
+    jobs, was_running = cancel_workflow(_root_of(directory, overrides), read_plan)
+    otherwise = "its process" if was_running else "nothing was in the queue"
+    echo(f"cancelled: {', '.join(jobs) or otherwise}")
 
 
 def _root_of(source: str, overrides: list[str] | None) -> Path:

@@ -30,6 +30,6 @@ def shard(
     ],
 ) -> None:
     """Make one attempt at one shard of a stage."""
-    from megadistill.launch.workflow.shards import run_shard
+    from megadistill.compat.upgrade import run_shard
 
     run_shard(Path(directory))

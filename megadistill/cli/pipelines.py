@@ -48,7 +48,7 @@ Pattern = Annotated[
 ]
 Seed = Annotated[int | None, Option(metavar="N", help="The random seed. Defaults to 0.")]
 Nodes = Annotated[
-    int | None, Option(min=1, metavar="N", help="Run as Slurm jobs on this many nodes.")
+    int | None, Option(min=1, metavar="N", help="Run under Slurm on this many nodes.")
 ]
 Gpus = Annotated[
     int | None,
@@ -60,7 +60,7 @@ Gpus = Annotated[
     ),
 ]
 Cluster = Annotated[
-    str | None, Option(metavar="FILE", help="Run as Slurm jobs with this site profile.")
+    str | None, Option(metavar="FILE", help="Run under Slurm with this site profile.")
 ]
 
 

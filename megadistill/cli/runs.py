@@ -1,11 +1,11 @@
 """Commands that start a training run, follow it and report on it."""
 
-import sys
 from pathlib import Path
 from typing import Annotated, Any
 
 from typer import Argument, Option
 
+from megadistill.cli import workflows
 from megadistill.cli.application import Command, app, command, echo
 from megadistill.cli.arguments import Overrides, Run, RunOrSource, WorkDirectory
 from megadistill.support.escaping import shell_word
@@ -74,9 +74,7 @@ def submit(
 @command(app, example="status runs/camopd_medical --watch")
 def status(
     run: WorkDirectory,
-    watch: Annotated[
-        bool, Option("--watch", help="Follow a training run, `recover` or `specialize` to its end.")
-    ] = False,
+    watch: Annotated[bool, Option("--watch", help="Follow the work to its end.")] = False,
     give_up: Annotated[
         float,
         Option(metavar="SECONDS", help="Stop watching if the run writes nothing for this long."),
@@ -90,16 +88,11 @@ def status(
     """
     from megadistill.api.inputs import existing_run
     from megadistill.api.run import is_staged
-    from megadistill.cli import campaigns
     from megadistill.report import status as reporting
     from megadistill.rundir import RunDir
 
-    if campaigns.is_pipeline(run):
-        campaigns.pipeline_status(run, watch=watch)
-    elif is_staged(Path(run)):
-        if watch:
-            raise ValueError(f"--watch: {run} is not a training run. Run `status` without --watch.")
-        campaigns.status(run)
+    if is_staged(Path(run)):
+        workflows.show(Path(run).absolute(), watch=watch)
     elif watch:
         reporting.watch(RunDir(Path(run).absolute()), interval_s=1.0, give_up_s=give_up)
     else:
@@ -110,20 +103,16 @@ def status(
 def cancel(directory: WorkDirectory) -> int:
     """Cancel a run or any other submitted work.
 
-    This cancels the queued and running Slurm jobs of a run, campaign, study, evaluation or
-    refinement. A run started with `train` saves a checkpoint after its current step and stops. Jobs
-    that a run has submitted for its exports (checkpoint.on_export) continue. `recover` and
-    `specialize` are stopped whether they run on Slurm or on this machine.
+    This cancels its queued and running Slurm jobs. Work that runs without Slurm saves its state and
+    stops, which for a training run is after its current step. Jobs that a run has submitted for its
+    exports (checkpoint.on_export) continue.
 
     Nothing is deleted. To resume, repeat the command that started the work.
     """
     from megadistill.api.run import Run, is_staged
-    from megadistill.cli import campaigns
 
-    if campaigns.is_pipeline(directory):
-        return campaigns.cancel_pipeline(directory)
     if is_staged(Path(directory)):
-        return _cancel_stages(directory)
+        return workflows.cancel(directory)
     run = Run(directory)
     cancelled = run.cancel()
     if cancelled.jobs:
@@ -133,26 +122,6 @@ def cancel(directory: WorkDirectory) -> int:
     if not (cancelled.jobs or cancelled.stop_requested):
         state = "already done" if run.status().done else "neither queued nor running"
         echo(f"{directory}: nothing to cancel, the run is {state}")
-    return 0
-
-
-def _cancel_stages(directory: str) -> int:
-    """Cancel the jobs of all stages. Return 1 if a stage is running where Slurm cannot stop it."""
-    from megadistill.cli.campaigns import cancel_jobs
-    from megadistill.launch.workflow.staged_work import read_states
-
-    root = Path(directory).absolute()
-    if jobs := cancel_jobs(root):
-        echo(f"{directory}: cancelled Slurm job{'s' if jobs[1:] else ''} {', '.join(jobs)}")
-        return 0
-    if running := [stage.name for stage in read_states(root) if stage.status == "running"]:
-        echo(
-            f"megadistill: {directory}: stage {', '.join(running)} is running outside Slurm. "
-            "Press Ctrl-C in the terminal that started it.",
-            file=sys.stderr,
-        )
-        return 1
-    echo(f"{directory}: nothing to cancel, no job is in the queue")
     return 0
 
 

@@ -156,6 +156,10 @@ class ClusterConfig(Config):
     """
     max_attempts: PositiveInt = 20
     """Maximum number of times that a job is requeued before the run fails."""
+    separate_jobs: bool = False
+    """Submit each stage of `recover` and `specialize` as its own job, which holds no idle GPUs but
+    waits in the queue. By default, the whole pipeline runs in one job.
+    """
     modules: list[str] = Field(default_factory=list)
     """Environment modules to load before the job starts."""
     environment: dict[Annotated[str, Field(pattern=r"^[A-Za-z_][A-Za-z0-9_]*$")], str] = Field(

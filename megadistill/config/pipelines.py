@@ -71,7 +71,7 @@ class PipelineConfig(Config):
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """The nodes and GPUs to use, and the site's Slurm settings."""
     slurm: bool = False
-    """Whether the stages run as Slurm jobs instead of on this machine."""
+    """Whether the pipeline runs under Slurm instead of on this machine."""
 
     @property
     def root(self) -> Path:

@@ -66,7 +66,7 @@ class Evaluation:
         Returns the table as Markdown, or instructions for monitoring the submitted jobs.
         """
         work, finish = self.plan()
-        return work.carry_out(finish, wait=wait)
+        return work.run(finish, wait=wait)
 
     def plan(self) -> tuple[StagedWork, Callable[[], str]]:
         """Return the stages without running them, and the function to call once they are done."""

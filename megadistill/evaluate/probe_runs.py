@@ -117,7 +117,7 @@ def probe_run(
         for step, directory in (checkpoints if every else checkpoints[-1:])
     ]
     work.stage("probe", [_shard(checkpoint) for checkpoint in arguments])
-    say(work.carry_out(partial(finish, run, work)))
+    say(work.run(partial(finish, run, work)))
 
 
 def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:

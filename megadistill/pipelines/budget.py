@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeVar
 
 from megadistill.launch.workflow.phases import Driver, Phase
-from megadistill.launch.workflow.staged_work import Stage
+from megadistill.launch.workflow.records import Stage
 
 EFFORTS = tuple(2 ** (quarter / 4) for quarter in range(-12, 21))
 """The factors by which a time budget may scale the default amount of work: 1/8 to 32."""

@@ -1,15 +1,18 @@
 """Starts or resumes a pipeline in its output directory."""
 
 from collections.abc import Callable, Generator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import ConfigError, dump, first_day
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.allowed_paths import check_root
-from megadistill.launch.slurm import PERSON_PATIENCE_S, live_jobs
-from megadistill.launch.workflow.phase_records import LOCK, PipelineRecord
+from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_jobs
+from megadistill.launch.workflow.allocation.job import queued_allocation
+from megadistill.launch.workflow.phase_records import PipelineRecord
 from megadistill.launch.workflow.phases import LOCK_WAIT_S, Driver, Phase
+from megadistill.launch.workflow.records import LOCK
 from megadistill.pipelines.outcome import RESULTS_FILE, Outcome
 from megadistill.pipelines.preparation.checks import input_problems, machine_problems
 from megadistill.pipelines.preparation.inputs_record import (
@@ -51,14 +54,16 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
         in_place = config.model_copy(update={"output": record.settings["output"]})
         _reject_changes(root, record.differences(in_place, input_hashes(config)[0]))
         return Outcome.read(root)
-    hashes = _checked_hashes(config, record if _has_results(root) else None)
-    if record is None or record.differences(config, hashes):
-        reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
-    _store(config, record, hashes)
     cluster = config.cluster if config.slurm else None
     words = (command, str(root / CONFIG_FILE))
     driver = Driver(root, root.name, words, cluster, read_alarms=read_alarms)
-    return driver.run(_delivered(program, Workspace(config), driver), wait=wait)
+    in_job = driver.allocation.is_this_process
+    hashes = _checked_hashes(config, record if _has_results(root) else None, in_job=in_job)
+    if record is None or record.differences(config, hashes):
+        reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
+    _store(config, record, hashes, in_job=in_job)
+    outcome = driver.run(_delivered(program, Workspace(config), driver), wait=wait)
+    return Outcome.read(root) if outcome is None and driver.is_finished else outcome
 
 
 def _delivered(
@@ -123,10 +128,13 @@ def _has_results(root: Path) -> bool:
     )
 
 
-def _checked_hashes(config: PipelineConfig, record: InputsRecord | None) -> dict[str, str]:
+def _checked_hashes(
+    config: PipelineConfig, record: InputsRecord | None, *, in_job: bool
+) -> dict[str, str]:
     """Check new inputs, or else that they are those in `record`, and return their hashes."""
     problems = [] if record else input_problems(config)
-    problems += machine_problems(config)
+    if not in_job:  # The job submits nothing, and its container may not have Slurm's commands.
+        problems += machine_problems(config)
     hashes: dict[str, str] = {}
     if not problems:
         hashes, problems = input_hashes(config)
@@ -146,7 +154,9 @@ def _reject_changes(root: Path, differences: list[str]) -> None:
         )
 
 
-def _store(config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str, str]) -> None:
+def _store(
+    config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str, str], *, in_job: bool
+) -> None:
     """Create the directory or update its settings. Different inputs make it start over."""
     root = config.root
     file = root / CONFIG_FILE
@@ -161,6 +171,9 @@ def _store(config: PipelineConfig, old: InputsRecord | None, hashes: Mapping[str
     with held_lock(root / LOCK, LOCK_WAIT_S, lambda: busy):
         if read_record(root) not in (old, record):
             raise ValueError(busy)
+        with suppress(SlurmSilentError):  # The work may have moved to a machine without Slurm.
+            if not in_job and queued_allocation(root):  # It was sized for the stored settings.
+                raise ValueError(busy)
         if old is not None and old.differences(config, hashes):
             jobs = {job for phase in PipelineRecord.read(root).phases for job in phase.jobs}
             if jobs and jobs & live_jobs(PERSON_PATIENCE_S).keys():

@@ -40,7 +40,7 @@ def run_sampling(config: PromptsConfig, *, wait: bool = False) -> str:
     """Run or submit the unfinished shards, and return a status message."""
     check_inputs(config)
     work = _plan(config)
-    return work.carry_out(partial(_finish, config, work), wait=wait)
+    return work.run(partial(_finish, config, work), wait=wait)
 
 
 def prompt_stages(config: PromptsConfig) -> list[ShardedStage]:

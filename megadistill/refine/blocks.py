@@ -17,11 +17,11 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from megadistill.compat import format_1_shards
 from megadistill.inference.staging import FORMAT
 from megadistill.launch.workflow.shards import EARLIER, FAILED, FOR_KEY, ShardArguments, ShardFolder
 from megadistill.support.atomic import atomic_file, remove_incomplete
 from megadistill.support.hashing import content_hash
+from megadistill.support.json_files import read_json
 
 log = logging.getLogger(__name__)
 
@@ -80,7 +80,7 @@ class Blocks:
         remove_incomplete(directory)
         (directory / FAILED).unlink(missing_ok=True)
         self._reuse_saved_rows()
-        self._reuse_format_1_rows()
+        self._reuse_imported_rows()
         self._num_needed = len(self.missing())
         self._num_added = 0
         self._start_time = self._last_log_time = time.monotonic()
@@ -152,12 +152,11 @@ class Blocks:
                     for position in wanted.pop(row[KEY], ()):
                         self._store(position, row)
 
-    def _reuse_format_1_rows(self) -> None:
-        missing = self.missing()
-        rows = format_1_shards.reusable_rows(self.directory) if missing else {}
-        for position in missing:
-            if position in rows:
-                self._store(position, rows[position])
+    def _reuse_imported_rows(self) -> None:
+        rows = read_json(ShardFolder(self.directory.parent).imported_rows_file) or {}
+        for position in self.missing():
+            if str(position) in rows:
+                self._store(position, rows[str(position)])
 
     def _sources(self) -> list[Path]:
         """List the Parquet files of this shard and of the stage's superseded shards."""

@@ -55,7 +55,7 @@ class Pipeline:
     def run(self, *, wait: bool = False) -> str:
         """Run or submit the unfinished shards, and return a status message."""
         work, finish = self.plan()
-        return work.carry_out(finish, wait=wait)
+        return work.run(finish, wait=wait)
 
     def plan(self) -> tuple[StagedWork, Callable[[], str]]:
         """Return the stages without running them, and the function to call once they are done."""

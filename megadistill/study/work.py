@@ -20,15 +20,10 @@ from megadistill.config.work import ResourcesConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import delete_if_rejected
 from megadistill.launch.workflow.campaign import Campaign, load_file_or_directory
+from megadistill.launch.workflow.records import Stage, read_plan
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.staged_work import (
-    Stage,
-    cancel,
-    read_plan,
-    run_each,
-    submit_stages,
-)
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.launch.workflow.submit import cancel, submit_stages
 from megadistill.study import figures
 from megadistill.study.page import write_study
 from megadistill.support.atomic import write_atomic
@@ -184,23 +179,33 @@ class Study:
         With a time budget of `minutes`, a stage starts only if the longest one so far would still
         fit. Calling this again resumes the study.
         """
-        *stages, _ = self.begin()
+        *stages, page = self.begin()
         start = last = time.monotonic()
         longest = 0.0
-        num_done = 0
-        for number, (stage, is_done) in enumerate(run_each(stages), start=1):
-            num_done += is_done
+
+        def after(stage: Stage) -> bool:
+            nonlocal last, longest
             if self.config.kept is not None and stage.name in self.config.runs():
                 figures.keep(stage.record, self.config.kept)
             now = time.monotonic()
             longest = max(longest, now - last)
             last = now
             is_late = minutes is not None and now + longest > start + 60 * minutes
-            if is_late and number < len(stages):
+            if is_late and stage is not stages[-1]:
+                num_done = sum(one.is_done for one in stages)
                 say(f"{num_done} of {len(stages)} stages are done; rerun this command to resume")
-                break
-        say(write_study(self.root, self.config))
-        return num_done == len(stages)
+            return not is_late
+
+        driver = self.campaign.driver
+        with driver.driving():
+            is_done = driver.run_here(stages, after)
+            say(write_study(self.root, self.config))
+            assert isinstance(page, ShardedStage)
+            if is_done:  # Let `status` show that the report's stage has nothing left to do.
+                page.prepare(afresh=True)
+                for folder in page.folders.values():
+                    write_atomic(folder.done_file, "{}")
+        return is_done
 
 
 def write_report(source: str | Path, overrides: Sequence[str] = ()) -> str:

@@ -4,8 +4,9 @@ from unittest import mock
 
 import pytest
 
+from megadistill.compat.upgrade import run_shard
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.shards import Worker, run_shard
+from megadistill.launch.workflow.shards import Worker
 from tests.compat.support import RELEASES, unpack
 
 
@@ -37,7 +38,7 @@ def started(monkeypatch):
         pytest.fail("finished work is being done again")
 
     monkeypatch.setattr(Worker, "work", run_in_process)
-    monkeypatch.setattr(Gang, "run_here", fail)
+    monkeypatch.setattr(Gang, "train", fail)
     for name in (
         "evaluate.generating.start_batch_engine",
         "evaluate.heldout_metrics.start_batch_engine",

@@ -9,8 +9,7 @@ import megadistill
 from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.config import RecoverConfig, load
 from megadistill.launch.workflow.phases import Driver
-from megadistill.pipelines import delivery
-from megadistill.pipelines.recover import pipeline as recover
+from megadistill.pipelines import delivery, recover
 from megadistill.pipelines.workspace import Workspace
 from tests.compat.simulated_pipelines import COMMANDS, STARTED, STOPS, output_of, run, simulated
 from tests.compat.support import HERE, contents, run_cli, unpack

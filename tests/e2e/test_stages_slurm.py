@@ -10,10 +10,10 @@ import pytest
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
-from megadistill.launch.workflow.phase_status import PipelineState
 from megadistill.launch.workflow.shards import Shard
-from megadistill.launch.workflow.staged_work import cancel
 from megadistill.launch.workflow.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow.status import WorkflowState
+from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.inference.serving_shard import ServeArguments, serve_two
 from tests.launch.fake_pipeline import slurm_driver, two_phases
@@ -145,8 +145,8 @@ def test_a_cancelled_array_stays_cancelled_and_can_be_run_again(
 def test_each_phase_of_a_pipeline_submits_the_next(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "out"
     assert slurm_driver(root).run(two_phases(root)) is None
-    wait_until(lambda: not PipelineState.of(root).is_active)
-    assert str(root / "report.html") in PipelineState.of(root).conclusion()
+    wait_until(lambda: not WorkflowState.of(root).is_active)
+    assert str(root / "report.html") in WorkflowState.of(root).conclusion()
     assert ledger(root) == {"0 0": 1, "0 1": 1, "1 0": 1, "1 1": 1, "1 2": 1}
     assert slurm_driver(root).run(two_phases(root)) == 3
     assert len(read_jobs(root / "stages" / "next-phase")) == 2

@@ -1,16 +1,23 @@
-"""A pipeline of toy shards, whose second phase depends on the output of its first."""
+"""Pipelines of toy shards and fake training runs."""
 
+import os
 import sys
+import time
 from pathlib import Path
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import Shard, ShardArguments, ShardFolder
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.rundir import RunDir
+from tests.launch.configs import make_config
 from tests.launch.fake_shard import ItemsArguments, add_items
 
-SHARED = ClusterConfig(exclusive=False, cpus_per_node=1, time_minutes=30, signal_seconds=60)
+SHARED = ClusterConfig(
+    exclusive=False, cpus_per_node=1, time_minutes=30, signal_seconds=60, separate_jobs=True
+)
 
 
 def items_stage(root, part, name="items", needs=(), **arguments):
@@ -40,18 +47,64 @@ def two_phases(root, **second):
     return count_items(more)
 
 
+class MeetArguments(ShardArguments):
+    part: int
+    of: int
+
+
+def meet(directory: Path, arguments: MeetArguments) -> None:
+    """Write down this shard's node and GPUs, and end once the shards of all stages have."""
+    place = f"{os.environ['SLURMD_NODENAME']} {os.environ['CUDA_VISIBLE_DEVICES']}"
+    (directory / "place").write_text(place)
+    while len(list(directory.parents[3].glob("*/shards/*/output/place"))) < arguments.of:
+        time.sleep(0.1)
+
+
+def shards_then_training(root, cluster):
+    """Run one shard per GPU, in two stages and all at once. Then train on all nodes."""
+    count = cluster.nodes * cluster.gpus_per_node
+    shards = [
+        Shard(function=meet, arguments=MeetArguments(part=part, of=count), gpus=1)
+        for part in range(count)
+    ]
+    stages = [
+        ShardedStage(name=f"meet-{n}", root=root / "stages" / f"meet-{n}", shards=shards[n::2])
+        for n in range(2)
+    ]
+    yield Phase("Meeting", stages, seconds=60, later_seconds=600)
+    size = {"nodes": cluster.nodes, "rollout_nodes": cluster.nodes - 1}
+    config = make_config(name="train", runs_dir=str(root / "runs"), device="cpu", cluster=size)
+    run = Gang(
+        name="train",
+        root=root / "stages" / "train",
+        needs=(),
+        config=config,
+        run=RunDir.of(config),
+        digest="train",
+        job_name="train",
+    )
+    yield Phase("Training", [run], seconds=600, later_seconds=0)
+    return "trained"
+
+
 class PipelineArguments(ShardArguments):
     root: Path
+    cluster: ClusterConfig
 
 
 def continue_on_slurm(directory: Path, arguments: PipelineArguments) -> None:
-    if slurm_driver(arguments.root).run(two_phases(arguments.root)) is None:
+    root = arguments.root
+    cluster = arguments.cluster
+    program = two_phases(root) if cluster.separate_jobs else shards_then_training(root, cluster)
+    if slurm_driver(root, cluster).run(program) is None:
         sys.exit(0)  # Returning would mark the shard as done, and later jobs would skip it.
 
 
-def slurm_driver(root):
-    """A driver of `two_phases`. Its command is `megadistill shard`, which can run any function."""
+def slurm_driver(root, cluster=SHARED):
+    """A driver whose command is `megadistill shard`, which can run any function."""
     folder = ShardFolder(root.parent / "command" / "shards" / "pipeline")
-    shard = Shard(function=continue_on_slurm, arguments=PipelineArguments(root=root))
+    shard = Shard(
+        function=continue_on_slurm, arguments=PipelineArguments(root=root, cluster=cluster)
+    )
     folder.create(shard, afresh=False)
-    return Driver(root, "toy", ["shard", str(folder.path)], SHARED)
+    return Driver(root, "toy", ["shard", str(folder.path)], cluster)

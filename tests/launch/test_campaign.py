@@ -18,12 +18,13 @@ from megadistill.cli import main
 from megadistill.config import read_tree
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import WorkConfig
-from megadistill.launch.workflow import staged_work
+from megadistill.launch import slurm
 from megadistill.launch.workflow.campaign import Campaign, inherit
 from megadistill.launch.workflow.commands import with_resources
+from megadistill.launch.workflow.local import run_stages
 from megadistill.launch.workflow.run_stage import Gang, computed
-from megadistill.launch.workflow.staged_work import read_states
 from megadistill.launch.workflow.stages import add_job
+from megadistill.launch.workflow.status import read_states
 from megadistill.support import hashing
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
@@ -299,7 +300,7 @@ def test_a_local_run_is_saved_when_the_campaign_is_interrupted(
 
     threading.Thread(target=interrupt).start()
     with pytest.raises(KeyboardInterrupt):
-        gang.run_here()
+        run_stages([gang])
     assert saved.exists()
 
 
@@ -413,7 +414,7 @@ def test_status_falls_back_to_files_when_slurm_is_unavailable(
     add_job(root / "stages" / "parts", "12")
     make_command(folder, "squeue", "echo 'Unable to contact slurm controller' >&2; exit 1")
     monkeypatch.setenv("PATH", f"{folder}:{os.environ['PATH']}")
-    monkeypatch.setattr(staged_work, "PERSON_PATIENCE_S", 0.0)
+    monkeypatch.setattr(slurm, "PERSON_PATIENCE_S", 0.0)
     assert run_cli("status", str(root)) == 0
     rows = capsys.readouterr().out.splitlines()
     assert [row.split()[:4] for row in rows[1:4]] == [
@@ -433,7 +434,7 @@ def test_resuming_without_slurm_reports_the_remaining_work_in_one_line(
     campaign.begin()
     campaign.stages["prepare"].run_here()
     add_job(campaign.root / "stages" / "parts", "12")
-    monkeypatch.setattr(staged_work, "PERSON_PATIENCE_S", 0.0)
+    monkeypatch.setattr(slurm, "PERSON_PATIENCE_S", 0.0)
     capsys.readouterr()
 
     def said(*words: str) -> str:

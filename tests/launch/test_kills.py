@@ -18,14 +18,14 @@ from megadistill.launch.runtime import attempts, node_context
 from megadistill.launch.runtime.attempt_log import close_attempts, read_ended
 from megadistill.launch.runtime.heartbeats import attempt_directory
 from megadistill.launch.runtime.node_context import requeue
-from megadistill.launch.workflow import staged_work, stages
+from megadistill.launch.workflow import stages, submit
 from megadistill.launch.workflow.shards import run_shard
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import link_or_copy
 from tests.launch.configs import make_config, settings
 from tests.launch.test_campaign import write_campaign
 from tests.launch.test_staged_work import CLUSTER, FakeSlurm, make_work
-from tests.launch.test_staged_work import run as carry_out
+from tests.launch.test_staged_work import run as run_work
 from tests.launch.test_stages import ROOT, items_shard, ledger, stage
 from tests.launch.test_submit import make_command
 
@@ -55,7 +55,7 @@ def test_concurrent_calls_submit_each_job_once(
 
     monkeypatch.setattr(stages, "submit_array", slowly)
     with ThreadPoolExecutor(2) as calls:
-        said = list(calls.map(carry_out, [make_work(tmp_path, CLUSTER) for _ in range(2)]))
+        said = list(calls.map(run_work, [make_work(tmp_path, CLUSTER) for _ in range(2)]))
     assert [name for name, _ in slurm.dependencies()] == [
         *("sums-items", "sums-sum", "sums-apart"),
         "sums-result",
@@ -80,8 +80,8 @@ def test_a_job_is_recovered_if_submission_dies_before_recording_it(
     with monkeypatch.context() as patch:
         patch.setattr(stages, "add_job", full)
         with pytest.raises(OSError, match="No space"):
-            staged_work.submit_stages([some])
-    assert staged_work.submit_stages([some]) == {"items": ["7"]}
+            submit.submit_stages([some])
+    assert submit.submit_stages([some]) == {"items": ["7"]}
     assert (tmp_path / "asked").read_text() == "x\n"
 
 
@@ -139,7 +139,7 @@ import sys
 from pathlib import Path
 from megadistill.launch.workflow.campaign import Campaign
 sys.executable = sys.argv[2]
-Campaign.load(sys.argv[1]).stages["train"].run_here()
+Campaign.load(sys.argv[1]).run_here()
 """
 
 
@@ -182,13 +182,13 @@ def test_dependent_stages_wait_for_resubmitted_shards(
         for job in jobs:
             del slurm.live[job]
 
-    monkeypatch.setattr(staged_work, "complaint_of", scancel)
+    monkeypatch.setattr(submit, "complaint_of", scancel)
     some = make_work(tmp_path, CLUSTER).stages
-    staged_work.submit_stages(some)
+    submit.submit_stages(some)
     (failed, _) = some[0].folders.values()
     line = json.dumps({"what": "it", "log": "try-0.log", "detail": "all is lost"})
     failed.failures_file.write_text(f"{line}\n" * 2)  # the other shard is still at work
-    jobs = staged_work.submit_stages(make_work(tmp_path, CLUSTER).stages)
+    jobs = submit.submit_stages(make_work(tmp_path, CLUSTER).stages)
     followed = dict(slurm.dependencies())
     assert followed["sums-items"] == "afterany:1"
     assert "afterok:1" not in followed["sums-sum"]

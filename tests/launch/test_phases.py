@@ -13,9 +13,11 @@ import pytest
 from megadistill.cli import main
 from megadistill.launch import slurm
 from megadistill.launch.runtime.stopping import STOPPED
-from megadistill.launch.workflow import local_stages, phase_status, phases, staged_work, stages
+from megadistill.launch.workflow import local, phases, stages, status, submit
+from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.phase_records import PipelineRecord, job_seconds, remaining_s
 from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, ShardFolder, run_shard
 from megadistill.launch.workflow.stages import add_job
@@ -26,12 +28,13 @@ from tests.launch.fake_pipeline import SHARED, items_stage, two_phases
 from tests.launch.in_process import shards_in_process
 from tests.launch.test_stages import ledger
 
+ONE_JOB = SHARED.model_copy(update={"separate_jobs": False, "gpus_per_node": 1})
 ALL_ITEMS = {"0 0": 1, "0 1": 1, "1 0": 1, "1 1": 1, "1 2": 1}
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch):
-    monkeypatch.setattr(local_stages, "POLL_S", 0.01)
+    monkeypatch.setattr(local, "POLL_S", 0.01)
     monkeypatch.setattr(phases, "LOCK_WAIT_S", 0)
     monkeypatch.setattr(slurm, "WAIT_POLL_S", 0.01)
     monkeypatch.setattr("megadistill.launch.workflow.shards.escape_log_messages", lambda: None)
@@ -164,7 +167,7 @@ def test_a_failure_shows_the_error_and_its_log_and_nothing_else_starts(
 def test_progress_has_the_step_and_the_eta_and_each_warning_appears_once(
     tmp_path, monkeypatch, capsys
 ):
-    monkeypatch.setattr(phase_status, "REPORT_S", 0)
+    monkeypatch.setattr(status, "REPORT_S", 0)
     alarm = SimpleNamespace(kind="domain", branch="d", is_active=True, summary="Warning: worse")
     reads = []
 
@@ -184,7 +187,7 @@ def test_progress_has_the_step_and_the_eta_and_each_warning_appears_once(
 def test_stopping_waits_for_the_save_and_a_rerun_resumes(tmp_path, monkeypatch, how):
     def work(stage, stop, log):
         if how == "cancel":
-            assert phase_status.cancel(tmp_path) == ([], True)
+            assert status.cancel(tmp_path) == ([], True)
         else:
             os.kill(os.getpid(), signal.SIGINT)
         wait_until(lambda: stop.reason is not None)
@@ -277,6 +280,11 @@ def queue(monkeypatch):
         add_job(stage.root, job, [folder.path.name for folder in folders])
         return job
 
+    def submit_task(executor, function, root, shard, *_):
+        job = str(next(numbers))
+        jobs[job] = [shard]
+        return SimpleNamespace(job_id=job)
+
     def live_jobs(*_):
         return dict.fromkeys(jobs, "PENDING")
 
@@ -286,19 +294,19 @@ def queue(monkeypatch):
 
     monkeypatch.setattr(stages, "submit_array", submit_array)
     monkeypatch.setattr(stages, "warn_if_gpus_are_required", lambda *_: None)
+    monkeypatch.setattr(slurm, "submit_task", submit_task)
     monkeypatch.setattr(slurm, "live_jobs", live_jobs)
-    monkeypatch.setattr(staged_work, "live_jobs", live_jobs)
-    monkeypatch.setattr(staged_work, "complaint_of", scancel)
+    monkeypatch.setattr(submit, "complaint_of", scancel)
     return jobs
 
 
-def continue_in(shard, root):
+def continue_in(shard, root, cluster=SHARED):
     """Run the pipeline as the job of this shard would."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(OUTPUT, str(shard / "output"))
         patch.setenv(MAY_WAIT, "1")
         patch.setenv("SLURM_JOB_ID", "99")
-        return driver(root, SHARED).run(two_phases(root))
+        return driver(root, cluster).run(two_phases(root))
 
 
 def test_a_rerun_submits_nothing_twice_and_only_what_was_canceled(tmp_path, queue, capsys):
@@ -340,7 +348,7 @@ def test_as_a_stage_of_a_campaign_the_pipeline_requeues_its_own_job(tmp_path, qu
         assert shard.waits()[0] == list(queue) == [job]
         run_shard(*queue.pop(job))
     queue["99"] = []
-    assert phase_status.PipelineState.of(root).is_queued
+    assert status.WorkflowState.of(root).is_queued
     assert continue_in(shard.path, root) == 3
 
 
@@ -353,10 +361,55 @@ def test_waiting_returns_the_result_and_an_interrupted_wait_leaves_a_job(
     def work(*_, **__):
         run_shard(*queue.pop(min(queue)))
 
-    monkeypatch.setattr(phase_status.ProgressPrinter, "update", interrupt)
+    monkeypatch.setattr(status.ProgressPrinter, "update", interrupt)
     with pytest.raises(KeyboardInterrupt):
         driver(tmp_path, SHARED).run(two_phases(tmp_path), wait=True)
     assert "next-phase" in queue.pop("2")[0].parts
-    monkeypatch.setattr(phase_status.ProgressPrinter, "update", work)
+    monkeypatch.setattr(status.ProgressPrinter, "update", work)
     assert driver(tmp_path, SHARED).run(two_phases(tmp_path), wait=True) == 3
     assert not queue
+
+
+def test_queued_separate_jobs_finish_their_phase_and_one_job_does_the_rest(tmp_path, queue):
+    """Version 0.3 submitted separate jobs, but its stored config does not say so."""
+    driver(tmp_path, SHARED).run(two_phases(tmp_path))
+    driver(tmp_path, ONE_JOB).run(two_phases(tmp_path))
+    assert list(queue) == ["1", "2"]
+    run_shard(*queue.pop("1"))
+    assert continue_in(*queue.pop("2"), tmp_path, ONE_JOB) is None
+    assert [shard.parents[1].name for (shard,) in queue.values()] == ["allocation"]
+    assert status.cancel(tmp_path) == (["3"], False)
+
+
+def test_a_campaign_waits_for_the_one_job_and_does_not_submit_it_again(tmp_path, queue, capsys):
+    shard = ShardFolder(tmp_path / "campaign")
+    shard.path.mkdir()
+    root = tmp_path / "out"
+    with pytest.raises(SystemExit, match=str(STOPPED)):
+        continue_in(shard.path, root, ONE_JOB)
+    assert shard.waits()[0] == list(queue) == ["1"]
+    assert "allocation queued 1" in " ".join(cli(capsys, "status", root)[1].split())
+    queue.clear()
+    with pytest.raises(ValueError, match="stages/allocation"):
+        continue_in(shard.path, root, ONE_JOB)
+    assert not queue
+
+
+def test_work_without_phases_can_be_canceled_and_watched_too(tmp_path, monkeypatch, capsys):
+    members = [gang(tmp_path, "a"), items_stage(tmp_path, 0)]
+    write_plan(tmp_path, members)
+    plain = WorkflowDriver(tmp_path, "toy")
+
+    def work(stage, stop, log):
+        assert cli(capsys, "cancel", tmp_path)[0] == 0
+        wait_until(lambda: stop.reason is not None)
+
+    train_with(monkeypatch, work)
+    with pytest.raises(KeyboardInterrupt), plain.driving():
+        plain.run_here(members)
+    assert not ledger(tmp_path)
+    assert cli(capsys, "status", tmp_path, "--watch")[0] == 2
+    train_with(monkeypatch, lambda *_: True)
+    with plain.driving():
+        assert plain.run_here(members)
+    assert cli(capsys, "status", tmp_path, "--watch")[0] == 0

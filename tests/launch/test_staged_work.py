@@ -12,10 +12,11 @@ from megadistill.config import RefineConfig, parse
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.inference.staging import begin
-from megadistill.launch.workflow import staged_work, stages
+from megadistill.launch.workflow import stages
 from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, Shard, ShardFolder
-from megadistill.launch.workflow.staged_work import StagedWork, read_states
+from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow.status import read_states
 from tests.launch.fake_shard import LedgerArguments, SumArguments, add_up, always_fails
 from tests.launch.test_stages import items_shard, ledger
 from tests.launch.test_submit import REFUSED
@@ -49,7 +50,7 @@ def finish(work: StagedWork) -> str:
 
 
 def run(work: StagedWork, **options: bool) -> str:
-    return work.carry_out(lambda: finish(work), **options)
+    return work.run(lambda: finish(work), **options)
 
 
 def test_local_stages_run_in_order_and_only_once(
@@ -108,8 +109,8 @@ class FakeSlurm:
         self.live: dict[str, str] = {}
         patch.setattr(stages, "batch_executor", self.executor)
         patch.setattr(stages, "submit_array", self.submit)
-        patch.setattr(staged_work, "live_jobs", lambda *_: self.live)
-        patch.setattr(staged_work, "settled_jobs", lambda *_: self.live)
+        patch.setattr("megadistill.launch.slurm.live_jobs", lambda *_: self.live)
+        patch.setattr("megadistill.launch.slurm.settled_jobs", lambda *_: self.live)
 
     def executor(self, name: str, cluster: ClusterConfig, root: Path, dependency: str) -> Any:
         return name, dependency, cluster
@@ -155,7 +156,7 @@ def test_all_stages_and_the_result_job_are_submitted_together(
     work = make_work(tmp_path, CLUSTER, items=2)
     for stage in work.stages:
         stage.run_here()
-    (folder,) = work.result.folders.values()
+    (folder,) = work.driver.continuation.stage().folders.values()
     monkeypatch.setenv(OUTPUT, str(folder.output))
     monkeypatch.setenv(MAY_WAIT, "1")
     assert run(work) == "4"
@@ -232,5 +233,5 @@ def test_a_submission_rejected_by_slurm_leaves_no_new_directory(
     assert work.command == ("refine", str(refusing / "sums" / "config.yaml"))
     work.stage("items", [items_shard(refusing, 0)])
     with pytest.raises(ValueError, match=REFUSED):
-        work.carry_out(str)
+        work.run(str)
     assert (refusing / "sums" / "config.yaml").exists() != is_new

@@ -12,7 +12,7 @@ from megadistill.cli.check import problem_of
 from megadistill.config import PromptsConfig, kind_of, parse
 from megadistill.evaluate.benchmarks import read_questions
 from megadistill.inference.requests import BatchResponse
-from megadistill.launch.workflow.staged_work import run_stages
+from megadistill.launch.workflow.local import run_stages
 from megadistill.prepare import candidates
 from megadistill.prepare.magpie import prompt_stages, read_summary, run_sampling
 from megadistill.rollout.seeds import seed_for

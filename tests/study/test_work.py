@@ -29,14 +29,14 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The runs that were trained, in order; the second fails at first."""
     names: list[str] = []
 
-    def run_here(gang: Gang) -> None:
+    def train(gang: Gang, *_: object) -> None:
         gang.begin()
         names.append(gang.name)
         if len(names) != 2:
             seed = gang.config.seed
             finish_run(gang.run, seed, 0.3 + 0.01 * len(names), 0.1)
 
-    monkeypatch.setattr(Gang, "run_here", run_here)
+    monkeypatch.setattr(Gang, "train", train)
     monkeypatch.setattr("megadistill.study.page.page_of", lambda run: run.path.name)
     # Pictures would take most of the time here; test_page.py draws them.
     monkeypatch.setattr("megadistill.study.page.save_png", lambda *_: None)

@@ -19,7 +19,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from megadistill.compat import format_1_campaign
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import CampaignConfig, RunConfig, dump, load, read_tree
 from megadistill.config.campaign import StageConfig, in_order
@@ -32,16 +31,12 @@ from megadistill.launch.runtime.node import open_run
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.slurm import JOBS, delete_if_rejected
 from megadistill.launch.workflow.commands import CommandArguments, with_resources, work_shards
+from megadistill.launch.workflow.driver import WorkflowDriver
+from megadistill.launch.workflow.records import PLAN, Stage, read_plan, write_plan
 from megadistill.launch.workflow.run_stage import Gang, computed
 from megadistill.launch.workflow.shards import Shard
-from megadistill.launch.workflow.staged_work import (
-    Stage,
-    read_plan,
-    run_stages,
-    submit_stages,
-    write_plan,
-)
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage
+from megadistill.launch.workflow.submit import submit_stages
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash, fingerprint, sampled_fingerprints
@@ -54,6 +49,7 @@ UNHASHED = (
     "memory_per_gpu_gib",
     "request_memory",
     "sbatch_options",
+    "separate_jobs",
 )
 """Keys of `cluster` that can change without rerunning a stage and its dependents.
 
@@ -241,7 +237,8 @@ def load_file_or_directory(
         noun = name.removesuffix(".yaml")
         raise ValueError(f"{source}: found no {name}, expected the directory of a {noun}")
     config = load(kind, folder / name, overrides)
-    os.chdir(read_plan(folder).directory)
+    if (folder / PLAN).exists():  # Version 0.1 did not record the working directory.
+        os.chdir(read_plan(folder).directory)
     return config
 
 
@@ -293,7 +290,6 @@ class Campaign:
                 f"{self.root}: holds a run, a refinement or an evaluation. Change `name` to use a "
                 "new directory."
             )
-        format_1_campaign.upgrade(self)
         for stage in self.stages.values():  # Check all stages before writing anything.
             if isinstance(stage, Gang):
                 stage.check_inputs()
@@ -330,4 +326,9 @@ class Campaign:
     def run_here(self) -> bool:
         """Run the stages in order on this machine, and return whether all succeeded."""
         self.begin()
-        return run_stages(list(self.stages.values()))
+        with self.driver.driving():
+            return self.driver.run_here(list(self.stages.values()))
+
+    @cached_property
+    def driver(self) -> WorkflowDriver:
+        return WorkflowDriver(self.root, self.config.name)

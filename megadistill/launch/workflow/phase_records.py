@@ -1,9 +1,4 @@
-"""The stored state of a pipeline, from which its progress and remaining time are computed.
-
-ROOT/phases.json            the phases so far, with their stages and working time
-ROOT/stages/driver.lock     locked by the process that is advancing the pipeline
-ROOT/stages/cancelled       written by `megadistill cancel`, and deleted by the next rerun
-"""
+"""`phases.json`: the phases of a pipeline so far, with their progress and working time."""
 
 import json
 import time
@@ -21,8 +16,6 @@ from megadistill.support.json_files import read_as
 from megadistill.support.progress import ShardProgress
 
 PHASES = "phases.json"
-LOCK = "stages/driver.lock"
-CANCELLED = "stages/cancelled"
 NEXT_PHASE = "next-phase"
 """The name of the stage whose jobs continue the pipeline on Slurm."""
 SHARDED_WEIGHT = 0.2
@@ -95,6 +88,8 @@ class PipelineRecord:
     """
     next_phase: StageRecord | None = None
     """The latest job that continues the pipeline on Slurm."""
+    allocation: StageRecord | None = None
+    """The job that runs the whole pipeline, unless each stage has its own."""
     caller_job: str = ""
     """The job that continues the pipeline instead, if it is a campaign's stage."""
     is_finished: bool = False
@@ -115,8 +110,12 @@ class PipelineRecord:
     @property
     def stages(self) -> list[StageRecord]:
         """Every stage that may have a job."""
-        stages = [stage for phase in self.phases for stage in phase.stages]
-        return [*stages, self.next_phase] if self.next_phase else stages
+        return [*(stage for phase in self.phases for stage in phase.stages), *self.commands]
+
+    @property
+    def commands(self) -> list[StageRecord]:
+        """The stages that run the pipeline's own command."""
+        return [stage for stage in (self.next_phase, self.allocation) if stage]
 
     @property
     def spent_s(self) -> float:

@@ -11,39 +11,44 @@
 The program decides each phase from the stored results of the earlier ones. Running it again
 therefore repeats its decisions and skips the finished phases, which is how it resumes.
 
-On Slurm, the driver submits one phase and a small job that starts once the phase's jobs have ended.
-That job runs the pipeline's command again, which submits the next phase and the next small job. If
-the command is itself a shard, such as a campaign's stage, that shard's job is requeued instead.
+On Slurm, the first unfinished phase submits one job, which runs the rest of the pipeline on its
+nodes (`allocation/`). With `cluster.separate_jobs`, each phase is submitted like any other
+workflow, and its continuation submits the next one.
 """
 
 import os
-import sys
 import time
 from collections.abc import Generator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
-from pathlib import Path
+from functools import cached_property
 from typing import TypeVar
 
-from megadistill.config.cluster import ClusterConfig
-from megadistill.config.work import LimitsConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.processes import last_lines, say
-from megadistill.launch.runtime.stopping import STOPPED, StopRequest
-from megadistill.launch.workflow.commands import command_shard
-from megadistill.launch.workflow.local_stages import LocalStages, stage_log
-from megadistill.launch.workflow.phase_records import (
-    CANCELLED,
-    LOCK,
-    NEXT_PHASE,
-    PhaseRecord,
-    PipelineRecord,
+from megadistill.launch.runtime.stopping import StopRequest
+from megadistill.launch.workflow.allocation.job import (
+    ALLOCATION,
+    queued_allocation,
+    submit_allocation,
 )
-from megadistill.launch.workflow.phase_status import ProgressPrinter, ReadAlarms, no_alarms
+from megadistill.launch.workflow.allocation.scheduler import Scheduler
+from megadistill.launch.workflow.continuation import Continuation
+from megadistill.launch.workflow.driver import WorkflowDriver
+from megadistill.launch.workflow.local import LocalStages, stage_log, uses_gpus
+from megadistill.launch.workflow.phase_records import NEXT_PHASE, PhaseRecord, PipelineRecord
+from megadistill.launch.workflow.records import LOCK, Stage, write_records
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.shards import MAY_WAIT, OUTPUT, ShardFolder
-from megadistill.launch.workflow.staged_work import Stage, submit_stages, write_records
-from megadistill.launch.workflow.stages import ShardedStage, read_jobs
+from megadistill.launch.workflow.shards import caller_shard
+from megadistill.launch.workflow.stages import ShardedStage, StageRecord
+from megadistill.launch.workflow.status import (
+    ProgressPrinter,
+    ReadAlarms,
+    WorkflowState,
+    follow,
+    no_alarms,
+)
+from megadistill.launch.workflow.submit import queued_jobs
 from megadistill.support.escaping import shell_word
 from megadistill.support.locks import held_lock
 
@@ -72,29 +77,41 @@ class Phase:
     """How many of the stages may run at once on this machine."""
 
 
-@dataclass(slots=True)
-class Driver:
-    """Runs the phases of a pipeline, and keeps track of their working time."""
+@dataclass
+class Driver(WorkflowDriver):
+    """The driver of a pipeline, which also keeps track of its phases and their working time."""
 
-    root: Path
-    name: str
-    """The prefix of the names of its own Slurm jobs."""
-    command: Sequence[str]
-    """The `megadistill` command line that resumes the pipeline."""
-    cluster: ClusterConfig | None
-    """If None, everything runs on this machine."""
     read_alarms: ReadAlarms = no_alarms
     """Reads the warnings of a training run, which are shown with the progress."""
     _record: PipelineRecord = field(default_factory=PipelineRecord, init=False)
     _finished: int = field(default=0, init=False)
     """The number of phases that the running program has finished or replayed."""
+    _allocation_job: str | None = field(default=None, init=False)
+    """The job to which this process has left the pipeline."""
+
+    @property
+    def continuation(self) -> Continuation:
+        return replace(super().continuation, name=NEXT_PHASE, is_chained=True)
+
+    @property
+    def allocation(self) -> Continuation:
+        return replace(super().continuation, name=ALLOCATION)
+
+    @property
+    def is_continuing(self) -> bool:
+        return self.allocation.is_this_process or super().is_continuing
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether `run` has seen the program end, in this process or in the job that it awaited."""
+        return self._record.is_finished
 
     def spent_s(self) -> float:
         """Return the working time of the program's phases so far, without queue time and pauses."""
         return sum(phase.spent_s for phase in self._record.phases[: self._finished])
 
     def run(self, program: Generator[Phase, None, T], *, wait: bool = False) -> T | None:
-        """Run the program, and return its result, or None if it continues in Slurm jobs.
+        """Run the program, and return its result, or None if it is left to Slurm jobs.
 
         With `wait`, this call stays until the jobs of all phases have ended. Call it from the main
         thread, because it handles signals.
@@ -104,43 +121,52 @@ class Driver:
             KeyboardInterrupt: The pipeline was interrupted or canceled. It can be resumed.
         """
         self.root = self.root.absolute()
-        self.root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (self.root / "stages").mkdir(mode=0o700, exist_ok=True)
+        result = None
+        with closing(program):
+            may_be_queued = self.cluster is not None and not self.allocation.is_this_process
+            self._allocation_job = queued_allocation(self.root) if may_be_queued else None
+            if self._allocation_job is None:
+                result = self._run_locked(program, wait=wait)
+        if self._allocation_job is not None:  # The job needs the lock, so this waits without it.
+            self._leave_to_allocation(self._allocation_job, wait=wait)
+        return result
+
+    def _run_locked(self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
         with ExitStack() as stack:
-            if not self._lock(stack):
-                return None
-            stack.enter_context(closing(program))
-            self._record = PipelineRecord.read(self.root)
-            self._record.command = tuple(self.command)
-            self._record.error = ""
+            try:
+                stack.enter_context(self.driving())
+            except ValueError:
+                if self.continuation.is_this_process:
+                    return None  # This job is not needed, because a user is waiting.
+                raise
+            record = self._record = PipelineRecord.read(self.root)
+            record.command = tuple(self.command)
+            record.error = ""
             self._finished = 0
-            if not self._is_continuing():
-                (self.root / CANCELLED).unlink(missing_ok=True)
-                if next_phase := self._record.next_phase:  # Keep its jobs, but not its last error.
-                    self._record.next_phase = replace(next_phase, keys=())
+            if not self.is_continuing:  # Keep their jobs, but not their last errors.
+                record.next_phase = record.next_phase and replace(record.next_phase, keys=())
+                record.allocation = record.allocation and replace(record.allocation, keys=())
             try:
                 return self._advance(program, wait=wait)
+            except SystemExit:  # The caller's job will continue.
+                job = os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("SLURM_JOB_ID", "")
+                record.caller_job = job
+                raise
             except Exception as error:
-                self._record.error = str(error) or type(error).__name__
+                record.error = str(error) or type(error).__name__
                 raise
             finally:
                 with suppress(OSError):  # A full disk must not hide the first error.
                     self._save()
 
-    def _lock(self, stack: ExitStack) -> bool:
-        """Lock the pipeline. Return False if this job is not needed, because a user is waiting."""
+    def _lock(self) -> AbstractContextManager[None]:
+        """Exclude other processes, which would store their own decisions."""
         busy = (
             f"{self.root}: another process is running this pipeline. Follow it with `megadistill "
             f"status {shell_word(self.root)}`, or stop it with `megadistill cancel`."
         )
-        wait_s = JOB_LOCK_WAIT_S if self._is_continuing() else LOCK_WAIT_S
-        try:
-            stack.enter_context(held_lock(self.root / LOCK, wait_s, lambda: busy))
-        except ValueError:
-            if not self._is_own_job():
-                raise
-            return False
-        return True
+        wait_s = JOB_LOCK_WAIT_S if self.is_continuing else LOCK_WAIT_S
+        return held_lock(self.root / LOCK, wait_s, lambda: busy)
 
     def _advance(self, program: Generator[Phase, None, T], *, wait: bool) -> T | None:
         self._save()
@@ -179,7 +205,7 @@ class Driver:
         record.later_seconds = phase.later_seconds
         # Retry failed rows only while no later decision has been based on them.
         is_latest = index + 1 >= self._record.reached and not self._record.is_finished
-        if is_latest and not self._is_continuing():
+        if is_latest and not self.is_continuing:
             for stage in phase.stages:
                 if isinstance(stage, ShardedStage):
                     stage.reopen()
@@ -188,31 +214,27 @@ class Driver:
     def _work(self, phase: Phase, record: PhaseRecord, *, wait: bool) -> bool:
         """Run or submit an unfinished phase, and return whether it is done."""
         self._check_cancelled()
-        was_submitted = bool(record.jobs) and self._record.reached == self._finished + 1
+        if self._record.reached != self._finished + 1:
+            record.count_jobs()  # They are from before an earlier phase was redone.
         record.is_done = False
         self._record.reached = self._finished + 1
         self._record.is_finished = False
         self._save()
         say(record.heading(self._finished + 1))
-        if self.cluster is None:
-            self._run_here(phase, record)
-            return True
-        # Only a user's rerun resubmits, so that neither a failure nor a scancel is repeated.
-        if was_submitted and self._is_continuing():
-            live = slurm.settled_jobs(set(record.jobs), slurm.SQUEUE_PATIENCE_S)
-            jobs = [job for job in record.jobs if job in live]
-        else:
-            jobs = [job for jobs in submit_stages(phase.stages).values() for job in jobs]
-            record.jobs = tuple(jobs)
-            self._save()
-        if jobs and self._leave_to_slurm(jobs, wait=wait):
+        if self.cluster is None or self.allocation.is_this_process:
+            self._run_without_jobs(phase, record)
+        elif not (self.cluster.separate_jobs or self._has_separate_jobs(record)):
+            self._submit_allocation(record)
             return False
+        elif job := self.run_as_jobs(phase.stages, wait=wait):
+            say(f"{self.hint(NEXT_PHASE, job)} --watch")
+            return False
+        self._printer.warn(record.stages)
         self._check(phase.stages)
         return True
 
-    def _run_here(self, phase: Phase, record: PhaseRecord) -> None:
+    def _run_without_jobs(self, phase: Phase, record: PhaseRecord) -> None:
         record.count_jobs()
-        printer = ProgressPrinter(self.read_alarms)
         begun = time.monotonic() - record.spent_s
         saved = time.monotonic()
 
@@ -222,77 +244,109 @@ class Driver:
             if time.monotonic() - saved > SAVE_S:
                 saved = time.monotonic()
                 self._record.write(self.root, sync=False)
-            if (self.root / CANCELLED).exists():
-                stop.reason = stop.reason or "megadistill cancel"
-            printer.update(self._record)
+            self._stop_if_cancelled(stop)
+            self._show_progress(is_queued=False)
 
         try:
-            failed = LocalStages(stages=phase.stages, side_by_side=phase.side_by_side).run(poll)
+            failed = self._runner(phase).run(poll)
         finally:
             record.spent_s = time.monotonic() - begun
-        printer.warn(record.stages)
-        self._check([*failed, *phase.stages])
+        self._printer.warn(record.stages)
+        self._check(failed, has_logs=True)
 
-    def _leave_to_slurm(self, jobs: Sequence[str], *, wait: bool) -> bool:
-        """Arrange to continue after `jobs` and return True, or wait for them and return False."""
-        caller = _caller_shard()
-        if self._is_own_job() or not (wait or caller):
-            self._submit_next(jobs)
-            return True
-        if caller is not None and os.environ.get(MAY_WAIT) and not wait:
-            caller.wait_for(jobs)
-            job = os.environ.get("SLURM_ARRAY_JOB_ID") or os.environ.get("SLURM_JOB_ID", "")
-            self._record.caller_job = job
-            sys.exit(STOPPED)
-        printer = ProgressPrinter(self.read_alarms)
+    def _runner(self, phase: Phase) -> LocalStages:
+        """Return the runner of a phase, which starts no stage after a failure."""
+        unfinished = [stage for stage in phase.stages if not stage.is_done]
+        on_gpus = any(map(uses_gpus, unfinished))
+        runner = LocalStages(
+            stages=unfinished,
+            after=lambda stage: stage.is_done,
+            side_by_side=1 if on_gpus else phase.side_by_side,
+            writes_logs=True,
+        )
+        if self.cluster is not None:
+            runner.execute = self._scheduler.execute
+            if on_gpus and not any(isinstance(stage, Gang) for stage in unfinished):
+                runner.side_by_side = len(unfinished)  # The scheduler divides the GPUs.
+        return runner
+
+    @cached_property
+    def _scheduler(self) -> Scheduler:
+        shard = caller_shard()
+        assert shard is not None
+        return Scheduler.of_this_job(shard.path, self.allocation.cluster.gpus_per_node)
+
+    @cached_property
+    def _printer(self) -> ProgressPrinter:
+        return ProgressPrinter(self.read_alarms)
+
+    def _has_separate_jobs(self, record: PhaseRecord) -> bool:
+        """Return whether the phase must end as it began, such as in jobs that 0.3 submitted."""
+        return self._submissions() > 0 or bool(queued_jobs(record.stages))
+
+    def _submit_allocation(self, record: PhaseRecord) -> None:
+        # Only a user's rerun resubmits, so that neither a failure nor a scancel is repeated.
+        if (ended := self._record.allocation) and ended.keys:
+            raise ValueError(self._describe_end([ended.state({}).detail]))
+
+        def store(stage: StageRecord) -> None:
+            self._record.allocation = stage
+            self._save()
+
+        record.count_jobs()
+        self._allocation_job = submit_allocation(self.allocation, store)
+
+    def _leave_to_allocation(self, job: str, *, wait: bool) -> None:
+        """Wait for the pipeline's job if the user or a campaign needs its result."""
+        say(f"{self.hint(ALLOCATION, job)} --watch")
+        if self.continuation.is_this_process or not (wait or caller_shard()):
+            return
+        if not wait:
+            self._requeue_caller([job])
         try:
-            while states := [state for job, state in slurm.live_jobs().items() if job in jobs]:
-                printer.update(self._record, is_queued="RUNNING" not in states)
+            state = follow(
+                lambda: WorkflowState.of(self.root, slurm.SQUEUE_PATIENCE_S), self._printer
+            )
+            while job in slurm.live_jobs():  # A rerun would take it for a job with work to do.
                 time.sleep(slurm.WAIT_POLL_S)
         except KeyboardInterrupt:
-            if caller is None:
-                self._submit_next(jobs)
-                say(
-                    f"The jobs continue. Stop them with: megadistill cancel {shell_word(self.root)}"
-                )
+            self._say_how_to_cancel()
             raise
-        printer.warn(self._record.entered[-1].stages)
-        self._check_cancelled()
-        return False
+        if not state.is_finished:
+            self._check_cancelled()
+            raise ValueError(self._describe_end(list(state.errors())))
+        self._record = PipelineRecord.read(self.root)
 
-    def _submit_next(self, jobs: Sequence[str]) -> None:
-        """Submit the job that continues after `jobs`, unless one is already waiting.
+    def _describe_end(self, errors: Sequence[str]) -> str:
+        return "\n".join(errors) or (
+            f"The pipeline has not finished. The logs of its job are in {self.allocation.folder}. "
+            "Run the same command again to resume."
+        )
 
-        A waiting job that starts too early finds jobs in the queue, and submits another.
-        """
-        assert self.cluster is not None
-        root = self.root / "stages" / NEXT_PHASE
-        earlier = read_jobs(root)
-        live = slurm.live_jobs()
-        pending = [job for job in earlier if live.get(job) == "PENDING"]
-        if not pending:
-            shard = command_shard(self.command, label=NEXT_PHASE, depends=len(earlier))
-            stage = ShardedStage(
-                name=NEXT_PHASE,
-                root=root,
-                shards=[replace(shard, gpus=0)],
-                limits=LimitsConfig(tries=1),
-                cluster=self.cluster.report_job(),
-                job_name=f"{self.name}-{NEXT_PHASE}",
-            )
-            # Slurm rejects a dependency on a job that it has already forgotten.
-            pending = stage.submit(live, [job for job in jobs if job in live], how="afterany")
-            self._record.next_phase = stage.record
-        say(f"{NEXT_PHASE}: job {pending[-1]}")
-        say(f"follow it with: megadistill status {shell_word(self.root)} --watch")
+    def _submissions(self) -> int:
+        return int(bool(self._record.entered[-1].jobs) and self.is_continuing)
 
-    def _check(self, stages: Sequence[Stage]) -> None:
+    def _submit(self, stages: Sequence[Stage], submissions: int) -> list[str]:
+        jobs = super()._submit(stages, submissions)
+        if not submissions:
+            self._record.entered[-1].jobs = tuple(jobs)
+            self._save()
+        return jobs
+
+    def _store_continuation(self, stage: StageRecord) -> None:
+        self._record.next_phase = stage
+        self._save()
+
+    def _show_progress(self, *, is_queued: bool) -> None:
+        self._printer.update(self._record, is_queued=is_queued)
+
+    def _check(self, stages: Sequence[Stage], *, has_logs: bool = False) -> None:
         """Raise `ValueError` with the first failure among the stages, unless all are done."""
         states = [(stage, stage.record.state({})) for stage in stages if not stage.is_done]
         if not states:
             return
         stage, state = next((pair for pair in states if pair[1].status == "failed"), states[0])
-        if self.cluster is None and isinstance(stage, Gang) and stage_log(stage).exists():
+        if has_logs and isinstance(stage, Gang) and stage_log(stage).exists():
             # Unlike the run's own records, this also has the errors of the preflight checks.
             tail = "\n".join(last_lines(stage_log(stage)))
             problem = f"failed at {state.progress}; the last lines of {stage_log(stage)}:\n{tail}"
@@ -306,28 +360,7 @@ class Driver:
             problem = f"is not done, and its jobs were canceled or lost. Their logs are in {jobs}."
         raise ValueError(f"stage {stage.name} {problem}\nRun the same command again to resume.")
 
-    def _check_cancelled(self) -> None:
-        if (self.root / CANCELLED).exists():
-            raise KeyboardInterrupt
-
-    def _is_own_job(self) -> bool:
-        """Return whether this process runs in a job that `_submit_next` submitted."""
-        caller = _caller_shard()
-        own = (self.root / "stages" / NEXT_PHASE).resolve()
-        return caller is not None and caller.path.resolve().is_relative_to(own)
-
-    def _is_continuing(self) -> bool:
-        """Return whether Slurm started this process to continue after a phase, not a user."""
-        caller = _caller_shard()
-        return caller is not None and (self._is_own_job() or caller.waits()[1] > 0)
-
     def _save(self) -> None:
         """Store the phases for `status`, and the list of all stages for `cancel`."""
         self._record.write(self.root)
         write_records(self.root, self._record.stages)
-
-
-def _caller_shard() -> ShardFolder | None:
-    """Return the shard in which this process runs, if there is one."""
-    output = os.environ.get(OUTPUT)
-    return ShardFolder(Path(output).parent) if output else None

@@ -17,7 +17,7 @@ from megadistill.config.fields import Config
 from megadistill.launch.gang import submit_gang
 from megadistill.launch.runtime.heartbeats import create_run
 from megadistill.launch.runtime.processes import start_guard
-from megadistill.launch.runtime.stopping import StopRequest, stop_requests
+from megadistill.launch.runtime.stopping import StopRequest
 from megadistill.launch.slurm import (
     PERSON_PATIENCE_S,
     SlurmSilentError,
@@ -128,13 +128,6 @@ class Gang:
         job = submit_gang(self.config, self.run, name=self.job_name, after=after, behind=behind)
         add_job(self.root, job.job_id)
         return [job.job_id]
-
-    def run_here(self) -> None:
-        """Train on this machine. On a stop request, save the run and raise `KeyboardInterrupt`."""
-        with stop_requests() as stop:
-            self.train(stop)
-        if stop.reason is not None:
-            raise KeyboardInterrupt
 
     def train(self, stop: StopRequest, log: TextIO | None = None) -> None:
         """Train on this machine until the run ends, or until it has been saved after `stop`.

@@ -36,7 +36,6 @@ from pydantic import (
     WrapSerializer,
 )
 
-from megadistill.compat import format_1_shards
 from megadistill.config.stored_split import SHARD_OUTPUT
 from megadistill.launch.runtime.processes import Exit, Processes, last_lines, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
@@ -199,6 +198,11 @@ class ShardFolder:
     def waits_file(self) -> Path:
         return self.path / "waits.json"
 
+    @property
+    def imported_rows_file(self) -> Path:
+        """Position -> row, for the rows that an older version has already computed."""
+        return self.path / "imported-rows.json"
+
     def create(self, shard: Shard[Any], *, afresh: bool = True) -> None:
         """Create the directory with mode 0700. `afresh` clears the earlier failures."""
         root = self.path.parents[1]
@@ -220,8 +224,8 @@ class ShardFolder:
 
     def read(self) -> dict[str, Any]:
         """Return the stored call."""
-        values = json.loads((self.path / "shard.json").read_text())
-        return format_1_shards.upgrade_call(self.path, values)
+        values: dict[str, Any] = json.loads((self.path / "shard.json").read_text())
+        return values
 
     def wait_for(self, jobs: Sequence[str]) -> None:
         """Record that the shard must run again after these jobs have ended."""
@@ -269,8 +273,17 @@ class ShardFolder:
         return self.running_file.exists() and is_locked(self.running_file)
 
 
-def run_shard(path: Path) -> None:
-    """Run one try: call the shard's function, and write `done.json` if it returns."""
+def caller_shard() -> ShardFolder | None:
+    """Return the shard in which this process runs, if there is one."""
+    output = os.environ.get(OUTPUT)
+    return ShardFolder(Path(output).parent) if output else None
+
+
+def run_shard(path: Path, reuse: Callable[[Path, ShardArguments], bool] | None = None) -> None:
+    """Run one try: call the shard's function, and write `done.json` if it returns.
+
+    `reuse` is called first, with the same arguments. If it returns True, it has written the output.
+    """
     folder = ShardFolder(path)
     if folder.done_file.exists():
         return
@@ -285,7 +298,7 @@ def run_shard(path: Path) -> None:
         if folder.done_file.exists():
             return
         start = time.time()
-        if not format_1_shards.reuse_output(folder.output, arguments):
+        if reuse is None or not reuse(folder.output, arguments):
             function(folder.output, arguments)
         done = {"seconds": round(time.time() - start, 3), "host": socket.gethostname()}
         write_atomic(folder.done_file, json.dumps(done))
@@ -336,6 +349,8 @@ class Worker:
     """The time that a terminated try has to save its work."""
     say: Callable[[str], None] = say
     """Receives the worker's lines of output."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    """Additional environment variables of every try. A shard's own take precedence."""
     _processes: Processes = field(default_factory=Processes)
     _running: dict[str, Try] = field(default_factory=dict)
     """The running tries, by process name."""
@@ -365,7 +380,7 @@ class Worker:
         name = values["name"]
         # Shards share cores, so threads that spin while waiting would slow each other down.
         environment = {"OMP_WAIT_POLICY": "PASSIVE", **os.environ, "PYTHONUNBUFFERED": "1"}
-        environment |= values["environment"]
+        environment |= {**self.environment, **values["environment"]}
         environment |= {OUTPUT: str(folder.output), MAY_WAIT: "1" if self.may_wait else ""}
         if self.gpus:
             gpus = tuple(range(slot * self.gpus, (slot + 1) * self.gpus))

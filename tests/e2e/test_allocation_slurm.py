@@ -1,0 +1,139 @@
+"""A pipeline of toy shards and fake trainers, in one job of a real Slurm."""
+
+import json
+import os
+import sys
+import time
+
+import pytest
+
+from megadistill.config.cluster import ClusterConfig, ContainerConfig
+from megadistill.launch import slurm
+from megadistill.launch.runtime.attempts import read_attempts
+from megadistill.launch.workflow import status
+from megadistill.launch.workflow.stages import read_jobs
+from megadistill.rundir import RunDir
+from tests.e2e.local_slurm import ROOT, local_cluster, used_here, wait_until
+from tests.launch.fake_pipeline import shards_then_training, slurm_driver
+from tests.launch.test_submit import make_command
+
+pytestmark = pytest.mark.slurm
+
+FAKE_ROLES = """
+import sys
+if "megadistill.launch.workflow.allocation.training" in sys.orig_argv:
+    from tests.launch.fake_node import QUICK, fake_command, run_node
+    run_node.__kwdefaults__.update(command=fake_command, timeouts=QUICK)
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with local_cluster() as started, used_here(started):
+        yield started
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(FAKE_ROLES)
+    monkeypatch.setenv("PYTHONPATH", f"{tmp_path}:{ROOT}")
+    monkeypatch.setattr(slurm, "WAIT_POLL_S", 0.5)
+    return tmp_path / "out"
+
+
+def site(**settings):
+    return ClusterConfig(exclusive=False, cpus_per_node=1, time_minutes=30, **settings)
+
+
+def start(root, settings, *, wait=False):
+    """Run the pipeline's command, and return its latest job."""
+    driver = slurm_driver(root, settings)
+    driver.run(shards_then_training(root, settings), wait=wait)
+    assert driver.is_finished == wait
+    return list(read_jobs(root / "stages" / "allocation"))[-1]
+
+
+def play(root, part):
+    """Tell the first trainer what to do when it next starts, and return its run."""
+    run = RunDir(root / "runs" / "train")
+    (run.path / "parts").mkdir(parents=True, exist_ok=True)
+    (run.path / "parts" / "trainer-0").write_text(part)
+    return run
+
+
+def wait_for_step(root, run, step):
+    def has_step():
+        state = status.WorkflowState.of(root)
+        assert state.is_active, list(state.errors())
+        return run.read_progress().step >= step
+
+    wait_until(has_step, every_s=1)
+
+
+def test_two_nodes_in_containers_share_the_work_and_requeue_at_the_time_limit(
+    cluster, root, tmp_path, monkeypatch
+):
+    # Like a real image, this one has none of Slurm's commands.
+    image = f'until [[ $1 == image ]]; do shift; done; shift; PATH={tmp_path} exec "$@"'
+    make_command(tmp_path, "apptainer", image)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    container = ContainerConfig(kind="apptainer", image="image", python=sys.executable)
+    settings = site(nodes=2, gpus_per_node=2, container=container)
+    run = play(root, "work 100000")
+    begun = time.time()
+    job = start(root, settings)
+    wait_for_step(root, run, 1)
+    assert start(root, settings) == job
+    assert "Training: step " in status.WorkflowState.of(root).conclusion()
+    places = [file.read_text().split() for file in root.glob("stages/*/shards/*/output/place")]
+    hosts = {host for host, _ in places}
+    assert len(hosts) == 2
+    assert sorted(places) == [[host, gpu] for host in sorted(hosts) for gpu in "01"]
+
+    cluster.call("scancel", "--signal=USR1", job)
+    cluster.wait_for_state(job, "PENDING")
+    queued = time.time()
+    saved = run.read_progress().step
+    play(root, f"work {saved + 2}")
+    state = status.WorkflowState.of(root)
+    assert state.is_queued
+    assert not list(state.errors())
+    cluster.wait_for_state(job, "RUNNING")
+    queued_s = time.time() - queued
+    assert start(root, settings, wait=True) == job
+    assert cluster.state(job) == "COMPLETED"
+    assert [attempt.status for attempt in read_attempts(run)] == ["stopped", "done"]
+    assert run.log_file("trainer-0", 1).read_text().count("step ") == 2
+    seen = [json.loads(file.read_text()) for file in run.path.glob("logs/seen-*.1.json")]
+    assert {role["SLURMD_NODENAME"] for role in seen} == hosts
+    assert len(list(root.rglob("*_submitted.pkl"))) == 1
+    assert len(list(root.glob("stages/meet-*/shards/*/try-*.log"))) == 4
+    spent_s = status.WorkflowState.of(root).record.spent_s
+    assert 0.1 * saved < state.record.spent_s < spent_s < time.time() - begun - queued_s
+
+
+def test_the_job_returns_after_preemption_but_not_after_cancel_or_a_repeated_failure(
+    cluster, root, tmp_path
+):
+    settings = site(scratch=str(tmp_path))
+    run = play(root, "work 100000")
+    job = start(root, settings)
+    wait_for_step(root, run, 1)
+    host = cluster.call("squeue", "--noheader", f"--jobs={job}", "--format=%N")
+    urgent = ("--partition=high", f"--nodelist={host}", "--exclusive", "--output=/dev/null")
+    cluster.call("sbatch", *urgent, "--wrap=true")
+    cluster.wait_for_state(job, "PENDING")
+    assert "saved" in run.log_file("trainer-0", 0).read_text()
+    wait_for_step(root, run, run.read_progress().step + 1)
+
+    assert status.cancel(root) == ([job], True)
+    cluster.wait_for_state(job, "CANCELLED")
+    assert status.WorkflowState.of(root).conclusion().startswith("Stopped")
+
+    play(root, "crash 0")
+    with pytest.raises(ValueError, match=r"(?s)stage train failed.*NoLuckError"):
+        start(root, settings, wait=True)
+    assert [attempt.status for attempt in read_attempts(run)][2:] == ["failed", "failed"]
+    canceled, failed = read_jobs(root / "stages" / "allocation")
+    assert (cluster.state(canceled), cluster.state(failed)) == ("CANCELLED", "FAILED")
+    assert not (tmp_path / f"megadistill-{failed}").exists()

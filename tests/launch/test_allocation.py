@@ -1,0 +1,98 @@
+"""The nodes of a pipeline's job, as threads of the test's process."""
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+
+from megadistill.config.work import LimitsConfig
+from megadistill.launch.runtime.heartbeats import Heartbeats
+from megadistill.launch.runtime.node_context import NodeContext
+from megadistill.launch.runtime.stopping import StopRequest
+from megadistill.launch.runtime.supervisor import Timeouts
+from megadistill.launch.workflow.allocation import job, scheduler
+from megadistill.launch.workflow.allocation.assignments import Inbox, read_work
+from megadistill.launch.workflow.allocation.worker import NodeWorker
+from megadistill.launch.workflow.shards import ShardFolder, Worker
+from megadistill.launch.workflow.stages import ShardedStage
+from tests.launch.test_phases import gang, wait_until
+from tests.launch.test_stages import items_shard
+
+CONTEXT = NodeContext(node=0, num_nodes=2, hosts=("a", "b"), launch_id="7-0", job_id="7")
+
+
+@pytest.fixture
+def nodes(tmp_path, monkeypatch):
+    """The scheduler of two nodes with four GPUs each."""
+    monkeypatch.setattr(scheduler, "POLL_S", 0.005)
+    monkeypatch.setattr(job, "POLL_S", 0.005)
+    inboxes = [Inbox.of(tmp_path, node) for node in range(2)]
+    return scheduler.Scheduler(context=CONTEXT, gpus_per_node=4, inboxes=inboxes)
+
+
+def stage_with(root, *gpus):
+    shards = [replace(items_shard(root, part), gpus=count) for part, count in enumerate(gpus)]
+    limits = LimitsConfig(concurrency=8)
+    return ShardedStage(name="items", root=root / "items", shards=shards, limits=limits)
+
+
+def test_a_shard_waits_until_its_gpus_are_free(nodes, tmp_path):
+    first, second = nodes.inboxes
+
+    def assigned():
+        return [{n: read_work(box.file(n)).gpus for n in box.assigned()} for box in nodes.inboxes]
+
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(
+            nodes.execute, stage_with(tmp_path, 1, 2, 2, None), StopRequest(), None
+        )
+        try:
+            wait_until(lambda: 2 in first.assigned())
+            time.sleep(0.05)
+            assert assigned() == [{0: (0,), 2: (2, 3)}, {1: (0, 1)}]
+            second.report_end(1, "")
+            wait_until(lambda: 3 in second.assigned())
+            assert assigned()[1][3] == (0, 1, 2, 3)
+        finally:
+            first.report_end(0, "disk full")
+        with pytest.raises(ValueError, match="a: disk full"):
+            running.result()
+
+
+def test_a_stage_that_is_larger_than_the_job_is_an_error(nodes, tmp_path):
+    with pytest.raises(ValueError, match=r"items needs .* 8 GPU"):
+        nodes.execute(stage_with(tmp_path, 8), StopRequest(), None)
+    with pytest.raises(ValueError, match="big needs 3 node"):
+        nodes.execute(gang(tmp_path, "big", cluster={"nodes": 3}), StopRequest(), None)
+
+
+@pytest.mark.parametrize(
+    ("node", "restarts", "expected"), [(0, 0, ["7"]), (1, 0, ["7"]), (0, 3, [])]
+)
+def test_a_silent_node_requeues_the_job_up_to_the_limit(
+    nodes, tmp_path, monkeypatch, node, restarts, expected
+):
+    def work(worker, folders):
+        if folders == [command]:
+            nodes.execute(stage_with(tmp_path, 0, 0), worker.stop, None)
+
+    requeued = []
+    command = ShardFolder(tmp_path)
+    monkeypatch.setattr(job, "requeue", requeued.append)
+    monkeypatch.setattr(job, "TIMEOUTS", Timeouts(silence_s=0.2))
+    monkeypatch.setattr(Worker, "work", work)
+    other = Heartbeats(directory=tmp_path, node=1 - node)
+    other.post(other.heartbeat, every_s=0)
+    survivor = job.AllocatedNode(
+        root=tmp_path,
+        context=replace(CONTEXT, node=node, restarts=restarts),
+        heartbeats=Heartbeats(directory=tmp_path, node=node),
+        worker=NodeWorker(inbox=nodes.inboxes[node], gpus_per_node=4, saving_s=1),
+        max_attempts=3,
+        started_at=time.monotonic(),
+    )
+    outcome = survivor.follow() if node else survivor.lead(command, StopRequest())
+    survivor.worker.close()
+    assert f"node {1 - node} " in outcome.message
+    assert (outcome.status, requeued) == ("stopped", expected)
