@@ -7,7 +7,7 @@ from megadistill.algorithms.fp8_budget import over_budget
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.megatron.loading import precision_of
 from megadistill.trainer.collect import Batch, OnPolicyCollector
-from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.startup import check_first_batch, first_batch_problem
 from megadistill.trainer.state import RunState
 from megadistill.trainer.timing import timed
@@ -15,7 +15,7 @@ from megadistill.trainer.timing import timed
 log = logging.getLogger(__name__)
 
 
-def check_fp8_scores(parts: Parts, state: RunState) -> tuple[RunState, dict[str, float]]:
+def check_fp8_scores(parts: TrainerParts, state: RunState) -> tuple[RunState, dict[str, float]]:
     """Compare FP8 scores with bf16 scores every `checks.fp8_every` steps.
 
     Returns the run state and the measured errors. If an error exceeds its budget, all models score
@@ -40,7 +40,9 @@ def check_fp8_scores(parts: Parts, state: RunState) -> tuple[RunState, dict[str,
     return _fall_back(parts, state, message), metrics
 
 
-def check_first_scores(parts: Parts, state: RunState, batch: Batch) -> tuple[RunState, Batch]:
+def check_first_scores(
+    parts: TrainerParts, state: RunState, batch: Batch
+) -> tuple[RunState, Batch]:
     """Compare the student's scores of the first sampled batch with the rollout engines'.
 
     The error budget covers gaps, in which the student's and the teacher's rounding partly cancel,
@@ -66,7 +68,7 @@ def check_first_scores(parts: Parts, state: RunState, batch: Batch) -> tuple[Run
     return _fall_back(parts, state, message), batch
 
 
-def _fall_back(parts: Parts, state: RunState, message: str) -> RunState:
+def _fall_back(parts: TrainerParts, state: RunState, message: str) -> RunState:
     """Score in bf16 for the rest of the run, or raise `CheckError` if the config refuses that."""
     if parts.config.checks.fp8_over_budget == "refuse":
         raise CheckError(f"{message}. Set checks.fp8_over_budget=bf16 to score in bf16 instead.")

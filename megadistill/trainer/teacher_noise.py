@@ -12,7 +12,7 @@ from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.report.noise import describe_noise
 from megadistill.rollout.seeds import seed_for
 from megadistill.trainer.first_rank import from_first_rank
-from megadistill.trainer.parts import Parts, make_room
+from megadistill.trainer.parts import TrainerParts, make_room
 from megadistill.trainer.teachers import Question, Teachers
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import FloatArray, Rollout, ScoreRequest
@@ -29,7 +29,7 @@ MIN_NOISE = 1e-5
 
 
 def measure_noise(
-    parts: Parts, pools: Mapping[str, PromptPool], views: TeacherViews, *, is_new: bool
+    parts: TrainerParts, pools: Mapping[str, PromptPool], views: TeacherViews, *, is_new: bool
 ) -> dict[str, float]:
     """Measure and log how much of each served teacher's gap is rounding.
 
@@ -63,7 +63,7 @@ def measure_noise(
     return metrics
 
 
-def _sample(parts: Parts, pools: Mapping[str, PromptPool], teacher: str) -> list[Rollout]:
+def _sample(parts: TrainerParts, pools: Mapping[str, PromptPool], teacher: str) -> list[Rollout]:
     """Sample a few short responses to the teacher's prompts, without affecting the training."""
     config = parts.config
     assert config.rollout is not None
@@ -79,7 +79,7 @@ def _sample(parts: Parts, pools: Mapping[str, PromptPool], teacher: str) -> list
     )
 
 
-def _logprobs(parts: Parts, teacher: str, questions: Sequence[Question]) -> list[FloatArray]:
+def _logprobs(parts: TrainerParts, teacher: str, questions: Sequence[Question]) -> list[FloatArray]:
     """Score the same responses on every rank. Unaligned tokens get NaN."""
     whole = WholeBatch(parts.engine)
     asked = parts.teachers
