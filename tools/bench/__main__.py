@@ -9,6 +9,7 @@ BENCHMARKS = {
     "families": "a forward and backward pass of each model family, against transformers",
     "fit": "the closed-form fit, in forward passes",
     "head": "the fused LM head, against bare matmuls and other libraries",
+    "long_run": "the CPU time and memory of step 10,000, against those of step 100",
     "passes": "the student's forward passes, and shared prefixes",
     "scale": "host time, host memory and simulated GPU idle time as the batch grows",
     "scale.idle_search": "the simulated GPU-hours of each rollout policy",

@@ -158,7 +158,7 @@ def run_config(case: Case, folder: Path) -> RunConfig:
     )
 
 
-def write_model(case: Case, directory: Path) -> None:
+def write_model(case: Case, directory: Path, seed: int = 0) -> None:
     """Write a one-layer Llama with random weights, which is narrow but for its hidden size."""
     settings = {
         "model_type": "llama",
@@ -174,7 +174,7 @@ def write_model(case: Case, directory: Path) -> None:
     }
     directory.mkdir()
     (directory / "config.json").write_text(json.dumps(settings))
-    random = np.random.default_rng(0)
+    random = np.random.default_rng(seed)
     weights = {
         name: random.normal(0, 0.02, shape).astype(np.float16)
         for name, shape in tensor_shapes(read_spec(directory)).items()

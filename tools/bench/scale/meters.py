@@ -40,6 +40,11 @@ class PeakMemory:
         return status["VmHWM"] - status["RssFile"] - status["RssShmem"] - self.baseline_mib
 
 
+def resident_mib() -> float:
+    """Return the process's anonymous resident memory."""
+    return _status_mib()["RssAnon"]
+
+
 def _status_mib() -> dict[str, float]:
     lines = (line.split() for line in Path("/proc/self/status").read_text().splitlines())
     return {words[0].rstrip(":"): int(words[1]) / 1024 for words in lines if words[-1] == "kB"}
