@@ -17,10 +17,12 @@ from megadistill.launch.layout import layout
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.workflow.commands import fill
+from megadistill.planning.gpus import local_gpu, requested_gpu
 from megadistill.preflight import (
     check_heldout_sizes,
     heldout_sections,
     machine_problems,
+    memory_warnings,
     setting_problems,
     used_pools,
 )
@@ -75,6 +77,9 @@ def check_run(
         problems += setting_problems(config)
     elif not is_done:
         problems += machine_problems(config)
+        gpu = (local_gpu if context and config.on_gpu else requested_gpu)(config.cluster)
+        for warning in memory_warnings(config, gpu.hardware.memory):
+            log.warning("Warning: %s", warning)
         # Reading all of the data is slow, so do it only once everything else has passed.
         config = run.as_begun(config)
         if prompts:

@@ -7,18 +7,16 @@ from pathlib import Path
 import torch
 import vllm
 from vllm.config import WeightTransferConfig
-from vllm.engine.arg_utils import EngineArgs
 from vllm.outputs import RequestOutput
 from vllm.sampling_params import RequestOutputKind
-from vllm.v1.engine.llm_engine import LLMEngine
 
 from megadistill.convert.weight_checks import check_before_serving
 from megadistill.convert.weight_files import weight_map
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.rollout.backend.model_files import eos_token_ids, read_model_config
 from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_start import start_vllm
 from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
-from megadistill.rollout.backend.vllm_wrappers import register_text_model
 
 QUEUED = 4
 """Number of unfinished requests to keep in the engine, in multiples of `max_num_seqs`.
@@ -46,8 +44,7 @@ class VllmBatch:
         if not settings.gpu:
             # OMP_NUM_THREADS has no effect if torch was imported before it was set.
             torch.set_num_threads(settings.limits.threads)
-        register_text_model(settings.model)
-        self._engine = LLMEngine.from_engine_args(EngineArgs(str(settings.model), **arguments))
+        self._engine = start_vllm({"model": str(settings.model), **arguments})
 
     def generate(
         self, requests: Iterable[BatchRequest], sampling: SamplingParams

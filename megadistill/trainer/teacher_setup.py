@@ -48,7 +48,7 @@ def open_teachers(
                 servers = TeacherServers.connect(run, config, name, replica.index)
                 served[name] = ServedTeacher(servers)
             elif teacher.endpoint is not None and replica.is_leader:
-                endpoint = TeacherEndpoint(name, teacher.endpoint)
+                endpoint = TeacherEndpoint.of_replica(config, name, replica.count)
                 served[name] = ServedTeacher(endpoint)
                 if replica.index == 0:
                     check_endpoint(endpoint, views.tokenizers.get(name, tokenizer))

@@ -5,8 +5,7 @@ import os
 from pathlib import Path
 
 STEP_TOKENS = {"LLM_CLASS": 16384, "OPENAI_API_SERVER": 8192}
-"""The default `max_num_batched_tokens` by usage context. Any other context gets the fallback."""
-FALLBACK_STEP_TOKENS = 2048
+"""The default `max_num_batched_tokens` by usage context."""
 MAX_BIASED_TOKENS = 1024
 
 
@@ -19,7 +18,9 @@ def check_engine(arguments, context):
     is_block_fp8 = "weight_block_size" in (config.get("quantization_config") or {})
     if is_block_fp8 and os.environ.get("VLLM_USE_DEEP_GEMM") != "0":
         raise RuntimeError("DeepGEMM found no nvcc to compile its kernels with.")
-    budget = arguments.max_num_batched_tokens or STEP_TOKENS.get(context, FALLBACK_STEP_TOKENS)
+    if context not in STEP_TOKENS:
+        raise RuntimeError(f"In the usage context {context}, a step has only 2,048 tokens.")
+    budget = arguments.max_num_batched_tokens or STEP_TOKENS[context]
     if budget < arguments.max_num_seqs:
         raise RuntimeError(f"max_num_batched_tokens ({budget}) is less than max_num_seqs.")
 

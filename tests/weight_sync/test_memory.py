@@ -7,6 +7,8 @@ import pytest
 import torch
 import transformers
 
+from megadistill import check_run
+from megadistill.config import ConfigError
 from megadistill.convert.families import parse_spec
 from megadistill.planning.suggest import problems
 from megadistill.preflight import memory_warnings
@@ -66,3 +68,11 @@ def test_plan_reports_it():
     gemma = replace(llama, student=parse_spec(E4B.to_dict()))
     assert "weight sync" not in " ".join(problems(llama))
     assert "weight sync needs 10.5 GiB" in " ".join(problems(gemma))
+
+
+@pytest.mark.parametrize(("gpu", "fits"), [("h100", True), ("l40s", False)])
+def test_preflight_uses_the_requested_gpu(tmp_path, caplog, gpu, fits):
+    E4B.save_pretrained(tmp_path)
+    with pytest.raises(ConfigError, match=r"student\.path"):  # It has no weights.
+        check_run(on_gpu({"path": str(tmp_path)}), [f"cluster.gpu_type={gpu}"])
+    assert ("rollout.memory_fraction" not in caplog.text) == fits

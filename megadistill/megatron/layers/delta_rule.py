@@ -4,6 +4,7 @@ Shape legend: A tokens of all sequences, G key heads, H value heads, K and V the
 """
 
 import inspect
+import os
 from collections.abc import Sequence
 from itertools import accumulate
 
@@ -26,6 +27,7 @@ def fused_delta_rule(inputs: Inputs, lengths: Sequence[int]) -> Tensor:
     """Run flash-linear-attention's kernels on all sequences at once."""
     from fla.ops.gated_delta_rule import chunk_gated_delta_rule  # noqa: PLC0415 - GPUs only
 
+    prefer_triton_kernels()
     bounds = torch.tensor([0, *accumulate(lengths)])
     outputs: Tensor
     outputs, _ = chunk_gated_delta_rule(
@@ -35,6 +37,14 @@ def fused_delta_rule(inputs: Inputs, lengths: Sequence[int]) -> Tensor:
         cu_seqlens_cpu=bounds,
     )
     return outputs[0]
+
+
+def prefer_triton_kernels() -> None:
+    """Keep the backward pass on Hopper from using TileLang, which needs nvcc and g++."""
+    from fla.utils import TRITON_ABOVE_3_7_1  # noqa: PLC0415 - GPUs only
+
+    if TRITON_ABOVE_3_7_1:  # fla refuses older versions there, whose gradients are wrong.
+        os.environ.setdefault("FLA_TILELANG", "0")
 
 
 def torch_delta_rule(inputs: Inputs, lengths: Sequence[int]) -> Tensor:
