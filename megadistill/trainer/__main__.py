@@ -11,6 +11,7 @@ import sys
 import traceback
 from pathlib import Path
 
+from megadistill.launch.runtime.final_errors import mark_if_final
 from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
 from megadistill.rundir import RunDir
 from megadistill.support.imports import quick_imports
@@ -40,6 +41,7 @@ def main() -> int:
     except (ValueError, OSError) as error:  # Usually a problem that the user can fix.
         file = run.log_file(f"trainer-{os.environ.get('RANK', '0')}", _attempt())
         file.with_suffix(".traceback").write_text(traceback.format_exc())
+        mark_if_final(error, file, _attempt())
         sys.stderr.write(f"megadistill: {error}\n")
         return MISTAKE
     except Exception:

@@ -28,7 +28,7 @@ from megadistill.rundir import is_whole
 from megadistill.trainer import startup
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.export import export_final, export_step
-from megadistill.trainer.fp8_check import check_fp8_scores
+from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
 from megadistill.trainer.guard import Guard
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import pending_share
@@ -68,7 +68,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
             # the algorithm turn the scores into token weights. If FP8 scores have become too
             # inaccurate, fall back to bf16 first.
             state, metrics = check_fp8_scores(parts, state)
-            batch = collect(parts, step)
+            state, batch = check_first_scores(parts, state, collect(parts, step))
 
             # 2. Step. Balance the selected samples over the replicas, run the forward and backward
             # passes, and update the weights. The guard skips the update if the loss or the
@@ -122,8 +122,6 @@ def collect(parts: TrainerParts, step: int) -> Batch:
     batch = parts.collector.collect(step)
     prefetch_teacher(parts, step + 1)
     check_alignment(batch.selection.metrics, parts.config.checks)
-    if step == 0 or batch.checks_engines:
-        startup.check_first_batch(batch.selection.metrics, parts.config.checks)
     return batch
 
 
@@ -221,7 +219,7 @@ def fill_student_logprobs(
     shard |= with_trained_logprobs(batch, result)
     selection = select(algorithm, shard, parts.replica)
     if first or batch.checks_engines:
-        startup.check_first_batch(selection.metrics, parts.config.checks)
+        startup.check_first_batch(selection.metrics, parts.config.checks, parts.config.rollout)
     metrics = {**batch.metrics, **selection.metrics}
     return replace(batch, selection=selection, scored=list(shard.values()), metrics=metrics)
 

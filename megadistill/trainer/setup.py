@@ -20,6 +20,7 @@ from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
 from megadistill.megatron.engine import Engine
+from megadistill.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
@@ -47,9 +48,6 @@ from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
-
-TEXTS_WAIT_S = 3600.0
-"""How long to wait for another run that is sampling the same held-out texts, in seconds."""
 
 
 def assemble(run: RunDir) -> tuple[TrainerParts, RunState]:

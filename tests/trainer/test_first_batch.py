@@ -8,6 +8,7 @@ import pytest
 from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.trainer.fp8_check import check_first_scores
 from tests.trainer.test_loop import FakeTrainer, attempt, numbers
+from tests.trainer.test_sharded import assert_same_run, train_on
 
 pytestmark = pytest.mark.megatron  # The loop imports the real engine's type.
 
@@ -81,3 +82,11 @@ def test_an_fp8_kv_cache_is_named(tmp_path):
     with pytest.raises(CheckError, match=r"0\.1250.*rollout\.kv_cache_dtype=auto") as raised:
         checked(stage)
     assert "not sampling" not in str(raised.value)
+
+
+def test_a_sharded_run_falls_back_and_its_first_checkpoint_remembers_that(tmp_path):
+    settings = {"steps": 1, "checks": {"fp8_every": 0}, "optimizer": {"lr": 0.01}, **FP8}
+    (bf16,) = train_on(1, tmp_path / "bf16", **settings)
+    assert_same_run(train_on(3, tmp_path / "fp8", use_fp8, **settings)[0].run, bf16.run)
+    (resumed,) = train_on(1, tmp_path / "fp8", **settings)
+    assert (resumed.state.step, resumed.state.scores_fp8) == (1, False)
