@@ -112,6 +112,7 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
         network=1e9,
         cores=cores,
         decode_s=CPU_DECODE_S[precision != "fp32" and multiplies_bf16()],
+        provenance="",
         **CPU_SHARES,
     )
 
