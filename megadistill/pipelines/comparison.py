@@ -228,8 +228,8 @@ class Comparison:
             work_s = max(work_s, machine.generation_s(rows, self._domain_lengths))
         return machine.shards_s(1, work_s)
 
-    def measure_s(self, num_models: int, split: Split) -> float:
-        """Estimate the duration of `measure_stage`."""
+    def measure_s(self, num_models: int, split: Split, *, with_base: bool = False) -> float:
+        """Estimate the duration of `measure_stage`. A test always includes the base model."""
         machine = self.machine
         general = self._general_lengths
         work_s = machine.generation_s(self.sizes.domain_rows[split], self._domain_lengths)
@@ -238,7 +238,8 @@ class Comparison:
             self.sizes.general_rows[split], general.prompt + general.response
         )
         work_s += reading_s if estimators.sampled else 0.0
-        kl_s = machine.group_s(num_models, 2 * reading_s) if estimators.full_vocabulary else 0.0
+        num_kls = num_models - (with_base or split == "test")
+        kl_s = machine.group_s(num_kls, 2 * reading_s) if estimators.full_vocabulary else 0.0
         room = self.sizes.general_thought_tokens
         opening = SHORT_SHARE * (general.longest - room)
         openings = Lengths(
@@ -249,7 +250,7 @@ class Comparison:
         work_s += machine.generation_s(self.sizes.general_rows[split], openings)
         work_s += machine.generation_s(SAMPLES if split == "test" else 0, general)
         answering_s = machine.group_s(num_models, work_s)
-        is_parallel = 2 * num_models <= machine.workers
+        is_parallel = num_models + num_kls <= machine.workers
         return max(answering_s, kl_s) if is_parallel else answering_s + kl_s
 
     def benchmarks_s(self, num_models: int) -> float:

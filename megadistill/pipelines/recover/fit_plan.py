@@ -168,7 +168,7 @@ def _seconds(
     return {
         "prepare": max(comparison.answers_s() + merge_s(machine), fits.answers_s()),
         "fit 1": fits.round_s(1),
-        "measure": comparison.measure_s(TESTED_MODELS, "validation"),
+        "measure": comparison.measure_s(TESTED_MODELS, "validation", with_base=True),
         "fit 2": has_second * fits.round_s(2),
         "validate fit 2": has_second * one_model_s,
         "refit": 0.0,

@@ -180,7 +180,7 @@ class Recovery:
         name = name or key.replace(" ", "-")
         paths = self.comparison.measurable(name, paths)
         stage = self.comparison.measure_stage(name, paths, "validation")
-        modeled_s = self.comparison.measure_s(len(models), "validation")
+        modeled_s = self.comparison.measure_s(len(models), "validation", with_base="base" in models)
         yield self.timeline.phase(key, title, [stage] if paths else [], modeled_s=modeled_s)
         results = measurements(stage, paths)
         self._inputs = self._inputs or {one: results[one] for one in ("base", "specialist")}

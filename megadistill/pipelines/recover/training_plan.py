@@ -315,7 +315,7 @@ def _seconds(config: RecoverConfig, comparison: Comparison, plan: TrainingPlan) 
     seconds = {
         "prepare": comparison.answers_s()
         + average_s * math.ceil(len(plan.shares) / machine.workers),
-        "measure": comparison.measure_s(2 + len(plan.shares), "validation"),
+        "measure": comparison.measure_s(2 + len(plan.shares), "validation", with_base=True),
         "prompts": sampling_s(
             machine,
             plan.prompts,

@@ -249,7 +249,8 @@ def _seconds(
             f"validate {method}": comparison.measure_s(plan.checkpoints, "validation"),
         }
 
-    seconds = {"base": comparison.answers_s() + comparison.measure_s(1, "validation")}
+    base_s = comparison.measure_s(1, "validation", with_base=True)
+    seconds = {"base": comparison.answers_s() + base_s}
     if "sft" in plan.fits:
         seconds |= run_seconds("sft")
     if plan.fit_rounds:
