@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.forking.proxy import COLD
+
 MEDIA_ERRORS = {
     "torchvision": 'RuntimeError("operator torchvision::nms does not exist")',
     "torchaudio": 'OSError("Could not load this library: _torchaudio.so")',
@@ -27,6 +29,7 @@ def break_media_packages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     packages = folder / "broken-packages"
     for name, error in MEDIA_ERRORS.items():
         write_package(packages, name, f"raise {error}\n")
+    monkeypatch.setenv(COLD, "megadistill")  # Every process must survive its own imports.
     monkeypatch.setenv("PYTHONPATH", str(packages), prepend=os.pathsep)
     # vLLM skips the subprocess that inspects a model if its cache has the answer.
     monkeypatch.setenv("VLLM_CACHE_ROOT", str(folder / "vllm-cache"))

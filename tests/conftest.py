@@ -15,14 +15,15 @@ from hypothesis import HealthCheck, settings
 import tests.site.sitecustomize  # noqa: F401 - speeds up this process too
 from megadistill.cli.hub import SMALL_ENCODER, SMALL_MODEL
 from megadistill.resolve import resolve
+from tests.e2e.local_slurm import stop_shared_cluster
 from tests.emulator.environment import missing as missing_emulator
 
-pytest_plugins = ["tests.tiers", "tests.file_times"]
+pytest_plugins = ["tests.tiers", "tests.file_times", "tests.forking.plugin"]
 
 SLURM_DAEMONS = ("munged", "slurmctld", "slurmd")
 SITE = str(Path(__file__).with_name("site"))
 LONGEST_FILE = Path(__file__).parent / "megatron" / "test_layouts.py"
-"""It keeps one worker busy for a third of the suite's time, so it starts first."""
+"""It starts first, since it would otherwise keep one worker busy after the others have finished."""
 
 
 # Before any other module of the tests, a folder's conftest.py included, imports torch, transformers or wandb.
@@ -38,6 +39,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_sessionfinish() -> None:
+    stop_shared_cluster()
     gc.unfreeze()  # Triton would report its frozen objects as leaks.
 
 

@@ -41,6 +41,6 @@ def pytest_terminal_summary(terminalreporter, config):
     least_s = 0 if config.get_verbosity() > 0 else MIN_SECONDS
     files = [file for file, seconds in _wall_s.most_common() if seconds >= least_s]
     if len(files) > 1:
-        terminalreporter.section("seconds per file: wall, and CPU without daemons and Slurm jobs")
+        terminalreporter.section("seconds per file: wall, and CPU without forks, daemons and jobs")
         for file in files:
             terminalreporter.write_line(f"{_wall_s[file]:6.0f} {_cpu_s[file]:6.0f}  {file}")

@@ -1,4 +1,4 @@
-"""A Slurm of four nodes on this host that a test module starts for itself."""
+"""Slurm clusters of four nodes on this host: one per test process, or one for a single file."""
 
 import os
 import random
@@ -8,8 +8,9 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -109,3 +110,37 @@ def local_cluster(**environment: str) -> Iterator[Cluster]:
     finally:
         cluster.call(str(LOCAL_CLUSTER), "stop")
         shutil.rmtree(state)
+
+
+_shared = ExitStack()
+
+
+@contextmanager
+def shared_cluster(**environment: str) -> Iterator[Cluster]:
+    """Lend this process's cluster to a test that neither changes Slurm's settings nor harms nodes.
+
+    `environment` is what its jobs see besides. A cluster that is left busy or unhealthy is replaced.
+    """
+    if not _is_idle(_start_shared_cluster()):
+        stop_shared_cluster()
+    cluster = _start_shared_cluster()
+    try:
+        yield Cluster(environment=cluster.environment | environment)
+    finally:
+        if not _is_idle(cluster):
+            stop_shared_cluster()
+
+
+def stop_shared_cluster() -> None:
+    _start_shared_cluster.cache_clear()
+    _shared.close()
+
+
+@cache
+def _start_shared_cluster() -> Cluster:
+    return _shared.enter_context(local_cluster())
+
+
+def _is_idle(cluster: Cluster) -> bool:
+    states = cluster.call("sinfo", "--noheader", "--format=%T")
+    return states == "idle" and not cluster.call("squeue", "--noheader")

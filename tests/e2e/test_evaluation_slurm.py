@@ -13,7 +13,7 @@ import yaml
 from megadistill.config import EvaluateConfig, dump, parse
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.launch.workflow.stages import read_jobs
-from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
+from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
 from tests.evaluate.test_evaluation import medqa_row
 from tests.inference.scripted import Endpoint, endpoint_tree
 
@@ -24,7 +24,7 @@ SHARED = {"exclusive": False, "cpus_per_node": 1, "time_minutes": 30, "signal_se
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with local_cluster() as started, used_here(started):
+    with shared_cluster() as started, used_here(started):
         yield started
 
 

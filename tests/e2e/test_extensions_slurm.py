@@ -10,7 +10,7 @@ import yaml
 import megadistill
 from megadistill.metrics import read_metrics
 from megadistill.verify.small_run import WORDS, make_models, write_run
-from tests.e2e.local_slurm import local_cluster, used_here
+from tests.e2e.local_slurm import shared_cluster, used_here
 from tests.extensions.conftest import project  # noqa: F401 - a fixture
 from tests.extensions.helpers import command, custom, remove_module, write_examples, write_module
 from tests.inference.scripted import Endpoint, endpoint_tree
@@ -22,7 +22,7 @@ SITE = {"partition": "main", "exclusive": False, "time_minutes": 30, "signal_sec
 
 @pytest.fixture(scope="module")
 def cluster():
-    with local_cluster() as started, used_here(started):
+    with shared_cluster() as started, used_here(started):
         yield started
 
 

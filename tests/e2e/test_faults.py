@@ -32,6 +32,7 @@ from tests.e2e.local_slurm import Cluster, local_cluster, used_here
 from tests.tiers import runs_all
 
 pytestmark = [
+    pytest.mark.cold,
     pytest.mark.slurm,
     pytest.mark.vllm,
     pytest.mark.megatron,

@@ -15,7 +15,7 @@ import pytest
 
 from megadistill.config import RefineConfig, dump, parse
 from megadistill.launch.workflow.stages import read_jobs
-from tests.e2e.local_slurm import ROOT, Cluster, local_cluster, wait_until
+from tests.e2e.local_slurm import ROOT, Cluster, shared_cluster, wait_until
 from tests.inference.scripted import Endpoint, endpoint_tree
 from tests.refine.test_pipeline import good_model
 from tests.refine.world import PAIRS, World, echo_or_stray, make_world
@@ -64,7 +64,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     (tmp_path / "site").mkdir()
     (tmp_path / "site" / "sitecustomize.py").write_text(SCRIPTED)
     path = os.pathsep.join([str(tmp_path / "site"), str(ROOT)])
-    with local_cluster(PYTHONPATH=path) as started:
+    with shared_cluster(PYTHONPATH=path) as started:
         yield started
 
 

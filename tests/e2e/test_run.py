@@ -21,7 +21,8 @@ from megadistill.verify.small_run import (
     train_command,
     write_run,
 )
-from tests.e2e.local_slurm import local_cluster
+from tests.e2e.local_slurm import shared_cluster
+from tests.forking.proxy import COLD
 
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "own_run.py"
 
@@ -40,7 +41,8 @@ def said(folder: Path) -> str:
     """What the Python example of the documentation says of the run `undisturbed`, of one trainer process."""
     kept = {"every": 1, "keep": 2, "export_every": 2}
     config = write_run(folder, "undisturbed", steps=5, checkpoint=kept)
-    return finish(start([sys.executable, str(EXAMPLE), str(config)]))
+    # This run starts cold, so the comparisons with it also show that forking changes no number.
+    return finish(start(["env", f"{COLD}=megadistill", sys.executable, str(EXAMPLE), str(config)]))
 
 
 @pytest.fixture(scope="module")
@@ -149,7 +151,7 @@ def test_a_slurm_job_on_four_nodes_gives_the_losses_of_one_process(
 ) -> None:
     config = write_run(folder, "parallel", parallel={"pp": 2, "dp": 2})
     run = RunDir(folder / "runs" / "parallel")
-    with local_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
+    with shared_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
         job = cluster.call(
             *("sbatch", "--parsable", f"--output={folder}/job.log"),
             *("slurm/camopd_medical.sh", str(config)),

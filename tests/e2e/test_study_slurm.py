@@ -11,7 +11,7 @@ import yaml
 from megadistill.launch.workflow.staged_work import cancel, read_plan
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import WORDS, make_model, save_model
-from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
+from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
 from tests.tiny import sft_tree
 
 pytestmark = [pytest.mark.slurm, pytest.mark.megatron]
@@ -21,7 +21,7 @@ STEPS = 12
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    with local_cluster(OMP_NUM_THREADS="1") as started, used_here(started):
+    with shared_cluster(OMP_NUM_THREADS="1") as started, used_here(started):
         yield started
 
 

@@ -16,7 +16,8 @@ from megadistill.rollout.store import read_rows
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import finish, losses, start, train_command
 from tests.e2e.faults import MODULES, same_rollouts
-from tests.e2e.local_slurm import local_cluster, wait_until
+from tests.e2e.local_slurm import shared_cluster, wait_until
+from tests.forking.proxy import COLD
 from tests.trainer.teacher_world import logprobs, run_tree, save
 from tests.trainer.test_teachers import PARITY
 from tests.vocabularies import TEXTS, byte_level
@@ -106,7 +107,8 @@ def test_rewarded_groups_stay_whole_while_other_responses_are_carried_alone(loca
 def test_a_slurm_job_whose_teacher_dies_resumes_exactly(folder, local):
     run = RunDir(folder / "slurm")
     log = folder / "job.log"
-    with local_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
+    cold = {COLD: MODULES["teacher"]}  # Suspending a proxy would not stop its fork.
+    with shared_cluster(MEGADISTILL_PYTHON=sys.executable, **cold) as cluster:
         job = cluster.call(
             *("sbatch", "--parsable", "--nodes=2", f"--output={log}", "--open-mode=append"),
             *("slurm/camopd_medical.sh", str(write_config(folder, "slurm"))),

@@ -1,4 +1,4 @@
-"""Three branches with three teachers, one of another size: on Slurm, and resumed after a kill."""
+"""Three branches with three teachers, one of another size: killed locally, and resumed on Slurm."""
 
 import sys
 from collections import Counter
@@ -14,7 +14,6 @@ from megadistill.metrics import read_metrics
 from megadistill.report.page import write_page
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import (
-    finish,
     kill_when,
     losses,
     make_model,
@@ -25,13 +24,15 @@ from megadistill.verify.small_run import (
     write_prompts,
     write_run,
 )
-from tests.e2e.local_slurm import local_cluster
+from tests.e2e.local_slurm import shared_cluster
 from tests.tiny import Tree
 
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 
 BRANCHES = ("general", "medical", "law")
-NUM_STEPS = 4
+NUM_STEPS = 6
+SAVED_STEP = 3
+REPEATED_STEPS = (4, 5)
 
 
 @pytest.fixture(scope="module")
@@ -81,20 +82,38 @@ def write_family(folder: Path, name: str) -> Path:
         batch={"size": 6, "responses": 2, "micro_batch_tokens": 64},
         parallel={"dp": 2},
         evaluate={"every": 0},
+        checkpoint={"every": SAVED_STEP},
     )
 
 
 @pytest.fixture(scope="module")
-def on_slurm(folder: Path) -> RunDir:
-    config = write_family(folder, "slurm")
-    with local_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
+def before_kill(folder: Path) -> Tree:
+    """The steps that a local run had taken beyond its checkpoint when it was killed."""
+    run = RunDir(folder / "runs" / "three")
+    files = [run.rollout_file(step) for step in REPEATED_STEPS]
+
+    def has_logged() -> bool:
+        is_written = is_whole(run.checkpoint(SAVED_STEP)) and all(map(Path.exists, files))
+        return is_written and len(losses(run)) >= REPEATED_STEPS[-1]
+
+    kill_when(start(train_command(write_family(folder, "three"))), has_logged)
+    steps = repeated_steps(run)
+    for file in files:
+        file.unlink()  # The resumed run must write its own.
+    return steps
+
+
+@pytest.fixture(scope="module")
+def on_slurm(folder: Path, before_kill: Tree) -> RunDir:
+    config = folder / "three.yaml"
+    with shared_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
         job = cluster.call(
             *("sbatch", "--parsable", f"--output={folder}/job.log"),
             *("slurm/camopd_medical.sh", str(config)),
         )
         cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=800)
         assert cluster.state(job) == "COMPLETED", (folder / "job.log").read_text()[-4000:]
-    return RunDir(folder / "runs" / "slurm")
+    return RunDir(folder / "runs" / "three")
 
 
 @pytest.mark.slurm
@@ -131,19 +150,18 @@ def test_the_report_page_shows_all_three_branches(on_slurm: RunDir, tmp_path: Pa
 
 @pytest.mark.slurm
 @pytest.mark.timeout(1800)
-def test_a_kill_changes_neither_draws_nor_losses(folder: Path, on_slurm: RunDir) -> None:
-    config = write_family(folder, "killed")
-    run = RunDir(folder / "runs" / "killed")
-    kill_when(start(train_command(config)), lambda: is_whole(run.checkpoint(2)))
-    finish(start(train_command(config)))
-    assert losses(run) == losses(on_slurm)
-    assert draws(run) == draws(on_slurm)
+def test_a_kill_changes_neither_draws_nor_losses(
+    folder: Path, before_kill: Tree, on_slurm: RunDir
+) -> None:
+    assert f"resuming after step {SAVED_STEP}" in (folder / "job.log").read_text()
+    assert repeated_steps(on_slurm) == before_kill
 
 
-def draws(run: RunDir) -> list[list[tuple[str, str, float]]]:
-    """(branch, prompt, score) of every rollout of every step."""
-    tables = [pq.read_table(run.rollout_file(step)) for step in range(1, NUM_STEPS + 1)]
-    return [
-        [(row["branch"], row["prompt_id"], row["score"]) for row in table.to_pylist()]
-        for table in tables
-    ]
+def repeated_steps(run: RunDir) -> Tree:
+    """Read the losses of `REPEATED_STEPS`, and the branch, prompt and score of their rollouts."""
+    columns = ["branch", "prompt_id", "score"]
+    tables = [pq.read_table(run.rollout_file(step), columns=columns) for step in REPEATED_STEPS]
+    return {
+        "losses": [losses(run)[step - 1] for step in REPEATED_STEPS],
+        "draws": [table.to_pylist() for table in tables],
+    }

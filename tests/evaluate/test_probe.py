@@ -18,7 +18,7 @@ from megadistill.trainer.rollout_log import store_rollouts
 from megadistill.trainer.state import RunState, save
 from megadistill.types import Sample, TokenSpan
 from megadistill.verify.small_run import make_models, write_run
-from tests.e2e.local_slurm import local_cluster, used_here, wait_until
+from tests.e2e.local_slurm import shared_cluster, used_here, wait_until
 from tests.megatron.ranks import nll, scored_by
 from tests.report.runs import write_rows
 from tests.test_cli import run_cli
@@ -65,7 +65,7 @@ def kept(run: RunDir, step: int) -> dict[str, float]:
 
 @pytest.mark.slurm
 def test_every_checkpoint_is_probed_by_a_task_of_an_array(run: RunDir) -> None:
-    with local_cluster(OMP_NUM_THREADS="1") as cluster, used_here(cluster):
+    with shared_cluster(OMP_NUM_THREADS="1") as cluster, used_here(cluster):
         assert run_cli("probe", str(run.path), "--samples=5", "--every", "--jobs") == 0
         wait_until(lambda: not cluster.call("squeue", "--noheader"), every_s=1)
     assert kept(run, 3)["domain/norm"] > 0

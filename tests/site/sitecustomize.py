@@ -10,7 +10,10 @@ import marshal
 import os
 import sys
 from importlib.machinery import PathFinder
+from importlib.util import source_hash
 from pathlib import Path
+
+_CACHE = Path(__file__).with_name("__pycache__")
 
 gc.set_threshold(200_000)
 
@@ -19,6 +22,34 @@ gc.set_threshold(200_000)
 def _skip_final_collections():
     if "triton" not in sys.modules:  # It would report its uncollected objects as leaks.
         gc.freeze()
+
+
+def _store(cache, value):
+    if os.access(cache.parent, os.W_OK):
+        partial = cache.with_suffix(f".{os.urandom(8).hex()}")
+        partial.write_bytes(marshal.dumps(value))
+        partial.replace(cache)
+
+
+def _cache_docstrings(extraction):
+    """Store the docstrings of each config class's fields, under the hash of its source file.
+
+    pydantic would otherwise tokenize and parse all these classes at the start of every command.
+    """
+    extract = extraction.extract_docstrings_from_cls
+
+    def cached_extract(cls, use_inspect=False):
+        if not cls.__module__.startswith("megadistill.config."):
+            return extract(cls, use_inspect)
+        source = source_hash(Path(sys.modules[cls.__module__].__file__).read_bytes()).hex()
+        cache = _CACHE / f"{cls.__qualname__}-{source}.marshal"
+        if cache.exists():
+            return marshal.loads(cache.read_bytes())
+        if docstrings := extract(cls, use_inspect):
+            _store(cache, docstrings)
+        return docstrings
+
+    extraction.extract_docstrings_from_cls = cached_extract
 
 
 def _cache_scan(import_utils):
@@ -30,7 +61,7 @@ def _cache_scan(import_utils):
     source = Path(import_utils.__file__)
     models = source.parents[1] / "models"
     installation = f"{source.stat().st_ino}-{source.stat().st_ctime_ns}"
-    cache = Path(__file__).with_name("__pycache__") / f"transformers-{installation}.marshal"
+    cache = _CACHE / f"transformers-{installation}.marshal"
 
     def cached_scan(path):
         if Path(path) not in (models, models / "__init__.py"):
@@ -38,10 +69,7 @@ def _cache_scan(import_utils):
         if cache.exists():
             return marshal.loads(cache.read_bytes())
         structure = scan(path)
-        if os.access(cache.parent, os.W_OK):
-            partial = cache.with_suffix(f".{os.urandom(8).hex()}")
-            partial.write_bytes(marshal.dumps(structure))
-            partial.replace(cache)
+        _store(cache, structure)
         return structure
 
     import_utils.create_import_structure_from_path = cached_scan
@@ -71,6 +99,7 @@ def _patch_language_once(interpreter):
 
 
 _PATCHES = {
+    "pydantic._internal._docs_extraction": _cache_docstrings,
     "transformers.utils.import_utils": _cache_scan,
     "triton.runtime.interpreter": _patch_language_once,
 }
@@ -95,3 +124,20 @@ class _Patcher:
 
 
 sys.meta_path.insert(0, _Patcher)
+
+
+def _hand_over_to_fork_server():
+    """Let `tests/forking` run this command, if it can. In that case, this does not return."""
+    is_ours = " ".join(sys.orig_argv[1:3]).startswith(("-m megadistill", "-m tests.forking."))
+    if not is_ours or "_MEGADISTILL_FORK_SOCKET" not in os.environ:
+        return
+    sys.path.insert(0, str(Path(__file__).parents[2]))
+    from tests.forking.proxy import hand_over
+
+    del sys.path[0]
+    hand_over()
+
+
+# Another sitecustomize that imports this one, such as the emulator's, needs a cold start.
+if __name__ == "sitecustomize":
+    _hand_over_to_fork_server()

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.launch.runtime.final_errors import is_final
 from megadistill.rundir import RunDir
 from tests.tiny import make_config, make_tokenizer, sft_tree, write_model_config
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.cold]
 
 
 def test_a_user_error_prints_one_line_and_saves_the_traceback_to_a_file(tmp_path: Path) -> None:
@@ -23,7 +24,7 @@ def test_a_user_error_prints_one_line_and_saves_the_traceback_to_a_file(tmp_path
     run.create(make_config(sft_tree(student={"path": str(student)})))
     done = subprocess.run(
         [sys.executable, "-m", "megadistill.trainer", str(run.path)],
-        env={**os.environ, "MEGADISTILL_ATTEMPT": "3"},
+        env={**os.environ, "MEGADISTILL_ATTEMPT": "0"},
         capture_output=True,
         text=True,
         check=False,
@@ -33,5 +34,6 @@ def test_a_user_error_prints_one_line_and_saves_the_traceback_to_a_file(tmp_path
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"megadistill: student.path: {student} ")
     assert "chat template" in line
-    traceback = (run.path / "logs" / "trainer-0.3.traceback").read_text()
+    traceback = (run.path / "logs" / "trainer-0.0.traceback").read_text()
     assert "common_tokenizer" in traceback
+    assert is_final(run.log_file("trainer-0", 0))

@@ -1,0 +1,87 @@
+"""The commands that are forked, and the imports that their servers do in advance.
+
+Each function imports under the same conditions as the process that it prepares.
+"""
+
+import json
+import os
+import warnings
+from importlib import import_module
+from pathlib import Path
+
+MODULES = {
+    "megadistill.trainer": "trainer",
+    "megadistill.trainer.probe": "probe",
+    "megadistill.rollout.vllm_server": "engine",
+    "megadistill.rollout.teacher_server": "engine",
+    "tests.forking.example": "random_generator",
+}
+SHARDS = {
+    "megadistill.evaluate.generating": "engine",
+    "megadistill.evaluate.heldout_metrics": "engine",
+    "megadistill.fitting.answers": "engine",
+    "megadistill.pipelines.averages": "transformers",
+    "megadistill.pipelines.fits": "transformers",
+    "megadistill.pipelines.measuring": "engine",
+    "megadistill.prepare.candidates": "engine",
+    "megadistill.refine.diagnosing": "engine",
+    "megadistill.refine.rewriting": "engine",
+}
+"""By the module of the shard's function. The package's other shards get `command_line`."""
+
+
+def preload_for(command):
+    """Name the function that prepares `python -m COMMAND`, or return None if there is none."""
+    if command[:2] != ["megadistill", "shard"]:
+        return MODULES.get(command[0])
+    try:
+        entry = json.loads(Path(command[-1], "shard.json").read_text())["entry"]
+    except (OSError, ValueError, KeyError):
+        return None
+    if not entry.startswith("megadistill."):  # The tests' own shards check how processes end.
+        return None
+    return SHARDS.get(entry.partition(":")[0], "command_line")
+
+
+def command_line():
+    import_module("megadistill.cli")
+
+
+def transformers():
+    from megadistill.support.imports import quick_imports
+
+    command_line()
+    with quick_imports("sklearn"):
+        import_module("transformers.models.auto.modeling_auto")
+        import_module("transformers.modeling_utils")
+
+
+def trainer():
+    from megadistill.support.imports import quick_imports
+
+    with quick_imports("sklearn", "wandb"):
+        import_module("megadistill.trainer.loop")
+        import_module("megadistill.trainer.setup")
+        import_module("transformers.models.auto.tokenization_auto")
+    import_module("megadistill.report.effect")  # For the model card of the export.
+
+
+def probe():
+    import_module("megadistill.megatron.engine")
+    import_module("megadistill.evaluate.probe_runs")
+
+
+def engine():
+    from megadistill.rollout.backend.vllm_arguments import unused_by_vllm, vllm_environment
+    from megadistill.support.imports import quick_imports
+
+    os.environ.update(vllm_environment(int(os.environ.get("OMP_NUM_THREADS", "1")), gpu=False))
+    warnings.simplefilter("ignore", FutureWarning)
+    with quick_imports(*unused_by_vllm(gpu=False)):
+        import_module("megadistill.rollout.backend.cpu_cache")
+        import_module("megadistill.rollout.backend.vllm_engine")
+        import_module("vllm.v1.worker.cpu_worker")
+
+
+def random_generator():
+    import_module("numpy.random")
