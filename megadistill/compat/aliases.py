@@ -537,6 +537,7 @@ NAMES: dict[str, dict[str, str]] = {
     "support.gloo": {"PIECE": "CHUNK_NUMEL"},
     "trainer": {"main": "trainer.__main__:main"},
     "trainer.loop": {
+        "Parts": "compat.trainer_parts:Parts",
         "check_own": "trainer.export:check_own_export",
         "complete": "fill_student_logprobs",
         "counting": "trainable_samples",
@@ -544,7 +545,9 @@ NAMES: dict[str, dict[str, str]] = {
         "look_ahead": "prefetch_teacher",
         "publish_step": "trainer.weight_sync:sync_weights",
     },
+    "trainer.parts": {"Parts": "compat.trainer_parts:Parts"},
     "trainer.setup": {
+        "Parts": "compat.trainer_parts:Parts",
         "publish_student": "trainer.weight_sync:send_student",
         "scored_together": "scoring_chunk_tokens",
     },

@@ -319,8 +319,9 @@ class ChecksConfig(Config):
     `refuse` to continue. The training pass stays in FP8.
     """
     max_skipped_steps: NaturalInt = 0
-    """Maximum number of consecutive steps to skip, without updating weights, because the loss or
-    gradient is non-finite or spikes. One more saves a checkpoint and stops the run.
+    """Maximum number of a branch's consecutive steps to skip, without updating weights, because the
+    loss or gradient is non-finite or spikes. One more saves a checkpoint and stops the run, unless
+    the spikes have settled at a new level. A non-finite step also counts other branches' skips.
     """
     max_spike: PositiveFloat | None = None
     """Spike threshold for the loss and the gradient norm, in median absolute deviations above the

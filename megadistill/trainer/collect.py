@@ -176,6 +176,7 @@ class OnPolicyCollector:
         )
         if sampler is not None:
             sampler.pools_at = lambda step: {self._branches[b].pool for b in self._sampled(step)}
+            sampler.scheduler.branches_at = self._sampled
 
     def collect(self, step: int) -> Batch:
         times: dict[str, float] = {}
@@ -319,7 +320,7 @@ class OnPolicyCollector:
         return [
             prompt
             for branch, drawn in positions.items()
-            for prompt in DrawnPrompt.draw(self._pools[self._branches[branch].pool], drawn)
+            for prompt in DrawnPrompt.draw(self._pools[self._branches[branch].pool], drawn, branch)
             for _ in range(repeats)
         ]
 
@@ -367,8 +368,8 @@ class OnPolicyCollector:
         """Fetch and score the step's rollouts in chunks as they finish.
 
         Returns this replica's by their position in the batch, which is in prompt order. Rollouts
-        carried over from earlier steps come last. Each belongs to the branch that draws from its
-        pool.
+        carried over from earlier steps come last, and keep their branch. Releases up to 0.3 did not
+        save it, so theirs go to the first branch that draws from their pool.
         """
         branch_by_pool = {self._branches[name].pool: name for name in reversed(branch_of)}
         loads = [0] * self.replica.count
@@ -379,7 +380,9 @@ class OnPolicyCollector:
             with timed(times, "time/rollout"):
                 tickets, is_last_chunk = self._take_tickets(step)
                 branches = {
-                    index: branch_of[index] if index < len(branch_of) else branch_by_pool[t.pool]
+                    index: branch_of[index]
+                    if index < len(branch_of)
+                    else t.branch or branch_by_pool[t.pool]
                     for index, t in tickets.items()
                 }
                 lengths = {

@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from importlib import import_module
-from typing import cast
 
 from megadistill.algorithms import OnPolicy, Supervised
 from megadistill.config import RunConfig
@@ -63,13 +61,6 @@ class TrainerParts:
         self.engine.close()
         if self.metrics is not None:
             self.metrics.close()
-
-
-def __getattr__(name: str) -> type[TrainerParts]:
-    """Provide `Parts`, the assignable class of earlier releases."""
-    if name != "Parts":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return cast(type[TrainerParts], import_module("megadistill.compat.trainer_parts").Parts)
 
 
 def shares_gpus(config: RunConfig) -> bool:

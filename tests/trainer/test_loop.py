@@ -460,6 +460,31 @@ def test_a_run_resumed_between_weight_syncs_samples_from_the_restored_weights(
     assert [row["policy_version"] for row in rows] == [5, 6, 6]
 
 
+@pytest.mark.parametrize("max_staleness", [0, 1])
+def test_carried_responses_keep_their_branch_in_a_shared_pool(
+    tmp_path: Path, max_staleness: int
+) -> None:
+    """The pool's eight prompts are drawn in two steps, with a resume between them."""
+    branches = {name: {"pool": "general", "teacher": name} for name in OFFSETS}
+    settings: Tree = {
+        "algorithm": {"kind": "mopd", "branches": branches},
+        "rollout": {
+            "tail": "carry",
+            "max_staleness": max_staleness,
+            "carry": {"after": 0.5, "max_carries": 1},
+        },
+        "steps": 2,
+    }
+    stopped = attempt(tmp_path, **settings)
+    stopped.run.request_stop("asked")
+    assert stopped.train().rows[-1]["rollout/carried"] == 2
+    run = attempt(tmp_path, **settings).train().run
+    rows = [row for file in run.rollout_files() for row in pq.read_table(file).to_pylist()]
+    drawn = [prompt.id for prompt in POOLS["general"].draw(0, 8)]
+    expected = dict(zip(drawn, ["general", "general", "domain", "domain"] * 2, strict=True))
+    assert {row["prompt_id"]: row["branch"] for row in rows} == expected
+
+
 def test_responses_keep_their_branch_after_a_skipped_step(tmp_path: Path) -> None:
     """Prompts are drawn a step ahead, by shares that change with every step."""
     stage = attempt(tmp_path, **LEARNING["velocity"], **AHEAD, steps=12)

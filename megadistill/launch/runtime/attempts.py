@@ -25,7 +25,7 @@ from megadistill.launch.runtime.heartbeats import (
 )
 from megadistill.launch.runtime.node_context import command_output
 from megadistill.launch.runtime.roles import Launch
-from megadistill.metrics import read_metrics
+from megadistill.metrics import recent_metrics
 from megadistill.rundir import RunDir
 from megadistill.support.json_files import read_as, read_json
 
@@ -116,7 +116,7 @@ def last_activity_time(run: RunDir) -> float:
 
 def _silence_limit_s(run: RunDir, has_begun: bool) -> float:
     """Return how long trainers may write nothing: several times the slowest recent step."""
-    recent_rows = read_metrics(run.metrics_file)[-LAST_STEPS:] if has_begun else []
+    recent_rows = recent_metrics(run.metrics_file, LAST_STEPS) if has_begun else []
     times = [
         row["time/step"] + row.get("time/evaluate", 0.0)
         for row in recent_rows
