@@ -18,7 +18,7 @@ from megadistill.data.tokens.teacher_view import teacher_tokenizer
 from megadistill.data.tokens.tokenizer import answer_end, load_tokenizer
 from megadistill.data.tokens.tokenizer_files import check_same_end
 from megadistill.data.tokens.vocabularies import Vocabulary, can_stop_at, describe_tokens
-from megadistill.launch.runtime.final_errors import CheckError
+from megadistill.launch.runtime.final_errors import CheckError, KernelError
 from megadistill.preflight import check_heldout_sizes, check_teacher_ids, model_problems
 from megadistill.resolve import resolve, teacher_directory
 from megadistill.rewards.checks import check_rewards
@@ -143,7 +143,7 @@ def check_vocabularies(
         mass = float(np.exp(top.logprobs_RK.astype(np.float64)).sum())
         num_ids = len(np.unique(top.ids_RK[(top.ids_RK >= 0) & (top.ids_RK < size)]))
         if num_ids != size or not abs(mass - 1) <= MASS_TOLERANCE:  # NaN also fails.
-            raise CheckError(
+            raise KernelError(
                 f"{name}: padded vocabulary rows have nonzero probability. {num_ids} of its {size} "
                 f"token ids have a total probability of {mass:.6f}; expected all of them to sum "
                 f"to 1 (within {MASS_TOLERANCE})."
@@ -183,7 +183,7 @@ def check_packing(
         limits = PACKING_LIMITS[(model.precision or config.precision) == "fp32"]
         for other_R, limit in zip(others, limits, strict=True):
             if not (change := float(np.abs(packed_R - other_R).mean())) <= limit:  # NaN also fails.
-                raise CheckError(
+                raise KernelError(
                     f"{name}: a sequence's log-probs change by {change:.3g} on average ({limit} "
                     "allowed) with the sequences that are packed beside it, so a kernel ignores "
                     "their boundaries. Run `megadistill verify` on this machine."

@@ -5,10 +5,10 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from megadistill.config import ConfigError
 from megadistill.config.capabilities import equal_teacher_problems
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.report.noise import describe_noise
 from megadistill.rollout.seeds import seed_for
 from megadistill.trainer.first_rank import from_first_rank
@@ -35,7 +35,7 @@ def measure_noise(
 
     The trainer cannot load every served model, so the difference between vLLM and the trainer is
     measured on the student, which both have. The teacher's own noise is the change of its scores
-    with the batch. In a new run, raises `ConfigError` if a branch would select by noise.
+    with the batch. In a new run, raises `CheckError` if a branch would select by noise.
 
     Must be called on all ranks.
     """
@@ -56,7 +56,7 @@ def measure_noise(
         metrics |= {f"noise/{name}/{kind}": value for kind, value in noise.items()}
         is_noise = noise["gap"] <= MIN_SIGNAL * max(noise["engines"], noise["batching"], MIN_NOISE)
         if is_noise and is_new and (problems := list(equal_teacher_problems(config, name))):
-            raise ConfigError("\n".join([*problems, describe_noise(name, noise)]))
+            raise CheckError("\n".join([*problems, describe_noise(name, noise)]))
         if parts.engine.is_writer:
             warning = " The gap is at the level of the noise." if is_noise else ""
             log.info("%s%s", describe_noise(name, noise), warning)

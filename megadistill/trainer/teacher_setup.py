@@ -12,6 +12,7 @@ from megadistill.convert.families import num_shared_ids, vocabulary_size
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes
+from megadistill.launch.runtime.final_errors import CheckError, UnreachableError
 from megadistill.rollout.pool.connection import EngineError
 from megadistill.rollout.teachers.client import ServedTeacher, TeacherServers
 from megadistill.rollout.teachers.endpoint import TeacherEndpoint
@@ -80,7 +81,7 @@ def check_endpoint(endpoint: TeacherEndpoint, tokenizer: PreTrainedTokenizerBase
     try:
         endpoint.max_model_len()  # A wrong model name gets its own message.
     except EngineError as error:  # At startup, the cause is usually a wrong URL.
-        raise ConfigError(str(error)) from None
+        raise UnreachableError(str(error)) from None
     texts = list(_probe_texts(tokenizer))
     for text, found in zip(texts, endpoint.tokenize(texts), strict=True):
         if found != (expected := tokenizer.encode(text, add_special_tokens=False)[1:]):
@@ -114,12 +115,12 @@ def _endpoint_context(config: RunConfig, name: str, endpoint: TeacherEndpoint) -
 
 
 def check_alignment(metrics: Mapping[str, float], limits: ChecksConfig) -> None:
-    """Raise `ConfigError` if a teacher with its own tokenizer scored too little of a batch."""
+    """Raise `CheckError` if a teacher with its own tokenizer scored too little of a batch."""
     for key, value in metrics.items():
         branch, _, quantity = key.partition("/")
         is_aligned = quantity.removeprefix("fixed/") == "aligned_fraction"
         if is_aligned and value < limits.min_aligned_fraction:
-            raise ConfigError(
+            raise CheckError(
                 f"checks.min_aligned_fraction: the teacher of branch {branch!r} could score "
                 f"{value:.0%} of the student's tokens, expected at least "
                 f"{limits.min_aligned_fraction:.0%}. The two tokenizers cut this text too "

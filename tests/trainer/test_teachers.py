@@ -11,6 +11,7 @@ from rich.console import Console
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.config import ConfigError
+from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.report.page import write_page
 from megadistill.report.status import show
 from megadistill.trainer import teacher_setup
@@ -125,7 +126,7 @@ def test_a_top_k_loss_with_another_tokenizer_is_finite_and_positive(trained):
 
 
 def test_a_low_aligned_fraction_stops_the_run(trained):
-    with pytest.raises(ConfigError, match=r"min_aligned_fraction.*'main'.*99%"):
+    with pytest.raises(CheckError, match=r"min_aligned_fraction.*'main'.*99%"):
         trained("other", changes={"checks": {"min_aligned_fraction": 0.99}}, tokenizer="own")
 
 
@@ -168,7 +169,7 @@ def test_top_k_ids_that_only_a_served_teacher_has_are_left_out(trained, models):
 
 def test_selection_by_the_gaps_to_a_served_copy_of_the_student_is_rejected(trained, models):
     shutil.copytree(models / "student", models / "copy")
-    with pytest.raises(ConfigError, match=r"main\.mass: found 0\.6.*equals the student"):
+    with pytest.raises(CheckError, match=r"main\.mass: found 0\.6.*equals the student"):
         trained("copy", METHODS["selected"], serve={})
 
 

@@ -15,12 +15,22 @@ class CheckError(ConfigError, RuntimeError):
     """
 
 
+class KernelError(ConfigError, RuntimeError):
+    """Wrong scores in a check that every attempt runs. On resume, the cause may be a faulty GPU."""
+
+
+class UnreachableError(ConfigError):
+    """A configured server that does not answer. It may still be starting, so this is not final."""
+
+
 def mark_if_final(error: Exception, log: Path, attempt: int) -> None:
     """Mark the role that writes `log` if `error` would also end the next attempt.
 
     A `ConfigError` is final only in a run's first attempt. Later, the same settings have usually
-    worked before, so the cause may be an endpoint or a file system that is briefly unavailable.
+    worked before, so the cause may be a faulty node or a file system that is briefly unavailable.
     """
+    if isinstance(error, UnreachableError):
+        return
     if isinstance(error, CheckError) or (isinstance(error, ConfigError) and attempt == 0):
         _marker(log).touch()
 
