@@ -13,7 +13,7 @@ from megadistill.config import EvaluateConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate.pipeline import Evaluation
 from megadistill.inference.staging import uses_gpu
-from megadistill.launch.workflow.staged_work import write_plan
+from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.config_edits import generated, revise
 from megadistill.pipelines.workspace import Workspace

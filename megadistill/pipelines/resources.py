@@ -85,7 +85,8 @@ def training_needs(machine: Machine, plan: recover_plan.TrainingPlan) -> Needs:
     """Estimate the needs of a method of `recover` that only trains."""
     model = _model_bytes(machine)
     trials = len(plan.rates) if len(plan.rates) > 1 else 0
-    at_once = trials if machine.config.slurm else min(trials, plan.trials_at_once)
+    is_parallel = machine.config.slurm and machine.config.cluster.separate_jobs
+    at_once = trials if is_parallel else min(trials, plan.trials_at_once)
     # Trials keep their checkpoints until all have ended, and each has only one.
     trial = (
         _checkpoint_bytes(machine, plan.trial_fit) + (WEIGHT_COPIES if at_once > 1 else 1) * model

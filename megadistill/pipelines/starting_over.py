@@ -13,8 +13,8 @@ from megadistill.config import ConfigError
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.readers.files import files_of
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.workflow.phase_records import LOCK, PHASES
-from megadistill.launch.workflow.staged_work import PLAN
+from megadistill.launch.workflow.phase_records import PHASES
+from megadistill.launch.workflow.records import LOCK, PLAN
 from megadistill.pipelines.preparation.checks import RECOVER_FLAGS, SPECIALIZE_FLAGS
 from megadistill.pipelines.preparation.inputs_record import (
     CONFIG_FILE,

@@ -9,8 +9,9 @@ import yaml
 from megadistill.launch import gang
 from megadistill.launch.runtime.node import open_run
 from megadistill.launch.workflow.campaign import Campaign
-from megadistill.launch.workflow.staged_work import cancel, read_states
 from megadistill.launch.workflow.stages import read_jobs
+from megadistill.launch.workflow.status import read_states
+from megadistill.launch.workflow.submit import cancel
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import settings
 from tests.launch.fake_node import fake_task

@@ -11,8 +11,8 @@ import pytest
 import yaml
 
 from megadistill.config import EvaluateConfig, dump, parse
-from megadistill.launch.workflow.staged_work import read_states
 from megadistill.launch.workflow.stages import read_jobs
+from megadistill.launch.workflow.status import read_states
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
 from tests.evaluate.test_evaluation import medqa_row
 from tests.inference.scripted import Endpoint, endpoint_tree

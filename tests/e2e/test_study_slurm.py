@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from megadistill.launch.workflow.staged_work import cancel, read_plan
+from megadistill.launch.workflow.records import read_plan
+from megadistill.launch.workflow.submit import cancel
 from megadistill.rundir import RunDir
 from megadistill.verify.small_run import WORDS, make_model, save_model
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until

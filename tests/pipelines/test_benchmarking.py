@@ -14,7 +14,7 @@ from megadistill.config.core_yaml import read_yaml, write_yaml
 from megadistill.config.inference import ServedConfig
 from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import read_items
-from megadistill.launch.workflow.staged_work import run_stages
+from megadistill.launch.workflow.local import run_stages
 from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.report.figures import all_series
 from tests.inference.scripted import ScriptedEngine

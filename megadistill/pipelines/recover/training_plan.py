@@ -324,7 +324,8 @@ def _seconds(config: RecoverConfig, comparison: Comparison, plan: TrainingPlan) 
         ),
     }
     if len(plan.rates) > 1:
-        turns = 1 if config.slurm else math.ceil(len(plan.rates) / plan.trials_at_once)
+        is_parallel = config.slurm and config.cluster.separate_jobs
+        turns = 1 if is_parallel else math.ceil(len(plan.rates) / plan.trials_at_once)
         seconds["trials"] = turns * (machine.run_start_s + plan.trial_steps * plan.trial_fit.step_s)
         seconds["validate trials"] = comparison.measure_s(len(plan.rates), "validation")
     exports = 3 if config.method == "camopd" else 1

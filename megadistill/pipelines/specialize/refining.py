@@ -17,7 +17,7 @@ from megadistill.convert.families import ModelSpec
 from megadistill.data.records import trainable_turns
 from megadistill.data.split import stable_hash
 from megadistill.evaluate.matching import metric_title
-from megadistill.launch.workflow.staged_work import write_plan
+from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.machine import Machine, spec_of
