@@ -66,7 +66,7 @@ class Prompt:
     chat: ChatOptions = field(default_factory=ChatOptions)
     """The chat template's inputs besides the messages."""
     target: Target | None = None
-    """The tokens to train on, which follow `token_ids`. It is set by `data.targets.with_target`."""
+    """The tokens to train on, which follow `token_ids`. `data.tokens.targets` sets them."""
     columns: Mapping[str, Any] = field(default_factory=dict)
     """The row's other fields as JSON values, if a reward function may need them."""
 

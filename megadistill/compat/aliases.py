@@ -433,6 +433,7 @@ NAMES: dict[str, dict[str, str]] = {
     "pipelines.running": {"WORK_FOLDERS": "pipelines.starting_over:WORK_FOLDERS"},
     "pipelines.specialize": {
         "BASE_LABEL": "pipelines.specialize.pipeline:BASE_LABEL",
+        "COMMENTS": "pipelines.specialize.pipeline:COMMENTS",
         "RunLength": "pipelines.specialize.pipeline:RunLength",
         "Specialization": "pipelines.specialize.pipeline:Specialization",
         "log": "pipelines.specialize.pipeline:log",

@@ -109,7 +109,7 @@ def similarities(
 
 
 class SentenceEncoder:
-    """An `SentenceEmbedder` backed by a sentence-transformers model."""
+    """A `SentenceEmbedder` backed by a sentence-transformers model."""
 
     def __init__(self, config: FilterConfig, *, gpu: bool, threads: int = 1) -> None:
         os.environ["TOKENIZERS_PARALLELISM"] = "false"

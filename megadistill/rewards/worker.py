@@ -1,7 +1,7 @@
 """A process that runs one reward function: `python -m megadistill.rewards.worker DESCRIPTOR`.
 
 It receives the function's config and then responses over the socket `DESCRIPTOR`, and answers each
-with an `RewardResult`. It exits when the socket is closed.
+with a `RewardResult`. It exits when the socket is closed.
 """
 
 import random
