@@ -14,6 +14,11 @@ WINDOW = 16
 """The number of a branch's recent steps that define a spike. Detection starts once it is full."""
 LEVEL_STEPS = 3
 """The number of a branch's latest spikes that must agree to count as a lasting change."""
+MAX_RISE = 3.0
+"""The limit on all of a branch's lasting changes together, as a multiple of its level before them.
+
+Skipped steps change no weights, so the spikes of a model that has diverged agree too.
+"""
 
 Steps = list[list[float]]
 """The loss and the gradient norm of some steps, oldest first. A non-finite step has no values."""
@@ -34,18 +39,25 @@ class Guard:
         """Each branch's latest accepted steps."""
         self._streaks: dict[str, Steps] = dict(state.get("streaks", {}))
         """The steps that each branch has skipped since its last accepted one."""
+        self._origins: dict[str, Steps] = dict(state.get("origins", {}))
+        """Each branch's accepted steps before its first lasting change."""
 
     def state(self) -> dict[str, Any]:
         """Return the JSON state that a resumed run needs. It is empty for most runs."""
-        state = {"skipped": self._skipped, "seen": dict(self._seen), "streaks": dict(self._streaks)}
+        state = {
+            "skipped": self._skipped,
+            "seen": dict(self._seen),
+            "streaks": dict(self._streaks),
+            "origins": dict(self._origins),
+        }
         return {name: value for name, value in state.items() if value}
 
     def accepts(self, branch: str, loss: float, grad_norm: float) -> bool:
         """Return whether to take the step.
 
         Raises `FloatingPointError` if the branch has already skipped `checks.max_skipped_steps`
-        of its steps in a row, unless its spikes have settled at a new level. For a non-finite
-        step, consecutive skips of any branches count too.
+        of its steps in a row, unless its spikes have settled at a moderate level. For a
+        non-finite step, consecutive skips of any branches count too.
         """
         streak = self._streaks.get(branch, [])
         try:
@@ -59,13 +71,7 @@ class Guard:
             if len(streak) < self._config.max_skipped_steps or not self._is_level(branch, latest):
                 self._skip(branch, values, spike, len(streak))
                 return False
-            log.warning(
-                "Branch %s has settled at a loss of about %.4g and a gradient norm of about %.4g. "
-                "Its steps are taken again, and spikes are now measured from that level.",
-                branch,
-                *values,
-            )
-            self._seen[branch] = _moved_to(self._seen[branch], latest)
+            self._adapt(branch, latest, spike)
         if self._config.max_spike is not None:
             self._seen[branch] = [*self._seen.get(branch, []), values][-WINDOW:]
         self._skipped = 0
@@ -86,6 +92,30 @@ class Guard:
         self._skipped += 1
         self._streaks[branch] = [*self._streaks.get(branch, []), values]
         log.warning("Skipping this step. %s", error)
+
+    def _adapt(self, branch: str, level: Steps, spike: FloatingPointError) -> None:
+        """Measure later spikes from `level`, or raise `spike` if it has risen over `MAX_RISE`."""
+        assert self._config.max_spike is not None
+        origin = self._origins.get(branch, self._seen[branch])
+        for value, (center, deviation) in zip(level[-1], _spreads(origin), strict=True):
+            # A loss can be centered on zero, where only its noise gives a scale.
+            scale = max(abs(center), self._config.max_spike * deviation)
+            if scale and value > center + MAX_RISE * scale:
+                spike.add_note(
+                    f"A lasting rise from {center:.4g} to {value:.4g} suggests that the run has "
+                    "diverged. Train again with a lower optimizer.lr, or resume with "
+                    "checks.max_spike=null if you expect this rise."
+                )
+                raise spike
+        log.warning(
+            "Branch %s has settled at a loss of about %.4g and a gradient norm of about %.4g. "
+            "Its steps are taken again, and spikes are now measured from that level.",
+            branch,
+            *level[-1],
+        )
+        self._seen[branch] = _moved_to(self._seen[branch], level)
+        if self._seen[branch]:  # A history without noise is no baseline.
+            self._origins[branch] = origin
 
     def _find_spike(self, branch: str, values: Sequence[float]) -> FloatingPointError | None:
         """Describe a value that is over `max_spike` median absolute deviations above its median."""

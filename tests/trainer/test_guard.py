@@ -59,10 +59,28 @@ def domain_decisions(norms):
             yield is_accepted
 
 
-@pytest.mark.parametrize("level", [1.6, 50.0])
+@pytest.mark.parametrize("level", [1.6, 3.5])
 def test_a_lasting_rise_becomes_the_level_from_which_spikes_are_measured(level) -> None:
     decisions = list(domain_decisions([level] * 3 + [3 * level] + [level] * 20))
     assert decisions == [False, False, True, False] + [True] * 20
+
+
+@pytest.mark.parametrize("levels", [[4.5], [1e6], [1.7, 1.7**2, 1.7**3]])
+def test_a_diverging_run_stops_although_its_spikes_agree(levels) -> None:
+    """The norm can change only after an accepted step, because a skipped one updates nothing."""
+    decisions = domain_decisions([level for level in levels for _ in range(3)])
+    expected = ([False, False, True] * len(levels))[:-1]
+    assert [next(decisions) for _ in expected] == expected
+    with pytest.raises(FloatingPointError, match=r"checks\.max_spike=null"):
+        next(decisions)
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.01])
+def test_a_loss_that_was_centered_on_zero_can_settle_at_a_new_level(noise) -> None:
+    guard = Guard(ChecksConfig(max_skipped_steps=2, max_spike=20), {})
+    for step, (_, norm) in enumerate(USUAL):
+        assert guard.accepts("all", noise * (-1) ** step, norm)
+    assert [guard.accepts("all", 0.5, 6.0) for _ in range(4)] == [False, False, True, True]
 
 
 @pytest.mark.parametrize("norms", [[math.nan] * 3, [2.0, 4.0, 8.0], [2.0, math.inf, 2.0]])
