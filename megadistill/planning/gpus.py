@@ -60,7 +60,7 @@ def local_gpu(cluster: ClusterConfig) -> Gpu:
 def listed_gpu(line: str, cluster: ClusterConfig) -> Gpu:
     """Describe the GPU in a line from nvidia-smi. `cluster.gpu_memory_gb` takes precedence."""
     name, _, rest = line.partition(",")
-    size = re.match(r" *(\d+) MiB", rest)  # It is "[N/A]" for unified memory and with MIG.
+    size = re.match(r"\s*(\d+)\sMiB", rest)  # It is "[N/A]" for unified memory and with MIG.
     memory = 1e9 * cluster.gpu_memory_gb if cluster.gpu_memory_gb else size and int(size[1]) * MIB
     card = _gpu(name, memory)
     return card if memory else replace(card, assumption=_assumption(name, card.hardware))

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.planning.gpus import card_of, listed_gpu
+from megadistill.planning.gpus import Gpu, card_of, listed_gpu, requested_gpu
 from megadistill.planning.hardware import Hardware
 from megadistill.support.escaping import single_line
 from megadistill.support.json_files import as_kind, read_json
@@ -33,10 +33,10 @@ class _Machine:
 class _Report:
     """The parts of `verify.json` or `bug-report.json` that the planner reads."""
 
-    device: str
+    device: Literal["cpu", "cuda"]
     hardware: _Machine
-    rates: dict[str, Annotated[float, Field(ge=1, lt=1e20)]] = field(default_factory=dict)
-    """FLOPs or bytes per second, by key of `RATES`."""
+    rates: dict[str, Annotated[float, Field(ge=1e5, lt=1e20)]] = field(default_factory=dict)
+    """FLOPs or bytes per second, by key of `RATES`. The minimum rejects TFLOP/s and GB/s."""
 
 
 def unusable_device(device: str, gpus: Sequence[str]) -> str | None:
@@ -71,7 +71,7 @@ def measured_gpu(path: Path, cluster: ClusterConfig) -> Hardware:
     if not rates:
         raise ValueError(f"--rates: {file} holds no rates. {ADVICE}")
     gpu = listed_gpu(report.hardware.gpus[0], cluster)
-    if card_of(cluster.gpu_type) not in (None, card_of(gpu.name)):
+    if not _is_requested(gpu, cluster):
         raise ValueError(
             f"cluster.gpu_type: found {cluster.gpu_type!r}, but {file} was measured on "
             f"{gpu.name!r}. Use a report from the GPUs that the run requests."
@@ -88,6 +88,14 @@ def measured_gpu(path: Path, cluster: ClusterConfig) -> Hardware:
         storage=rates.get("storage", nominal.storage),
         provenance=f"{_describe(rates, gpu.name, nominal)} {gpu.assumption or ''}".strip(),
     )
+
+
+def _is_requested(gpu: Gpu, cluster: ClusterConfig) -> bool:
+    """Check the GPU's type and size, as far as `cluster.gpu_type` tells them."""
+    card = card_of(cluster.gpu_type)
+    requested = requested_gpu(cluster)
+    has_size = requested.assumption is not None or requested.hardware.name == gpu.hardware.name
+    return card is None or (card == card_of(gpu.name) and has_size)
 
 
 def _describe(rates: dict[str, float], gpu: str, nominal: Hardware) -> str:

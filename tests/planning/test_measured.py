@@ -83,10 +83,24 @@ def test_rates_of_other_devices_are_neither_written_nor_read(write_report, devic
         measured_gpu(write_report(device, gpus, rates={"training": 1e14}), ClusterConfig())
 
 
-@pytest.mark.parametrize("rate", [0, -1, float("nan"), float("inf"), "fast"])
+@pytest.mark.parametrize("rate", [0, -1, 150, float("nan"), float("inf"), "fast"])
 def test_a_damaged_rate_is_rejected(write_report, rate):
     with pytest.raises(ValueError, match=r"verify\.json: .*rates\.network"):
         measured_gpu(write_report(rates={"network": rate}), ClusterConfig())
+
+
+def test_a_report_from_an_a100_of_another_size_is_rejected(write_report):
+    file = write_report()
+    assert measured_gpu(file, ClusterConfig(gpu_type="a100_80gb")).memory == 80 << 30
+    with pytest.raises(ValueError, match=r"cluster\.gpu_type: found 'a100_40gb'"):
+        measured_gpu(file, ClusterConfig(gpu_type="a100_40gb"))
+
+
+def test_an_edited_report_is_not_misread(write_report):
+    pasted = write_report(hardware={"gpus": [f"{A100},\xa081920\xa0MiB, 0"]})
+    assert measured_gpu(pasted, ClusterConfig()).memory == 80 << 30
+    with pytest.raises(ValueError, match="device: found 'CUDA'"):
+        measured_gpu(write_report("CUDA"), ClusterConfig())
 
 
 def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monkeypatch, capsys):
