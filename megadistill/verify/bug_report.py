@@ -17,7 +17,7 @@ PUBLIC_FIELDS = ("date", "device", "quick", "hardware", "rates")
 PUBLIC_CHECKS = ("driver", "CUDA, NCCL", "cuDNN version", "compute capability", "peer access")
 """The checks whose results are only versions and counts, although they have no single value."""
 _PUBLIC_START = re.compile(
-    r"needs (a GPU|two GPUs)|not installed|exit code -?\d+|timed out after [\d.]+ s"
+    r"needs (a GPU|a newer GPU|two GPUs)|not installed|exit code -?\d+|timed out after [\d.]+ s"
 )
 _PUBLIC_VERSION = re.compile(r"[^+]*(\+(cpu|cu\d+)$)?")
 """A version without its local label, which can name whoever built the package."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
+import torch
 
 from megadistill.algorithms.fp8_budget import PREFIX, gap_errors, rank_flips
 from megadistill.config import RunConfig
@@ -25,6 +26,8 @@ PRECISIONS: Mapping[Device, tuple[Precision, ...]] = {
     "cpu": ("fp8_emulated", "fp8_emulated_blockwise"),
     "cuda": ("fp8_current", "fp8_blockwise"),
 }
+MIN_CAPABILITY = {"fp8_current": (8, 9), "fp8_blockwise": (9, 0)}
+"""The compute capability that Transformer Engine requires for each recipe."""
 WHOLE_BLOCKS = {"hidden_size": 128, "intermediate_size": 256}
 """Model sizes that are multiples of 128, as blockwise scaling requires."""
 NUM_SAMPLES = 24
@@ -53,6 +56,14 @@ class Passes:
 
 def findings(context: StageContext) -> Iterator[Finding]:
     """Check every FP8 recipe that the device supports."""
+    precisions: list[Precision] = []
+    for precision in PRECISIONS[context.device]:
+        if context.gpu and torch.cuda.get_device_capability() < MIN_CAPABILITY[precision]:
+            yield Finding(check=precision, verdict="skip", found="needs a newer GPU")
+        else:
+            precisions.append(precision)
+    if not precisions:
+        return
     shape = QWEN3_0_6B if context.full_size else WHOLE_BLOCKS
     make_models(context.folder, partial(make_model, "qwen3", **shape))
     samples = random_samples([LENGTH] * NUM_SAMPLES, NUM_IDS)
@@ -66,7 +77,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
         return run_passes(run_config(context.folder / "domain", {}, **settings), samples)
 
     exact = measured("bf16")
-    for precision in PRECISIONS[context.device]:
+    for precision in precisions:
         for finding in judged(measured(precision), exact, ChecksConfig()):
             yield replace(finding, check=f"{precision}: {finding.check}")
     if not context.gpu:

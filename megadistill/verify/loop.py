@@ -1,13 +1,14 @@
 """The loop stage: train tiny models with CaMOPD, kill the run, resume it and check the export."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from megadistill.config import RunConfig, load
-from megadistill.metrics import ACTIVITIES, read_metrics
+from megadistill.metrics import ACTIVITIES, Row, read_metrics
 from megadistill.report.ledger import cost_ledger
 from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.doctor import Finding, judge
@@ -55,19 +56,13 @@ def run_once(file: Path, name: str) -> Iterator[Finding]:
         start(train_command(file)),
         lambda: is_whole(run.checkpoint(middle)) and len(losses(run)) > middle,
     )
-    before = losses(run)
-    repeated = 0 if is_whole(run.checkpoint(config.steps)) else len(before) - middle
+    before = read_metrics(run.metrics_file)
     finish(start(train_command(file)))
-    after = losses(run)
+    after = read_metrics(run.metrics_file)
     advice = f"the run did not resume from where it stopped; see {run.path}"
-    steps = [step for step, *_ in after]
-    found = f"{len(steps)} steps, killed after {len(before)}"
-    yield judge(f"{name}: resumed", steps == list(range(1, config.steps + 1)), found, advice)
-    if config.device == "cpu":
-        same = after[: len(before)] == before
-        found = f"{repeated} repeated, {'bitwise identical' if same else 'with other results'}"
-        yield judge(f"{name}: steps before the kill", same and repeated > 0, found, advice)
-    measured = [row[HELDOUT] for row in read_metrics(run.metrics_file) if HELDOUT in row]
+    for finding in check_resume(before, after, config.steps, advice, exact=config.device == "cpu"):
+        yield replace(finding, check=f"{name}: {finding.check}")
+    measured = [row[HELDOUT] for row in after if HELDOUT in row]
     advice = "training did not move the student toward its teacher; see `--only layers`"
     yield at_most(f"{name}: final / initial held-out KL", measured[-1] / measured[0], 1.0, advice)
     exported = sum(path.stat().st_size for path in run.export.glob("*.safetensors"))
@@ -75,3 +70,29 @@ def run_once(file: Path, name: str) -> Iterator[Finding]:
     total = cost_ledger(run, config).loc["all"]
     for activity in ACTIVITIES:
         yield figure(f"{name}: {activity}", float(total[f"{activity} s"]), " s")
+
+
+def check_resume(
+    before: Sequence[Row], after: Sequence[Row], steps: int, advice: str, *, exact: bool
+) -> Iterator[Finding]:
+    """Compare the metrics at the kill and at the end, of a run with a checkpoint at its middle.
+
+    A run that started over would reproduce every loss, so only the timings show which steps ran
+    again. With `exact`, these must have the same results, which GPU kernels do not guarantee.
+    """
+    before = [row for row in before if row["step"]]
+    after = [row for row in after if row["step"]]
+    pairs = zip(before, after, strict=False)
+    repeated = [(old, new) for old, new in pairs if old["time/train"] != new["time/train"]]
+    kept = len(before) - len(repeated)
+    is_complete = [row["step"] for row in after] == list(range(1, steps + 1))
+    found = f"{len(after)} steps, killed after {len(before)}, of which {kept} were kept"
+    yield judge("resumed", is_complete and kept >= steps // 2, found, advice)
+    check = "steps before the kill"
+    if not repeated:
+        advice = "the kill came too late to test a repeated step; rerun with `--only loop`"
+        yield judge(check, False, "none repeated", advice, otherwise="fail" if exact else "warn")
+    elif exact:
+        same = all(old[key] == new[key] for old, new in repeated for key in ("loss", "grad_norm"))
+        found = f"{len(repeated)} repeated, {'bitwise identical' if same else 'with other results'}"
+        yield judge(check, same, found, advice)

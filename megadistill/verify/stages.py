@@ -59,7 +59,10 @@ class StageResult:
     @property
     def verdict(self) -> Verdict:
         """The worst verdict among the findings, or `skip` if all checks were skipped."""
-        verdicts = {finding.verdict for finding in self.findings}
+        # That a stage can start with a read-only home directory does not make it pass.
+        verdicts = {
+            f.verdict for f in self.findings if f.check != HOME_CHECK or f.verdict != "pass"
+        }
         return next((v for v in ("fail", "warn", "pass") if v in verdicts), "skip")
 
 

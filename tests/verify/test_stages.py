@@ -18,12 +18,13 @@ from megadistill.planning.estimate import engine_model
 from megadistill.rollout.pool.connection import EngineTimeoutError
 from megadistill.types import TokenScores, TopK
 from megadistill.verify import engines, environment, fit, fp8, head, layers, loop, slurm, speed
+from megadistill.verify.doctor import judge
 from megadistill.verify.findings import StageContext
 from megadistill.verify.head_rows import Problem
 from megadistill.verify.parity import measure_engine, random_spans
 from megadistill.verify.served_teacher import TOP_K, score_errors
 from megadistill.verify.small_run import QWEN3_0_6B, make_model, save_model
-from megadistill.verify.stages import chosen_stages, end_within, run_stage
+from megadistill.verify.stages import HOME_CHECK, StageResult, chosen_stages, end_within, run_stage
 from tests.e2e.local_slurm import local_cluster
 from tools.bench.scale.idle_jobs import QWEN3_8B, medical_job
 
@@ -91,6 +92,16 @@ def test_fp8_scores_over_budget_are_reported_with_the_suggested_setting() -> Non
     assert "checks.fp8_over_budget" in bad[0].advice
 
 
+def test_the_fp8_stage_is_skipped_on_an_a100(
+    context: StageContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (8, 0))
+    skipped = list(fp8.findings(replace(context, device="cuda")))
+    assert [one.check for one in skipped] == ["fp8_current", "fp8_blockwise"]
+    home = judge(HOME_CHECK, True, "works", "")
+    assert StageResult(stage="fp8", seconds=1, findings=(*skipped, home)).verdict == "skip"
+
+
 def test_a_fit_that_stays_at_the_weight_average_fails(
     context: StageContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +160,28 @@ def test_a_crashed_run_shows_its_log_tail(
     monkeypatch.setattr(loop, "train_command", lambda _: broken)
     with pytest.raises(RuntimeError, match="could be killed:\nCUDA error: out of memory"):
         list(loop.findings(context))
+
+
+@pytest.mark.parametrize(
+    ("kept", "loss", "exact", "verdicts"),
+    [
+        pytest.param(2, 0.5, True, ["pass", "pass"], id="resumed"),
+        pytest.param(2, 0.6, True, ["pass", "fail"], id="other results"),
+        pytest.param(0, 0.5, True, ["fail", "pass"], id="started over"),
+        pytest.param(3, 0.5, True, ["pass", "fail"], id="nothing repeated"),
+        pytest.param(2, 0.6, False, ["pass"], id="resumed on a GPU"),
+        pytest.param(0, 0.5, False, ["fail"], id="started over on a GPU"),
+        pytest.param(3, 0.5, False, ["pass", "warn"], id="nothing repeated on a GPU"),
+    ],
+)
+def test_a_resumed_run_must_repeat_only_the_steps_after_its_checkpoint(
+    kept: int, loss: float, exact: bool, verdicts: list[str]
+) -> None:
+    first = {"loss": 0.5, "grad_norm": 2.0, "time/train": 0.11}
+    second = first | {"loss": loss, "time/train": 0.12}
+    before = [{"step": 0}, *({"step": step} | first for step in (1, 2, 3))]
+    after = before[: kept + 1] + [{"step": step} | second for step in range(kept + 1, 5)]
+    assert [one.verdict for one in loop.check_resume(before, after, 4, "", exact=exact)] == verdicts
 
 
 def test_a_rejected_requeue_is_reported_with_the_slurm_message(tmp_path: Path) -> None:
