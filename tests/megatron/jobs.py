@@ -1,6 +1,6 @@
 """What each test world measures: layouts and models for parity, layouts for resuming.
 
-One world of each size does all its jobs, because starting a world costs more than the jobs.
+One world of each size does all the jobs of a test file, which saves starting further worlds.
 """
 
 import math
@@ -105,18 +105,13 @@ def world_size(layout: Layout) -> int:
 
 
 def run_jobs(size: int, directory: Path) -> dict[str, Any]:
-    """All jobs of the worlds of this size, on one of its ranks."""
+    """Run the comparisons of the world of this size, on one of its ranks."""
     cases = [(n, LAYOUTS[n][0], m) for n, m in PARITY if world_size(LAYOUTS[n][0]) == size]
     adapted = {name: LAYOUTS[name][0] for name in ADAPTED if world_size(LAYOUTS[name][0]) == size}
     together = {n: LAYOUTS[n][0] for n in IN_ONE_PASS if world_size(LAYOUTS[n][0]) == size}
-    jobs = [job for job in RESUMING if world_size(job[2][0]) == size]
     return {
         "parity": compare(directory, cases),
-        "resuming": save_then_load_all(directory, jobs),
         "passes": compare_passes(directory, together),
-        "taken over": [
-            take_over(directory, layout) for layout in ({"dp": 4}, {"tp": 2, "dp": 2}) if size == 4
-        ],
         "host growth": sharded.host_growth(directory, {"tp": 2, "dp": 2}) if size == 4 else None,
         "transfers": [
             sharded.in_layout(directory, layout, sharded.transfers)
@@ -132,6 +127,17 @@ def run_jobs(size: int, directory: Path) -> dict[str, Any]:
         },
         "adapted resuming": resume_adapted(directory, ADAPTED_RESUMING) if size == 2 else None,
         "selection": select(directory, "qwen3_untied", "llama3_untied") if size <= 2 else None,
+    }
+
+
+def run_resuming(size: int, directory: Path) -> dict[str, Any]:
+    """Run the checkpoint jobs of the world of this size, on one of its ranks."""
+    jobs = [job for job in RESUMING if world_size(job[2][0]) == size]
+    return {
+        "resuming": save_then_load_all(directory, jobs),
+        "taken over": [
+            take_over(directory, layout) for layout in ({"dp": 4}, {"tp": 2, "dp": 2}) if size == 4
+        ],
     }
 
 

@@ -1,4 +1,4 @@
-"""A checkpoint goes on as if training had never stopped; several processes: `test_layouts`."""
+"""A checkpoint goes on as if training had never stopped; several processes: `test_layout_checkpoints`."""
 
 from pathlib import Path
 

@@ -1,7 +1,4 @@
-"""Every layout against Hugging Face in fp32, and against itself after a checkpoint.
-
-All in one file: a file's tests run in one process, which starts each world once.
-"""
+"""Every layout against Hugging Face and PEFT in fp32. The world of each size starts once."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -10,19 +7,15 @@ from typing import Any
 import numpy as np
 import pytest
 
-from megadistill.config.schema import Precision
-from tests.megatron import peft_oracle, resuming, sharded
+from tests.megatron import peft_oracle, sharded
 from tests.megatron.conftest import LENGTHS
 from tests.megatron.jobs import (
     ADAPTED,
     ADAPTED_FAMILIES,
     IN_ONE_PASS,
     LAYOUTS,
-    NEWEST,
     PARITY,
-    RESUMING,
     run_jobs,
-    run_newest,
     world_size,
 )
 from tests.megatron.worlds import run_world
@@ -90,9 +83,6 @@ def measured(models: Path) -> Measured:
 
     def of_size(size: int) -> dict[str, Any]:
         if size not in found:
-            if size == 4:  # goes on where two ranks, and then one, have stopped
-                of_size(2)
-                found[1] = of_size(1) | {"handed over": resuming.hand_over(models)}
             found[size] = run_world(run_jobs, size, size, models, timeout_s=1100)
         return found[size]
 
@@ -185,51 +175,3 @@ def test_a_rank_without_rows_takes_part_in_an_overlapped_reduction(measured: Mea
     losses = np.array(found[True])[:, 0]
     assert (losses[::2] != 0).all()
     assert (losses[1::2] == 0).all(), "no sample has a teacher"
-
-
-def test_a_run_resumes_with_a_different_world_size(measured: Measured) -> None:
-    """Two data-parallel ranks, then one, then four; every time the optimizer's state is cut anew."""
-    taken_over = measured(4)["taken over"]
-    assert measured(1)["handed over"] <= 1e-6
-    assert len(taken_over) == 2
-    assert max(gaps["loss"] for gaps in taken_over) <= 1e-6
-    assert max(gaps["weights"] for gaps in taken_over) <= 2e-6
-
-
-def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[str, float]]:
-    """Gaps of each layout of the job; the first is the layout that saved."""
-    size = next(world_size(job[2][0]) for job in RESUMING if job[:2] == (model, precision))
-    found: dict[tuple[str, Precision], list[dict[str, float]]] = measured(size)["resuming"]
-    return found[model, precision]
-
-
-@pytest.mark.parametrize(("model", "precision"), [job[:2] for job in RESUMING])
-def test_resuming_in_the_same_layout_is_bitwise_identical(
-    model: str, precision: Precision, measured: Measured
-) -> None:
-    assert gaps_of(measured, model, precision)[0] == {"weights": 0.0, "losses": 0.0, "final": 0.0}
-
-
-@pytest.mark.parametrize("model", [job[0] for job in RESUMING if job[1] == "fp32"])
-def test_resuming_in_a_different_layout_matches_within_tolerance(
-    model: str, measured: Measured, models: Path
-) -> None:
-    others = gaps_of(measured, model, "fp32")[1:]
-    others.append(resuming.load_and_go_on(models, model, "fp32", {}))
-    assert [other["weights"] for other in others] == [0.0] * len(others)
-    assert max(other["losses"] for other in others) <= 1e-6
-    assert max(other["final"] for other in others) <= 2e-6
-
-
-def test_the_latest_megatron_passes_the_parity_and_resume_checks(
-    models: Path, newest_megatron: str
-) -> None:
-    found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
-    assert found["version"] == newest_megatron
-    assert found["parity"].keys() == set(NEWEST)
-    for (_, model), gaps in found["parity"].items():
-        limits = LIMITS | LOOSER.get(model, {})
-        assert not {what: gap for what, gap in gaps.items() if not gap <= limits[what]}
-    ((same, other),) = found["resuming"].values()
-    assert set(same.values()) == {0.0}
-    assert max(other.values()) <= 2e-6

@@ -1,0 +1,70 @@
+"""A checkpoint resumes in the layout that saved it, in other layouts, and on other world sizes."""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from megadistill.config.schema import Precision
+from tests.megatron import resuming
+from tests.megatron.jobs import (
+    RESUMING,
+    run_resuming,
+    world_size,
+)
+from tests.megatron.worlds import run_world
+
+Measured = Callable[[int], dict[str, Any]]
+
+pytestmark = [
+    pytest.mark.megatron,
+    pytest.mark.multi,
+    pytest.mark.slow,
+    pytest.mark.timeout(3400),
+]
+
+
+@pytest.fixture(scope="module")
+def measured(models: Path) -> Measured:
+    """The results by world size. Two ranks hand a checkpoint to one, which hands it on to four."""
+    found = {
+        2: run_world(run_resuming, 2, 2, models, timeout_s=1100),
+        1: {"handed over": resuming.hand_over(models)},
+        4: run_world(run_resuming, 4, 4, models, timeout_s=1100),
+    }
+    return found.__getitem__
+
+
+def test_a_run_resumes_with_a_different_world_size(measured: Measured) -> None:
+    """Two data-parallel ranks, then one, then four; every time the optimizer's state is cut anew."""
+    taken_over = measured(4)["taken over"]
+    assert measured(1)["handed over"] <= 1e-6
+    assert len(taken_over) == 2
+    assert max(gaps["loss"] for gaps in taken_over) <= 1e-6
+    assert max(gaps["weights"] for gaps in taken_over) <= 2e-6
+
+
+def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[str, float]]:
+    """Gaps of each layout of the job; the first is the layout that saved."""
+    size = next(world_size(job[2][0]) for job in RESUMING if job[:2] == (model, precision))
+    found: dict[tuple[str, Precision], list[dict[str, float]]] = measured(size)["resuming"]
+    return found[model, precision]
+
+
+@pytest.mark.parametrize(("model", "precision"), [job[:2] for job in RESUMING])
+def test_resuming_in_the_same_layout_is_bitwise_identical(
+    model: str, precision: Precision, measured: Measured
+) -> None:
+    assert gaps_of(measured, model, precision)[0] == {"weights": 0.0, "losses": 0.0, "final": 0.0}
+
+
+@pytest.mark.parametrize("model", [job[0] for job in RESUMING if job[1] == "fp32"])
+def test_resuming_in_a_different_layout_matches_within_tolerance(
+    model: str, measured: Measured, models: Path
+) -> None:
+    others = gaps_of(measured, model, "fp32")[1:]
+    others.append(resuming.load_and_go_on(models, model, "fp32", {}))
+    assert [other["weights"] for other in others] == [0.0] * len(others)
+    assert max(other["losses"] for other in others) <= 1e-6
+    assert max(other["final"] for other in others) <= 2e-6

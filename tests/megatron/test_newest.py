@@ -1,0 +1,33 @@
+"""Some layouts and a checkpoint with the Megatron-Core of newer Pythons."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.megatron.jobs import (
+    NEWEST,
+    run_newest,
+)
+from tests.megatron.test_layouts import LIMITS, LOOSER
+from tests.megatron.worlds import run_world
+
+pytestmark = [
+    pytest.mark.megatron,
+    pytest.mark.multi,
+    pytest.mark.slow,
+    pytest.mark.timeout(3400),
+]
+
+
+def test_the_latest_megatron_passes_the_parity_and_resume_checks(
+    models: Path, newest_megatron: str
+) -> None:
+    found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
+    assert found["version"] == newest_megatron
+    assert found["parity"].keys() == set(NEWEST)
+    for (_, model), gaps in found["parity"].items():
+        limits = LIMITS | LOOSER.get(model, {})
+        assert not {what: gap for what, gap in gaps.items() if not gap <= limits[what]}
+    ((same, other),) = found["resuming"].values()
+    assert set(same.values()) == {0.0}
+    assert max(other.values()) <= 2e-6
