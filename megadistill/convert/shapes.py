@@ -171,8 +171,12 @@ def lora_modules(spec: ModelSpec, lora: LoraConfig) -> tuple[str, ...]:
 
 def count_lora_parameters(spec: ModelSpec, lora: LoraConfig) -> int:
     """Count the parameters of the adapters."""
-    modules = lora_modules(spec, lora)
-    return lora.rank * sum(sum(shape) for module, shape in _adaptable(spec) if module in modules)
+    return lora.rank * _parameters_per_rank(spec, lora_modules(spec, lora))
+
+
+@lru_cache  # The planner asks again for every layout that it considers.
+def _parameters_per_rank(spec: ModelSpec, modules: tuple[str, ...]) -> int:
+    return sum(sum(shape) for module, shape in _adaptable(spec) if module in modules)
 
 
 def _adaptable(spec: ModelSpec) -> Iterator[tuple[str, Shape]]:
