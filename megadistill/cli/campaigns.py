@@ -59,12 +59,10 @@ def submit(config: Source, overrides: Overrides = None, local: Local = False) ->
     On a machine without Slurm the stages run here, one after another, unless the campaign was
     submitted to Slurm before.
     """
-    from megadistill.compat.upgrade import upgrade_campaign
     from megadistill.launch.workflow.campaign import Campaign
 
     loaded = Campaign.load(config, overrides or ())
     check_stages(loaded)
-    upgrade_campaign(loaded)
     if local or (shutil.which("sbatch") is None and not loaded.was_submitted):
         return 0 if loaded.run_here() else 1
     loaded.submit()

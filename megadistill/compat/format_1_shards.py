@@ -65,34 +65,32 @@ class _OldShard:
         return {row["index"]: row["rewrite"] for shard in shards for row in shard.rows()}
 
 
-def upgrade_call(folder: Path) -> None:
-    """Convert the `shard.json` of an unfinished shard whose job was queued by 0.1."""
-    from megadistill.support.atomic import write_atomic
-
-    if (folder / "done.json").exists():
-        return
-    call = json.loads((folder / "shard.json").read_text())
+def upgrade_call(folder: Path, call: dict[str, Any]) -> dict[str, Any]:
+    """Convert the contents of a format 1 `shard.json`, whose job may have been queued by 0.1."""
     if "name" in call:
-        return
+        return call
     if call["entry"].startswith(("megadistill.refine.", "megadistill.evaluate.")):
         raise ValueError(
             f"{folder}: version 0.1 submitted this shard. Run its `megadistill refine` or "
             "`megadistill eval` command again, which keeps the finished rows."
         )
-    upgraded = {
+    return {
         "entry": "megadistill.compat.v0_1:call_entry",
         "arguments": {"entry": call["entry"], "arguments": call["arguments"]},
         "name": f"{call['label']} [{folder.name}]" if call["label"] else folder.name,
         "environment": {},
     }
-    write_atomic(folder / "shard.json", json.dumps(upgraded))
 
 
-def reusable_rows(output: Path, arguments: Any) -> dict[int, Row]:
+def reusable_rows(output: Path) -> dict[int, Row]:
     """Return the rows that 0.1 computed for the shard with this output directory, by position."""
     stage = output.parent.parent.parent
     if stage.name not in _ROW_READERS or not (stage / _STAGE_MARKER).exists():
         return {}
+    from megadistill.launch.workflow.shards import ShardFolder, load_entry
+
+    call = ShardFolder(output.parent).read()
+    arguments = load_entry(call["entry"])[1].model_validate(call["arguments"])
     if getattr(arguments, "thinking_max_tokens", None):  # 0.1 gave thoughts no longer limit.
         return {}
     return dict(_ROW_READERS[stage.name](arguments, _old_shards(stage)))

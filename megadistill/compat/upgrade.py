@@ -1,4 +1,4 @@
-"""The only entry to the code for format 1. Commands call it before they reach a workflow."""
+"""Opens directories of format 1, for the commands and for the adapters in `v0_2.py`."""
 
 import json
 from pathlib import Path
@@ -26,12 +26,11 @@ def upgrade_campaign(campaign: Campaign) -> None:
 
 def run_shard(path: Path) -> None:
     """Run one try of a shard, which 0.1 may have queued or computed in part."""
-    format_1_shards.upgrade_call(path)
     shards.run_shard(path, _reuse)
     shards.ShardFolder(path).imported_rows_file.unlink(missing_ok=True)
 
 
 def _reuse(output: Path, arguments: shards.ShardArguments) -> bool:
-    if rows := format_1_shards.reusable_rows(output, arguments):
+    if rows := format_1_shards.reusable_rows(output):
         write_atomic(shards.ShardFolder(output.parent).imported_rows_file, json.dumps(rows))
     return format_1_shards.reuse_output(output, arguments)

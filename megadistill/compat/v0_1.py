@@ -709,11 +709,8 @@ class ShardsTask:
     tries: int
 
     def __call__(self) -> int:
-        from megadistill.compat.format_1_shards import upgrade_call
         from megadistill.launch.workflow.stages import run_array_task
 
-        for folder in self.folders:
-            upgrade_call(folder.path)
         return run_array_task(self.folders, self.tries)
 
 

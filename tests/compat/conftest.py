@@ -4,9 +4,8 @@ from unittest import mock
 
 import pytest
 
-from megadistill.compat.upgrade import run_shard
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.launch.workflow.shards import Worker
+from megadistill.launch.workflow.shards import Worker, run_shard
 from tests.compat.support import RELEASES, unpack
 
 

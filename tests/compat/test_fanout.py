@@ -4,9 +4,8 @@ import json
 
 import pytest
 
-from megadistill.compat.upgrade import run_shard
 from megadistill.launch.fanout import Limits, Shard, run_fanout, submit_fanout
-from megadistill.launch.workflow.shards import ShardFolder
+from megadistill.launch.workflow.shards import ShardFolder, run_shard
 from tests.launch.test_staged_work import CLUSTER, FakeSlurm
 
 

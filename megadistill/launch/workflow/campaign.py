@@ -283,7 +283,10 @@ class Campaign:
         return {name: plan.commands() for name, plan in self.plans.items()}
 
     def begin(self) -> None:
-        """Create the directory with mode 0700 and store the configs in it."""
+        """Create the directory with mode 0700 and store the configs in it.
+
+        `compat/v0_2.py` first upgrades a directory that version 0.1 wrote.
+        """
         check_root("runs_dir", self.root)
         if (self.root / "config.yaml").exists():
             raise ValueError(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TextIO
+from typing import Self, TextIO
 
 from megadistill.launch.runtime.node import gpus_per_node
 from megadistill.launch.runtime.processes import pinned, say
@@ -68,6 +68,17 @@ class LocalStages:
     _ended: "queue.Queue[int]" = field(default_factory=queue.Queue)
     _failed: list[Stage] = field(default_factory=list)
     _errors: list[Exception] = field(default_factory=list)
+
+    @classmethod
+    def of_phase(cls, stages: Sequence[Stage], side_by_side: int) -> Self:
+        """Return a runner that writes logs and stops at a failure. Stages on GPUs take turns."""
+        unfinished = [stage for stage in stages if not stage.is_done]
+        return cls(
+            stages=unfinished,
+            after=lambda stage: stage.is_done,
+            side_by_side=1 if any(map(uses_gpus, unfinished)) else side_by_side,
+            writes_logs=True,
+        )
 
     def run(self, poll: Poll) -> list[Stage]:
         """Run the unfinished stages, and return those that failed or were blocked.

@@ -256,18 +256,12 @@ class Driver(WorkflowDriver):
 
     def _runner(self, phase: Phase) -> LocalStages:
         """Return the runner of a phase, which starts no stage after a failure."""
-        unfinished = [stage for stage in phase.stages if not stage.is_done]
-        on_gpus = any(map(uses_gpus, unfinished))
-        runner = LocalStages(
-            stages=unfinished,
-            after=lambda stage: stage.is_done,
-            side_by_side=1 if on_gpus else phase.side_by_side,
-            writes_logs=True,
-        )
+        runner = LocalStages.of_phase(phase.stages, phase.side_by_side)
         if self.cluster is not None:
             runner.execute = self._scheduler.execute
-            if on_gpus and not any(isinstance(stage, Gang) for stage in unfinished):
-                runner.side_by_side = len(unfinished)  # The scheduler divides the GPUs.
+            stages = runner.stages
+            if any(map(uses_gpus, stages)) and not any(isinstance(one, Gang) for one in stages):
+                runner.side_by_side = len(stages)  # The scheduler divides the GPUs.
         return runner
 
     @cached_property

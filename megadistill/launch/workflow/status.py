@@ -86,12 +86,12 @@ class WorkflowState:
     """The state of a workflow at one moment."""
 
     root: Path
-    stages: Sequence[StageRecord]
+    stages: Sequence[StageRecord] = ()
     record: PipelineRecord | None
     """The phases, if it is a pipeline."""
     live: Mapping[str, str] | None
     """Its jobs in the queue, with their states. None if Slurm did not answer."""
-    slurm_error: str
+    slurm_error: str = ""
     has_driver: bool
     """Whether a process is running it."""
 
@@ -140,11 +140,7 @@ class WorkflowState:
         """Build a table with one row per stage."""
         if self.record is not None:
             return self._phase_table(self.record)
-        rows = Table("stage", "command", "state", "job", "progress", box=None, pad_edge=False)
-        for state in self.states():
-            cells = (state.name, state.verb, state.status, state.job, state.progress)
-            rows.add_row(*map(plain_text, cells))
-        return rows
+        return stage_table(self.states())
 
     def _phase_table(self, record: PipelineRecord) -> Table:
         rows = Table("phase", "time", "stage", "state", "job", "progress", box=None, pad_edge=False)
@@ -213,6 +209,15 @@ class WorkflowState:
             return {(number, phase.title): phase.heading(number) for number, phase in phases}
         states = enumerate(self.states())
         return {(index, s.status): f"{s.name}: {s.status} ({s.progress})" for index, s in states}
+
+
+def stage_table(states: Sequence[StageState]) -> Table:
+    """Build the table of a workflow without phases."""
+    rows = Table("stage", "command", "state", "job", "progress", box=None, pad_edge=False)
+    for state in states:
+        cells = (state.name, state.verb, state.status, state.job, state.progress)
+        rows.add_row(*map(plain_text, cells))
+    return rows
 
 
 def read_states(root: Path, read: ReadPlan = read_plan) -> list[StageState]:
