@@ -58,7 +58,9 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     words = (command, str(root / CONFIG_FILE))
     driver = Driver(root, root.name, words, cluster, read_alarms=read_alarms)
     in_job = driver.allocation.is_this_process
-    hashes = _checked_hashes(config, record if _has_results(root) else None, in_job=in_job)
+    # The job cannot start over, because that would move its own files away.
+    must_match = record if in_job or _has_results(root) else None
+    hashes = _checked_hashes(config, must_match, in_job=in_job)
     if record is None or record.differences(config, hashes):
         reject_inputs_inside(config)  # Version 0.3 allowed them, and its work must still resume.
     _store(config, record, hashes, in_job=in_job)

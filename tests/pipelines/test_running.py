@@ -14,6 +14,7 @@ from megadistill.cli import main
 from megadistill.cli.check import problem_of
 from megadistill.config import RecoverConfig, kind_of, load
 from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.shards import OUTPUT
 from megadistill.pipelines import delivery, running
 from megadistill.pipelines.preparation import checks, inputs
 from megadistill.support import hashing
@@ -91,6 +92,19 @@ def test_a_finished_pipeline_prints_its_result_again_without_running(cli, toy):
     OUT.rename("moved")
     assert megadistill.recover("moved").model_dir == Path("moved/model").absolute()
     assert len(toy.calls) == 1
+
+
+def test_the_job_rejects_data_that_changed_while_it_was_queued(cli, toy, monkeypatch):
+    toy.fails_after = 0
+    cli(RECOVER)
+    own = OUT.absolute() / "stages/allocation/shards/key/output"
+    own.mkdir(parents=True)
+    monkeypatch.setenv(OUTPUT, str(own))
+    assert "the toy failed" in cli(f"recover {OUT}")[1]
+    Path("d.csv").write_text(Path("d.csv").read_text() + "another,c\n")
+    code, text = cli(f"recover {OUT}")
+    assert (code, "other inputs" in text) == (2, True)
+    assert own.exists()
 
 
 def test_a_finished_pipeline_resumes_after_a_change_of_ifeval_or_of_a_config(cli, toy):
