@@ -12,7 +12,7 @@ from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.runtime.stopping import StopRequest
 from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.launch.workflow.allocation import job, scheduler
-from megadistill.launch.workflow.allocation.assignments import Inbox, read_work
+from megadistill.launch.workflow.allocation.assignments import Inbox, ShardWork, read_work
 from megadistill.launch.workflow.allocation.worker import NodeWorker
 from megadistill.launch.workflow.shards import ShardFolder, Worker
 from megadistill.launch.workflow.stages import ShardedStage
@@ -58,6 +58,22 @@ def test_a_shard_waits_until_its_gpus_are_free(nodes, tmp_path):
             first.report_end(0, "disk full")
         with pytest.raises(ValueError, match="a: disk full"):
             running.result()
+
+
+@pytest.mark.parametrize(("gpus", "devices"), [((2, 3), "6,7"), ((0, 1, 2, 3), "4,5,6,7")])
+def test_only_a_shard_that_shares_its_node_gets_fewer_threads(
+    nodes, tmp_path, monkeypatch, gpus, devices
+):
+    seen = {}
+    monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6,7")
+    monkeypatch.setattr(Worker, "work", lambda worker, _: seen.update(worker.environment))
+    node = NodeWorker(inbox=nodes.inboxes[0], gpus_per_node=4, saving_s=1)
+    node.inbox.assign(0, ShardWork(folder=tmp_path, tries=1, gpus=gpus))
+    node.poll()
+    node.close()
+    assert seen["CUDA_VISIBLE_DEVICES"] == devices
+    assert ("OMP_NUM_THREADS" in seen) == (len(gpus) == 2)
 
 
 def test_a_stage_that_is_larger_than_the_job_is_an_error(nodes, tmp_path):

@@ -65,7 +65,8 @@ class NodeWorker:
 
     def _run_shard(self, work: ShardWork, stop: StopRequest) -> None:
         environment = {"CUDA_VISIBLE_DEVICES": visible_gpus(work.gpus)}
-        if work.gpus and "OMP_NUM_THREADS" not in os.environ:
+        # A shard with the whole node, such as a fit, divides the cores among its own ranks.
+        if 0 < len(work.gpus) < self.gpus_per_node and "OMP_NUM_THREADS" not in os.environ:
             environment["OMP_NUM_THREADS"] = str(threads_per_process(self.gpus_per_node))
         worker = Worker(
             slots=1, tries=work.tries, stop=stop, grace_s=self.saving_s, environment=environment
