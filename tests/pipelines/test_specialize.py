@@ -426,6 +426,19 @@ def test_only_the_best_model_of_each_method_keeps_its_weights(bench):
     assert sum(one.kind == "sft" for one in again.candidates) == 1
 
 
+def test_a_deleted_model_does_not_win_by_another_estimate_of_the_kl(bench):
+    first = bench.run()
+    tested = {one.path for one in first.tested.values()}
+    for one in first.candidates:
+        if one.path not in tested:
+            score, kl, *rest = bench.quality[one.kind]
+            bench.quality = bench.quality | {one.name: (score, 0.9 * kl, *rest)}
+    again = bench.run()
+    assert again.candidates != first.candidates
+    assert all(Path(path, "model.safetensors").exists() for path in tested)
+    assert again.tested == first.tested
+
+
 def test_a_gpu_that_cannot_train_may_fit_a_finished_run(bench):
     bench.use_shape(LARGE)
     first = bench.run(method="fit", cluster={"gpus_per_node": 8}, slurm=True)

@@ -6,8 +6,9 @@ running it again repeats the choices and skips the finished phases.
 
 import json
 import logging
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from megadistill.config import resolve_path
@@ -183,7 +184,7 @@ class Specialization:
 
     def fit(self) -> Generator[Phase, None, None]:
         """Fit the best SFT model and the base model, and validate each round."""
-        sft = best(self._of_kind("sft"))
+        sft = self._best("sft")
         if sft.rejection is not None or sft.general_kl < MIN_KL:
             return
         fits = fits_of(self.plan, self.comparison, sft.path)
@@ -307,6 +308,16 @@ class Specialization:
     def _of_kind(self, kind: CandidateKind) -> list[Candidate]:
         return [one for one in self._candidates if one.kind == kind]
 
+    def _best(
+        self, kind: CandidateKind, choose: Callable[[Sequence[Candidate]], Candidate] = best
+    ) -> Candidate:
+        """Choose the best model of a method that still has its weights."""
+        options = self._of_kind(kind)
+        available = [one for one in options if not is_deleted(self.workspace, one.path)]
+        chosen = choose(options)
+        # On smaller GPUs, the general KL has another estimator, which may favor a deleted model.
+        return chosen if chosen in available else choose(available or options)
+
     def _prune(self) -> None:
         """Delete the weights of all models but the best of each method."""
         finalists = [self._criteria.base, *self._finalists().values()]
@@ -318,11 +329,12 @@ class Specialization:
         """Return the best model of each method that has one, in the order of the table."""
         finalists: dict[Finalist, Candidate] = {}
         if "sft" in self._runs:
-            finalists["sft"] = best(self._of_kind("sft"))
-        if fitted := self._of_kind("fit"):
-            finalists["fit"] = best_balance(self._criteria.base, finalists["sft"], fitted)
+            finalists["sft"] = self._best("sft")
+        if self._of_kind("fit"):
+            choose = partial(best_balance, self._criteria.base, finalists["sft"])
+            finalists["fit"] = self._best("fit", choose)
         if "raft" in self._runs:
-            finalists["raft"] = best(self._of_kind("raft"))
+            finalists["raft"] = self._best("raft")
         return finalists
 
     def _choices(self, finalists: Mapping[Finalist, Candidate]) -> Iterator[Choice]:
