@@ -267,7 +267,8 @@ class ShardFolder:
             values["detail"] = f"{last['what']}; the last lines of {log}:\n{last['detail']}"
             values["status"] = "failed" if len(failures) >= tries else "unfinished"
         name = (read_json(self.path / "shard.json") or {}).get("name", self.path.name)
-        return ShardState(name=name, is_running=self.is_running(), **values)
+        # A process that continues with other shards keeps the lock of the one that it finished.
+        return ShardState(name=name, is_running=done is None and self.is_running(), **values)
 
     def is_running(self) -> bool:
         return self.running_file.exists() and is_locked(self.running_file)
