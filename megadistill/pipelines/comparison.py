@@ -282,7 +282,8 @@ class Comparison:
 
     def _stage(self, name: str, *groups: Sequence[Shard[Any]]) -> ShardedStage:
         workers = self.machine.workers
-        return self.workspace.stage(name, grouped(*groups, workers=workers), concurrency=workers)
+        shards = grouped(*groups, workers=workers, can_reload=self.machine.can_reload)
+        return self.workspace.stage(name, shards, concurrency=workers)
 
     def _general(self, split: Split) -> Prompts:
         return Prompts(

@@ -89,7 +89,9 @@ def sample_lengths(
     if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
         yield Phase(TITLE, [], probe.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
-        shards = grouped(list(probe.shards.values()), workers=machine.workers)
+        shards = grouped(
+            list(probe.shards.values()), workers=machine.workers, can_reload=machine.can_reload
+        )
         stage = workspace.stage(LENGTHS, shards, concurrency=machine.workers)
         yield Phase(TITLE, [stage], probe.seconds, later_s)
         responses = {

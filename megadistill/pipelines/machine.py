@@ -30,6 +30,7 @@ from megadistill.planning.suggest import problems, quickest
 from megadistill.preflight import engine_problems
 from megadistill.resolve import resolve
 from megadistill.support.processor import multiplies_bf16
+from megadistill.weight_sync.memory import _largest_layer
 
 ENGINE_START_S = {False: 25.0, True: 120.0}
 RUN_START_S = {False: 60.0, True: 300.0}
@@ -192,6 +193,15 @@ class Machine:
         return parameters * (2 if self.bf16 else 4)
 
     @property
+    def can_reload(self) -> bool:
+        """Whether an engine can load another model, for which vLLM copies one layer at a time."""
+        if not self.on_gpu:
+            return True
+        engine = self.engine
+        layer_bytes = _largest_layer(self.student) * (2 if self.bf16 else 4)
+        return layer_bytes / engine.tp <= (1 - engine.memory_fraction) * self.hardware.memory
+
+    @property
     def holds_two_models(self) -> bool:
         """Whether one device has room for both models of a full-vocabulary KL."""
         pair_bytes = 2 * self.weight_bytes
@@ -256,8 +266,8 @@ class Machine:
         return math.ceil(count / self.workers) * (ENGINE_START_S[self.on_gpu] + work_s)
 
     def group_s(self, count: int, work_s: float) -> float:
-        """Estimate the same for shards that start only one process per worker."""
-        reloads = max(0, math.ceil(count / self.workers) - 1)
+        """Estimate the same for shards that share processes where the memory allows it."""
+        reloads = max(0, math.ceil(count / self.workers) - 1) if self.can_reload else 0
         saved_s = reloads * (1 - RELOAD_SHARE) * ENGINE_START_S[self.on_gpu]
         return self.shards_s(count, work_s) - saved_s
 

@@ -25,11 +25,16 @@ WAITING = "MEGADISTILL_WAITING_SHARDS"
 """The environment variable with the keys of the shards that a process may continue with."""
 
 
-def grouped(*groups: Sequence[Shard[Any]], workers: int) -> list[Shard[Any]]:
+def grouped(
+    *groups: Sequence[Shard[Any]], workers: int, can_reload: bool = True
+) -> list[Shard[Any]]:
     """List the shards of a stage, given groups of shards that have the same function.
 
     The first `workers` shards of every group come first, and always get their own processes.
+    Without `can_reload`, every shard does.
     """
+    if not can_reload:
+        return [shard for group in groups for shard in group]
     first: list[Shard[Any]] = []
     later: list[Shard[Any]] = []
     for group in groups:

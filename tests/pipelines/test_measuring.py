@@ -19,8 +19,9 @@ from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments,
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import general_kl, measuring
 from megadistill.pipelines.comparison import measurements
-from megadistill.pipelines.shard_groups import grouped, run_group
+from megadistill.pipelines.shard_groups import WAITING, grouped, run_group
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
+from megadistill.support.locks import held_lock
 from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
 from tests.emulator.environment import emulated_environment
 from tests.pipelines.simulation import LARGE, StoppedError, make_inputs
@@ -157,8 +158,38 @@ def test_a_process_leaves_other_workers_their_shards_and_keeps_what_it_finished(
     assert [n for n, state in enumerate(stage.states()) if state.status != "done"] == [3, 5]
 
 
-def on_gpus(gigabytes):
-    return {"cluster": {"gpus_per_node": 8, "gpu_memory_gb": gigabytes}, "slurm": True}
+def test_a_finished_shard_is_not_running(tmp_path):
+    running = []
+
+    def run(directory, arguments):
+        running.append([state.is_running for state in stage.states()])
+
+    def start(folder):
+        environment = mock.patch.dict(os.environ, folder.read()["environment"])
+        with environment, held_lock(folder.running_file):
+            run_group(folder.output, Numbered(number=0), run)
+
+    shards = [Shard(function=run, arguments=Numbered(number=n)) for n in range(2)]
+    stage = stage_of(tmp_path, shards, workers=1)
+    stage.prepare(afresh=True)
+    start(stage.folders[shards[0].key])
+    assert running == [[True, False], [False, True]]
+
+
+def on_gpus(gigabytes, gpus=8):
+    return {"cluster": {"gpus_per_node": gpus, "gpu_memory_gb": gigabytes}, "slurm": True}
+
+
+@pytest.mark.parametrize(("vocab_size", "is_shared"), [(128256, True), (151936, False)])
+def test_an_engine_is_shared_only_if_the_largest_layer_fits_beside_it(
+    simulate_recover, tmp_path, bpe_tokenizer, vocab_size, is_shared
+):
+    # The engine leaves 1.2 GB free, and the embeddings take 1.05 and 1.24 GB.
+    settings = make_inputs(tmp_path, bpe_tokenizer, LARGE | {"vocab_size": vocab_size})
+    stages = []
+    simulate_recover(settings | on_gpus(24, gpus=1), on_stage=stages.append)
+    shared = {one.name for one in stages if one.shards[0].environment.get(WAITING)}
+    assert shared == ({"lengths", "measure", "test"} if is_shared else set())
 
 
 @pytest.mark.parametrize(("before", "after"), [(80, 80), (80, 24), (24, 80)])
