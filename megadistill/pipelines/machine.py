@@ -30,7 +30,7 @@ from megadistill.planning.suggest import problems, quickest
 from megadistill.preflight import engine_problems
 from megadistill.resolve import resolve
 from megadistill.support.processor import multiplies_bf16
-from megadistill.weight_sync.memory import _largest_layer
+from megadistill.weight_sync.memory import largest_layer
 
 ENGINE_START_S = {False: 25.0, True: 120.0}
 RUN_START_S = {False: 60.0, True: 300.0}
@@ -198,7 +198,7 @@ class Machine:
         if not self.on_gpu:
             return True
         engine = self.engine
-        layer_bytes = _largest_layer(self.student) * (2 if self.bf16 else 4)
+        layer_bytes = largest_layer(self.student) * (2 if self.bf16 else 4)
         return layer_bytes / engine.tp <= (1 - engine.memory_fraction) * self.hardware.memory
 
     @property

@@ -23,7 +23,7 @@ def sync_bytes(student: ModelSpec, config: RunConfig) -> float:
     if adapter_only and not config.evaluate.heldout:  # Held-out teachers are loaded from files.
         return 0.0
     precision = config.student.precision or config.precision
-    layer_bytes = _largest_layer(student) * (4 if precision == "fp32" else 2)
+    layer_bytes = largest_layer(student) * (4 if precision == "fp32" else 2)
     received = 0 if adapter_only or config.publishes_files else layer_bytes
     return received + layer_bytes / config.rollout.tp
 
@@ -50,7 +50,7 @@ def sync_problems(
 
 
 @lru_cache
-def _largest_layer(spec: ModelSpec) -> int:
+def largest_layer(spec: ModelSpec) -> int:
     """Count the parameters of vLLM's largest layer. It fuses a block's experts, and gate and up."""
     sizes: Counter[str] = Counter()
     for name, shape in tensor_shapes(spec).items():

@@ -15,7 +15,7 @@ from megadistill.config.work import LimitsConfig
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.shared_engine import differ_only_in_weights
 from megadistill.inference.staging import ShardMaker
-from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream
+from megadistill.launch.workflow.shards import KnownFile, Shard, ShardArguments, Upstream, Worker
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import general_kl, measuring
 from megadistill.pipelines.comparison import measurements
@@ -158,7 +158,7 @@ def test_a_process_leaves_other_workers_their_shards_and_keeps_what_it_finished(
     assert [n for n, state in enumerate(stage.states()) if state.status != "done"] == [3, 5]
 
 
-def test_a_finished_shard_is_not_running(tmp_path):
+def test_a_finished_shard_is_neither_running_nor_started_again(tmp_path):
     running = []
 
     def run(directory, arguments):
@@ -171,8 +171,8 @@ def test_a_finished_shard_is_not_running(tmp_path):
 
     shards = [Shard(function=run, arguments=Numbered(number=n)) for n in range(2)]
     stage = stage_of(tmp_path, shards, workers=1)
-    stage.prepare(afresh=True)
-    start(stage.folders[shards[0].key])
+    with mock.patch.object(Worker, "start", side_effect=start):
+        stage.run_here()
     assert running == [[True, False], [False, True]]
 
 

@@ -365,7 +365,11 @@ class Worker:
             try:
                 while (waiting or self._running) and self.stop.reason is None:
                     while waiting and len(self._running) < self.slots:
-                        self.start(waiting.popleft())
+                        folder = waiting.popleft()
+                        if folder.done_file.exists():  # Another shard's process has run it.
+                            self.say(f"{folder.read()['name']}: done")
+                        else:
+                            self.start(folder)
                     if exited := self._processes.next_exit(POLL_S):
                         waiting.extend(self.finish(exited))
                     for name, running in self._running.items():
