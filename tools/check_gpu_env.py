@@ -21,6 +21,8 @@ LOCK = Path(__file__).resolve().parents[1] / "requirements" / "gpu.txt"
 LIBRARIES = (
     "triton",
     "flashinfer",
+    "tilelang",
+    "fla.ops.gated_delta_rule",
     "vllm.v1.engine.llm_engine",
     "vllm.v1.worker.gpu_worker",
     "torchvision",
