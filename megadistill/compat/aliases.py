@@ -425,7 +425,10 @@ NAMES: dict[str, dict[str, str]] = {
     ),
     "megatron.checkpoint.saving": {"Plan": "RankSavePlan"},
     "megatron.compat.cpu": {"sum_gradients_quickly": "speed_up_gradient_accumulation"},
-    "megatron.engine": {"check_samples": "megatron.released:check_samples"},
+    "megatron.engine": {
+        "SLACK": "megatron.timeouts:SLACK",
+        "check_samples": "megatron.released:check_samples",
+    },
     "megatron.frozen": {"ALONE": "TIMEOUT"},
     "megatron.layers.experts": {"torch_mixture": "torch_moe_spec"},
     "megatron.layers.routing": {"Choice": "RoutingHook"},
@@ -557,6 +560,7 @@ NAMES: dict[str, dict[str, str]] = {
     "trainer": {"main": "trainer.__main__:main"},
     "trainer.loop": {
         "Parts": "compat.trainer_parts:Parts",
+        "alarms": "compat.trainer_parts:alarms",
         "check_own": "trainer.export:check_own_export",
         "complete": "fill_student_logprobs",
         "counting": "trainable_samples",

@@ -4,6 +4,8 @@ from typing import Any
 
 from megadistill.config import RunConfig
 from megadistill.megatron.engine import Engine
+from megadistill.metrics import read_metrics
+from megadistill.report.alarms import Alarm, find_alarms
 from megadistill.rundir import RunDir
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.rollout_log import open_rollout_log
@@ -25,3 +27,8 @@ class Parts(TrainerParts):
     def published(self) -> int:
         """The weight version that the rollout engines hold, which only rank 0 knows."""
         return self.sampler.version if self.sampler else 0
+
+
+def alarms(parts: TrainerParts) -> list[Alarm]:
+    """Derive the run's warnings from the metrics that it has logged so far."""
+    return find_alarms(parts.config, read_metrics(parts.run.metrics_file))

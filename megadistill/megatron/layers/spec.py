@@ -41,6 +41,7 @@ from megadistill.megatron.layers.self_attention import SelfAttention
 
 HOPPER = (9, 0)
 """The lowest compute capability on which cuDNN attention supports packed sequences."""
+MAX_FUSED_HEAD_DIM = 256
 WIDE_FLASH_ATTENTION = ((8, 0), (9, 0), (10, 0), (12, 0))
 """The compute capabilities on which Transformer Engine gives flash-attn heads of 256 channels."""
 
@@ -157,9 +158,9 @@ def has_fused_attention(config: TransformerConfig) -> bool:
     capability = torch.cuda.get_device_capability()
     limits = []
     if capability >= HOPPER:  # On newer GPUs, cuDNN has no backward pass for wide heads.
-        limits.append(256 if capability == HOPPER else 128)
+        limits.append(MAX_FUSED_HEAD_DIM if capability == HOPPER else 128)
     if find_spec("flash_attn") is not None:
-        limits.append(256 if capability in WIDE_FLASH_ATTENTION else 192)
+        limits.append(MAX_FUSED_HEAD_DIM if capability in WIDE_FLASH_ATTENTION else 192)
     return any(head_dim <= limit for limit in limits)
 
 
