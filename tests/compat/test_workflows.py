@@ -41,4 +41,4 @@ def test_work_is_submitted_shown_and_canceled_step_by_step(tmp_path, monkeypatch
     Console().print(staged_work.table(staged_work.read_states(work.root)))
     phase_status.show(work.root, Console())
     assert capsys.readouterr().out.count("queued") == 8
-    assert staged_work.cancel_planned(work.root) == ["4", "3", "2", "1"]
+    assert staged_work.cancel_planned(work.root) == ["4", "1", "2", "3"]  # The result job is first.
