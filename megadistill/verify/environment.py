@@ -173,4 +173,8 @@ def links() -> Iterator[Finding]:
     yield judge("peer access", open_pairs == len(pairs), found, advice, otherwise="warn")
     bandwidth = run_ranks(bus_bandwidth, count)["gb_per_s"]
     advice = "check `nvidia-smi nvlink --status`; NCCL_DEBUG=INFO shows which transport NCCL uses"
-    yield at_least("all-reduce of the node's GPUs", bandwidth, MIN_NVLINK_GB_PER_S, advice, " GB/s")
+    link = at_least(
+        "all-reduce of the node's GPUs", bandwidth, MIN_NVLINK_GB_PER_S, advice, " GB/s"
+    )
+    # GPUs without NVLink train correctly, only more slowly.
+    yield replace(link, verdict="warn") if 0 < bandwidth < MIN_NVLINK_GB_PER_S else link

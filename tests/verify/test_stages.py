@@ -229,3 +229,11 @@ def test_a_job_is_requeued_by_a_real_slurm(tmp_path: Path, monkeypatch: pytest.M
             monkeypatch.setenv(name, value)
         outcome = run_stage("slurm", "cpu", tmp_path, quick=True)
     assert "started again" in outcome.findings[-1].found
+
+
+@pytest.mark.parametrize(("gb_per_s", "verdict"), [(300, "pass"), (20, "warn"), (0, "fail")])
+def test_gpus_without_nvlink_only_get_a_warning(monkeypatch, gb_per_s, verdict):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 2)
+    monkeypatch.setattr("torch.cuda.can_device_access_peer", lambda *_: True)
+    monkeypatch.setattr(environment, "run_ranks", lambda *_: {"gb_per_s": gb_per_s})
+    assert [finding.verdict for finding in environment.links()] == ["pass", verdict]
