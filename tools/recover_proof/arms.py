@@ -27,6 +27,7 @@ STORED_SYSTEMS = {
     "average-75": "Weight average, 75% specialist",
     "camopd": "`--method camopd`",
     **{f"from-average-{seed}": "`--method average`" for seed in SEEDS},
+    "short-replay": "SFT with replay, 60 steps",
 }
 """Models whose scores are stored, but which this version of the proof does not run."""
 ROWS = SYSTEMS | STORED_SYSTEMS
