@@ -30,9 +30,9 @@ from tests.tiny import Tree
 pytestmark = [pytest.mark.vllm, pytest.mark.megatron, pytest.mark.multi, pytest.mark.slow]
 
 BRANCHES = ("general", "medical", "law")
-NUM_STEPS = 6
-SAVED_STEP = 3
-REPEATED_STEPS = (4, 5)
+NUM_STEPS = 10
+SAVED_STEP = 5
+REPEATED_STEPS = (6, 7)  # The remaining steps leave time for the kill.
 
 
 @pytest.fixture(scope="module")
