@@ -413,3 +413,9 @@ def test_work_without_phases_can_be_canceled_and_watched_too(tmp_path, monkeypat
     with plain.driving():
         assert plain.run_here(members)
     assert cli(capsys, "status", tmp_path, "--watch")[0] == 0
+
+
+def test_status_lists_a_phase_that_needed_no_stage(tmp_path, capsys):
+    driver(tmp_path).run(one_phase())
+    _, printed = cli(capsys, "status", tmp_path)
+    assert any("1. Training" in line and "done" in line for line in printed.splitlines())

@@ -147,6 +147,8 @@ class WorkflowState:
         idle = "waiting" if self.is_active else "stopped"
         for number, phase in enumerate(record.entered, start=1):
             heading = [f"{number}. {phase.title}", duration(phase.spent_s) if phase.is_done else ""]
+            if not phase.stages:  # Its result was stored before the pipeline resumed.
+                rows.add_row(*map(plain_text, (*heading, "", "done")))
             for stage in phase.stages:
                 state = stage.state(self.live)
                 status = idle if state.status == "not submitted" else state.status
