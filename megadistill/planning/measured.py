@@ -60,7 +60,10 @@ def measured_gpu(path: Path, cluster: ClusterConfig) -> Hardware:
     Raises `ValueError` unless they are those of a real GPU of the type that `cluster` requests.
     """
     file = path / "verify.json" if path.is_dir() else path
-    values = read_json(file)
+    try:
+        values = read_json(file)
+    except ValueError:
+        raise ValueError(f"--rates: {file} does not hold one JSON object. {ADVICE}") from None
     if values is None or "stages" not in values:
         problem = "does not exist" if values is None else "is not a report of `verify`"
         raise ValueError(f"--rates: {file} {problem}. {ADVICE}")

@@ -125,3 +125,10 @@ def test_the_command_says_where_its_rates_come_from(write_report, tmp_path, monk
     write_report(rates={})
     assert run_cli(*command) == 2
     assert "no rates" in capsys.readouterr().err
+
+
+def test_a_data_file_is_rejected_as_the_wrong_file_for_rates(tmp_path):
+    file = tmp_path / "rows.jsonl"
+    file.write_text("{}\n{}\n")
+    with pytest.raises(ValueError, match=r"--rates: .*rows\.jsonl"):
+        measured_gpu(file, ClusterConfig())
