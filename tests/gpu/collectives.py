@@ -48,6 +48,7 @@ def waits_while_sampling(engine):
             engine.barrier()
 
     sampler = SimpleNamespace(aside=sample, generate=sample, fetcher=None)
+    sampler.scheduler = SimpleNamespace()
     own = {"engine": engine, "replica": engine.replica}
     own["sampler"] = sampler if engine.is_writer else None
     collector = OnPolicyCollector(decisions(), POOLS, cursors={}, **own)
