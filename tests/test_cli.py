@@ -307,6 +307,7 @@ def keys_of(said: str) -> list[str]:
     return list(dict.fromkeys(line.split(": ")[0].strip() for line in lines))
 
 
+@pytest.mark.integration  # The checks ask nvidia-smi for the size of the GPUs.
 def test_schema_errors_are_reported_before_preflight_errors_in_one_message(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
