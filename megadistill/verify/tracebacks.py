@@ -50,7 +50,7 @@ _ERROR = re.compile(r"\b((?:[A-Z][A-Za-z]*)?(?:Error|Exception|Expired))(:.*|$)"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Traceback:
-    """Where an exception was raised, and what kind it was."""
+    """The class and stack frames of an exception."""
 
     process: str
     error: str

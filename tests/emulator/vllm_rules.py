@@ -1,4 +1,4 @@
-"""What vLLM's CUDA build rejects on an H100 without a CUDA toolkit, and its CPU build accepts."""
+"""Applies the restrictions of vLLM's CUDA build, on an H100 without a toolkit, to its CPU build."""
 
 import json
 import os

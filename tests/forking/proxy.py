@@ -1,4 +1,4 @@
-"""Has a fork server run this process's command, and stands in for the fork until it exits.
+"""Runs this process's command through a fork server, and acts as the fork's proxy.
 
 The launcher sees an ordinary child: signals go to the fork, the fork's exit status comes back, and
 the fork dies with the proxy. Only SIGSTOP cannot be forwarded. If no fork starts, for whatever

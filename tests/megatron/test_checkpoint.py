@@ -1,4 +1,4 @@
-"""A checkpoint goes on as if training had never stopped; several processes: `test_layout_checkpoints`."""
+"""Training resumes exactly from a checkpoint. `test_layout_checkpoints` covers several processes."""
 
 from pathlib import Path
 

@@ -37,7 +37,7 @@ def measured(models: Path) -> Measured:
 
 
 def test_a_run_resumes_with_a_different_world_size(measured: Measured) -> None:
-    """Two data-parallel ranks, then one, then four; every time the optimizer's state is cut anew."""
+    """The optimizer state is resharded from two data-parallel ranks to one, and then to four."""
     taken_over = measured(4)["taken over"]
     assert measured(1)["handed over"] <= 1e-6
     assert len(taken_over) == 2

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.megatron
 
 
 def test_a_late_step_makes_no_more_calls_than_an_early_one(tmp_path, monkeypatch):
-    """Function calls stand in for time. Listing the rollout log would be slow with few of them."""
+    """Call counts approximate time, but would miss the cost of listing the rollout log."""
     stage = attempt(
         tmp_path, steps=49, checkpoint={"every": 100, "export": False}, log={"wandb": "off"}
     )
