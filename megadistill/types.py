@@ -76,6 +76,22 @@ FIXED_VERSION = -1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EpisodeSummary:
+    """What happened in the environment during one trajectory."""
+
+    reward: float | None = None
+    """The environment's reward, or None if it gave none."""
+    num_turns: int
+    """Number of turns that the model took."""
+    num_calls: int = 0
+    """Number of tool calls, including the failed ones."""
+    num_errors: int = 0
+    """Number of calls that were malformed, raised an exception, timed out or crashed."""
+    end_reason: str
+    """Why it ended, as `environments.trajectory` names it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Rollout:
     """One sampled response to one prompt, or the prompt's stored answer in its place."""
 
@@ -94,6 +110,12 @@ class Rollout:
     """The weights version of each token, if `policy_version` sampled only the last ones."""
     routing_NLE: Routing | None = None
     """The engine's MoE routing of every token but the last, or None if it was not recorded."""
+    sampled_R: BoolArray | None = None
+    """In a trajectory, the tokens that the model sampled; None for a single turn. The others are
+    the environment's replies and the template's tokens between turns, with a log-prob of 0.
+    """
+    episode: EpisodeSummary | None = None
+    """The reward and counts of a trajectory; None for a single turn."""
 
     @property
     def is_fixed(self) -> bool:

@@ -4,7 +4,7 @@ import datetime
 import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from megadistill.types import ChatOptions, Prompt, Rollout
+from megadistill.types import ChatOptions, EpisodeSummary, Prompt, Rollout
 
 Item = TypeVar("Item")
 
@@ -30,6 +30,16 @@ ROLLOUT_SCHEMA = pa.schema(
         "policy_version": pa.int64(),
         "versions": pa.list_(pa.int32()),
         "finish_reason": pa.string(),
+        "sampled": pa.list_(pa.bool_()),
+        "episode": pa.struct(
+            {
+                "reward": pa.float64(),
+                "num_turns": pa.int64(),
+                "num_calls": pa.int64(),
+                "num_errors": pa.int64(),
+                "end_reason": pa.string(),
+            }
+        ),
     }
 )
 """The types of `columns`."""
@@ -106,6 +116,8 @@ def columns(rollout: Rollout) -> dict[str, Any]:
         "policy_version": rollout.policy_version,
         "versions": rollout.versions_R,
         "finish_reason": rollout.finish_reason,
+        "sampled": rollout.sampled_R,
+        "episode": rollout.episode and asdict(rollout.episode),
     }
 
 
@@ -182,6 +194,7 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
     """Invert `columns` and `_routing_columns`."""
     versions = row.get("versions")
     routing = row.get("routing")
+    episode = row.get("episode")
     prompt = Prompt(
         id=row["prompt_id"],
         pool=row["pool"],
@@ -200,4 +213,6 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
         routing_NLE=None
         if routing is None
         else np.frombuffer(routing, dtype="<u2").reshape(row["routing_shape"]),
+        sampled_R=row.get("sampled"),
+        episode=episode and EpisodeSummary(**episode),
     )
