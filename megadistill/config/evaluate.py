@@ -62,6 +62,10 @@ class BenchmarkConfig(MatchOptions):
     """With `kind: custom`, keyword arguments for that function."""
     limit: PositiveInt | None = None
     """Use only the first `limit` items."""
+    seed: NaturalInt = added_setting(0)
+    """Seed of the items, for a benchmark that generates them, such as an ability probe."""
+    context_tokens: Annotated[int, Field(ge=256)] | None = added_setting(None)
+    """Approximate length of the documents of probe_long_context, in tokens. The default is 2048."""
     samples: PositiveInt | None = None
     """Number of answers to sample per item."""
     temperature: Temperature | None = None

@@ -2,7 +2,8 @@
 
 import json
 from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import asdict, replace
+from itertools import islice
 from pathlib import Path
 
 from megadistill.compat.format_2_pools import released_pool
@@ -14,11 +15,15 @@ from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.matching import WHOLE_KINDS
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.protocol import (
     LONGEST,
     Benchmark,
+    Fields,
+    Item,
+    ItemOptions,
     data_files,
     items_of_rows,
     published_in,
@@ -39,12 +44,24 @@ def known_items(benchmark: Benchmark, path: Path) -> KnownFile:
     return KnownFile(path=path.absolute(), content=content_hash([fingerprint(f) for f in files]))
 
 
+def generated_items(config: EvaluateConfig, name: str) -> list[Item]:
+    """Generate the items of a benchmark that has no data file, up to its `limit`."""
+    settings = config.benchmarks[name]
+    generate = get_benchmark(settings.resolved_kind(name)).generate
+    assert generate is not None
+    options = ItemOptions(seed=settings.seed, context_tokens=settings.context_tokens)
+    return list(islice(generate(options), settings.limit))
+
+
 def records_file(config: EvaluateConfig, name: str, directory: Path) -> Path:
-    """Write the rows of a benchmark's `pool` or `source` to `directory`, and return the file."""
+    """Write a benchmark's `pool`, `source` or generated items to a file in `directory`."""
     settings = config.benchmarks[name]
     if settings.pool is not None:
         return heldout_file(config, settings.pool, directory)
-    assert settings.source is not None
+    if settings.source is None:
+        # As a string, an item is safe from the conversions that readers apply to users' rows.
+        rows = ({"item": json.dumps(asdict(item))} for item in generated_items(config, name))
+        return _write_rows(rows, directory, "generated")
     key = f"benchmarks.{name}"
     source = settings.source
     metric = settings.metric(name)
@@ -77,12 +94,15 @@ def heldout_file(config: EvaluateConfig, pool: str, directory: Path) -> Path:
 
 
 def _write_records(records: Iterable[Record], directory: Path, prefix: str) -> Path:
-    lines = []
+    rows = []
     for record in records:
         columns = extra_columns(replace(record, answer_fields={}))
-        row = {"id": record.id, "messages": record.conversation, **columns}
-        lines.append(json.dumps(row) + "\n")
-    text = "".join(lines)
+        rows.append({"id": record.id, "messages": record.conversation, **columns})
+    return _write_rows(rows, directory, prefix)
+
+
+def _write_rows(rows: Iterable[Fields], directory: Path, prefix: str) -> Path:
+    text = "".join(json.dumps(row) + "\n" for row in rows)
     file = directory / f"{prefix}-{hash_of([text.encode()])}.jsonl"
     if not file.exists():
         directory.mkdir(exist_ok=True)

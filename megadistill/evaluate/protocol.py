@@ -1,6 +1,7 @@
 """The benchmark interface: how items are read, and how answers are sampled and scored."""
 
 import heapq
+import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from fnmatch import fnmatchcase
@@ -91,6 +92,26 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ItemOptions:
+    """The settings of a benchmark that generates its items."""
+
+    seed: int = 0
+    context_tokens: int | None = None
+    """Requested length of long documents, or None for the benchmark's default."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Response:
+    """What a model wrote, for scorers that need more than its answer."""
+
+    answer: str
+    thought: str | None = None
+    """The thought before the answer, or None if there is no thought block."""
+    is_truncated: bool = False
+    """Whether a length limit ended the response."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Score:
     """The score of one answer."""
 
@@ -167,6 +188,8 @@ class Benchmark:
     `KeyError` for an invalid row. `rows.read_record` reads a conversation in any format. Without
     it, the row's system prompt, history and tools are added to the item unless they were read.
     """
+    generate: Callable[[ItemOptions], Iterable[Item]] | None = None
+    """Deterministic generator of finitely many items, instead of `rows` and a data file."""
     ignore: tuple[str, ...] = ()
     """Patterns for the fields that the warning about unused fields does not name."""
     block: Block = "general"
@@ -174,12 +197,14 @@ class Benchmark:
     score: Callable[[Item, str], Score] | None = None
     score_calls: Callable[[Item, str, Sequence[ToolCall]], Score] | None = None
     """Scorer that also receives the answer's tool calls, parsed in the model's own format."""
+    score_response: Callable[[Item, Response], Score] | None = None
+    """Scorer that also receives the thought, and whether the answer was truncated."""
     run: Callable[[Item, str, Tools], Score] | None = None
     """Scorer that executes the answer. It is slow, so it is called from several threads."""
     needs: Path | None = None
     """File that `run` needs from the benchmark's official code, relative to the checkout."""
     run_version: int = 1
-    """Version of `run`; answers that another version scored are scored again."""
+    """Version of `run` or of a probe's rules. Answers are scored again when it changes."""
     judged: Judged | None = None
     multi_turn: MultiTurn | None = None
     """Generator of a multi-turn answer, in which the judge also takes turns."""
@@ -209,7 +234,7 @@ class Benchmark:
     @property
     def scores_by_rules(self) -> bool:
         """Whether answers can be scored without a judge."""
-        return bool(self.score or self.score_calls or self.run)
+        return bool(self.score or self.score_calls or self.score_response or self.run)
 
     @property
     def is_share(self) -> bool:
@@ -222,6 +247,8 @@ def benchmark_paths(benchmark: Benchmark, path: str, *, download: bool = True) -
 
     Raises `ValueError` with instructions for obtaining missing data.
     """
+    if benchmark.generate is not None and path == PACKAGED:
+        return []
     try:
         if path == HUB:
             return _hub_paths(benchmark, download=download)
@@ -316,6 +343,8 @@ def _items_of(benchmark: Benchmark, row: BenchmarkRow) -> list[Item]:
     """Convert one row to items. Raises `ValueError` with the location of an invalid row."""
     place = row.original.place
     try:
+        if benchmark.generate is not None:
+            return [_stored_item(row)]
         result = benchmark.rows(row) or []
         items = result if isinstance(result, list) else [result]
         if row.is_record or benchmark.multi_turn is not None:
@@ -328,6 +357,12 @@ def _items_of(benchmark: Benchmark, row: BenchmarkRow) -> list[Item]:
         raise error.at(place) from None
     except ValueError as error:
         raise ValueError(f"{place}: {error}") from None
+
+
+def _stored_item(row: Fields) -> Item:
+    """Restore a generated item from the file that an evaluation passes to its shards."""
+    values = json.loads(row["item"])
+    return Item(**values | {name: tuple(values[name]) for name in ("messages", "tools")})
 
 
 def _with_context(item: Item, row: BenchmarkRow) -> Item:

@@ -60,6 +60,8 @@ def tools_hash(config: EvaluateConfig, name: str) -> str | None:
     if (section := config.benchmarks[name].custom) is not None:
         needed = checkout / benchmark.needs if checkout and benchmark.needs else None
         return content_hash([custom.code_hash(section), needed and fingerprint(needed)])
+    if benchmark.generate is not None:
+        return content_hash([benchmark.run_version])
     if benchmark.needs is None or checkout is None:
         return None
     return content_hash([fingerprint(checkout / benchmark.needs), benchmark.run_version])
@@ -77,6 +79,8 @@ def without_missing(config: EvaluateConfig, *, download: bool = False) -> Evalua
         if not settings.optional or settings.rows_key != "path":
             continue
         benchmark = benchmark_of(config, name)
+        if benchmark.generate is not None:
+            continue
         # Check the checkout first: without it, gigabytes of tests would be downloaded for nothing.
         problem = next(_checkout_problems(config, name, benchmark), None)
         if problem is None:
@@ -96,7 +100,7 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
     for name, file in files.items():
         check_items(config, name, file)
     for name, settings in config.benchmarks.items():
-        if settings.source is not None or (settings.pool is not None and settings.metric(name)):
+        if name not in files and (settings.pool is None or settings.metric(name)):
             with tempfile.TemporaryDirectory() as directory:
                 check_items(config, name, inputs.records_file(config, name, Path(directory)))
     return files
@@ -109,6 +113,9 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
     """
     settings = config.benchmarks[name]
     benchmark = benchmark_of(config, name)
+    if benchmark.generate is not None:
+        _check_tools(config, benchmark, list(read_benchmark(benchmark, file)))
+        return False
     is_published = settings.rows_key == "path" and settings.path in (HUB, PACKAGED)
     if is_published or benchmark.question_fields or benchmark.multi_turn:
         return False
@@ -124,13 +131,17 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
     if metric is not None and (absent := absent_fields(metric, [i.reference for i in items])):
         problem = f"benchmarks.{name}.fields: no reference has {absent}. Check the names."
         raise ConfigError.listing(config.name, [problem])
+    _check_tools(config, benchmark, items)
+    rows = read_all(data_files(benchmark, file), LONGEST)
+    return any(map(_has_new_parts, items)) or any(map(has_context_columns, rows))
+
+
+def _check_tools(config: EvaluateConfig, benchmark: Benchmark, items: list[Item]) -> None:
     has_tools = any(item.tools for item in items)
     for system, model in config.systems.items():
         # A model that still has to be downloaded or merged is checked by its shards.
         if isinstance(model, ServedConfig) and _is_ready(model):
             check_tool_support(system, model, benchmark, has_tools=has_tools)
-    rows = read_all(data_files(benchmark, file), LONGEST)
-    return any(map(_has_new_parts, items)) or any(map(has_context_columns, rows))
 
 
 def _is_ready(model: ServedConfig) -> bool:
@@ -156,10 +167,11 @@ def find_files(config: EvaluateConfig, *, download: bool = False) -> dict[str, P
         benchmark = benchmark_of(config, name)
         problems += [
             *_judge_problems(name, benchmark, settings),
+            *_generation_problems(config, name, benchmark),
             *_checkout_problems(config, name, benchmark),
             *_sandbox_problems(config, benchmark),
         ]
-        if settings.rows_key != "path":
+        if settings.rows_key != "path" or benchmark.generate is not None:
             continue
         try:
             files[name] = benchmark_file(benchmark, settings.path, download=download)
@@ -183,6 +195,22 @@ def _unknown_benchmarks(config: EvaluateConfig) -> Iterator[str]:
             )
         elif settings.kind not in (None, custom.CUSTOM, *BENCHMARKS):
             yield f"benchmarks.{name}.kind: found {settings.kind!r}, expected one of {kinds}"
+
+
+def _generation_problems(config: EvaluateConfig, name: str, benchmark: Benchmark) -> Iterator[str]:
+    settings = config.benchmarks[name]
+    key = f"benchmarks.{name}"
+    if benchmark.generate is None:
+        for option in ("seed", "context_tokens"):
+            if getattr(settings, option):
+                yield f"{key}.{option}: {benchmark.title} does not generate items; remove this key"
+    elif settings.rows_key != "path" or settings.path != PACKAGED:
+        yield f"{key}.{settings.rows_key}: {benchmark.title} generates its items; remove this key"
+    elif settings.custom is not None:
+        try:
+            custom.try_scoring(benchmark, inputs.generated_items(config, name)[0])
+        except ValueError as error:
+            yield f"{key}.{error}"
 
 
 def _recorded_problems(config: EvaluateConfig) -> Iterator[str]:

@@ -16,7 +16,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.benchmarks.matching import with_metric
 from megadistill.evaluate.generating import CALLS, ItemsArguments
-from megadistill.evaluate.protocol import SHORTENED, Benchmark, Item, Judged, Score, Tools
+from megadistill.evaluate.protocol import SHORTENED, Benchmark, Item, Judged, Response, Score, Tools
 from megadistill.evaluate.sandbox import Mode
 from megadistill.evaluate.shortening import shorten, truncation_fractions
 from megadistill.inference.chat import (
@@ -162,6 +162,9 @@ def by_rules(
         if benchmark.score_calls is not None:
             calls = [ToolCall(**call) for call in json.loads(answer[CALLS])]
             return to_row(item, answer, benchmark.score_calls(item, text, calls))
+        if benchmark.score_response is not None:
+            response = response_of(answer["written"], answer["finish_reason"])
+            return to_row(item, answer, benchmark.score_response(item, response))
         assert benchmark.score is not None
         return to_row(item, answer, benchmark.score(item, text))
 
@@ -271,6 +274,14 @@ class Judge:
 def visible(benchmark: Benchmark, written: str) -> str:
     """Return the part of an answer that is scored."""
     return split_thought(written).answer if benchmark.strip_thinking else written
+
+
+def response_of(written: str, finish_reason: str) -> Response:
+    """Split a stored answer into the parts that `Benchmark.score_response` receives."""
+    split = split_thought(written)
+    return Response(
+        answer=split.answer, thought=split.thought, is_truncated=finish_reason == "length"
+    )
 
 
 def to_row(item: Item, answer: Row, found: Score, replies: Sequence[str] = ()) -> Row:

@@ -1,15 +1,25 @@
 """Benchmarks from the user's own package: loading them, and describing them in stored results."""
 
 import inspect
+import json
 import sys
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from megadistill.config.evaluate import BenchmarkKind, CustomBenchmark
-from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score, no_item, read_benchmark
+from megadistill.evaluate.protocol import (
+    Benchmark,
+    Fields,
+    Item,
+    ItemOptions,
+    Response,
+    Score,
+    no_item,
+    read_benchmark,
+)
 from megadistill.inference.requests import ToolCall
 from megadistill.support.extensions import (
     ExtensionError,
@@ -31,9 +41,11 @@ def load_benchmark(custom: CustomBenchmark) -> Benchmark:
     rows = partial(_checked_item, custom, benchmark.rows)
     scorers: dict[str, Any] = {
         name: partial(_checked_score, custom, name, scorer)
-        for name in ("score", "score_calls")
+        for name in ("score", "score_calls", "score_response")
         if (scorer := getattr(benchmark, name)) is not None
     }
+    if benchmark.generate is not None:
+        benchmark = replace(benchmark, generate=partial(_checked_items, custom, benchmark.generate))
     return replace(benchmark, rows=rows, **scorers)
 
 
@@ -46,6 +58,13 @@ def try_first_item(benchmark: Benchmark, path: Path) -> None:
         item = next(read_benchmark(benchmark, path))
     except ValueError as error:
         raise ValueError(f"path: {str(error).replace('import_path: ', '')}") from None
+    try_scoring(benchmark, item)
+
+
+def try_scoring(benchmark: Benchmark, item: Item) -> None:
+    """Score an empty answer to an item. Raises `ValueError` if the scorer fails."""
+    if benchmark.score_response is not None:
+        benchmark.score_response(item, Response(answer=""))
     if benchmark.score is not None:
         benchmark.score(item, "")
     if benchmark.score_calls is not None:
@@ -56,7 +75,7 @@ def code_hash(custom: CustomBenchmark) -> str:
     """Hash the files that define the benchmark, so that editing them invalidates stored scores."""
     benchmark = _build(custom)
     functions: list[object] = [benchmark.rows, benchmark.score, benchmark.run, benchmark.multi_turn]
-    functions += [benchmark.score_calls] if benchmark.score_calls else []
+    functions += filter(None, (benchmark.score_calls, benchmark.score_response, benchmark.generate))
     if (judged := benchmark.judged) is not None:
         functions += [judged.requests, judged.parse, judged.score_replies]
     modules = [sys.modules[custom.import_path.partition(":")[0]]]
@@ -108,10 +127,11 @@ def _build(custom: CustomBenchmark) -> Benchmark:
             raise _wrong_result(custom.import_path, benchmark, "a Benchmark")
     else:
         raise wrong_object(custom, target, "a Benchmark or a function that returns one")
-    if benchmark.rows is no_item or not (benchmark.scores_by_rules or benchmark.judged):
+    has_items = benchmark.rows is not no_item or benchmark.generate is not None
+    if not has_items or not (benchmark.scores_by_rules or benchmark.judged):
         raise ExtensionError(
             f"import_path: the Benchmark {custom.import_path} needs `rows` and one of `score`, "
-            "`score_calls`, `run` and `judged`."
+            "`score_calls`, `score_response`, `run` and `judged`. `generate` can replace `rows`."
         )
     return benchmark
 
@@ -133,15 +153,29 @@ def _checked_item(
     return item
 
 
+def _checked_items(
+    custom: CustomBenchmark, generate: Callable[[ItemOptions], Iterable[Item]], options: ItemOptions
+) -> Iterator[Item]:
+    name = f"`generate` of {custom.import_path}"
+    with user_code(name):
+        items = list(generate(options))
+        json.dumps([asdict(item) for item in items if isinstance(item, Item)])
+    ids = {item.id for item in items if isinstance(item, Item) and isinstance(item.id, str)}
+    if not items or len(ids) < len(items):
+        raise _wrong_result(name, items, "one or more Items whose ids are distinct strings")
+    return iter(items)
+
+
 def _checked_score(
     custom: CustomBenchmark,
     field: str,
     score: Callable[..., Score],
     item: Item,
-    answer: str,
+    answer: str | Response,
     *calls: Sequence[ToolCall],
 ) -> Score:
-    name = f"`{field}` of {custom.import_path} (item {item.id!r}, answer {answer[:40]!r})"
+    text = answer if isinstance(answer, str) else answer.answer
+    name = f"`{field}` of {custom.import_path} (item {item.id!r}, answer {text[:40]!r})"
     with user_code(name):
         result = score(item, answer, *calls)
         if not isinstance(result, Score) or not 0 <= result.value <= 1:
