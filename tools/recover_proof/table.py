@@ -57,11 +57,11 @@ def table(domain: Domain) -> str:
     scores, ifeval = (_read(domain, benchmark) for benchmark in BENCHMARKS)
     lines = [HEADER]
     for label in scores:
-        kept = _ratio(scores[label], scores["Specialist"], 0 * scores[label])
-        cells = [label, _mean(scores[label]), "" if label in ("Base", "Specialist") else kept]
+        kept = ratio_text(scores[label], scores["Specialist"], 0 * scores[label])
+        cells = [label, mean_text(scores[label]), "" if label in ("Base", "Specialist") else kept]
         if label in ifeval:
-            regained = _ratio(ifeval[label], ifeval["Base"], ifeval["Specialist"])
-            cells += [_mean(ifeval[label]), "" if label in ("Base", "Specialist") else regained]
+            regained = ratio_text(ifeval[label], ifeval["Base"], ifeval["Specialist"])
+            cells += [mean_text(ifeval[label]), "" if label in ("Base", "Specialist") else regained]
         lines.append("| " + " | ".join((*cells, "", "")[:5]) + " |")
     return "\n".join(lines)
 
@@ -94,12 +94,14 @@ def _read(domain: Domain, benchmark: str) -> dict[str, Array]:
     return {label: np.mean(values, axis=0) for label, values in seeds.items()}
 
 
-def _mean(values_I: Array) -> str:
+def mean_text(values_I: Array) -> str:
+    """Format the mean as a percentage with its interval."""
     weights_AI = np.ones((2, len(values_I)))
     return _text(paired_difference(values_I, 0 * values_I, weights_AI), ".1f")
 
 
-def _ratio(value_I: Array, full_I: Array, zero_I: Array) -> str:
+def ratio_text(value_I: Array, full_I: Array, zero_I: Array) -> str:
+    """Format (value - zero) / (full - zero) as a percentage with its paired interval."""
     return _text(paired_ratio(value_I, full_I, zero_I, np.ones((3, len(value_I)))), ".0f")
 
 
