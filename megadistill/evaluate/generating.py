@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.fields import added_setting
@@ -15,7 +16,7 @@ from megadistill.data.tokens.tokenizer import UnreadableTextError, load_tokenize
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
-from megadistill.inference.call_format import call_parser, verbatim
+from megadistill.inference.call_format import CallParser, call_parser, verbatim
 from megadistill.inference.chat import (
     MAX_COROUTINES,
     ChatError,
@@ -25,7 +26,13 @@ from megadistill.inference.chat import (
 )
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import BatchRequest, ChatRequest, SamplingParams, ToolCall
+from megadistill.inference.requests import (
+    BatchRequest,
+    BatchResponse,
+    ChatRequest,
+    SamplingParams,
+    ToolCall,
+)
 from megadistill.inference.serving import open_models
 from megadistill.inference.thought_limits import (
     THINKING_MAX_TOKENS,
@@ -40,6 +47,9 @@ from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
 
 log = logging.getLogger(__name__)
 
@@ -191,16 +201,27 @@ def write_all(
     for prompt, response in generate_with_thoughts(
         engine, tokenizer, requests(), sampling, longest
     ):
-        answer = list(response.token_ids)
-        calls = None if parse is None else parse(prompt, answer, draws[response.key].item.tools)
-        if calls:  # The special tokens that mark a call are kept, to show what was parsed.
-            opening = verbatim(prompt[-OPENING_TOKENS:], tokenizer)
-            text = open_thought(opening, verbatim(answer, tokenizer))
-        else:
-            text = response_text(tokenizer, prompt, answer)
-        row = answer_row(text, response.finish_reason, len(answer), calls)
-        blocks.add(response.key, row)
+        item = draws[response.key].item
+        blocks.add(response.key, response_row(item, prompt, response, tokenizer, parse))
     engine.close()
+
+
+def response_row(
+    item: Item,
+    prompt: Sequence[int],
+    response: BatchResponse,
+    tokenizer: "PreTrainedTokenizerBase",
+    parse: CallParser | None,
+) -> Row:
+    """Decode the offline engine's response. `parse` is given if the benchmark scores tool calls."""
+    answer = list(response.token_ids)
+    calls = None if parse is None else parse(prompt, answer, item.tools)
+    if calls:  # The special tokens that mark a call are kept, to show what was parsed.
+        opening = verbatim(prompt[-OPENING_TOKENS:], tokenizer)
+        text = open_thought(opening, verbatim(answer, tokenizer))
+    else:
+        text = response_text(tokenizer, prompt, answer)
+    return answer_row(text, response.finish_reason, len(answer), calls)
 
 
 def ask_all(

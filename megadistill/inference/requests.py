@@ -121,6 +121,8 @@ class BatchRequest:
     """Tokens that end the answer, in addition to the model's EOS tokens."""
     logprobs: bool = False
     """Whether to return the log-probabilities of the answer's tokens."""
+    sampling: SamplingParams | None = None
+    """Parameters that replace those of the batch for this request."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

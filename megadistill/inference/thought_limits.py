@@ -86,8 +86,8 @@ def generate_with_thoughts(
 
     Generation starts with the usual limit. Once a thought needs more, the unfinished and the
     remaining requests get the longer limit, and responses without a thought are cut afterwards.
+    A request with its own `sampling` has that as its usual limit.
     """
-    limit = sampling.max_tokens
     waiting = iter(requests)
     running: dict[int, BatchRequest] = {}
     postponed: list[BatchRequest] = []
@@ -99,24 +99,31 @@ def generate_with_thoughts(
             if until_postponed and postponed:
                 return
 
-    def thinks(request: BatchRequest, response: BatchResponse) -> bool:
+    def lengthened(request: BatchRequest) -> BatchRequest:
+        if request.sampling is None or request.sampling.max_tokens >= thinking_max_tokens:
+            return request
+        return replace(request, sampling=replace(request.sampling, max_tokens=thinking_max_tokens))
+
+    def thinks(request: BatchRequest, response: BatchResponse, limit: int) -> bool:
         text = response_text(tokenizer, request.token_ids, response.token_ids[:limit])
         return split_thought(text).is_thinking
 
     for response in engine.generate(started(waiting, until_postponed=True), sampling):
         request = running.pop(response.key)
+        limit = (request.sampling or sampling).max_tokens
         is_at_limit = response.finish_reason == "length" and len(response.token_ids) >= limit
-        if is_at_limit and thinking_max_tokens > limit and thinks(request, response):
+        if is_at_limit and thinking_max_tokens > limit and thinks(request, response, limit):
             postponed.append(request)
         else:
             yield request.token_ids, response
     if not postponed:
         return
-    log.info("responses that think get up to %d tokens instead of %d", thinking_max_tokens, limit)
-    remaining = started(chain(postponed, waiting), until_postponed=False)
+    log.info("responses that think get up to %d tokens", thinking_max_tokens)
+    remaining = map(lengthened, started(chain(postponed, waiting), until_postponed=False))
     for response in engine.generate(remaining, replace(sampling, max_tokens=thinking_max_tokens)):
         request = running.pop(response.key)
-        is_too_long = len(response.token_ids) > limit and not thinks(request, response)
+        limit = (request.sampling or sampling).max_tokens
+        is_too_long = len(response.token_ids) > limit and not thinks(request, response, limit)
         yield request.token_ids, _cut(response, limit) if is_too_long else response
 
 

@@ -128,6 +128,7 @@ class VllmBatch:
                 yield output
 
     def _params(self, request: BatchRequest, sampling: SamplingParams) -> vllm.SamplingParams:
+        sampling = request.sampling or sampling
         return vllm.SamplingParams(
             temperature=sampling.temperature,
             top_p=sampling.top_p,

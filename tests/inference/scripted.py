@@ -39,10 +39,11 @@ class ScriptedEngine:
             prompt = str(self.tokenizer.decode(list(request.token_ids)))
             self.prompts.append(prompt)
             ids = self.tokenizer.encode(self.reply(prompt), add_special_tokens=False)
+            limit = (request.sampling or sampling).max_tokens
             yield BatchResponse(
                 key=request.key,
-                token_ids=ids[: sampling.max_tokens],
-                finish_reason="length" if len(ids) > sampling.max_tokens else "stop",
+                token_ids=ids[:limit],
+                finish_reason="length" if len(ids) > limit else "stop",
             )
 
     def mean_nll(self, sequences: Sequence[tuple[Sequence[int], int]]) -> list[float]:

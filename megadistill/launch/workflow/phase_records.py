@@ -54,8 +54,7 @@ class PhaseRecord:
         runs = [(s, RunDir(s.run).read_progress().step) for s in self.stages if s.run is not None]
         sharded = [stage for stage in self.stages if stage.keys]
         done = [sum(folder.done_file.exists() for folder in _folders(s)) for s in sharded]
-        is_one_shard = not runs and [len(stage.keys) for stage in sharded] == [1]
-        if is_one_shard and (own := ShardProgress.read(_folders(sharded[0])[0].output)):
+        if not runs and len(sharded) == 1 and (own := _own_progress(sharded[0])):
             return own.done / own.total, str(own)
         parts = [f"{s.name} step {step} of {s.steps}" for s, step in runs if 0 < step < s.steps]
         finished_runs = sum(step >= stage.steps for stage, step in runs)
@@ -163,6 +162,16 @@ def job_seconds(stages: Sequence[StageRecord]) -> float:
 
 def _folders(stage: StageRecord) -> list[ShardFolder]:
     return [ShardFolder(stage.root / "shards" / key) for key in stage.keys]
+
+
+def _own_progress(stage: StageRecord) -> ShardProgress | None:
+    """Add up what the shards report. One that has not begun counts like the largest that has."""
+    begun = [one for folder in _folders(stage) if (one := ShardProgress.read(folder.output))]
+    if not begun:
+        return None
+    totals = [one.total for one in begun]
+    total = sum(totals) + (len(stage.keys) - len(begun)) * max(totals)
+    return ShardProgress(sum(one.done for one in begun), total, begun[0].unit)
 
 
 def _shard_seconds(stage: StageRecord) -> float:

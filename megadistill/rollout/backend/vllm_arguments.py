@@ -52,6 +52,8 @@ class EngineSettings:
     max_model_len: int
     gpu: bool
     limits: EngineConfig
+    prefix_cache: bool = False
+    """Whether a CPU engine computes shared prefixes once, as vLLM does on GPUs by default."""
 
     @classmethod
     def of(cls, model: ServedConfig, *, gpu: bool, max_model_len: int | None = None) -> Self:
@@ -106,7 +108,7 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         "enforce_eager": True,
         # Chunked prefill makes vLLM rewind its sampling generator, which a CPU generator cannot do.
         "enable_chunked_prefill": False,
-        "enable_prefix_caching": False,
+        "enable_prefix_caching": settings.prefix_cache,
         "max_num_batched_tokens": max(settings.max_model_len, PREFILL_TOKENS),
     }
 

@@ -1,0 +1,1 @@
+"""`megadistill diagnose`: probes two models, and reports the abilities that one has lost."""
