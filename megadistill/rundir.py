@@ -75,8 +75,9 @@ MAY_CHANGE = (
 SCORING_RESOURCES = re.compile(
     r"teachers\..+\.(serve\.(?!vllm_options|max_model_len)|endpoint\.(?!model$))"
     r"|algorithm\.branches\..+\.rewards\.[^.]+\.(workers|timeout_s)$"
+    r"|algorithm\..+\.environment\.(max_concurrent|timeout_s|start_timeout_s)$"
 )
-"""Matches the keys of served teachers and of rewards that may change too."""
+"""Matches the keys of served teachers, rewards and environments that may change too."""
 
 MODEL_FILE = re.compile(
     r"""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 
 from megadistill.algorithms.peers import Replicas, merge
-from megadistill.config.rewards import RewardConfig
+from megadistill.config.rewards import BranchReward
 from megadistill.types import Scored
 
 
@@ -28,7 +28,7 @@ class Rewarded:
 
 
 def with_reward_advantages(
-    rewards: Mapping[str, RewardConfig], local: Mapping[int, Scored], peers: Replicas
+    rewards: Mapping[str, BranchReward], local: Mapping[int, Scored], peers: Replicas
 ) -> Rewarded:
     """Compute the reward terms of a branch, whose groups may span replicas.
 

@@ -163,7 +163,7 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
     sizes: dict[str, int] = {}
 
     def read(name: str) -> None:
-        columns = name in config.algorithm.rewarded_pools
+        columns = name in config.algorithm.pools_with_columns
         if name in counted:
             sizes[name] = _count_heldout(config.data, name, columns=columns)
         if not sizes.get(name):

@@ -5,9 +5,10 @@ from typing import Annotated, ClassVar, Literal, cast
 
 from pydantic import Discriminator, Field, Tag, model_validator
 
-from megadistill.config.custom import CustomConfig
+from megadistill.config.custom import CustomConfig, ImportPath
 from megadistill.config.distillation import (
     FOR_FIXED,
+    TOOLS_TWICE,
     AdvantageConfig,
     AllTokens,
     BranchConfig,
@@ -28,6 +29,7 @@ from megadistill.config.distillation import (
     uses_teacher,
 )
 from megadistill.config.distillation import SAMPLED as SAMPLED
+from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.fields import (
     Config,
     Fraction,
@@ -67,8 +69,18 @@ class SelectiveBranchConfig(Config):
     """Train on the pool's stored answers for a share of the prompts, which must be below 1.
     Selection keeps them all.
     """
+    tools: list[ImportPath] = added_setting([])
+    """Functions that the student may call, each as `package.module:name`. This is short for
+    `environment.tools`.
+    """
+    environment: EnvironmentConfig | None = added_setting(None)
+    """The tools or the environment with which the student interacts over several turns. Only its
+    own tokens are trained on, and `rollout.max_tokens` limits the whole trajectory.
+    """
 
     def contradictions(self) -> Iterator[str]:
+        if self.tools and self.environment is not None:
+            yield TOOLS_TWICE
         if self.fixed is not None and self.fixed.share == 1:
             yield (
                 "fixed.share: found 1, which leaves CaMOPD no sampled responses to select from. "
@@ -109,6 +121,27 @@ class BaseAlgorithmConfig(Config):
     def rewarded_pools(self) -> set[str]:
         """The pools of the branches that have rewards."""
         return {branch.pool for branch in self.all_branches().values() if branch.rewards}
+
+    @property
+    def environments(self) -> dict[str, EnvironmentConfig]:
+        """The environment of each branch that has `tools` or an `environment`, by branch name."""
+        resolved = {name: b.resolved_environment for name, b in self.all_branches().items()}
+        return {name: found for name, found in resolved.items() if found is not None}
+
+    def environment_key(self, branch: str) -> str:
+        """Return the full config key of the section with a branch's `tools` or `import_path`."""
+        key = f"algorithm.{self.branch_key.format(branch)}"
+        return key if self.all_branches()[branch].tools else f"{key}.environment"
+
+    @property
+    def environment_pools(self) -> set[str]:
+        """The pools of the branches that have an environment."""
+        return {self.all_branches()[name].pool for name in self.environments}
+
+    @property
+    def pools_with_columns(self) -> set[str]:
+        """The pools whose rows' other fields are passed to rewards or to an environment."""
+        return self.rewarded_pools | self.environment_pools
 
     def misfits(self, prompts: int, responses: int) -> Iterator[str]:
         """Yield conflicts with the batch size and the number of responses per prompt."""

@@ -1,4 +1,4 @@
-"""Checks that a run asks of its teachers and rewards only what they can provide."""
+"""Checks that a run asks of its teachers, rewards and environments only what they can provide."""
 
 from __future__ import annotations
 
@@ -90,6 +90,40 @@ def reward_problems(config: RunConfig) -> Iterator[str]:
                     f"{key}.{label}.kind: found reasoning_gym, but pool {branch.pool!r} has no "
                     "source of that kind"
                 )
+
+
+def environment_problems(config: RunConfig) -> Iterator[str]:
+    """Report the settings that do not work with a branch's tools or environment."""
+    for name in config.algorithm.environments:
+        for (key, value), advice in _single_turn_settings(config, name):
+            yield (
+                f"{key}: found {value}, which is not supported because branch {name!r} has tools "
+                f"or an environment. {advice}"
+            )
+
+
+def _single_turn_settings(config: RunConfig, name: str) -> Iterator[tuple[Use, str]]:
+    """Yield the settings that need a branch's responses to be single turns, each with advice."""
+    algorithm = config.algorithm
+    branch = algorithm.all_branches()[name]
+    rollout = config.rollout
+    if rollout is not None and rollout.tail == "carry":
+        yield ("rollout.tail", "carry"), "A half-finished episode cannot be saved, so use wait."
+    if rollout is not None and rollout.replay_routing:
+        yield ("rollout.replay_routing", "true"), "Set it to false."
+    if branch.fixed is not None:
+        key = f"algorithm.{algorithm.branch_key.format(name)}.fixed.share"
+        yield (key, branch.fixed.share), "Train on recorded conversations in another branch."
+    readers = branch.teacher, algorithm.teachers.get("advantage.reference")
+    for label, teacher in config.teachers.items():
+        if label in readers and teacher.has_own_template:
+            key = "tokenizer" if teacher.tokenizer == "own" else "chat_template"
+            advice = "Use a teacher that can read the student's tokens and chat template."
+            yield (f"teachers.{label}.{key}", "own"), advice
+    for label, heldout in config.evaluate.heldout.items():
+        if heldout.pool == branch.pool:
+            advice = "Use another pool here, and play episodes with `megadistill eval`."
+            yield (f"evaluate.heldout.{label}.pool", heldout.pool), advice
 
 
 def _needs_distribution(config: RunConfig, teacher: str, *, scores: bool) -> Iterator[Use]:

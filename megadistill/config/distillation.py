@@ -9,7 +9,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from megadistill.config.custom import CustomConfig
+from megadistill.config.custom import CustomConfig, ImportPath
+from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.fields import (
     Config,
     Fraction,
@@ -18,7 +19,7 @@ from megadistill.config.fields import (
     PositiveInt,
     added_setting,
 )
-from megadistill.config.rewards import RewardConfig
+from megadistill.config.rewards import BranchReward, EnvironmentReward, RewardConfig
 
 Probability = Annotated[float, Field(gt=0, lt=1)]
 Decay = Annotated[float, Field(ge=0, lt=1)]
@@ -251,6 +252,7 @@ SAMPLED = ("sampled", "entropy_aware", "custom")
 """The losses that act on the sampled tokens, and so use advantages and importance weights."""
 
 FOR_FIXED = "cross_entropy, forward_kl, reverse_kl, jsd or top_k"
+TOOLS_TWICE = "tools: cannot be combined with `environment`. Move them to environment.tools."
 
 
 class FixedConfig(Config):
@@ -305,7 +307,7 @@ class BranchConfig(Config):
     """
     scale: PositiveFloat = 1.0
     """Factor on the branch's loss; r_b in Eq. (9)."""
-    rewards: dict[Name, RewardConfig] = added_setting({})
+    rewards: dict[Name, BranchReward] = added_setting({})
     """Reward functions by name. Each adds weight x (reward - the mean reward of the responses to
     the same prompt) to the advantage of every token of a response.
     """
@@ -313,6 +315,24 @@ class BranchConfig(Config):
     """Train on the pool's stored answers, for all or a share of the prompts. `mass`, `rewards` and
     the algorithm's `tokens`, `advantage` and `importance` apply only to sampled responses.
     """
+    tools: list[ImportPath] = added_setting([])
+    """Functions that the student may call, each as `package.module:name`. This is short for
+    `environment.tools`.
+    """
+    environment: EnvironmentConfig | None = added_setting(None)
+    """The tools or the environment with which the student interacts over several turns. Only its
+    own tokens are trained on, and `rollout.max_tokens` limits the whole trajectory.
+    """
+
+    @property
+    def resolved_environment(self) -> EnvironmentConfig | None:
+        """The branch's `environment`, or one with its `tools`, or None for single turns."""
+        return EnvironmentConfig(tools=self.tools) if self.tools else self.environment
+
+    @property
+    def reward_functions(self) -> dict[str, RewardConfig]:
+        """The rewards other than the environment's, by name."""
+        return {n: r for n, r in self.rewards.items() if not isinstance(r, EnvironmentReward)}
 
     @property
     def fixed_share(self) -> float:
@@ -325,6 +345,11 @@ class BranchConfig(Config):
         return self.fixed_share < 1
 
     def contradictions(self) -> Iterator[str]:
+        if self.tools and self.environment is not None:
+            yield TOOLS_TWICE
+        for name, reward in self.rewards.items():
+            if isinstance(reward, EnvironmentReward) and self.environment is None:
+                yield f"rewards.{name}.kind: found environment, but the branch has no `environment`"
         loss = self.fixed.loss if self.fixed else None
         if loss is not None and self.teacher is None and uses_teacher(loss):
             what = f"kl {loss.kl}" if isinstance(loss, CrossEntropyLoss) else f"kind {loss.kind}"

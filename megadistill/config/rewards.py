@@ -9,6 +9,8 @@ from megadistill.config.custom import CustomConfig
 from megadistill.config.fields import Config, PositiveFloat, PositiveInt
 from megadistill.config.matching import MatchConfig
 
+NO_WEIGHT = "weight: found 0, which has no effect. Use another weight, or remove the reward."
+
 
 class BaseReward(Config):
     """The settings that all reward functions share."""
@@ -22,7 +24,7 @@ class BaseReward(Config):
 
     def contradictions(self) -> Iterator[str]:
         if self.weight == 0:
-            yield "weight: found 0, which has no effect. Use another weight, or remove the reward."
+            yield NO_WEIGHT
 
 
 class MatchReward(BaseReward, MatchConfig):
@@ -50,4 +52,21 @@ class CustomReward(BaseReward, CustomConfig):
     checker = "megadistill.rewards.functions:load_custom"
 
 
+class EnvironmentReward(Config):
+    """The reward that the branch's `environment` gives each episode."""
+
+    kind: Literal["environment"] = "environment"
+    weight: float = 1.0
+    """Factor on the reward in the advantage. A negative weight makes it a penalty."""
+
+    def contradictions(self) -> Iterator[str]:
+        if self.weight == 0:
+            yield NO_WEIGHT
+
+
 RewardConfig = Annotated[MatchReward | VerifierReward | CustomReward, Field(discriminator="kind")]
+"""A reward function, which the trainer's workers call."""
+
+BranchReward = Annotated[
+    MatchReward | VerifierReward | CustomReward | EnvironmentReward, Field(discriminator="kind")
+]

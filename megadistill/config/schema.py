@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from pydantic import Field, model_validator
 
 from megadistill.config.algorithm import AlgorithmConfig, DistillationConfig
-from megadistill.config.capabilities import reward_problems, teacher_problems
+from megadistill.config.capabilities import environment_problems, reward_problems, teacher_problems
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import DataConfig
 from megadistill.config.fields import (
@@ -430,6 +430,7 @@ class RunConfig(Config):
         yield from algorithm.misfits(self.batch.size, self.batch.responses)
         yield from teacher_problems(self)
         yield from reward_problems(self)
+        yield from environment_problems(self)
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
             yield from kept_graph_problems(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):

@@ -32,7 +32,7 @@ def served_problems(job: PlannedJob) -> Iterator[str]:
 
 
 def describe_scorers(job: PlannedJob) -> Iterator[str]:
-    """Describe the served teachers, other tokenizers and rewards, and what is not modeled."""
+    """Describe the served teachers, other tokenizers, rewards and environments."""
     for name, teacher in job.config.teachers.items():
         if teacher.endpoint is not None:
             yield f"Teacher {name} is an endpoint outside the job. Its time is not modeled."
@@ -48,8 +48,13 @@ def describe_scorers(job: PlannedJob) -> Iterator[str]:
         if teacher.tokenizer == "own":
             yield f"Teacher {name} has its own tokenizer, and is assumed to need as many tokens."
     for name, branch in job.config.algorithm.all_branches().items():
-        if workers := sum(reward.workers for reward in branch.rewards.values()):
+        if workers := sum(reward.workers for reward in branch.reward_functions.values()):
             yield (
                 f"Branch {name} runs {workers} reward process(es) for each of the {job.replicas} "
                 "replica(s). Their time is not modeled."
             )
+    for name, environment in job.config.algorithm.environments.items():
+        yield (
+            f"Branch {name} plays episodes of up to {environment.max_turns} turns, each modeled as "
+            "one response. The time and memory of its tools are not modeled."
+        )

@@ -23,7 +23,7 @@ MAX_INSPECTED = 1000
 def check_rewards(config: RunConfig, pools: Mapping[str, PromptPool]) -> None:
     """Raise `ConfigError` if a reward function could score no prompt of its pool."""
     for branch, settings in config.algorithm.all_branches().items():
-        for name, reward in settings.rewards.items():
+        for name, reward in settings.reward_functions.items():
             train = pools[settings.pool].train
             prompts = train[:: max(1, len(train) // MAX_INSPECTED)]
             key = reward_key(branch, name)

@@ -69,7 +69,7 @@ class Rewarder:
         self._pools = {
             (branch, name): RewardPool(reward, reward_key(branch, name))
             for branch, settings in config.algorithm.all_branches().items()
-            for name, reward in settings.rewards.items()
+            for name, reward in settings.reward_functions.items()
             if is_leader
         }
         self._tallies: dict[tuple[str, str], _Tally] = {}

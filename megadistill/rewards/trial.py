@@ -30,7 +30,7 @@ def trial_problems(config: RunConfig, *, needs_packages: bool) -> Iterator[str]:
     whose package is missing, unless `needs_packages` is set.
     """
     for branch, settings in config.algorithm.all_branches().items():
-        for name, reward in settings.rewards.items():
+        for name, reward in settings.reward_functions.items():
             key = reward_key(branch, name)
             try:
                 if not isinstance(reward, CustomReward):

@@ -45,7 +45,7 @@ def read_pools(
             max_answered=None if has_fixed and name not in answered else longest,
             answered=answered,
             supervised=() if algorithm.all_branches() else answered,
-            with_columns=algorithm.rewarded_pools,
+            with_columns=algorithm.pools_with_columns,
         )
     return pools
 
