@@ -3,13 +3,16 @@
 Shape suffixes: N prompt and response tokens, R response tokens, T packed tokens, W rows that enter
 the loss, S a subset of those rows, K token IDs, M per-token constants, D hidden size, V vocabulary
 rows of one rank, L layers, E experts per token.
+
+A trajectory's `Rollout` has all of its response tokens, and a mask of those that the model sampled.
+Only these are scored, so in its scores and samples, R counts the model's own tokens.
 """
 
 from __future__ import annotations
 
 import datetime
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
 
@@ -68,7 +71,7 @@ class Prompt:
     target: Target | None = None
     """The tokens to train on, which follow `token_ids`. `data.tokens.targets` sets them."""
     columns: Mapping[str, Any] = field(default_factory=dict)
-    """The row's other fields as JSON values, if a reward function may need them."""
+    """The row's other fields as JSON values, if rewards or an environment may need them."""
 
 
 FIXED_VERSION = -1
@@ -123,6 +126,11 @@ class Rollout:
         return self.policy_version == FIXED_VERSION
 
     @property
+    def sampled_logprobs_R(self) -> FloatArray:  # noqa: N802 - R is a shape
+        """`logprobs_R` at the model's own tokens, which lines up with the scores of `span`."""
+        return self.logprobs_R if self.sampled_R is None else self.logprobs_R[self.sampled_R]
+
+    @property
     def span(self) -> TokenSpan:
         """The prompt and the response as one sequence. Every model scores these same token IDs."""
         prompt_ids = np.asarray(self.prompt.token_ids, dtype=np.int32)
@@ -130,12 +138,12 @@ class Rollout:
             token_ids_N=np.concatenate([prompt_ids, self.response_ids_R]),
             num_scored=len(self.response_ids_R),
             routing_NLE=self.routing_NLE,
-        )
+        ).with_mask(self.sampled_R)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TokenSpan:
-    """A model's input sequence, of which the last `num_scored` tokens are scored."""
+    """A model's input sequence, with `num_scored` scored tokens: the last ones, or a mask's."""
 
     token_ids_N: Int32Array
     num_scored: int
@@ -143,6 +151,26 @@ class TokenSpan:
     """MoE routing for the student to replay on the leading tokens, or None to route normally."""
     for_teacher: TokenSpan | None = None
     """The same scored tokens after another prompt, which the teacher of a divergence reads."""
+    response_mask: BoolArray | None = None
+    """The scored tokens among the last `len(response_mask)`, if context lies between them."""
+
+    def with_mask(self, response_mask: BoolArray | None) -> TokenSpan:
+        """Return the span that scores the tokens of `response_mask`. None changes nothing."""
+        if response_mask is None:
+            return self
+        return replace(self, num_scored=int(response_mask.sum()), response_mask=response_mask)
+
+    @property
+    def num_response_tokens(self) -> int:
+        """The number of tokens after the prompt, scored or not."""
+        return self.num_scored if self.response_mask is None else len(self.response_mask)
+
+    @property
+    def scored_positions_R(self) -> Int64Array:  # noqa: N802 - R is a shape
+        """The indices of the scored tokens in `token_ids_N`, in ascending order."""
+        end = len(self.token_ids_N)
+        positions = np.arange(end - self.num_response_tokens, end, dtype=np.int64)
+        return positions if self.response_mask is None else positions[self.response_mask]
 
 
 ABSENT_ID = -1

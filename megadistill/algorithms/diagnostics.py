@@ -123,7 +123,7 @@ def rollout_metrics(group: Sequence[Scored], peers: Replicas = ALONE) -> dict[st
 def _rollout_totals(group: Sequence[Scored]) -> dict[str, Total]:
     gap = np.concatenate([item.gap_R[_aligned(item)] for item in group]).astype(np.float64)
     student = np.concatenate([item.student.logprobs_R for item in group])
-    rollout = np.concatenate([item.rollout.logprobs_R for item in group])
+    rollout = np.concatenate([item.rollout.sampled_logprobs_R for item in group])
     lengths = [len(item.gap_R) for item in group]
     capped = [item.rollout.finish_reason == "length" for item in group]
     totals = {

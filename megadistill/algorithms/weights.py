@@ -34,7 +34,7 @@ class ResponseWeights:
 
 def as_sampled(scored: Scored) -> Scored:
     """Return a copy with the rollout engine's log-probs in place of the student's."""
-    return replace(scored, student=TokenScores(logprobs_R=scored.rollout.logprobs_R))
+    return replace(scored, student=TokenScores(logprobs_R=scored.rollout.sampled_logprobs_R))
 
 
 def token_constants(scored: Scored, factor_R: FloatArray, *, rewards: bool = False) -> FloatArray:
@@ -46,7 +46,7 @@ def token_constants(scored: Scored, factor_R: FloatArray, *, rewards: bool = Fal
     """
     if not scored.rewards:
         factor_R = scored.masked(factor_R)
-    columns = [factor_R, scored.rollout.logprobs_R, scored.teacher.logprobs_R]
+    columns = [factor_R, scored.rollout.sampled_logprobs_R, scored.teacher.logprobs_R]
     if scored.reference_logprobs_R is not None:
         columns.append(scored.reference_logprobs_R)
     if rewards:
@@ -133,7 +133,7 @@ def response_weights(  # noqa: PLR0913 - the first five are public API
     weights = []
     for item, rule_R, advantage_R in zip(group, rules, advantages, strict=True):
         importance_R, counted_R = importance_weights(
-            item.student.logprobs_R, item.rollout.logprobs_R, config.importance
+            item.student.logprobs_R, item.rollout.sampled_logprobs_R, config.importance
         )
         weights.append(
             ResponseWeights(

@@ -65,5 +65,6 @@ def find_spans(keys: Sequence[bytes], samples: Sequence[Sample]) -> list[int]:
 
 
 def _key(span: TokenSpan) -> bytes:
-    """Identify a span by its tokens, since equal sequences have equal graphs."""
-    return span.token_ids_N.tobytes()
+    """Identify a span by its tokens and its mask, since equal sequences have equal graphs."""
+    mask = b"" if span.response_mask is None else span.response_mask.tobytes()
+    return span.token_ids_N.tobytes() + mask

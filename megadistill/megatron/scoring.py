@@ -25,7 +25,7 @@ from megadistill.megatron.layers.adapters import without_adapters
 from megadistill.megatron.layers.fp8 import without_fp8
 from megadistill.megatron.layers.model import output_weight
 from megadistill.megatron.schedule import Result, forward
-from megadistill.megatron.tables import Tables, first_position
+from megadistill.megatron.tables import Tables, scored_indices
 from megadistill.megatron.world import World
 from megadistill.types import (
     FloatArray,
@@ -161,7 +161,7 @@ class _SplitHidden:
             # The micro-batch is one sequence, of which this rank has computed only some rows.
             span = self._spans[batch.sample_ids[0]]
             hidden_RD = hidden_WD.new_zeros(span.num_scored, hidden_WD.shape[1])
-            hidden_RD[batch.position_ids_T[batch.rows_W] - first_position(span)] = hidden_WD
+            hidden_RD[scored_indices(span, batch.position_ids_T[batch.rows_W])] = hidden_WD
             dist.all_reduce(hidden_RD, group=self._world.groups.cp)
             hidden_WD = hidden_RD
         lengths = [self._spans[index].num_scored for index in batch.sample_ids]

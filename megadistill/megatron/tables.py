@@ -33,7 +33,7 @@ class Tables:
         indices = [positions_W[:0]]
         parts = torch.split(positions_W, list(batch.rows_per_sample)) if batch.sample_ids else ()
         for index, positions in zip(batch.sample_ids, parts, strict=True):
-            indices.append(positions - first_position(self._spans[index]) + self._starts[index])
+            indices.append(scored_indices(self._spans[index], positions) + self._starts[index])
         return torch.cat(indices)
 
     def write(self, table: Tensor, rows_W: Tensor, values_WC: Tensor) -> None:
@@ -57,6 +57,15 @@ class Tables:
         return [part[:, 0].numpy() for part in self.by_span(table)]
 
 
+def scored_indices(span: TokenSpan, positions_W: Tensor) -> Tensor:
+    """Return the index among the span's scored tokens of the token that each position predicts."""
+    offsets_W = positions_W - first_position(span)
+    if span.response_mask is None:
+        return offsets_W
+    indices = torch.from_numpy(span.response_mask.cumsum() - 1)
+    return indices.to(offsets_W.device, non_blocking=True)[offsets_W]
+
+
 def first_position(span: TokenSpan) -> int:
-    """Return the position whose hidden state predicts the span's first scored token."""
-    return len(span.token_ids_N) - span.num_scored - 1
+    """Return the position whose hidden state predicts the span's first response token."""
+    return len(span.token_ids_N) - span.num_response_tokens - 1

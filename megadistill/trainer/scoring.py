@@ -165,7 +165,7 @@ class RolloutScorer:
         request = self.plan.student
         if request is None:
             # Use the rollout engine's log-probs until the training forward pass replaces them.
-            return {index: TokenScores(logprobs_R=r.logprobs_R) for index, r in rollouts.items()}
+            return {i: TokenScores(logprobs_R=r.sampled_logprobs_R) for i, r in rollouts.items()}
         scores: dict[int, TokenScores] = {}
         for members in groups.values() if self.engine.scores_fp8 else [list(rollouts)]:
             spans = [rollouts[index].span for index in members]
@@ -183,7 +183,9 @@ class RolloutScorer:
             if teacher is not None:
                 group = self.views.rollouts(teacher, [rollouts[index] for index in members])
                 viewed |= zip(members, group, strict=True)
-        return dict(zip(rollouts, self.algorithm.teacher_spans(list(viewed.values())), strict=True))
+        spans = zip(rollouts, self.algorithm.teacher_spans(list(viewed.values())), strict=True)
+        # A custom algorithm builds its own spans, and need not know about trajectories.
+        return {index: span.with_mask(rollouts[index].sampled_R) for index, span in spans}
 
     def _ask(
         self,
@@ -240,6 +242,6 @@ class RolloutScorer:
 def _unscored(rollout: Rollout) -> TeacherScores:
     """Return the stand-in for the teacher's scores in a branch that has none."""
     return TeacherScores(
-        scores=TokenScores(logprobs_R=rollout.logprobs_R),
-        aligned_R=np.zeros(len(rollout.logprobs_R), bool),
+        scores=TokenScores(logprobs_R=rollout.sampled_logprobs_R),
+        aligned_R=np.zeros(len(rollout.sampled_logprobs_R), bool),
     )

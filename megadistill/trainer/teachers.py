@@ -114,11 +114,13 @@ class Teachers:
             scores = replica.read(name, spans, request, ids)
             return lambda: scores
         client = self.served[name]
-        wait = client.submit(spans, request.top_k) if client else list
+        # vLLM scores every token of a sequence anyway.
+        whole = [replace(s, num_scored=s.num_response_tokens, response_mask=None) for s in spans]
+        wait = client.submit(whole, request.top_k) if client else list
 
         def shared() -> list[TokenScores]:
             with shared_errors(replica):
-                scores = wait()
+                scores = list(map(_at_scored_tokens, wait(), spans))
             return replica.share(scores)
 
         return shared
@@ -130,3 +132,14 @@ class Teachers:
             return scores
         ids_RK = np.where(top.ids_RK < self.num_ids, top.ids_RK, ABSENT_ID)
         return replace(scores, top_k=TopK.present(ids_RK, top.logprobs_RK))
+
+
+def _at_scored_tokens(scores: TokenScores, span: TokenSpan) -> TokenScores:
+    """Keep those of a served teacher's scores of a whole response that `span` asks for."""
+    mask = span.response_mask
+    if mask is None:
+        return scores
+    top = scores.top_k
+    if top is not None:
+        top = TopK(ids_RK=top.ids_RK[mask], logprobs_RK=top.logprobs_RK[mask])
+    return TokenScores(logprobs_R=scores.logprobs_R[mask], top_k=top)

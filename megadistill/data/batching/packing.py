@@ -216,10 +216,10 @@ def num_inputs(span: TokenSpan) -> int:
 
 def check_span(span: TokenSpan) -> None:
     """Raise `ValueError` if the scored tokens include the first one, which has no prediction."""
-    if not 0 <= span.num_scored <= num_inputs(span):
+    if not 0 <= span.num_response_tokens <= num_inputs(span):
         raise ValueError(
-            f"num_scored: found {span.num_scored} in a span of {len(span.token_ids_N)} tokens, "
-            f"expected at most {max(num_inputs(span), 0)}"
+            f"num_scored: found {span.num_response_tokens} in a span of {len(span.token_ids_N)} "
+            f"tokens, expected at most {max(num_inputs(span), 0)}"
         )
 
 
@@ -240,9 +240,7 @@ def _pack_samples(samples: Sequence[Sample], ids: Sequence[int], rules: PackingR
         position_ids_T=_int64([np.arange(length) for length in lengths]),
         cu_seqlens=torch.tensor([0, *np.cumsum(lengths)], dtype=torch.int32),
         rows_W=_int64([*_scored_positions(spans, lengths)]),
-        targets_W=_int64(
-            [span.token_ids_N[len(span.token_ids_N) - span.num_scored :] for span in spans]
-        ),
+        targets_W=_int64([span.token_ids_N[span.scored_positions_R] for span in spans]),
         weights_W=_float32([sample.weights_R for sample in samples]),
         known_WM=_known(samples),
         divergence_weights_W=_divergence_weights(samples),
@@ -351,10 +349,10 @@ def _teachers(samples: Sequence[Sample]) -> dict[str, TeacherRows]:
 def _scored_positions(
     spans: Sequence[TokenSpan], lengths: Sequence[int]
 ) -> Iterator[npt.NDArray[np.int64]]:
-    """Yield the packed positions of each span's last `num_scored` inputs."""
-    ends = np.cumsum(lengths)
-    for span, end in zip(spans, ends, strict=False):
-        yield np.arange(end - span.num_scored, end)
+    """Yield the packed positions of the inputs that predict each span's scored tokens."""
+    starts = np.cumsum([0, *lengths])
+    for span, start in zip(spans, starts, strict=False):
+        yield start + span.scored_positions_R - 1
 
 
 def _context_parallel_slice(batch: MicroBatch, rules: PackingRules) -> MicroBatch:

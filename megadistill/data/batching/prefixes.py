@@ -4,7 +4,7 @@ The shared prefix may be a system prompt or a whole prompt. In a causal model, a
 states do not depend on later tokens, so equal prefixes have equal hidden states. Only attention
 sees the expanded sequences (`megatron/layers/self_attention.py`).
 
-Shape legend: A tokens of all sequences, T tokens that are computed.
+Shape legend: A tokens of all sequences, T tokens that are computed, R scored tokens of one.
 """
 
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ def groups(spans: Sequence[TokenSpan], max_tokens: int) -> list[list[int]]:
     open_groups: dict[bytes, tuple[list[int], int]] = {}
     for index, span in enumerate(spans):
         size = len(span.token_ids_N)
-        prompt = span.token_ids_N[: size - span.num_scored].tobytes()
+        prompt = span.token_ids_N[: size - span.num_response_tokens].tobytes()
         group, load = open_groups.get(prompt, ([], 0))
         if not group or load + size - 1 > max_tokens:
             group, load = [], 0
@@ -37,14 +37,14 @@ def groups(spans: Sequence[TokenSpan], max_tokens: int) -> list[list[int]]:
 def num_computed(spans: Sequence[TokenSpan], max_tokens: int) -> int:
     """Count the tokens that are computed if each of the `groups` computes its prompt once."""
     return sum(
-        len(spans[first].token_ids_N) - 1 + sum(spans[other].num_scored for other in others)
+        len(spans[first].token_ids_N) - 1 + sum(spans[i].num_response_tokens for i in others)
         for first, *others in groups(spans, max_tokens)
     )
 
 
 def num_repeated(spans: Sequence[TokenSpan]) -> int:
     """Count the tokens that prefix sharing would save if all `spans` were in one micro-batch."""
-    prompts = [span.token_ids_N[: -span.num_scored - 1, None] for span in spans]
+    prompts = [span.token_ids_N[: -span.num_response_tokens - 1, None] for span in spans]
     return sum(starmap(_num_common, pairwise(sorted(prompts, key=np.ndarray.tobytes))))
 
 
@@ -79,9 +79,10 @@ def _originals(batch: MicroBatch) -> Int64Array:
     if batch.routing_TLE is not None:  # Tokens routed to different experts cannot be shared.
         inputs = np.hstack([inputs, batch.routing_TLE.flatten(1).numpy()])
     bounds = pairwise(batch.cu_seqlens.tolist())
+    rows = torch.split(batch.rows_W, list(batch.rows_per_sample))
     prompts = [
-        slice(start, end - num_rows)
-        for (start, end), num_rows in zip(bounds, batch.rows_per_sample, strict=True)
+        slice(start, int(rows_R[0]) if len(rows_R) else end)
+        for (start, end), rows_R in zip(bounds, rows, strict=True)
     ]
     originals_A = np.arange(len(inputs))
     # In lexicographic order, no earlier prompt shares a longer prefix than the previous one.
