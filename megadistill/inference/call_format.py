@@ -14,7 +14,8 @@ from megadistill.data.tokens.targets import record_target
 from megadistill.data.tokens.template import CALLS, TOOLS, render, template_of
 from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options
 from megadistill.inference.requests import ToolCall, calls_of, open_thought
-from megadistill.inference.tool_parsers import FORMATS, PHI
+from megadistill.inference.thoughts import OPENING_TOKENS, reply_text
+from megadistill.inference.tool_parsers import FORMATS, PHI, before_calls
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -92,6 +93,15 @@ def with_tools_in_turns(
 def verbatim(token_ids: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> str:
     """Decode tokens with their special tokens, which mark calls, and their exact spacing."""
     return str(tokenizer.decode(list(token_ids), clean_up_tokenization_spaces=False))
+
+
+def text_before_calls(
+    tokenizer: PreTrainedTokenizerBase, prompt_ids: Sequence[int], response_ids: Sequence[int]
+) -> str:
+    """Decode a response as `response_text` does, but only up to its first call."""
+    opening = verbatim(prompt_ids[-OPENING_TOKENS:], tokenizer)
+    written = open_thought(opening, verbatim(response_ids, tokenizer))
+    return reply_text(tokenizer, "", before_calls(written))
 
 
 def _with_phi_calls(turn: Message) -> Message:

@@ -18,6 +18,7 @@ from megadistill.inference.thoughts import THOUGHT_BLOCK
 _LEADING_THOUGHTS = re.compile(rf"\A\s*(?:(?:{THOUGHT_BLOCK})\s*)*", re.DOTALL)
 _BARE_CALL = r"""\A(?=\[?\s*\{)(?=.*?["']name["'])(?=.*?["'](?:parameters|arguments)["'])"""
 """The start of a reply that consists of calls in JSON, without a marker."""
+_GEMMA_STRING = r'<\|"\|>(.*?)<\|"\|>'
 _PYTHON_CONSTANTS = {"True": True, "False": False, "None": None}
 """Python's spellings of JSON constants, which templates that use the `string` filter write."""
 _JSON_TYPES = {
@@ -124,6 +125,40 @@ def _harmony(cursor: _Cursor) -> Iterator[ToolCall]:
     yield _call(name, cursor.json())
 
 
+def _gemma(cursor: _Cursor) -> Iterator[ToolCall]:
+    name = cursor.expect(r"call:([^\s{<]+)")[1]
+    arguments = _gemma_value(cursor)
+    cursor.expect(r"<tool_call\|>")
+    yield _call(name, arguments)
+
+
+def _gemma_value(cursor: _Cursor) -> Any:
+    """Read Gemma 4's variant of JSON, which has bare keys and a special token for quotes."""
+    if string := cursor.accept(_GEMMA_STRING):
+        return string[1]
+    if cursor.accept(r"\["):
+        return [_gemma_value(cursor) for _ in _elements(cursor, r"\]")]
+    if cursor.accept(r"\{"):
+        return {_gemma_key(cursor): _gemma_value(cursor) for _ in _elements(cursor, r"\}")}
+    return None if cursor.accept("None") else cursor.json()
+
+
+def _gemma_key(cursor: _Cursor) -> str:
+    key = cursor.accept(_GEMMA_STRING) or cursor.expect(r'([^:,{}<"]*[^:,{}<"\s])')
+    cursor.expect(":")
+    return key[1]
+
+
+def _elements(cursor: _Cursor, end: str) -> Iterator[None]:
+    """Stop before each element of a comma-separated list, for the caller to read it."""
+    if cursor.accept(end):
+        return
+    yield
+    while cursor.accept(","):
+        yield
+    cursor.expect(end)
+
+
 def _tagged(cursor: _Cursor, *, name: str, argument: str, end: str) -> Iterator[ToolCall]:
     """Read a call whose name and arguments are text between tags, given a pattern for each part."""
     function = cursor.expect(name)[1]
@@ -197,7 +232,18 @@ MISTRAL = CallFormat("Mistral", r"\[TOOL_CALLS\]", _mistral)
 LLAMA = CallFormat("Llama 3", rf"<\|python_tag\|>|{_BARE_CALL}", _json_sequence)
 PHI = CallFormat("Phi-4-mini", rf"<\|tool_call\|>|functools(?=\[)|{_BARE_CALL}", _json_sequence)
 HARMONY = CallFormat("gpt-oss", r"(?:\A|(?<=assistant )|(?<=commentary ))to=functions\.", _harmony)
-FORMATS = (HERMES, QWEN_XML, GLM, MISTRAL, LLAMA, PHI, HARMONY)
+GEMMA = CallFormat("Gemma 4", r"<\|tool_call>", _gemma)
+FORMATS = (HERMES, QWEN_XML, GLM, MISTRAL, LLAMA, PHI, HARMONY, GEMMA)
+
+
+def before_calls(text: str) -> str:
+    """Return the text before the first call, in any known format, that is outside a thought."""
+    answer = _LEADING_THOUGHTS.sub("", text)
+    openings = "|".join(call_format.opening for call_format in FORMATS)
+    for match in re.finditer(f"(?P<thought>{THOUGHT_BLOCK})|{openings}", answer, re.DOTALL):
+        if not match["thought"]:
+            return text.removesuffix(answer[match.start() :])
+    return text
 
 
 def unparsed_calls(text: str) -> tuple[ToolCall, ...]:

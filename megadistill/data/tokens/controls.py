@@ -60,8 +60,13 @@ class Controls:
     markers of turns and ends are, because a model must learn to write tokens such as `[THINK]`.
     """
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, plain_chat: str) -> None:
-        """Find the turn markers in `plain_chat`, a rendered chat without thoughts or tools."""
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, plain_chat: str, *, extra_ids: Iterable[int] = ()
+    ) -> None:
+        """Find the turn markers in `plain_chat`, a rendered chat without thoughts or tools.
+
+        `extra_ids` are further added tokens to treat as control tokens.
+        """
         self._tokenizer = tokenizer
         self.added: dict[int, AddedToken] = dict(tokenizer.added_tokens_decoder)
         # Some tokenizers, such as DeepSeek's, do not flag their turn markers as special.
@@ -72,7 +77,8 @@ class Controls:
             and (token.special or _MARKER.fullmatch(token.content))
             and not _THOUGHT.search(token.content)
         }
-        self.by_id = special_by_id(tokenizer) | markers
+        extra = {token_id: self.added[token_id].content for token_id in extra_ids}
+        self.by_id = special_by_id(tokenizer) | markers | extra
         self.markers = set(markers.values())
         self.pattern = any_of(self.by_id.values())
         self._ids = {text: token_id for token_id, text in self.by_id.items()}

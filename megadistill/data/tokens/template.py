@@ -161,12 +161,12 @@ class ChatTemplate:
         reasoned = self._with_reasoning_keys({**_ANSWER, "reasoning_content": _PROBE})
         thought = {"role": "assistant", "content": f"<think>\n{_PROBE}\n</think>\n\n!"}
         result = {"role": "tool", "name": "f", "content": _PROBE}
-        tools = [_tool("f")]
+        tools = [probe_tool("f")]
         probes = {
             SYSTEM: self._try([{"role": "system", "content": _PROBE}, _USER, _ANSWER]),
             REASONING: self._try([_USER, reasoned]),
             INLINE_THOUGHT: self._try([_USER, thought]),
-            TOOLS: self._try([_USER], tools=[_tool(_PROBE)]),
+            TOOLS: self._try([_USER], tools=[probe_tool(_PROBE)]),
             CALLS: "" if self._adapt_calls is None else _PROBE,
             CALL_TEXT: self._try(adapt([_USER, _call("f", text=_PROBE)]), tools=tools),
             RESULTS: self._try(adapt([_USER, _call("f"), result]), tools=tools),
@@ -179,7 +179,7 @@ class ChatTemplate:
         chat = [_USER, _call(_PROBE), {"role": "tool", "name": "f", "content": "."}]
         for adapt in (list, _with_json_arguments, _with_short_ids):
             for turns in (chat, chat[:2]):
-                if _PROBE in self._try(adapt(turns), tools=[_tool("f")]):
+                if _PROBE in self._try(adapt(turns), tools=[probe_tool("f")]):
                     return adapt
         return None
 
@@ -226,7 +226,8 @@ def parts_in(
             yield INLINE_THOUGHT
 
 
-def _tool(name: str) -> dict[str, Any]:
+def probe_tool(name: str) -> dict[str, Any]:
+    """Define a tool with one string parameter, `x`, to see how a template renders it."""
     properties = {"x": {"type": "string", "description": "."}}
     parameters = {"type": "object", "properties": properties, "required": ["x"]}
     function = {"name": name, "description": ".", "parameters": parameters}

@@ -1,0 +1,114 @@
+"""Published chat templates, which TRL's package ships, on small tokenizers with their markers."""
+
+from dataclasses import dataclass, replace
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+from tokenizers import AddedToken
+from transformers import AutoTokenizer, PreTrainedTokenizerFast
+
+from megadistill.resolve import resolve
+from tests.chat_templates import LLAMA_TOKENS, QWEN_TOKENS, QWEN_WORDS, make_backend
+
+
+@dataclass(frozen=True, kw_only=True)
+class Family:
+    """A template, and the tokens with which its models end an answer and a call."""
+
+    source: str
+    """The name of a template in TRL, or of a model whose own tokenizer is used."""
+    answer_end: str
+    call_end: str | None
+    special: tuple[str, ...] = ()
+    words: tuple[str, ...] = ()
+    """Added tokens that are not special."""
+    bos: str | None = None
+    eos: str | None = None
+    kind: str = "byte_level"
+    max_calls: int = 3
+    has_text_before_calls: bool = True
+
+
+TOOL_WORDS = (*QWEN_WORDS, "<tool_response>", "</tool_response>")
+QWEN = Family(
+    source="qwen3",
+    answer_end="<|im_end|>",
+    call_end="<|im_end|>",
+    special=tuple(QWEN_TOKENS),
+    words=TOOL_WORDS,
+)
+GEMMA_BLOCKS = ("turn", "channel", "tool", "tool_call", "tool_response")
+GEMMA = Family(
+    source="gemma4_v5",
+    answer_end="<turn|>",
+    call_end="<|tool_response>",
+    special=('<|"|>', "<|think|>", *(t for n in GEMMA_BLOCKS for t in (f"<|{n}>", f"<{n}|>"))),
+    words=("<table>",),
+    bos="<bos>",
+    eos="<eos>",
+    kind="sentencepiece",
+    has_text_before_calls=False,
+)
+FAMILIES = {
+    "qwen3": QWEN,
+    "qwen3.5": replace(QWEN, source="qwen3_5_think"),
+    "llama3": Family(
+        source="llama3_1",
+        answer_end="<|eot_id|>",
+        call_end="<|eot_id|>",
+        special=tuple(LLAMA_TOKENS),
+        bos="<|begin_of_text|>",
+        max_calls=1,
+        has_text_before_calls=False,
+    ),
+    "gemma4": GEMMA,
+    "gemma4_31b": replace(GEMMA, source="gemma4_v10"),
+    "glm4.5": Family(
+        source="glm4moe",
+        answer_end="<|user|>",
+        call_end="<|observation|>",
+        special=("[gMASK]", "<sop>", "<|system|>", "<|user|>", "<|assistant|>", "<|observation|>"),
+        words=(*TOOL_WORDS, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"),
+        eos="<|endoftext|>",
+    ),
+    "granite4": Family(
+        source="ibm-granite/granite-4.0-350m",
+        answer_end="<|end_of_text|>",
+        call_end="<|end_of_text|>",
+    ),
+    "smollm2": Family(
+        source="HuggingFaceTB/SmolLM2-135M-Instruct",
+        answer_end="<|im_end|>",
+        call_end=None,
+        max_calls=0,
+    ),
+}
+
+
+def make_published_tokenizer(name):
+    """Build the tokenizer of one of `FAMILIES`, or skip the test if its files are missing."""
+    family = FAMILIES[name]
+    if "/" in family.source:
+        try:
+            directory = resolve("model", family.source, download=False)
+        except ValueError as error:
+            pytest.skip(str(error))
+        return AutoTokenizer.from_pretrained(directory)
+    if (trl := find_spec("trl")) is None:
+        pytest.skip("trl, which ships the published chat templates, is not installed")
+    file = Path(trl.origin).parent / "chat_templates" / f"{family.source}.jinja"
+    backend = make_backend(family.kind)
+    backend.add_special_tokens([AddedToken(text, normalized=False) for text in family.special])
+    backend.add_tokens([AddedToken(text, normalized=False) for text in family.words])
+    return PreTrainedTokenizerFast(
+        tokenizer_object=backend,
+        bos_token=family.bos,
+        eos_token=family.eos or family.answer_end,
+        chat_template=file.read_text(encoding="utf-8"),
+    )
+
+
+published_tokenizer = cache(make_published_tokenizer)
+"""The same, but shared between tests, which must not change it."""
