@@ -24,6 +24,9 @@ class EnvironmentConfig(Config):
     their weighted sum plus the result of `get_reward`."""
     max_turns: PositiveInt = 8
     """Maximum number of the model's turns in an episode."""
+    max_turn_tokens: PositiveInt | None = None
+    """Maximum tokens of one turn of the model. The environment also replies to a truncated turn.
+    If unset, only the limit of the whole trajectory applies."""
     max_calls_per_turn: PositiveInt = 16
     """Maximum number of tool calls that are executed in one turn. Further calls get an error."""
     max_output_chars: PositiveInt = 8000
