@@ -25,6 +25,8 @@ from megadistill.evaluate.benchmarks.letters import ANY, final_letter
 from megadistill.evaluate.matching import score_answer
 from megadistill.inference.thoughts import split_thought
 from megadistill.support.extensions import ExtensionError, import_object, wrong_object
+from megadistill.support.reward_convention import named_parameters as named_parameters
+from megadistill.support.reward_convention import only_value
 
 PACKAGES = {"math": ("math_verify", "eval"), "reasoning_gym": ("reasoning_gym", "cpu")}
 """The module that a kind of reward needs, and an extra of megadistill that installs it."""
@@ -107,14 +109,6 @@ def load_custom(config: CustomConfig) -> Callable[..., Any]:
     return partial(function, **config.copy_kwargs())
 
 
-def named_parameters(function: Callable[..., Any]) -> tuple[dict[str, bool], bool]:
-    """Return whether each parameter is required, and whether the function takes `**kwargs`."""
-    parameters = inspect.signature(function).parameters.values()
-    variadic = (inspect.Parameter.VAR_KEYWORD, inspect.Parameter.VAR_POSITIONAL)
-    named = {p.name: p.default is p.empty for p in parameters if p.kind not in variadic}
-    return named, any(p.kind is p.VAR_KEYWORD for p in parameters)
-
-
 def _call_custom(
     function: Callable[..., Any],
     named: Mapping[str, bool],
@@ -143,28 +137,13 @@ def _call_custom(
     if inspect.iscoroutine(result):
         result = _event_loop().run_until_complete(result)
     finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
-    return RewardResult(value=_only_value(result), metrics=finite)
+    return RewardResult(value=only_value(result), metrics=finite)
 
 
 @lru_cache(maxsize=1)
 def _event_loop() -> asyncio.AbstractEventLoop:
     """Return the one loop of this process, to which a function's clients may be bound."""
     return asyncio.new_event_loop()
-
-
-def _only_value(result: Any) -> float | None:
-    """Validate a custom function's result for one response. As in TRL, NaN means None."""
-    try:
-        (value,) = result
-        number = math.nan if value is None else float(value)
-    except (TypeError, ValueError):
-        number = math.inf
-    if math.isinf(number) or isinstance(result, str | Mapping):
-        raise TypeError(
-            f"it returned {result!r:.80}, expected a list with one finite number or None for each "
-            "completion"
-        )
-    return None if math.isnan(number) else number
 
 
 def _match(config: MatchReward, response: Response) -> float | None:

@@ -1,0 +1,170 @@
+"""The rules of one episode: how a turn is answered, when it ends, and what follows a failure."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+from megadistill.config.environments import EnvironmentConfig
+from megadistill.config.rows import Message
+from megadistill.environments.calls import as_output, call_problem, error_result
+from megadistill.environments.client import Worker, WorkerError
+from megadistill.environments.protocol import Call, Description, EpisodeResult, Opening, Reply
+
+RESET_DELAYS_S = (0.0, 0.25, 1.0)
+"""The pause before each attempt to reset."""
+NAME_COLUMN = "environment"
+"""The field of a row that chooses from a dictionary of environments."""
+
+
+class EpisodeState:
+    """The conversation and the worker of one episode. Its methods must not run concurrently."""
+
+    def __init__(
+        self,
+        config: EnvironmentConfig,
+        get_worker: Callable[[], Awaitable[Worker]],
+        messages: Sequence[Message],
+        columns: Mapping[str, Any],
+        seed: int,
+    ) -> None:
+        self._config = config
+        self._get_worker = get_worker
+        self._prompt = [dict(message) for message in messages]
+        self._columns = dict(columns)
+        self._seed = int(seed) % (2**31 - 1)  # Many generators take only 32-bit seeds.
+        self._name: str | None = None
+        self._description = Description(tools=(), has_step=False, has_reward=False)
+        self._completion: list[Message] = []
+        self._num_turns = 0
+        self._num_calls = 0
+        self._num_errors = 0
+        self.worker: Worker | None = None
+        self.error: str | None = None
+
+    async def open(self, descriptions: Mapping[str | None, Description]) -> Opening:
+        """Choose the row's environment and reset it."""
+        if None not in descriptions:
+            self._name = str(self._columns.get(NAME_COLUMN))
+        if self._name in descriptions:
+            self._description = descriptions[self._name]
+            if observation := await self._reset():
+                self._prompt[-1]["content"] += observation
+        else:
+            self.error = (
+                f"the row's field `{NAME_COLUMN}` is {self._columns.get(NAME_COLUMN)!r}, expected "
+                f"one of {list(descriptions)}"
+            )
+        messages = tuple(dict(message) for message in self._prompt)
+        return Opening(messages=messages, tools=self._description.tools, error=self.error)
+
+    async def answer(self, text: str, calls: Sequence[Call]) -> Reply:
+        """Play a turn. The last turn takes effect too, although the model sees no reply."""
+        self._num_turns += 1
+        calls = calls if self._description.tools else ()
+        self._completion.append(_assistant_turn(text, calls))
+        messages: list[Message] = []
+        for index, call in enumerate(calls):
+            if self.error is None:
+                content = await self._call(call, index)
+                messages.append({"role": "tool", "name": as_output(call.name), "content": content})
+        if not calls and self._description.has_step:
+            reply = await self._require("step", text, "step")
+            messages = [] if reply is None else [{"role": "user", "content": reply}]
+        self._completion += messages
+        if self.error is not None:
+            return Reply(end="error")
+        if not messages:
+            return Reply(end="done")
+        if self._num_turns >= self._config.max_turns:
+            return Reply(end="max_turns")
+        return Reply(messages=tuple(messages))
+
+    async def score(self, token_ids: Sequence[int]) -> EpisodeResult:
+        """Compute the reward, unless the episode has failed."""
+        row = {}
+        if self._config.reward_functions:
+            row = self._columns | {
+                "prompts": self._prompt,
+                "completions": self._completion or [_assistant_turn("", ())],
+                "completion_ids": list(map(int, token_ids)),
+            }
+        has_reward = self._description.has_reward
+        reward = await self._require("reward", row, "the reward") if has_reward else None
+        return EpisodeResult(
+            reward=reward, num_calls=self._num_calls, num_errors=self._num_errors, error=self.error
+        )
+
+    async def _reset(self) -> str:
+        """Reset the environment in another process after each failure, within the time limit."""
+        row = self._columns | {"prompt": self._prompt}
+        if self._name is not None:
+            row.pop(NAME_COLUMN, None)
+        timeout_s = self._config.start_timeout_s
+        deadline = time.monotonic() + timeout_s
+        for delay_s in RESET_DELAYS_S:
+            await asyncio.sleep(delay_s)
+            try:
+                self.worker = await self._get_worker()
+                observation: str = await self.worker.request(
+                    "reset", self._name, row, self._seed, timeout_s=timeout_s, subject="reset"
+                )
+            except WorkerError as error:
+                self._fail(error)
+            else:
+                self.error = None
+                return observation
+            if self.worker is not None:
+                await self.worker.close(self._config.timeout_s)
+            if time.monotonic() > deadline:
+                break
+        return ""
+
+    async def _call(self, call: Call, index: int) -> str:
+        assert self.worker is not None
+        self._num_calls += 1
+        problem = call_problem(call, self._description.tools)
+        if index >= self._config.max_calls_per_turn:
+            problem = f"A turn can have at most {self._config.max_calls_per_turn} tool calls."
+        if problem is None:
+            try:
+                return str(
+                    await self._request(
+                        "call", call.name, call.arguments, subject=f"Tool {call.name}"
+                    )
+                )
+            except WorkerError as error:
+                problem = str(error)
+        self._num_errors += 1
+        if not self.worker.is_alive:
+            if self._config.import_path is None:
+                await self._reset()  # Plain functions have no instance to lose.
+            else:
+                self.error = f"{problem}, and the environment's state was lost"
+        return error_result(problem)
+
+    async def _require(self, method: str, argument: object, subject: str) -> Any:
+        """Send a request whose failure fails the episode. A failed episode gives None."""
+        if self.error is None:
+            try:
+                return await self._request(method, argument, subject=subject)
+            except WorkerError as error:
+                self._fail(error)
+        return None
+
+    async def _request(self, method: str, *arguments: object, subject: str) -> Any:
+        assert self.worker is not None
+        timeout_s = self._config.timeout_s
+        return await self.worker.request(method, *arguments, timeout_s=timeout_s, subject=subject)
+
+    def _fail(self, error: WorkerError) -> None:
+        self.error = str(error).removeprefix("import_path: ")
+
+
+def _assistant_turn(text: str, calls: Sequence[Call]) -> Message:
+    turn: dict[str, Any] = {"role": "assistant", "content": text}
+    for call in calls:
+        if not isinstance(call.arguments, str):
+            function = {"name": call.name, "arguments": call.arguments}
+            turn.setdefault("tool_calls", []).append({"type": "function", "function": function})
+    return turn
