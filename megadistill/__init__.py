@@ -23,6 +23,7 @@ __version__ = "0.4.0"
 __all__ = [
     "Cancelled",
     "ConfigError",
+    "Diagnosis",
     "FitSummary",
     "Outcome",
     "Run",
@@ -30,6 +31,7 @@ __all__ = [
     "RunStatus",
     "Submitted",
     "check_run",
+    "diagnose",
     "fit",
     "load",
     "recover",
@@ -40,6 +42,7 @@ __all__ = [
 
 if TYPE_CHECKING:
     from megadistill.api.checks import check_run
+    from megadistill.api.diagnosis import Diagnosis, diagnose
     from megadistill.api.fitting import FitSummary, fit
     from megadistill.api.launching import Submitted, run_here, submit
     from megadistill.api.pipelines import Outcome, recover, specialize
@@ -49,6 +52,7 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
     _MODULES = {
         "Cancelled": "api.run",
         "ConfigError": "config",
+        "Diagnosis": "api.diagnosis",
         "FitSummary": "api.fitting",
         "Outcome": "api.pipelines",
         "Run": "api.run",
@@ -56,6 +60,7 @@ else:  # hidden from type checkers, which would otherwise accept any misspelled 
         "RunStatus": "api.run",
         "Submitted": "api.launching",
         "check_run": "api.checks",
+        "diagnose": "api.diagnosis",
         "fit": "api.fitting",
         "load": "config",
         "recover": "api.pipelines",

@@ -30,6 +30,7 @@ TITLES = {
     "recover": "Recover",
     "specialize": "Specialize",
     "fit": "Fits",
+    "diagnose": "Diagnose",
 }
 HELP_WIDTH = 100
 MAX_DEFAULT_LENGTH = 60

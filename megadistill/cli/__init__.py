@@ -10,6 +10,7 @@ from megadistill.cli import (  # noqa: F401 - importing a module registers its c
     configs,
     convert,
     data,
+    diagnosis,
     evaluation,
     fitting,
     hub,

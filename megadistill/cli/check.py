@@ -49,6 +49,8 @@ def problem_of(
             load(SiteConfig, path, overrides)
         elif kind in ("recover", "specialize"):
             _check_pipeline(path, kind, overrides, with_models=with_models)
+        elif kind == "diagnose" or (kind == "run" and _is_diagnosis(path)):
+            _check_diagnosis(path, overrides, with_models=with_models)
         elif kind == "fit":
             _check_fit(path, overrides, with_models=with_models)
         elif kind == "run":
@@ -117,6 +119,23 @@ def _check_pipeline(path: str, kind: str, overrides: Sequence[str], *, with_mode
     config_class = RecoverConfig if kind == "recover" else SpecializeConfig
     config = pipeline_config(config_class, PipelineRequest(target=path, overrides=overrides))
     if with_models and (problems := input_problems(config, download=False)):
+        raise ConfigError.listing(path, problems)
+
+
+def _is_diagnosis(path: str) -> bool:
+    file = Path(path) / "config.yaml"
+    return file.is_file() and kind_of(file) == "diagnose"
+
+
+def _check_diagnosis(path: str, overrides: Sequence[str], *, with_models: bool) -> None:
+    from megadistill.api.diagnosis import diagnose_config
+    from megadistill.diagnosis.running import model_problems, probe_problems
+    from megadistill.pipelines.preparation.inputs import PipelineRequest
+
+    config = diagnose_config(PipelineRequest(target=path, overrides=overrides))
+    problems = probe_problems(config)
+    problems += model_problems(config, download=False) if with_models else []
+    if problems:
         raise ConfigError.listing(path, problems)
 
 

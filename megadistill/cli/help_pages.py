@@ -9,7 +9,7 @@ from typing import Any
 from typer.core import TyperCommand, TyperGroup
 
 SECTIONS = {
-    "Start here": ("recover", "specialize"),
+    "Start here": ("diagnose", "recover", "specialize"),
     "Configure": ("recipes", "new", "config", "plan"),
     "Train": ("train", "submit", "campaign", "study"),
     "Monitor": ("status", "cancel", "report"),

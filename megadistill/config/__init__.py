@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Literal
 
 from megadistill.config.campaign import CampaignConfig
+from megadistill.config.diagnose import DiagnoseConfig
 from megadistill.config.evaluate import EvaluateConfig
 from megadistill.config.fields import cache_dir, resolve_path
 from megadistill.config.fit import FitConfig
@@ -27,6 +28,7 @@ __all__ = [
     "KINDS",
     "CampaignConfig",
     "ConfigError",
+    "DiagnoseConfig",
     "EvaluateConfig",
     "FitConfig",
     "KindName",
@@ -59,6 +61,7 @@ KindName = Literal[
     "specialize",
     "recover",
     "fit",
+    "diagnose",
 ]
 
 KINDS: dict[
@@ -74,6 +77,7 @@ KINDS: dict[
         | SpecializeConfig
         | RecoverConfig
         | FitConfig
+        | DiagnoseConfig
     ],
 ] = {
     "run": RunConfig,
@@ -86,6 +90,7 @@ KINDS: dict[
     "specialize": SpecializeConfig,  # It comes first to win a tie, as it has no key of its own.
     "recover": RecoverConfig,
     "fit": FitConfig,
+    "diagnose": DiagnoseConfig,
 }
 """Name of a kind of configuration file -> its model."""
 

@@ -39,7 +39,13 @@ from megadistill.inference.thought_limits import (
     generate_with_thoughts,
     thinking_limit,
 )
-from megadistill.inference.thoughts import OPENING_TOKENS, THOUGHT, open_thought, response_text
+from megadistill.inference.thoughts import (
+    OPENING_TOKENS,
+    THOUGHT,
+    THOUGHT_END,
+    open_thought,
+    response_text,
+)
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
@@ -233,6 +239,7 @@ def ask_all(
     scores_calls: bool = False,
 ) -> None:
     """Generate through a chat server, up to its concurrency limit."""
+    scores_thoughts = get_benchmark(arguments.kind).score_response is not None
     longest = arguments.thinking_limit
 
     async def answer(draw: Draw, usage: Usage) -> Row:
@@ -249,6 +256,8 @@ def ask_all(
         text = with_calls(response.text, response.tool_calls)
         if response.is_cut_in_thought and response.reasoning is not None:
             text = THOUGHT + response.reasoning
+        elif scores_thoughts and response.reasoning:
+            text = THOUGHT + response.reasoning + THOUGHT_END + text
         return answer_row(text, "length" if response.cut else "stop", calls=calls)
 
     fill(blocks, draws, answer, [chat])

@@ -83,8 +83,8 @@ class Evaluation:
         return results.Rules(self.config.confidence, self.config.most_holes)
 
     def file(self, name: str, files: Mapping[str, Path]) -> Path:
-        """Return a benchmark's entry in `files`, or a file with the rows of its pool or source."""
-        if self.config.benchmarks[name].rows_key == "path":
+        """Return a benchmark's entry in `files`, or else write its rows or items to a file."""
+        if name in files:
             return files[name]
         return inputs.records_file(self.config, name, self.config.root / "questions")
 

@@ -156,23 +156,28 @@ def by_rules(
     def row_at(position: int) -> Row:
         answer = answers[position]
         item = items[answer["item"]]
-        text = visible(benchmark, answer["written"])
-        if benchmark.run is not None:
-            return to_row(item, answer, benchmark.run(item, text, tools))
-        if benchmark.score_calls is not None:
-            calls = [ToolCall(**call) for call in json.loads(answer[CALLS])]
-            return to_row(item, answer, benchmark.score_calls(item, text, calls))
-        if benchmark.score_response is not None:
-            response = response_of(answer["written"], answer["finish_reason"])
-            return to_row(item, answer, benchmark.score_response(item, response))
-        assert benchmark.score is not None
-        return to_row(item, answer, benchmark.score(item, text))
+        return to_row(item, answer, rule_score(benchmark, item, answer, tools))
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         # Rule-based scoring stays on the main thread because math-verify uses signals for timeouts.
         rows = map(row_at, positions) if benchmark.run is None else pool.map(row_at, positions)
         for position, row in zip(positions, rows, strict=True):
             blocks.add(position, row, failed=row["hole"] is not None)
+
+
+def rule_score(benchmark: Benchmark, item: Item, answer: Row, tools: Tools) -> Score:
+    """Score one stored answer without a judge."""
+    text = visible(benchmark, answer["written"])
+    if benchmark.run is not None:
+        return benchmark.run(item, text, tools)
+    if benchmark.score_calls is not None:
+        calls = [ToolCall(**call) for call in json.loads(answer[CALLS])]
+        return benchmark.score_calls(item, text, calls)
+    if benchmark.score_response is not None:
+        response = response_of(answer["written"], answer["finish_reason"])
+        return benchmark.score_response(item, response)
+    assert benchmark.score is not None
+    return benchmark.score(item, text)
 
 
 @dataclass(frozen=True, slots=True)

@@ -99,11 +99,6 @@ def generate_with_thoughts(
             if until_postponed and postponed:
                 return
 
-    def lengthened(request: BatchRequest) -> BatchRequest:
-        if request.sampling is None or request.sampling.max_tokens >= thinking_max_tokens:
-            return request
-        return replace(request, sampling=replace(request.sampling, max_tokens=thinking_max_tokens))
-
     def thinks(request: BatchRequest, response: BatchResponse, limit: int) -> bool:
         text = response_text(tokenizer, request.token_ids, response.token_ids[:limit])
         return split_thought(text).is_thinking
@@ -119,12 +114,21 @@ def generate_with_thoughts(
     if not postponed:
         return
     log.info("responses that think get up to %d tokens", thinking_max_tokens)
-    remaining = map(lengthened, started(chain(postponed, waiting), until_postponed=False))
+    remaining = (
+        _lengthened(request, thinking_max_tokens)
+        for request in started(chain(postponed, waiting), until_postponed=False)
+    )
     for response in engine.generate(remaining, replace(sampling, max_tokens=thinking_max_tokens)):
         request = running.pop(response.key)
         limit = (request.sampling or sampling).max_tokens
         is_too_long = len(response.token_ids) > limit and not thinks(request, response, limit)
         yield request.token_ids, _cut(response, limit) if is_too_long else response
+
+
+def _lengthened(request: BatchRequest, max_tokens: int) -> BatchRequest:
+    if request.sampling is None or request.sampling.max_tokens >= max_tokens:
+        return request
+    return replace(request, sampling=replace(request.sampling, max_tokens=max_tokens))
 
 
 def _cut(response: BatchResponse, limit: int) -> BatchResponse:

@@ -17,6 +17,7 @@ MODULES = {
     "tests.forking.example": "random_generator",
 }
 SHARDS = {
+    "megadistill.diagnosis.probing": "engine",
     "megadistill.evaluate.generating": "engine",
     "megadistill.evaluate.heldout_metrics": "engine",
     "megadistill.fitting.answers": "engine",

@@ -22,11 +22,15 @@ class ScoredAnswer:
     """A model's answer to one item."""
 
     item: str
+    group: str = "all"
+    """The item's template or category."""
     prompt: str
     """The conversation as text for display, shortened if it is long."""
-    text: str
-    value: float
+    text: str = ""
+    value: float = 0.0
     """The score, from 0 to 1."""
+    remark: str = ""
+    """What the scorer found, such as why the answer failed."""
     is_truncated: bool = False
     is_cut_in_thought: bool = False
 

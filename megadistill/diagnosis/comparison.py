@@ -3,8 +3,14 @@
 from dataclasses import replace
 from statistics import fmean
 
-from megadistill.diagnose.results import AbilityResult, Diagnosis, ModelScores, ProbeScores, Verdict
-from megadistill.diagnose.significance import (
+from megadistill.diagnosis.results import (
+    AbilityResult,
+    Diagnosis,
+    ModelScores,
+    ProbeScores,
+    Verdict,
+)
+from megadistill.diagnosis.significance import (
     ALPHA,
     SignFlipTest,
     adjusted_p_values,

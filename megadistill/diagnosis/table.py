@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from megadistill.diagnose.results import AbilityResult, Diagnosis, Verdict
+from megadistill.diagnosis.results import AbilityResult, Diagnosis, Verdict
 
 HEADS = ("Ability", "Base", "Model", "Change", "95% interval", "Verdict")
 VERDICTS: dict[Verdict, str] = {

@@ -1,0 +1,143 @@
+"""`diagnose`, which shows the abilities that a fine-tuned model has lost."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from megadistill.config import DiagnoseConfig, parse, read_tree, resolve_path
+from megadistill.config.loading import FILES, Overrides
+from megadistill.diagnosis.results import Diagnosis as Diagnosis
+from megadistill.diagnosis.running import CONFIG_FILE, is_diagnosis, run_diagnosis
+from megadistill.launch.runtime.processes import say
+from megadistill.pipelines.preparation.inputs import (
+    ClusterOptions,
+    PathLike,
+    PipelineRequest,
+    _default_name,
+    _placed,
+)
+from megadistill.pipelines.preparation.inputs_base import (
+    absolute_model,
+    named_base,
+    with_adapter_base,
+)
+
+
+def diagnose(  # noqa: PLR0913 - each is an option of the command
+    model: PathLike,
+    *,
+    base: PathLike | None = None,
+    output: PathLike | None = None,
+    items: int | None = None,
+    abilities: Sequence[str] | None = None,
+    probes: Sequence[str] = (),
+    seed: int | None = None,
+    nodes: int | None = None,
+    gpus: int | None = None,
+    cluster: PathLike | None = None,
+    local: bool = False,
+    wait: bool = False,
+    overrides: Overrides = (),
+) -> Diagnosis | None:
+    """Compare a model's abilities with its base model's, like `megadistill diagnose`.
+
+    Calling it again resumes the work, and reuses the answers of unchanged models. The arguments
+    that are not listed here are those of `recover`.
+
+    Args:
+        model: The fine-tuned model or adapter. It may also be a YAML config, or the output
+            directory of an earlier call.
+        output: The directory of all results. The default is `runs/diagnose_NAME`.
+        items: Items per probe. The default is 24 on CPUs and 240 on GPUs.
+        abilities: The names of the built-in abilities to probe. The default is all of them.
+        probes: Your own probes, each as `package.module:name`.
+        seed: The random seed of the items.
+
+    Returns:
+        The result for each ability, or None if the work continues in Slurm jobs.
+
+    Raises:
+        ValueError: An input is invalid, or a model could not be probed.
+    """
+    request = PipelineRequest(
+        target=model,
+        settings={"base": base, "output": output, "items": items, "seed": seed},
+        placement=ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local),
+        overrides=overrides,
+    )
+    return run_diagnosis(diagnose_config(request, abilities, probes), wait=wait)
+
+
+def diagnose_config(
+    request: PipelineRequest, abilities: Sequence[str] | None = None, probes: Sequence[str] = ()
+) -> DiagnoseConfig:
+    """Build a config with absolute paths, and fill in its base model and output directory.
+
+    Raises `ValueError`.
+    """
+    target = os.fspath(request.target)
+    tree = _first_tree(target)
+    for key, value in request.settings.items():
+        if value is not None:
+            tree[key] = os.fspath(value) if isinstance(value, os.PathLike) else value
+    if abilities is not None:
+        tree["abilities"] = _listed(abilities)
+    if probes:
+        tree["probes"] = _with_probes(tree.get("probes") or {}, _listed(probes))
+    tree = _placed(tree, request)
+    heading = target if target.endswith(FILES) else "cannot diagnose"
+    config = parse(DiagnoseConfig, {"base": "", "output": ""} | tree, heading)
+    model = absolute_model(config.model)
+    base = absolute_model(config.base)
+    if "base" not in tree:
+        try:
+            base, _ = named_base(model)
+        except ValueError as error:
+            raise ValueError(str(error).replace("SPECIALIST:", "MODEL:", 1)) from None
+        say(f"Using {base} as the base model, since the model names it. Change it with --base.")
+    default_output = f"runs/diagnose_{_default_name({'specialist': model})}"
+    output = config.output if "output" in tree else default_output
+    tree = config.model_dump(mode="json")
+    for probe in tree["probes"].values():
+        if probe["path"] and Path(resolve_path(probe["path"])).exists():
+            probe["path"] = _absolute(probe["path"])
+    tree |= {"model": with_adapter_base(model, base), "base": base, "output": _absolute(output)}
+    return parse(DiagnoseConfig, tree)
+
+
+def _first_tree(target: str) -> dict[str, Any]:
+    """Return the settings that the command's first argument stands for."""
+    path = Path(resolve_path(target))
+    if is_diagnosis(path):
+        path /= CONFIG_FILE
+    elif path.is_dir() or not target.endswith(FILES):
+        return {"model": target}
+    tree = read_tree(path)
+    if tree.get("engine") is None:  # An override cannot add a key to a null section.
+        tree.pop("engine", None)
+    is_stored = path.name == CONFIG_FILE and is_diagnosis(path.parent)
+    return tree | {"output": str(path.parent)} if is_stored else tree
+
+
+def _with_probes(known: dict[str, Any], import_paths: Sequence[str]) -> dict[str, Any]:
+    """Add probes, each under its object's name in lower case."""
+    probes = dict(known)
+    for path in import_paths:
+        name = path.replace(":", ".").rpartition(".")[2].lower()
+        other = probes.setdefault(name, {"import_path": path}).get("import_path")
+        if other != path:
+            raise ValueError(
+                f"--probe: {path} and {other} would both be called {name}. Name one yourself, "
+                f"with probes.NAME.import_path={path}."
+            )
+    return probes
+
+
+def _listed(names: Sequence[str]) -> list[str]:
+    """Accept a single string, and names that are separated by commas."""
+    return (names if isinstance(names, str) else ",".join(names)).replace(",", " ").split()
+
+
+def _absolute(path: str) -> str:
+    return os.path.abspath(resolve_path(path))  # noqa: PTH100 - keeps symbolic links

@@ -1,0 +1,115 @@
+"""The command that shows the abilities that a fine-tuned model has lost."""
+
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Annotated
+
+from typer import Argument, Option
+
+from megadistill.cli.application import app, command, echo
+from megadistill.cli.arguments import Local, Wait
+from megadistill.cli.pipelines import Cluster, Gpus, Nodes, Seed
+from megadistill.evaluate.abilities import ABILITIES
+from megadistill.support.escaping import shell_word
+from megadistill.support.imports import explained_imports
+
+
+@command(
+    app,
+    example=[
+        "diagnose my/specialist --base org/instruct",
+        "diagnose my/adapter --abilities thinking,tool_calls --items 100",
+        "diagnose my/specialist --base org/instruct --cluster site.yaml --wait",
+    ],
+)
+def diagnose(  # noqa: PLR0913 - each is an option
+    model: Annotated[
+        str,
+        Argument(
+            metavar="MODEL",
+            help="The fine-tuned model or adapter, or an output directory or config to resume.",
+        ),
+    ],
+    overrides: Annotated[
+        list[str] | None,
+        Argument(
+            metavar="KEY=VALUE",
+            help="Other settings, such as context_tokens=32000, or YAML files to merge.",
+        ),
+    ] = None,
+    base: Annotated[
+        str | None,
+        Option(
+            metavar="MODEL",
+            help="The model that it was fine-tuned from. Defaults to the one that its adapter "
+            "config or model card names.",
+        ),
+    ] = None,
+    output: Annotated[
+        str | None,
+        Option(metavar="DIR", help="Where to write everything. Defaults to runs/diagnose_NAME."),
+    ] = None,
+    items: Annotated[
+        int | None,
+        Option(metavar="N", help="Items per probe. Defaults to 24, or on GPUs to all 240."),
+    ] = None,
+    abilities: Annotated[
+        list[str] | None,
+        Option(metavar="NAME,...", help=f"Probe only some of {', '.join(ABILITIES)}."),
+    ] = None,
+    probe: Annotated[
+        list[str] | None,
+        Option(metavar="MODULE:NAME", help="Add a probe of your own. It may be repeated."),
+    ] = None,
+    seed: Seed = None,
+    nodes: Nodes = None,
+    gpus: Gpus = None,
+    cluster: Cluster = None,
+    local: Local = False,
+    wait: Wait = False,
+) -> int:
+    """Show which abilities a fine-tuned model has lost.
+
+    Both models answer the same generated questions, which are scored by rules. This prints a table,
+    and writes DIR/results.json and DIR/report.html. It runs on this machine unless you pass --nodes
+    or --cluster. If it is interrupted, run it again to resume.
+
+    The exit code is 1 if an ability is significantly worse, 2 on any error, and otherwise 0. Under
+    Slurm, add --wait to get it, since submitting the jobs exits with 0.
+    """
+    with _errors_as_value_errors():
+        from megadistill.api.diagnosis import diagnose_config
+        from megadistill.diagnosis.report import print_report
+        from megadistill.diagnosis.running import driver_of, run_diagnosis
+        from megadistill.pipelines.preparation.inputs import ClusterOptions, PipelineRequest
+
+        request = PipelineRequest(
+            target=model,
+            settings={"base": base, "output": output, "items": items, "seed": seed},
+            placement=ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local),
+            overrides=overrides or (),
+        )
+        config = diagnose_config(request, abilities or None, probe or ())
+        diagnosis = run_diagnosis(config, wait=wait)
+        if diagnosis is None:
+            echo(f"get the result with: megadistill diagnose {shell_word(config.root)} --wait")
+            return 0
+        print_report(config, diagnosis)
+    # The job that only writes the report has not failed if it finds a loss.
+    return int(bool(diagnosis.lost) and not driver_of(config).continuation.is_this_process)
+
+
+@contextmanager
+def _errors_as_value_errors() -> Iterator[None]:
+    """Make every failure exit with code 2, because a script takes 1 for a lost ability."""
+    try:
+        with explained_imports():
+            yield
+    except (ValueError, OSError):
+        raise
+    except ImportError as error:
+        raise ValueError(str(error)) from error
+    except Exception as error:
+        traceback.print_exc()
+        raise ValueError(f"diagnose failed: {error!r}") from error

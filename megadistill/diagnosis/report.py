@@ -1,0 +1,115 @@
+"""Writes a diagnosis as JSON and as a page, and prints its table."""
+
+import json
+from dataclasses import asdict, dataclass
+from functools import partial
+
+from rich import box
+from rich.table import Table
+
+from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.diagnosis import table
+from megadistill.diagnosis.comparison import differences
+from megadistill.diagnosis.examples import Example, clearest, shortened
+from megadistill.diagnosis.results import AbilityResult, Diagnosis, ModelScores, ProbeScores
+from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE
+from megadistill.report.page import render
+from megadistill.support.atomic import write_atomic
+from megadistill.support.escaping import shell_word
+from megadistill.support.terminal import plain_console, plain_text
+
+RESULTS_FILE = "results.json"
+ANSWERS_FILE = "answers.jsonl"
+PAGE_FILE = "report.html"
+NUM_EXAMPLES = 3
+MAX_ANSWER_CHARS = 600
+STYLES = {"lost": "bold red", "possible_loss": "yellow", "kept": "green", "not_applicable": "dim"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Section:
+    """The part of the page that shows one ability's answers."""
+
+    result: AbilityResult
+    description: str
+    num_worse: int
+    num_better: int
+    examples: list[Example]
+
+
+def write_report(
+    config: DiagnoseConfig, diagnosis: Diagnosis, base: ModelScores, model: ModelScores
+) -> None:
+    """Write every answer, the page, and last the results."""
+    lines = [
+        json.dumps({"role": role, "ability": name, **asdict(answer)}, ensure_ascii=False) + "\n"
+        for role, scores in (("base", base), ("model", model))
+        for name, probe in scores.items()
+        for answer in probe.answers
+    ]
+    write_atomic(config.root / ANSWERS_FILE, "".join(lines))
+    sections = [_section(diagnosis.abilities[n], base[n], model[n]) for n in diagnosis.applicable]
+    sections.sort(key=lambda one: (one.result.verdict != "lost", one.result.difference))
+    values = {
+        "config": config,
+        "diagnosis": diagnosis,
+        "texts": table,
+        "sections": sections,
+        "caveat": _caveat(diagnosis),
+        "recovery": _recovery(config, diagnosis),
+        "provenance": PROVENANCE,
+        "shortened": partial(shortened, max_chars=MAX_ANSWER_CHARS),
+    }
+    write_atomic(config.root / PAGE_FILE, render("diagnosis.html", values))
+    results = {
+        "model": config.model,
+        "base": config.base,
+        "summary": table.headline(diagnosis),
+        "lost": diagnosis.lost,
+        **asdict(diagnosis),
+        "provenance": PROVENANCE,
+    }
+    write_atomic(config.root / RESULTS_FILE, json.dumps(results, indent=1) + "\n")
+
+
+def print_report(config: DiagnoseConfig, diagnosis: Diagnosis) -> None:
+    """Print the table, the conclusion and what to do next."""
+    rows = Table(*table.HEADS, box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
+    for column in rows.columns[1:-1]:
+        column.justify = "right"
+    for result in diagnosis.abilities.values():
+        rows.add_row(*map(plain_text, table.row(result)), style=STYLES.get(result.verdict))
+    lines = [*table.notes(diagnosis), PROVENANCE, "", table.headline(diagnosis)]
+    if caveat := _caveat(diagnosis):
+        lines.append(caveat)
+    lines.append(f"Answers before and after: {config.root / PAGE_FILE}")
+    if command := _recovery(config, diagnosis):
+        lines.append(f"To repair the model: {command}")
+    console = plain_console()
+    console.print(rows)
+    console.print(plain_text("\n".join(lines)), soft_wrap=True)
+
+
+def _section(result: AbilityResult, base: ProbeScores, model: ProbeScores) -> _Section:
+    changes = differences(base, model)
+    return _Section(
+        result=result,
+        description=base.description,
+        num_worse=sum(change < 0 for change in changes),
+        num_better=sum(change > 0 for change in changes),
+        examples=clearest(base, model, 1 if model.obstacle else NUM_EXAMPLES),
+    )
+
+
+def _caveat(diagnosis: Diagnosis) -> str:
+    text = table.caveat(diagnosis)
+    has_all = any(result.items >= MAX_ITEMS for result in diagnosis.abilities.values())
+    return text if has_all or not text else f"{text} Raise --items to narrow the intervals."
+
+
+def _recovery(config: DiagnoseConfig, diagnosis: Diagnosis) -> str:
+    """Return the command that repairs the weights, if they have lost a built-in ability."""
+    lost = [diagnosis.abilities[name] for name in diagnosis.lost if name in ABILITIES]
+    if all(result.p_value is None for result in lost):
+        return ""
+    return f"megadistill recover {shell_word(config.model)} --base {shell_word(config.base)}"

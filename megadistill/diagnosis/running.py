@@ -1,0 +1,133 @@
+"""Starts or resumes a diagnosis in its output directory."""
+
+import shutil
+from collections.abc import Generator, Iterator
+from pathlib import Path
+
+from megadistill.compat.formats import check_format, write_format
+from megadistill.config import ConfigError, dump, first_day
+from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.config.inference import ServedConfig
+from megadistill.config.work import LimitsConfig
+from megadistill.diagnosis import report
+from megadistill.diagnosis.comparison import compare
+from megadistill.diagnosis.models import DEFAULT_POSITIONS, max_positions, plan_engines
+from megadistill.diagnosis.results import Diagnosis, read_scores
+from megadistill.diagnosis.suite import ProbeSuite
+from megadistill.launch.allowed_paths import check_root
+from megadistill.launch.node_checks import count_gpus
+from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.launch.workflow.phases import Driver, Phase
+from megadistill.launch.workflow.records import LOCK
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.preflight import check_model
+from megadistill.resolve import resolve
+from megadistill.support.atomic import write_atomic
+from megadistill.support.extensions import extension_problems
+from megadistill.support.user_files import contents
+
+COMMAND = "diagnose"
+CONFIG_FILE = "config.yaml"
+STAGE = "probes"
+
+
+def run_diagnosis(config: DiagnoseConfig, *, wait: bool = False) -> Diagnosis | None:
+    """Probe both models, unless their answers are stored, and write the report.
+
+    The config's paths must be absolute. Returns None if the work continues in Slurm jobs. Raises
+    `ValueError` for bad input, and if a shard fails.
+    """
+    root = config.root
+    check_root("--output", root)
+    is_empty = root.is_dir() and all(entry == root / LOCK for entry in contents(root))
+    if root.exists() and not (is_empty or is_diagnosis(root)):
+        raise ValueError(
+            f"--output: {root} exists, and `{COMMAND}` did not write it. Choose a new or empty "
+            "directory."
+        )
+    check_format(root)
+    driver = driver_of(config)
+    # The job that writes the report may be in a container without Slurm's commands.
+    problems = [] if driver.is_continuing else list(_machine_problems(config))
+    problems += probe_problems(config)
+    if problems := problems or model_problems(config):  # A typo must not wait for a download.
+        raise ConfigError.listing(f"cannot {COMMAND}", problems)
+    date = config.date or first_day(root / CONFIG_FILE, "date")
+    return driver.run(_program(config.model_copy(update={"date": date})), wait=wait)
+
+
+def driver_of(config: DiagnoseConfig) -> Driver:
+    """Return the driver. Each model gets a job of its own, which holds only the GPUs it needs."""
+    cluster = config.cluster.model_copy(update={"separate_jobs": True}) if config.slurm else None
+    return Driver(config.root, config.root.name, (COMMAND, str(config.root)), cluster)
+
+
+def is_diagnosis(directory: Path) -> bool:
+    """Return whether `diagnose` wrote a directory."""
+    return directory.is_dir() and PipelineRecord.read(directory).command[:1] == (COMMAND,)
+
+
+def probe_problems(config: DiagnoseConfig) -> list[str]:
+    """Check the names of the abilities, and load and try the user's probes."""
+    if problems := extension_problems(config):
+        return problems
+    try:
+        first_items = config.model_copy(update={"items": 1})
+        ProbeSuite.of(first_items, gpu=config.on_gpu, positions=DEFAULT_POSITIONS)
+    except ValueError as error:
+        return [str(error)]
+    return []
+
+
+def model_problems(config: DiagnoseConfig, *, download: bool = True) -> list[str]:
+    """Check that both models can be prompted, and download those that are on the Hub."""
+    problems = []
+    for flag, name in (("MODEL", config.model), ("--base", config.base)):
+        try:
+            check_model(resolve("model", name, key=flag, download=download))
+        except ValueError as error:
+            problems.append(f"{flag}: {str(error).removeprefix(f'{flag}: ')}")
+    return problems
+
+
+def _machine_problems(config: DiagnoseConfig) -> Iterator[str]:
+    gpus = config.cluster.gpus_per_node
+    if config.slurm and shutil.which("sbatch") is None:
+        yield "The settings ask for Slurm, but sbatch was not found. Add --local to run here."
+    if gpus and not config.slurm and count_gpus() < gpus:
+        yield (
+            f"--gpus: found {gpus}, but this machine has {count_gpus()}. Lower it, or add "
+            "--nodes 1 to submit Slurm jobs."
+        )
+    if config.engine and config.engine.tp > max(gpus, 1):
+        yield f"engine.tp: found {config.engine.tp}, but --gpus is {gpus}"
+
+
+def _program(config: DiagnoseConfig) -> Generator[Phase, None, Diagnosis]:
+    root = config.root
+    write_format(root)
+    write_atomic(root / CONFIG_FILE, dump(config))
+    suite = ProbeSuite.of(config, gpu=config.on_gpu, positions=max_positions(config.base))
+    plan = plan_engines(config, suite.context)
+    stage = ShardedStage(
+        name=STAGE,
+        root=root / "stages" / STAGE,
+        shards=[
+            suite.shard(
+                name, ServedConfig(path=path, max_model_len=suite.context, engine=plan.engine)
+            )
+            for name, path in (("base", config.base), ("model", config.model))
+        ],
+        limits=LimitsConfig(concurrency=plan.concurrency),
+        cluster=config.cluster,
+        job_name=f"{root.name}-{STAGE}",
+    )
+    if not stage.is_done:  # A script must not take the last model's results for this one's.
+        for name in (report.RESULTS_FILE, report.PAGE_FILE, report.ANSWERS_FILE):
+            (root / name).unlink(missing_ok=True)
+    seconds = plan.seconds(suite.prompt_tokens, suite.answer_tokens)
+    yield Phase("Probing both models", [stage], seconds=seconds, later_seconds=0)
+    base, model = map(read_scores, stage.outputs)
+    diagnosis = compare(base, model)
+    report.write_report(config, diagnosis, base, model)
+    return diagnosis
