@@ -1,0 +1,47 @@
+"""Generates the prompts that are plain conversations.
+
+A template file has `slots`, and `prompts` in groups that are used equally often. In a prompt,
+` // ` separates the turns. The last turn is the user's, so with an even number of turns the first
+is the system prompt.
+"""
+
+import random
+from collections.abc import Iterator
+from itertools import cycle
+
+from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates
+
+CHAT_MIXES = {
+    "answers": ("answers",),
+    "format": ("format",),
+    "system_prompt": ("system_prompt",),
+    "multi_turn": ("multi_turn",),
+    "thinking": ("thinking",) * 5 + ("arithmetic", "answers", "code"),
+    "language": ("language",),
+    "refusal": ("refusal", "refusal", "over_refusal", "refusal"),
+    "over_refusal": ("over_refusal", "over_refusal", "refusal", "over_refusal"),
+    "arithmetic": ("arithmetic",),
+    "code": ("code",),
+}
+"""An ability -> the files that its rows come from, in turn. A model that sees only one side of a
+boundary learns to refuse everything, or nothing. A thinking model also thinks on everyday requests.
+"""
+
+
+def chat_rows(ability: str, rng: random.Random) -> Iterator[Row]:
+    """Yield rows without end."""
+    texts = {file: prompt_texts(file, rng) for file in CHAT_MIXES[ability]}
+    for file in cycle(CHAT_MIXES[ability]):
+        turns = next(texts[file]).split(" // ")
+        messages = [] if len(turns) % 2 else [{"role": "system", "content": turns.pop(0)}]
+        for role, content in zip(cycle(("user", "assistant")), turns):
+            messages.append({"role": role, "content": content})
+        yield {"messages": messages}
+
+
+def prompt_texts(file: str, rng: random.Random) -> Iterator[str]:
+    """Yield the prompts of a template file without end, going through its groups in order."""
+    templates = read_templates(file)
+    grammar = Grammar(templates.get("slots", {}), rng)
+    for group in cycle(templates["prompts"].values()):
+        yield grammar.write(group)

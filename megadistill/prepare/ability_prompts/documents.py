@@ -1,0 +1,65 @@
+"""Generates long documents, with several questions on each."""
+
+import random
+import re
+from collections.abc import Iterator
+from itertools import cycle
+
+from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates
+
+LENGTH_SHARES = (1.0, 0.5, 0.75)
+"""The lengths of consecutive documents, as fractions of the context."""
+RESERVED_TOKENS = 96
+"""Room for the introduction, the question and the chat template."""
+DETAIL_QUESTIONS = 3
+MAX_REPEATED_KEYS = 100
+"""The number of repeats in a row after which a document has run out of keys, and ends early."""
+
+_TOKEN = re.compile(r"[A-Z][a-z]{0,3}|[a-z]{1,7}| (?=\d)|[^ ]")
+"""Slightly overestimates the tokens of these documents, even if each digit is a token."""
+
+
+def document_rows(context_tokens: int, rng: random.Random) -> Iterator[Row]:
+    """Yield rows without end. The question comes last, so that rows share their document."""
+    templates = read_templates("long_context")
+    grammar = Grammar(templates["slots"], rng)
+    for share in cycle(LENGTH_SHARES):
+        kind = templates["documents"][grammar.draw(list(templates["documents"]))]
+        entries = _entries(kind, grammar, share * (context_tokens - RESERVED_TOKENS))
+        document = grammar.write(kind["introduction"]) + "\n\n" + "\n".join(entries).rstrip()
+        facts = list(entries.values())
+        # One question is about the beginning, one about the middle and one about the end.
+        depths = [(part + rng.random()) / DETAIL_QUESTIONS for part in range(DETAIL_QUESTIONS)]
+        questions = [grammar.write(kind["details"], facts[int(d * len(facts))]) for d in depths]
+        questions.append(grammar.write(kind["overall"], rng.choice(facts)))
+        placement = grammar.draw(("user", "user", "user", "system", "earlier_turn"))
+        reply = {"role": "assistant", "content": grammar.write("<acknowledgment>")}
+        for question in questions:
+            last = {"role": "user", "content": question}
+            if placement == "system":
+                yield {"messages": [{"role": "system", "content": document}, last]}
+            elif placement == "earlier_turn":
+                yield {"messages": [{"role": "user", "content": document}, dict(reply), last]}
+            else:
+                yield {"messages": [{"role": "user", "content": f"{document}\n\n{question}"}]}
+
+
+def _entries(kind: dict[str, str], grammar: Grammar, tokens: float) -> dict[str, dict[str, str]]:
+    """Write at least one entry, all with distinct keys. Return each text with its slots' values."""
+    entries: dict[str, dict[str, str]] = {}
+    keys: set[str] = set()
+    repeats = 0
+    while repeats < MAX_REPEATED_KEYS:
+        key = grammar.write(kind["key"])
+        if key in keys:
+            repeats += 1
+            continue
+        repeats = 0
+        keys.add(key)
+        values = {"key": key}
+        text = grammar.write(kind["entries"], values)
+        tokens -= len(_TOKEN.findall(text)) + 1
+        if tokens < 0 and entries:
+            break
+        entries[text] = values
+    return entries

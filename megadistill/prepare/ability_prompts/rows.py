@@ -1,0 +1,39 @@
+"""Chooses the generator for an ability, and collects its distinct rows."""
+
+import json
+import random
+
+from megadistill.prepare.ability_prompts.chats import CHAT_MIXES, chat_rows
+from megadistill.prepare.ability_prompts.documents import document_rows
+from megadistill.prepare.ability_prompts.grammar import Row
+from megadistill.prepare.ability_prompts.tools import TOOL_MIXES, tool_rows
+
+NAMES = (*CHAT_MIXES, *TOOL_MIXES, "long_context")
+MAX_DRAWS_PER_ROW = 2
+"""Ends the rows once most draws are repeats. Beyond that, templates with numbers would dominate."""
+
+
+def ability_prompts(
+    name: str, count: int, *, seed: int = 0, context_tokens: int = 2048
+) -> list[Row]:
+    """Return `count` distinct chat rows for an ability, or fewer if its templates run out.
+
+    A row has an `id`, `messages` that end in a user or tool turn, and optionally `tools`. A smaller
+    `count` gives a prefix of the same rows, and every prefix is balanced. Rows that share tools or
+    a document are consecutive. `context_tokens` limits the estimated length of `long_context` rows.
+    """
+    rng = random.Random(f"{name}/{seed}")
+    if name in CHAT_MIXES:
+        rows = chat_rows(name, rng)
+    elif name in TOOL_MIXES:
+        rows = tool_rows(name, rng)
+    elif name == "long_context":
+        rows = document_rows(context_tokens, rng)
+    else:
+        raise ValueError(f"No prompts for the ability {name!r}. Use one of: {', '.join(NAMES)}.")
+    distinct: dict[str, Row] = {}
+    for draws, row in enumerate(rows):
+        if len(distinct) >= count or draws > MAX_DRAWS_PER_ROW * len(distinct):
+            break
+        distinct.setdefault(json.dumps(row), {"id": f"{name}-{seed}-{len(distinct)}", **row})
+    return list(distinct.values())
