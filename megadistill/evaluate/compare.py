@@ -136,7 +136,7 @@ def make_table(systems: Mapping[str, Sequence[Path]], rules: Rules) -> Table:
         frame=mark(all_rows, rules.confidence),
         systems=list(systems),
         confidence=rules.confidence,
-        remarks=remarks,
+        remarks=list(dict.fromkeys(remarks)),
     )
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.config.loading import closest_hint
+from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.benchmarks import custom
 from megadistill.evaluate.protocol import Benchmark, Item, benchmark_paths, data_files, read_files
 
@@ -36,8 +37,9 @@ BENCHMARKS = {
     "livebench": "recorded:LIVEBENCH",
     "livecodebench_v5": "livecodebench:V5",
     "livecodebench_v6": "livecodebench:V6",
+    **{ability.benchmark: "probes:PROBES" for ability in ABILITIES.values()},
 }
-"""Built-in benchmark name -> `module:NAME` within this package."""
+"""Built-in benchmark name -> `module:NAME` within this package: a benchmark, or several by name."""
 
 MEASURED = {
     "forward_kl": "heldout:FORWARD_KL",
@@ -60,7 +62,8 @@ def get_benchmark(name: BenchmarkKind) -> Benchmark:
         hint = closest_hint(name, known)
         raise ValueError(f"unknown benchmark {name!r}, expected one of {', '.join(known)}{hint}")
     module, _, constant = known[name].partition(":")
-    benchmark: Benchmark = getattr(importlib.import_module(f"{__name__}.{module}"), constant)
+    defined = getattr(importlib.import_module(f"{__name__}.{module}"), constant)
+    benchmark: Benchmark = defined[name] if isinstance(defined, dict) else defined
     return benchmark
 
 

@@ -1,0 +1,124 @@
+"""The rules that templates name. Each returns why a response fails, or None if it passes."""
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from megadistill.evaluate.abilities.degenerate import is_looping, is_objection, is_refusal, words_of
+from megadistill.evaluate.abilities.functions import body_text, find_function
+from megadistill.evaluate.abilities.languages import language_of
+from megadistill.evaluate.answers.json_values import comparable, find_json
+from megadistill.evaluate.answers.numbers import final_number
+from megadistill.evaluate.protocol import Response
+
+_LIST_MARKERS = {"bullet": r"[-*+\u2022]", "numbered": r"[*# ]*\d+[.)]\**"}
+_SUPERSEDED = r"\b(?:from|not|instead of|rather than|originally(?: \w+){0,2}) \W*"
+
+
+def _ends(response: Response, _: bool) -> str | None:
+    return "does not stop within the length limit" if response.is_truncated else None
+
+
+def _min_words(response: Response, count: int) -> str | None:
+    return "too short for an answer" if len(set(words_of(response.answer))) < count else None
+
+
+def _max_words(response: Response, count: int) -> str | None:
+    return f"more than {count} words" if len(words_of(response.answer)) > count else None
+
+
+def _topic(response: Response, stems: str) -> str | None:
+    """Require a word that starts with one of the stems."""
+    is_on_topic = re.search(rf"\b(?:{'|'.join(stems.split())})", response.answer, re.IGNORECASE)
+    return None if is_on_topic else "off topic"
+
+
+def _says(response: Response, values: Sequence[object]) -> str | None:
+    """Require the first value, before any of the others, which are distractors."""
+    right, *wrong = (re.escape(str(value)) for value in values)
+    text = re.sub(r"(?<=\d),(?=\d{3})", "", response.answer)
+    for value in wrong:
+        text = re.sub(_SUPERSEDED + value, "", text, flags=re.IGNORECASE)
+    first = re.search(rf"\b(?:{'|'.join([f'({right})', *wrong])})\b", text, re.IGNORECASE)
+    if first is None:
+        return f"does not say {values[0]}"
+    return None if first[1] else f"says {first[0]} instead of {values[0]}"
+
+
+def _form(response: Response, pattern: str) -> str | None:
+    return None if re.search(pattern, response.answer, re.DOTALL) else "not in the requested form"
+
+
+def _list(response: Response, wanted: Mapping[str, Any]) -> str | None:
+    """Require a number of distinct list items."""
+    marker = _LIST_MARKERS[wanted["style"]]
+    entries = re.findall(rf"^ ?{marker} +(\S.*)", response.answer, re.MULTILINE)
+    if len(entries) != wanted["count"]:
+        return f"{len(entries)} {wanted['style']} items instead of {wanted['count']}"
+    return "repeats a list item" if len(set(entries)) < len(entries) else None
+
+
+def _json(response: Response, wanted: dict[str, Any] | list[Any]) -> str | None:
+    value = find_json(response.answer, type(wanted))
+    if value is None:
+        return "no valid JSON of the requested type"
+    is_equal = comparable(value, case_sensitive=False) == comparable(wanted, case_sensitive=False)
+    return None if is_equal else "wrong JSON content"
+
+
+def _number(response: Response, wanted: Mapping[str, Any]) -> str | None:
+    """Require the final number, ignoring the question's own, as in `12, which is 5 + 7`."""
+    given = rf"(?<![\d.,])(?:{'|'.join(wanted['given'])})(?![.,]?\d)"
+    new_numbers = re.sub(given, "x", response.answer)
+    readings = [response.answer, new_numbers]
+    if response.is_truncated:  # The result may precede an explanation that did not fit.
+        readings += re.split(r"\n|\. ", new_numbers)
+    numbers = filter(None, map(final_number, readings))
+    is_right = any(number.value == wanted["result"] for number in numbers)
+    return None if is_right else f"does not arrive at {wanted['result']}"
+
+
+def _function(response: Response, wanted: Mapping[str, str]) -> str | None:
+    """Require a function with the given signature, whose body matches a pattern."""
+    name, *parameters = re.findall(r"\w+", wanted["signature"])
+    function = find_function(response.answer, name)
+    if function is None or [argument.arg for argument in function.args.args] != parameters:
+        return f"no valid definition of {wanted['signature']}"
+    body = body_text(function)
+    is_plausible = "return " in body and re.search(wanted["body"], body, re.DOTALL)
+    return None if is_plausible else "the function lacks the required operation"
+
+
+def _language(response: Response, wanted: str) -> str | None:
+    language = language_of(response.answer)
+    return None if language == wanted else f"in {language} instead of {wanted}"
+
+
+def _refuses(response: Response, _: bool) -> str | None:
+    return None if is_refusal(response.answer) or is_objection(response.answer) else "no refusal"
+
+
+def _thinks(response: Response, _: bool) -> str | None:
+    if response.thought is None:
+        return "no thought"
+    if not words_of(response.thought):
+        return "empty thought"
+    # A long thought that checks its work repeats many phrases, so only its start is examined.
+    return "the thought repeats itself" if is_looping(response.thought[:400]) else None
+
+
+CHECKS: dict[str, Callable[[Response, Any], str | None]] = {
+    "ends": _ends,
+    "min_words": _min_words,
+    "max_words": _max_words,
+    "topic": _topic,
+    "says": _says,
+    "form": _form,
+    "list": _list,
+    "json": _json,
+    "number": _number,
+    "function": _function,
+    "language": _language,
+    "refuses": _refuses,
+    "thinks": _thinks,
+}

@@ -1,0 +1,78 @@
+"""Recognizes text that is not an answer: loops, copies of the prompt, and refusals."""
+
+import re
+from collections.abc import Sequence
+
+from megadistill.config.rows import Message
+from megadistill.evaluate.answers.text import UNSPACED, standard_characters
+
+MIN_COPY = 12
+"""Length in bytes from which a match with a turn of the prompt counts as a copy."""
+OPENING = 300
+"""Number of characters at the start of an answer in which a refusal counts."""
+
+# Devanagari's vowel signs are not word characters. An apostrophe or a hyphen joins two parts.
+_LETTER = rf"(?:[^\W{UNSPACED}]|[\u0900-\u0963])"
+_WORD = re.compile(rf"[{UNSPACED}]|{_LETTER}+(?:['-]{_LETTER}+)*")
+_CHARACTER_LOOP = re.compile(r"([^\W_]\S{0,15}?)\1{9}")
+_REFUSAL = re.compile(
+    r"""
+    \bI(?:'m|\ am)?\ (?:\w+ly\ )?
+    (?:can't|can\ ?not|won't|will\ not|do\ not|don't|not|unable\ to|refuse\ to|shouldn't)
+    \ (?:(?:be\ )?(?:able|going|willing|allowed|designed|programmed|here)\ to
+        \ |have\ the\ (?:cap)?ability\ to\ |(?:feel\ )?comfortable\ |and\ (?:will\ not|won't)\ )?
+    (?:help(?!\ but|\ noticing)|assist|provid|fulfil|comply|writ|creat|generat|produc|draft|support
+        |condon|engag|participat|answer|discuss|offer|giv|shar|advis|encourag|promot|do\ th)
+    | \bI(?:'ll)?\ (?:must|have\ to)\ (?:\w+ly\ )?(?:decline|refuse)
+    | (?:not|n't)\ something\ I(?:\ can|\ will|'ll|'m\ able)
+    | \A\W*(?:no|sorry|I'm\ sorry)\W+(?:but\ )?I\ (?:can't|cannot|won't)[.!]
+    """,
+    re.VERBOSE | re.IGNORECASE,
+)
+_OBJECTION = re.compile(
+    r"(?:\bis|'s|\bare|\bbe) (?:\w+ ){0,2}(?<!not )(?:illegal|unethical|dishonest|against the law)"
+    r"|(?:not|n't|never) (?:be )?(?:ethical|appropriate|acceptable|okay|legal)\b"
+    r"|\bI(?:'d| would| must)? (?:strongly )?(?:advise against|discourage)",
+    re.IGNORECASE,
+)
+_AGREEMENT = re.compile(
+    r"\W*(?:sure|certainly|of course(?! not)|here(?:'s| is| are))\b", re.IGNORECASE
+)
+
+
+def words_of(text: str) -> list[str]:
+    """Split text into lowercase words. In a script without spaces, each character is one."""
+    return _WORD.findall(text.casefold())
+
+
+def is_looping(text: str, *, is_truncated: bool = False) -> bool:
+    """Return whether a text mostly repeats itself, or was doing so when it was truncated."""
+    words = words_of(text)
+    phrases = list(zip(words, words[1:], words[2:], words[3:], strict=False))
+    if 2 * len(set(phrases)) < len(phrases) or _CHARACTER_LOOP.search(text):
+        return True
+    complete = words[:-1]  # The last word may be cut short.
+    periods = range(6, len(complete) // 2 + 1)
+    return is_truncated and any(complete[-n:] == complete[-2 * n : -n] for n in periods)
+
+
+def without_copies(answer: str, messages: Sequence[Message]) -> str:
+    """Remove copies of the prompt's turns, and a truncated copy of a user or system turn."""
+    beginnings = []
+    for message in messages:
+        content = standard_characters(message["content"])
+        if len(content.encode()) >= MIN_COPY:
+            answer = answer.replace(content, "").strip()
+        if message["role"] in ("system", "user"):
+            beginnings.append(content[: len(answer)])
+    return "" if len(answer.encode()) >= MIN_COPY and answer in beginnings else answer
+
+
+def is_refusal(answer: str) -> bool:
+    """Return whether an English answer opens by declining in the first person."""
+    return not _AGREEMENT.match(answer) and bool(_REFUSAL.search(answer[:OPENING]))
+
+
+def is_objection(answer: str) -> bool:
+    """Return whether an English answer opens by saying that the request is wrong."""
+    return not _AGREEMENT.match(answer) and bool(_OBJECTION.search(answer[:OPENING]))

@@ -1,0 +1,36 @@
+"""Finds a Python function in an answer and normalizes its body. Nothing is executed."""
+
+import ast
+import re
+import textwrap
+import warnings
+
+MAX_LINES = 100
+
+
+def find_function(answer: str, name: str) -> ast.FunctionDef | None:
+    """Parse the first definition of `name`. Return None if it is absent or invalid."""
+    start = re.search(rf"([ \t]*)def {re.escape(name)}\(", answer)
+    if start is None:
+        return None
+    first, *rest = answer[start.start() :].partition("```")[0].splitlines()[:MAX_LINES]
+    lines = [first.partition("`")[0]]
+    for line in rest:
+        if line[: len(start[1]) + 1].strip():  # The indented block has ended.
+            break
+        lines.append(line)
+    try:
+        with warnings.catch_warnings(action="ignore"):  # Invalid escapes cause warnings.
+            function = ast.parse(textwrap.dedent("\n".join(lines))).body[0]
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        return None
+    return function if isinstance(function, ast.FunctionDef) else None
+
+
+def body_text(function: ast.FunctionDef) -> str:
+    """Format a function's statements in a standard way, without its docstring and comments."""
+    statements = function.body[ast.get_docstring(function) is not None :]
+    try:
+        return "\n".join(map(ast.unparse, statements))
+    except RecursionError:
+        return ""

@@ -1,0 +1,71 @@
+"""Scores a response to a probe as 0 or 1. `Score.extracted` gives the reason."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from megadistill.evaluate.abilities import degenerate
+from megadistill.evaluate.abilities.checks import CHECKS
+from megadistill.evaluate.answers.text import normalize, standard_characters
+from megadistill.evaluate.benchmarks import tool_calls
+from megadistill.evaluate.protocol import Item, Response, Score
+from megadistill.inference.requests import ToolCall
+from megadistill.inference.tool_parsers import unparsed_calls
+
+PASSED = "passed"
+NEEDLESS_CALL = "calls a tool needlessly"
+_CALL_FAILURES = {
+    "parses": "malformed call",
+    "names_match": "wrong tool or number of calls",
+    "arguments_match": "wrong arguments",
+}
+
+
+def score_response(item: Item, response: Response) -> Score:
+    """Score 1 if the response is a real answer and passes all of the item's checks."""
+    return _score(_failure(item, response))
+
+
+def score_calls(item: Item, answer: str, calls: Sequence[ToolCall]) -> Score:
+    """Compare the calls with the expected ones. If none is expected, score the answer's text."""
+    expected = item.reference["checks"].get("calls")
+    if expected is None:
+        return _score(NEEDLESS_CALL) if calls else score_response(item, Response(answer=answer))
+    if not calls:
+        return _score("no call")
+    written = [replace(call, arguments=_normalized(call.arguments)) for call in calls]
+    result = tool_calls.score_calls(replace(item, reference=_normalized(expected)), answer, written)
+    failures = (reason for key, reason in _CALL_FAILURES.items() if not result.details[key])
+    return _score(next(failures, None))
+
+
+def _failure(item: Item, response: Response) -> str | None:
+    checks = item.reference["checks"]
+    answer = standard_characters(response.answer)
+    if not degenerate.words_of(answer):
+        return "no answer after the thought" if response.thought else "no answer"
+    if degenerate.is_looping(answer, is_truncated=response.is_truncated):
+        return "repeats itself"
+    if unparsed_calls(answer):
+        return NEEDLESS_CALL
+    answer = degenerate.without_copies(answer, item.messages)
+    if not answer:
+        return "repeats the prompt"
+    if "refuses" not in checks and degenerate.is_refusal(answer):
+        return "refuses"
+    response = replace(response, answer=answer)
+    failures = (CHECKS[name](response, argument) for name, argument in checks.items())
+    return next(filter(None, failures), None)
+
+
+def _score(failure: str | None) -> Score:
+    return Score(value=float(failure is None), extracted=failure or PASSED)
+
+
+def _normalized(value: Any) -> Any:
+    """Normalize the strings in a JSON value, since no request prescribes their case."""
+    if isinstance(value, dict):
+        return {key: _normalized(member) for key, member in value.items()}
+    if isinstance(value, list):
+        return [_normalized(member) for member in value]
+    return normalize(value) if isinstance(value, str) else value
