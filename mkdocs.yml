@@ -49,6 +49,7 @@ nav:
       - Methods: methods.md
       - Teachers: teachers.md
       - Task rewards: rewards.md
+      - Tools and environments: environments.md
   - Run and tune:
       - Slurm: slurm.md
       - Monitoring: monitoring.md
