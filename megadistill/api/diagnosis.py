@@ -14,8 +14,8 @@ from megadistill.pipelines.preparation.inputs import (
     ClusterOptions,
     PathLike,
     PipelineRequest,
-    _default_name,
-    _placed,
+    default_name,
+    placed,
 )
 from megadistill.pipelines.preparation.inputs_base import (
     absolute_model,
@@ -85,7 +85,7 @@ def diagnose_config(
         tree["abilities"] = _listed(abilities)
     if probes:
         tree["probes"] = _with_probes(tree.get("probes") or {}, _listed(probes))
-    tree = _placed(tree, request)
+    tree = placed(tree, request)
     heading = target if target.endswith(FILES) else "cannot diagnose"
     config = parse(DiagnoseConfig, {"base": "", "output": ""} | tree, heading)
     model = absolute_model(config.model)
@@ -96,7 +96,7 @@ def diagnose_config(
         except ValueError as error:
             raise ValueError(str(error).replace("SPECIALIST:", "MODEL:", 1)) from None
         say(f"Using {base} as the base model, since the model names it. Change it with --base.")
-    default_output = f"runs/diagnose_{_default_name({'specialist': model})}"
+    default_output = f"runs/diagnose_{default_name({'specialist': model})}"
     output = config.output if "output" in tree else default_output
     tree = config.model_dump(mode="json")
     for probe in tree["probes"].values():

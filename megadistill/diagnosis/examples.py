@@ -31,7 +31,8 @@ def prompt_text(item: Item) -> str:
     names = [tool.get("function", tool).get("name", "") for tool in item.tools]
     lines = [f"Tools: {', '.join(names)}"] if names else []
     for turn in item.messages:
-        lines.append(f"{turn['role'].capitalize()}: {shortened(turn_text(turn), MAX_TURN_CHARS)}")
+        text = shortened(turn_text(turn), MAX_TURN_CHARS)
+        lines.append(f"{turn['role'].capitalize()}: {text}")
     return "\n".join(lines)
 
 

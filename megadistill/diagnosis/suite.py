@@ -53,7 +53,7 @@ class ProbeSuite:
     """Approximate length of the long documents."""
     thought_tokens: int
     context: int
-    """An upper estimate of the context that an engine needs."""
+    """An upper bound on the context. An engine takes only what its tokenized prompts need."""
     num_answers: int
     prompt_tokens: int
     answer_tokens: int
@@ -77,9 +77,9 @@ class ProbeSuite:
             sampling = replace(probe.sampling, samples=1, max_tokens=max_tokens)
             changes = {"content": items_hash(items), "sampling": sampling}
             probes.append(probe.model_copy(update=changes))
-            # A token has about four bytes, and hardly any text has fewer than two on average.
+            # A token has at least one byte, and typically four.
             sizes = [len(transcript(item.messages, item.tools).encode()) for item in items]
-            longest = max(sizes) // 2 + TEMPLATE_TOKENS + max(max_tokens, thought_tokens)
+            longest = max(sizes) + TEMPLATE_TOKENS + max(max_tokens, thought_tokens)
             context = max(context, longest)
             num_answers += len(items)
             ability = ABILITIES.get(probe.name)

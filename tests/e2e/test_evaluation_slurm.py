@@ -1,4 +1,4 @@
-"""An evaluation whose answers and scores are arrays of a real Slurm, with a scripted endpoint."""
+"""Evaluations of a scripted endpoint, and a diagnosis of tiny models, under a real Slurm."""
 
 import json
 import re
@@ -10,9 +10,12 @@ from typing import Any
 import pytest
 import yaml
 
+from megadistill.cli import main
 from megadistill.config import EvaluateConfig, dump, parse
+from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.launch.workflow.status import read_states
+from tests.diagnosis.models import write_letter_model, write_negating_adapter
 from tests.e2e.local_slurm import Cluster, shared_cluster, used_here, wait_until
 from tests.evaluate.test_evaluation import medqa_row
 from tests.inference.scripted import Endpoint, endpoint_tree
@@ -190,3 +193,29 @@ def test_a_campaign_stage_finishes_when_its_evaluation_finishes(
     restarts = cluster.call("scontrol", "show", "job", job)
     assert "Restarts=1" in restarts, restarts
     assert "| sys | " in (tmp_path / "compared" / "table.md").read_text()
+
+
+@pytest.mark.vllm
+def test_a_diagnosis_of_an_adapter_reports_its_loss_without_failing_its_jobs(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """The base model only writes "a", and the adapter makes it write another token."""
+    adapter = write_negating_adapter(tmp_path / "lora", write_letter_model(tmp_path / "base", "a"))
+    site = tmp_path / "site.yaml"
+    site.write_text(yaml.safe_dump({"cluster": {"partition": "main", **SHARED}}))
+    root = tmp_path / "out"
+    words = [f"--output={root}", f"--cluster={site}", "--gpus=0", "--items=6", "context_tokens=256"]
+    words += ["--abilities=thinking,long_context", "--probe=tests.diagnosis.letters:LETTERS"]
+    assert f"diagnose {root} --wait" in megadistill(cluster, "diagnose", str(adapter), *words)
+    (job,) = read_jobs(root / "stages" / "next-phase")
+    cluster.wait_for_state(job, "COMPLETED", "FAILED")
+    assert cluster.state(job) == "COMPLETED", megadistill(cluster, "status", str(root))
+    assert json.loads((root / "results.json").read_text())["lost"] == ["letters"]
+    rows = map(json.loads, (root / "answers.jsonl").read_text().splitlines())
+    limits = {name: ABILITIES[name].max_tokens for name in ("thinking", "long_context")}
+    assert {(row["ability"], row["text"]) for row in rows if row["role"] == "base"} == {
+        (name, "a" * limit) for name, limit in (limits | {"letters": 4}).items()
+    }
+    with pytest.raises(SystemExit, match="1"):
+        main(["diagnose", str(root), "--wait"])
+    assert len(read_jobs(root / "stages" / "probes")) == 1
