@@ -7,6 +7,7 @@ from pydantic import BeforeValidator, Field
 
 from megadistill.config.custom import CustomConfig, ImportPath, Kwargs
 from megadistill.config.data import DataConfig, Source
+from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.fields import (
     Config,
     Fraction,
@@ -35,7 +36,7 @@ class CustomBenchmark(CustomConfig):
 
 BenchmarkKind = str | CustomBenchmark
 """A built-in benchmark's name, or a custom benchmark."""
-POOL_KINDS = ("tool_calls", "no_tool_calls", "d_acc", *MATCH_KINDS, "custom")
+POOL_KINDS = ("tool_calls", "no_tool_calls", "d_acc", *MATCH_KINDS, "environment", "custom")
 """The benchmarks whose rows may be any conversations."""
 
 
@@ -60,6 +61,9 @@ class BenchmarkConfig(MatchOptions):
     `package.module:name`."""
     kwargs: Kwargs = Field(default_factory=dict, exclude_if=lambda kwargs: not kwargs)
     """With `kind: custom`, keyword arguments for that function."""
+    environment: EnvironmentConfig | None = added_setting(None)
+    """With `kind: environment`, the environment to play, as in a training branch. `max_tokens` then
+    limits a whole episode, including the environment's replies."""
     limit: PositiveInt | None = None
     """Use only the first `limit` items."""
     seed: NaturalInt = added_setting(0)
@@ -223,6 +227,7 @@ class EvaluateConfig(StagedConfig):
             for problem in settings.option_problems(settings.kind or name):
                 yield f"benchmarks.{name}.{problem}"
         yield from self._pool_problems()
+        yield from self._environment_problems()
         for name in self.recorded:
             if name not in self.systems:
                 yield f"recorded: found {name!r}, expected one of `systems`"
@@ -248,6 +253,17 @@ class EvaluateConfig(StagedConfig):
             if settings.rows_key != "path" and (settings.kind or name) not in POOL_KINDS:
                 kinds = ", ".join(POOL_KINDS)
                 yield f"{key}: only {kinds} read a {settings.rows_key}. Set `path` instead."
+
+    def _environment_problems(self) -> Iterator[str]:
+        for name, settings in self.benchmarks.items():
+            key = f"benchmarks.{name}"
+            if (settings.kind or name) != "environment":
+                if settings.environment is not None:
+                    yield f"{key}.environment: add `kind: environment`, or remove this key."
+            elif settings.environment is None:
+                yield f"{key}.environment: missing; set its `import_path` or its `tools`."
+            elif settings.rows_key == "path" and settings.path in ("packaged", "hub"):
+                yield f"{key}.path: an environment needs your rows. Set `path`, `pool` or `source`."
 
     def _signal_problems(self) -> Iterator[str]:
         pools = sorted(self.data.pools) if self.data else []

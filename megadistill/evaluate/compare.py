@@ -31,6 +31,7 @@ ASKED = {
     "judges": "judges",
     "custom": "the code or kwargs",
     "metric": "the matching rules",
+    "environment": "the environment's code or settings",
 }
 """Summary keys that should be equal across systems -> their labels."""
 SUMMARISED = {"benchmark", "title", "items", "whole_set"}

@@ -8,14 +8,15 @@ from pathlib import Path
 
 from megadistill.compat.format_2_pools import released_pool
 from megadistill.config import EvaluateConfig
-from megadistill.config.data import PoolConfig, RowsSource
+from megadistill.config.data import FileSource, PoolConfig, RowsSource, Source
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.sources import read_pool
 from megadistill.data.split import Splitter
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.evaluate.benchmarks import get_benchmark
+from megadistill.evaluate.benchmarks import get_benchmark, locate_files
+from megadistill.evaluate.benchmarks.environment import episode_item
 from megadistill.evaluate.matching import WHOLE_KINDS
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.protocol import (
@@ -54,14 +55,15 @@ def generated_items(config: EvaluateConfig, name: str) -> list[Item]:
 
 
 def records_file(config: EvaluateConfig, name: str, directory: Path) -> Path:
-    """Write a benchmark's `pool`, `source` or generated items to a file in `directory`."""
+    """Write a benchmark's `pool`, `source`, episodes or generated items to `directory`."""
     settings = config.benchmarks[name]
+    if settings.environment is not None:
+        items = map(episode_item, _episode_records(config, name))
+        return _write_items(items, directory, "episodes")
     if settings.pool is not None:
         return heldout_file(config, settings.pool, directory)
     if settings.source is None:
-        # As a string, an item is safe from the conversions that readers apply to users' rows.
-        rows = ({"item": json.dumps(asdict(item))} for item in generated_items(config, name))
-        return _write_rows(rows, directory, "generated")
+        return _write_items(generated_items(config, name), directory, "generated")
     key = f"benchmarks.{name}"
     source = settings.source
     metric = settings.metric(name)
@@ -73,11 +75,32 @@ def records_file(config: EvaluateConfig, name: str, directory: Path) -> Path:
     return _write_records(records, directory, "source")
 
 
+def _episode_records(config: EvaluateConfig, name: str) -> list[Record]:
+    """Read an environment's rows as training does, with all of their fields."""
+    settings = config.benchmarks[name]
+    if settings.pool is not None:
+        return _heldout_records(config, settings.pool)
+    key = f"benchmarks.{name}"
+    sources: list[Source]
+    if settings.source is None:
+        sources = [FileSource(path=str(f)) for f in locate_files("environment", settings.path)]
+    else:
+        sources = [settings.source]
+    records = list(read_pool(PoolConfig(sources=sources), key, columns=True))
+    if not records:
+        raise ValueError(f"{key}.{settings.rows_key}: found no rows")
+    return records
+
+
 def heldout_file(config: EvaluateConfig, pool: str, directory: Path) -> Path:
     """Write a pool's held-out conversations to a file in `directory`, and return its path.
 
     Raises `ValueError` if there are none.
     """
+    return _write_records(_heldout_records(config, pool), directory, "heldout")
+
+
+def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
     key = f"data.pools.{pool}"
     data = config.data
     assert data is not None
@@ -85,12 +108,18 @@ def heldout_file(config: EvaluateConfig, pool: str, directory: Path) -> Path:
     released = None
     if data.split == "id" and served:  # This split treats duplicates as version 0.2 read them.
         released = released_pool(pool, data, load_tokenizer(served[0].path), None).heldout
-    splitter = Splitter(data, released)
-    records = read_pool(data.pools[pool], key)
+    is_played = any(one.environment and one.pool == pool for one in config.benchmarks.values())
+    splitter = Splitter(data, released, by_columns=is_played)
+    records = read_pool(data.pools[pool], key, columns=is_played)
     heldout = [record for record in records if splitter.holds_out(record, record.messages)]
     if not heldout:
         raise ValueError(f"{key}: no record is held out; increase data.heldout_fraction")
-    return _write_records(heldout, directory, "heldout")
+    return heldout
+
+
+def _write_items(items: Iterable[Item], directory: Path, prefix: str) -> Path:
+    # As a string, an item is safe from the conversions that readers apply to users' rows.
+    return _write_rows(({"item": json.dumps(asdict(item))} for item in items), directory, prefix)
 
 
 def _write_records(records: Iterable[Record], directory: Path, prefix: str) -> Path:

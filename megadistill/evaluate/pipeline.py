@@ -6,7 +6,7 @@ Rerunning an evaluation therefore skips the completed shards.
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,9 @@ from megadistill.evaluate import (
     scoring,
 )
 from megadistill.evaluate.benchmarks import custom, locate_files, recorded
+from megadistill.evaluate.episodes import shards as episodes
+from megadistill.evaluate.episodes.identity import environment_hash
+from megadistill.evaluate.episodes.transcripts import PlayArguments
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Fields
 from megadistill.evaluate.rescoring import rescore
@@ -50,6 +53,8 @@ class Evaluation:
     shard: ShardMaker
     systems: Mapping[str, ModelArgument]
     models: Mapping[str, ModelArgument]
+    environment_hashes: Mapping[str, str] = field(default_factory=dict)
+    """The hash of each benchmark's environment, if it has one."""
 
     @classmethod
     def of(cls, config: EvaluateConfig, *, gpu: bool) -> "Evaluation":
@@ -58,7 +63,18 @@ class Evaluation:
         config = with_begun_split(config)
         systems = {name: ModelArgument.of(name, model) for name, model in config.systems.items()}
         models = {name: ModelArgument.of(name, model) for name, model in config.models.items()}
-        return cls(config=config, shard=ShardMaker(gpu=gpu), systems=systems, models=models)
+        hashes = {
+            name: environment_hash(settings.environment)
+            for name, settings in config.benchmarks.items()
+            if settings.environment is not None
+        }
+        return cls(
+            config=config,
+            shard=ShardMaker(gpu=gpu),
+            systems=systems,
+            models=models,
+            environment_hashes=hashes,
+        )
 
     def run(self, *, wait: bool = False) -> str:
         """Run or submit the unfinished shards.
@@ -147,13 +163,19 @@ class Evaluation:
                     part=0,
                     of=self.config.shards.count,
                 )
+                function: Callable[[Path, Any], None] = generating.generate
+                if environment := self.config.benchmarks[name].environment:
+                    function = episodes.play
+                    first = PlayArguments(
+                        **dict(first),
+                        environment=environment,
+                        environment_hash=self.environment_hashes[name],
+                    )
                 label = f"generate {system} {name}"
                 gpus = model.gpus
                 gpus += director.gpus if director else 0
                 parts = [first.model_copy(update={"part": part}) for part in range(first.of)]
-                shards[system, name] = [
-                    self.shard(label, generating.generate, part, gpus) for part in parts
-                ]
+                shards[system, name] = [self.shard(label, function, part, gpus) for part in parts]
         stage = work.stage("generate", [shard for group in shards.values() for shard in group])
         return {pair: stage.upstream(group) for pair, group in shards.items()}
 
@@ -177,7 +199,8 @@ class Evaluation:
             )
             gpus = sum(judge.gpus for judge in arguments.judges)
             label = f"score {system} {name}"
-            shards[system, name] = self.shard(label, scoring.score, arguments, gpus)
+            function = episodes.gather if name in self.environment_hashes else scoring.score
+            shards[system, name] = self.shard(label, function, arguments, gpus)
         stage = work.stage("score", list(shards.values()), needs=["generate"])
         return dict(zip(shards, [path / scoring.SCORES for path in stage.outputs], strict=True))
 
@@ -289,6 +312,10 @@ class Evaluation:
         max_tokens = self.sampling(name).max_tokens
         limit = thinking_limit(max_tokens, default, self.config.thinking_max_tokens)
         key = f"benchmarks.{name}.max_tokens" if limit == max_tokens else "thinking_max_tokens"
+        if environment := self.config.benchmarks[name].environment:
+            limit = min(max_tokens, environment.max_turn_tokens or max_tokens)
+            setting = "max_tokens" if limit == max_tokens else "environment.max_turn_tokens"
+            key = f"benchmarks.{name}.{setting}"
         model = self.config.systems[system]
         if not isinstance(model, ServedConfig):
             return f"{key} ({limit}), and the endpoint's context if it is shorter"
@@ -342,6 +369,8 @@ class Evaluation:
                 facts["draw"]["thinking_max_tokens"] = self.config.thinking_max_tokens
             if (metric := settings.metric(name)) is not None:
                 facts["metric"] = metric.model_dump()
+            if name in self.environment_hashes:
+                facts["environment"] = self.environment_hashes[name]
             benchmark = requirements.benchmark_of(self.config, name)
             # Several benchmarks can share a kind, so a custom name goes into the column title.
             has_custom_name = settings.kind not in (None, name)

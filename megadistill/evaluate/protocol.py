@@ -32,10 +32,11 @@ DRAW_SEED = 42
 """Seed for subsampling a benchmark's items. The RAFT paper does not specify one."""
 SHORTENED = "shortened_for_judge"
 """Key in a score's details: 1 when a judge saw only part of the answer."""
-Block = Literal["general", "domain", "heldout"]
+Block = Literal["general", "domain", "reward", "heldout"]
 """A group of table columns.
 
-`heldout` metrics are in nats per token (lower is better). The others are fractions from 0 to 1.
+`heldout` metrics are in nats per token (lower is better), and a `reward` is on its environment's
+own scale. The others are fractions from 0 to 1.
 """
 
 
@@ -116,7 +117,7 @@ class Score:
     """The score of one answer."""
 
     value: float
-    """The score, from 0 to 1."""
+    """The score, from 0 to 1 unless it is an environment's reward."""
     extracted: str | None = None
     """The final answer extracted from the text, or None if there was none."""
     weight: float = 1.0
@@ -238,8 +239,8 @@ class Benchmark:
 
     @property
     def is_share(self) -> bool:
-        """Whether scores are fractions, shown in points, rather than nats per token."""
-        return self.block != "heldout"
+        """Whether scores are fractions, shown in points, rather than rewards or nats per token."""
+        return self.block not in ("reward", "heldout")
 
 
 def benchmark_paths(benchmark: Benchmark, path: str, *, download: bool = True) -> list[Path]:
@@ -343,8 +344,8 @@ def _items_of(benchmark: Benchmark, row: BenchmarkRow) -> list[Item]:
     """Convert one row to items. Raises `ValueError` with the location of an invalid row."""
     place = row.original.place
     try:
-        if benchmark.generate is not None:
-            return [_stored_item(row)]
+        if benchmark.generate is not None or benchmark.rows is stored_item:
+            return [stored_item(row)]
         result = benchmark.rows(row) or []
         items = result if isinstance(result, list) else [result]
         if row.is_record or benchmark.multi_turn is not None:
@@ -359,8 +360,8 @@ def _items_of(benchmark: Benchmark, row: BenchmarkRow) -> list[Item]:
         raise ValueError(f"{place}: {error}") from None
 
 
-def _stored_item(row: Fields) -> Item:
-    """Restore a generated item from the file that an evaluation passes to its shards."""
+def stored_item(row: Fields) -> Item:
+    """Restore an item from the file that an evaluation passes to its shards."""
     values = json.loads(row["item"])
     return Item(**values | {name: tuple(values[name]) for name in ("messages", "tools")})
 

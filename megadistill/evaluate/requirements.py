@@ -12,6 +12,7 @@ from megadistill.data.readers.files import read_all
 from megadistill.evaluate import external, inputs, sandbox
 from megadistill.evaluate.benchmarks import BENCHMARKS, custom, get_benchmark, recorded
 from megadistill.evaluate.benchmarks.matching import with_metric
+from megadistill.evaluate.episodes.checks import check_benchmark
 from megadistill.evaluate.local_models import check_tool_support
 from megadistill.evaluate.matching import absent_fields
 from megadistill.evaluate.protocol import (
@@ -100,7 +101,8 @@ def check(config: EvaluateConfig, *, download: bool = False) -> dict[str, Path]:
     for name, file in files.items():
         check_items(config, name, file)
     for name, settings in config.benchmarks.items():
-        if name not in files and (settings.pool is None or settings.metric(name)):
+        is_checked = settings.pool is None or settings.metric(name) or settings.environment
+        if name not in files and is_checked:
             with tempfile.TemporaryDirectory() as directory:
                 check_items(config, name, inputs.records_file(config, name, Path(directory)))
     return files
@@ -115,6 +117,10 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
     benchmark = benchmark_of(config, name)
     if benchmark.generate is not None:
         _check_tools(config, benchmark, list(read_benchmark(benchmark, file)))
+        return False
+    if settings.environment is not None:
+        first = next(read_benchmark(benchmark, file))
+        check_benchmark(name, settings.environment, first, _ready_systems(config))
         return False
     is_published = settings.rows_key == "path" and settings.path in (HUB, PACKAGED)
     if is_published or benchmark.question_fields or benchmark.multi_turn:
@@ -138,10 +144,17 @@ def check_items(config: EvaluateConfig, name: str, file: Path) -> bool:
 
 def _check_tools(config: EvaluateConfig, benchmark: Benchmark, items: list[Item]) -> None:
     has_tools = any(item.tools for item in items)
-    for system, model in config.systems.items():
-        # A model that still has to be downloaded or merged is checked by its shards.
-        if isinstance(model, ServedConfig) and _is_ready(model):
-            check_tool_support(system, model, benchmark, has_tools=has_tools)
+    for system, model in _ready_systems(config).items():
+        check_tool_support(system, model, benchmark, has_tools=has_tools)
+
+
+def _ready_systems(config: EvaluateConfig) -> dict[str, ServedConfig]:
+    # A model that still has to be downloaded or merged is checked by its shards.
+    return {
+        system: model
+        for system, model in config.systems.items()
+        if isinstance(model, ServedConfig) and _is_ready(model)
+    }
 
 
 def _is_ready(model: ServedConfig) -> bool:
@@ -174,9 +187,11 @@ def find_files(config: EvaluateConfig, *, download: bool = False) -> dict[str, P
         if settings.rows_key != "path" or benchmark.generate is not None:
             continue
         try:
-            files[name] = benchmark_file(benchmark, settings.path, download=download)
+            file = benchmark_file(benchmark, settings.path, download=download)
+            if settings.environment is None:  # Its rows are read as a source's are.
+                files[name] = file
             if settings.custom is not None:
-                custom.try_first_item(benchmark, files[name])
+                custom.try_first_item(benchmark, file)
         except ValueError as error:
             problems.append(f"benchmarks.{name}.{error}")
     if problems:
@@ -236,7 +251,7 @@ def _judge_problems(name: str, benchmark: Benchmark, settings: BenchmarkConfig) 
     key = f"benchmarks.{name}.judge"
     title = benchmark.title
     judged = benchmark.judged
-    if not benchmark.scores_by_rules and not settings.judges:
+    if not (benchmark.scores_by_rules or settings.judges or settings.environment):
         if judged is None:
             yield (
                 f"benchmarks.{name}: {title} is judged by its own command; list it under "

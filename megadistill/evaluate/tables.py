@@ -20,13 +20,18 @@ from megadistill.support.escaping import (
 BLOCKS: dict[Block, str] = {
     "general": "General",
     "domain": "Domain",
+    "reward": "Environments",
     "heldout": "Held out (nats per token, lower is better)",
 }
 ABSENT = "–"  # noqa: RUF001 - an en dash, as is usual in tables
 AVERAGE = "average"
 COVERAGE = {True: "", False: " (part)", None: " (possibly part)"}
 """A summary's `whole_set` -> the suffix of the benchmark's title."""
-UNITS = {"score, points": True, "nats per token, lower is better": False}
+POINTS = "score, points"
+REWARD = "mean reward"
+NATS = "nats per token, lower is better"
+UNITS = {POINTS: "scores in points", REWARD: "mean rewards", NATS: "KL and NLL in nats"}
+"""A unit's title in a plot -> its description in a caption."""
 RADAR_FROM = 3
 """Minimum number of benchmarks for a radar chart."""
 COLUMNS = (
@@ -80,8 +85,8 @@ class Table:
     def caption(self, escape: Callable[[str], str]) -> str:
         """Build the caption, applying `escape` to the parts that can hold users' text."""
         level = 1 - self.confidence
-        kinds = {True: "Scores in points", False: "KL and NLL in nats"}
-        units = ", ".join(text for kind, text in kinds.items() if kind in set(self.frame.is_share))
+        units = ", ".join(text for unit, text in UNITS.items() if unit in set(_units(self.frame)))
+        units = units[:1].upper() + units[1:]
         legend = (
             f"{units}, with {self.confidence:.0%} confidence intervals. + / -: significantly "
             f"better / worse than {escape(self.systems[0])} at level {level:.2g} (paired tests on "
@@ -174,8 +179,8 @@ def draw(table: Table, file: Path) -> Path:
     cells = dict(zip(zip(scored.system, scored.benchmark, strict=True), scaled, strict=True))
     panels: list[plots.Panel] = []
     radar: list[plots.Panel] = []
-    for unit, is_share in UNITS.items():
-        columns = table.frame[table.frame.is_share == is_share].drop_duplicates("benchmark")
+    for unit in UNITS:
+        columns = table.frame[_units(table.frame) == unit].drop_duplicates("benchmark")
         names = columns.benchmark.tolist()
         bars = {s: [cells.get((s, name)) for name in names] for s in table.systems}
         if names:
@@ -186,15 +191,20 @@ def draw(table: Table, file: Path) -> Path:
             for name, title in zip(maximized.benchmark, maximized.title, strict=True)
             if all((system, name) in cells for system in table.systems)
         ]
-        if is_share and len(complete) >= RADAR_FROM:
+        if unit == POINTS and len(complete) >= RADAR_FROM:
             shapes = {s: [cells[s, name][0] for name, _ in complete] for s in table.systems}
             titles = [title for _, title in complete]
             radar = [plots.Radar(title="relative to the best", heads=titles, series=shapes)]
     return plots.save_png(file, panels + radar)
 
 
+def _units(frame: pd.DataFrame) -> pd.Series:
+    """Return the unit of each score."""
+    return frame.is_share.map({True: POINTS, False: NATS}).mask(frame.block == "reward", REWARD)
+
+
 def _in_display_units(frame: pd.DataFrame) -> pd.DataFrame:
-    """Return the scores and their interval bounds in points or nats."""
+    """Return the scores and their interval bounds in their units."""
     scale = np.where(frame.is_share, 100.0, 1.0)
     return frame[["score", "low", "high"]].mul(scale, axis=0)
 
@@ -208,8 +218,8 @@ def _formatted_cells(
 ) -> pd.DataFrame:
     """Format the cells, with a row per system and a column per (block, title).
 
-    Each block in points gets an average column. Held-out metrics do not, because an average of
-    divergences from different models is meaningless.
+    Each block in points gets an average column. The others do not, because an average of different
+    environments' rewards, or of divergences from different models, is meaningless.
     """
     frame = table.frame.assign(remark=table.frame.remark.map(escape))
     frame["text"] = cell_texts(frame, cell_format, best_format)

@@ -23,7 +23,10 @@ class BatchEngine(Protocol):
     def generate(
         self, requests: Iterable[BatchRequest], sampling: SamplingParams
     ) -> Iterator[BatchResponse]:
-        """Yield responses as they finish, reading requests as the engine has room."""
+        """Yield responses as they finish, reading requests as the engine has room.
+
+        An iterator that has run out is asked again before each step, until the engine is idle.
+        """
 
     def mean_nll(self, sequences: Sequence[tuple[Sequence[int], int]]) -> list[float]:
         """Compute the mean NLL, in nats, of the last `n` tokens of each (tokens, n)."""

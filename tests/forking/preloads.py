@@ -18,6 +18,7 @@ MODULES = {
 }
 SHARDS = {
     "megadistill.diagnosis.probing": "engine",
+    "megadistill.evaluate.episodes.shards": "engine",
     "megadistill.evaluate.generating": "engine",
     "megadistill.evaluate.heldout_metrics": "engine",
     "megadistill.fitting.answers": "engine",

@@ -29,6 +29,7 @@ BENCHMARKS = {
     "ms_bench": "raft:MS_BENCH",
     "tool_calls": "tool_calls:TOOL_CALLS",
     "no_tool_calls": "tool_calls:NO_TOOL_CALLS",
+    "environment": "environment:ENVIRONMENT",
     "gpqa_diamond": "verified:GPQA_DIAMOND",
     "hmmt25": "verified:HMMT25",
     "zebralogic": "zebralogic:ZEBRALOGIC",

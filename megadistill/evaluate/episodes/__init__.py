@@ -1,0 +1,1 @@
+"""The `environment` benchmark, in which systems play episodes and are scored by their reward."""
