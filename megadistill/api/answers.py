@@ -85,17 +85,26 @@ def _counts(config: RunConfig, requests: Sequence[str]) -> Mapping[str, int]:
     """Parse the values of `--answers` into pool -> number of prompts. A named pool's count wins."""
     every: dict[str, int] = {}
     named: dict[str, int] = {}
+    played = config.algorithm.environment_pools
     for request in requests:
         pool, separator, count = request.rpartition("=")
         if not count.isdecimal() or not int(count):
             raise ValueError(f"--answers: found {request!r}, expected N or POOL=N with N above 0")
         if not separator:
-            every = dict.fromkeys(config.algorithm.pools.values(), int(count))
+            pools = config.algorithm.pools.values()
+            every = dict.fromkeys(
+                [name for name in pools if name not in played] or pools, int(count)
+            )
         elif pool in used_pools(config):
             named[pool] = int(count)
         else:
             expected = ", ".join(used_pools(config))
             raise ValueError(f"--answers: found the pool {pool!r}, expected one of {expected}")
+    if unanswerable := sorted(played & {*every, *named}):
+        raise ValueError(
+            f"--answers: the pool {unanswerable[0]!r} is played with tools or an environment. See "
+            "the trajectories in the report, or compare the models with `megadistill eval`."
+        )
     return every | named
 
 

@@ -6,7 +6,6 @@ from functools import partial
 
 from megadistill.api.inputs import ConfigSource, load_run, source_name
 from megadistill.config import ConfigError, EvaluateConfig, RunConfig, load
-from megadistill.config.data import DataConfig
 from megadistill.config.loading import FILES, Overrides
 from megadistill.config.work import WorkConfig
 from megadistill.data.records import trainable_turns
@@ -70,7 +69,7 @@ def check_run(
     )
     is_done = run.has_done(config)
     if not is_done:
-        problems += custom_problems(config)
+        problems += custom_problems(config, models=models)
         for warning in sampling_warnings(config):
             log.warning("Warning: %s", warning)
     if not models:
@@ -120,9 +119,13 @@ def check_on_export(config: RunConfig) -> None:
     check_words("checkpoint.on_export", [work.verb, *config_file, *work.args])
 
 
-def custom_problems(config: RunConfig) -> list[str]:
-    """Return the problems of a run's `kind: custom` sections, and of its work on exports."""
+def custom_problems(config: RunConfig, *, models: bool = False) -> list[str]:
+    """Return the problems of a run's `kind: custom` sections, environments and work on exports.
+
+    With `models`, the environments are also checked against the student's chat template.
+    """
     problems = extension_problems(config, pools=used_pools(config))
+    problems += _environment_problems(config, models=models)
     if (work := config.checkpoint.on_export) is not None:
         problems += [f"checkpoint.on_export: {line}" for line in work_custom_problems(work)]
     return problems
@@ -135,7 +138,8 @@ def work_custom_problems(work: WorkConfig) -> list[str]:
     try:
         if work.verb == "train":
             config = load(RunConfig, work.config, work_overrides(work))
-            return extension_problems(config, pools=used_pools(config))
+            problems = extension_problems(config, pools=used_pools(config))
+            return problems + _environment_problems(config, models=False)
         return extension_problems(load(EvaluateConfig, work.config, work_overrides(work)))
     except ConfigError:  # it may name a file that earlier work has yet to write
         return []
@@ -146,6 +150,14 @@ def work_overrides(work: WorkConfig) -> list[str]:
     values = {"{shard}": "0", "{shards}": str(work.array), "{export}": "export", "{step}": "0"}
     words = [fill(word, values) for word in work.args if not word.startswith("-")]
     return [word for word in words if "=" in word or word.endswith(FILES)]
+
+
+def _environment_problems(config: RunConfig, *, models: bool) -> list[str]:
+    if not (branches := config.algorithm.environments):
+        return []
+    from megadistill.api.environment_checks import check_branch  # noqa: PLC0415 - imports torch
+
+    return collect_problems(partial(check_branch, config, name, models=models) for name in branches)
 
 
 def _check_tokenizers(config: RunConfig) -> None:
@@ -165,7 +177,7 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
     def read(name: str) -> None:
         columns = name in config.algorithm.pools_with_columns
         if name in counted:
-            sizes[name] = _count_heldout(config.data, name, columns=columns)
+            sizes[name] = _count_heldout(config, name, columns=columns)
         if not sizes.get(name):
             check_pool(config.data.pools[name], name, columns=columns)
 
@@ -174,10 +186,10 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
         yield partial(check_heldout_sizes, config, sizes)
 
 
-def _count_heldout(data: DataConfig, name: str, *, columns: bool) -> int:
+def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
     """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
-    pool = data.pools[name]
-    splitter = Splitter(data)
+    pool = config.data.pools[name]
+    splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools)
     count = 0
     for record in read_pool(pool, f"data.pools.{name}", columns=columns):
         if splitter.holds_out(record, record.messages):

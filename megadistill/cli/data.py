@@ -31,14 +31,17 @@ def show(
     """Print training examples with their trained tokens highlighted, and length statistics.
 
     The statistics include the number of examples that were dropped, by reason. Only the student's
-    tokenizer and config are needed, not its weights.
+    tokenizer and config are needed, not its weights. For a branch with an environment, a run
+    directory shows its latest trajectories, and a config shows placeholder turns.
     """
     from megadistill.api.inputs import load_run
     from megadistill.cli.show_data import show_data
 
     settings, run = load_run(config, overrides or ())
     logging.basicConfig(format="warning: %(message)s")
-    show_data(run.as_begun(settings), pool, count, full=full)
+    show_data(
+        run.as_begun(settings), pool, count, full=full, run=run if Path(config).is_dir() else None
+    )
 
 
 @command(

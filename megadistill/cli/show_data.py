@@ -12,6 +12,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from megadistill.cli.show_trajectories import played, previews
 from megadistill.config import RunConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.prompt_table import PromptTable
@@ -20,6 +21,7 @@ from megadistill.data.tokens.tokenizer import read_tokenizer
 from megadistill.preflight import used_pools
 from megadistill.prepare.files import TOKENIZER_FILES
 from megadistill.resolve import ADAPTER_CONFIG, locate, read_settings, split_adapter_name
+from megadistill.rundir import RunDir
 from megadistill.support.terminal import plain_console, plain_text
 from megadistill.support.tokenizer_location import tokenizer_home
 from megadistill.trainer.pools import read_pools
@@ -36,8 +38,13 @@ MAX_CHARS = 1200
 PERCENTILES = {"min": 0, "median": 50, "90%": 90, "99%": 99, "max": 100}
 
 
-def show_data(config: RunConfig, pool: str | None, count: int, *, full: bool) -> None:
-    """Print the first `count` training examples and the statistics of one pool, or of all."""
+def show_data(
+    config: RunConfig, pool: str | None, count: int, *, full: bool, run: RunDir | None = None
+) -> None:
+    """Print the first `count` training examples and the statistics of one pool, or of all.
+
+    A branch with an environment shows its latest trajectories in `run`, or else previews.
+    """
     names = used_pools(config)
     if pool is not None and pool not in names:
         raise ValueError(f"--pool: found {pool!r}, expected one of {', '.join(names)}")
@@ -52,7 +59,16 @@ def show_data(config: RunConfig, pool: str | None, count: int, *, full: bool) ->
     for name in names if pool is None else [pool]:
         built = read_pools(config, tokenizer, [name])[name]
         is_answered = name in config.algorithm.answered_pools
-        for prompt in built.train[:count]:
+        branches = [b for b, one in config.algorithm.all_branches().items() if one.pool == name]
+        playing = [branch for branch in branches if branch in config.algorithm.environments]
+        for branch in playing:
+            real = played(run, branch, count) if run else []
+            kind = "from its latest step" if real else "with placeholder turns"
+            for prompt in real or previews(config, branch, built.train[:count], tokenizer):
+                title = f"\n--- branch {branch}, record {prompt.id}, {kind} ---"
+                console.print(plain_text(title, "bold"))
+                console.print(_answered_text(prompt, tokenizer, full=full))
+        for prompt in [] if playing and playing == branches else built.train[:count]:
             console.print(plain_text(f"\n--- pool {name}, record {prompt.id} ---", "bold"))
             if is_answered:
                 console.print(_answered_text(with_target(prompt, tokenizer), tokenizer, full=full))

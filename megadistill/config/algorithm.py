@@ -139,6 +139,12 @@ class BaseAlgorithmConfig(Config):
         return {self.all_branches()[name].pool for name in self.environments}
 
     @property
+    def reset_pools(self) -> set[str]:
+        """The pools whose rows are passed to an environment's `reset`, which sets up their task."""
+        branches = self.all_branches()
+        return {branches[name].pool for name, one in self.environments.items() if one.import_path}
+
+    @property
     def pools_with_columns(self) -> set[str]:
         """The pools whose rows' other fields are passed to rewards or to an environment."""
         return self.rewarded_pools | self.environment_pools

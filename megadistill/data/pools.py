@@ -83,7 +83,7 @@ class PromptPool:
         return order
 
 
-def make_pools(  # noqa: PLR0913 - the released arguments, and two more
+def make_pools(  # noqa: PLR0913 - the released arguments, and three more
     config: DataConfig,
     tokenizer: PreTrainedTokenizerBase,
     seed: int,
@@ -93,6 +93,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and two more
     answered: Collection[str] = (),
     supervised: Collection[str] = (),
     with_columns: Collection[str] = (),
+    split_by_columns: Collection[str] = (),
 ) -> dict[str, PromptPool]:
     """Read, tokenize and split the named pools.
 
@@ -110,6 +111,7 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and two more
             training prompts come with their targets, and the turns of a conversation share one
             prompt wherever the chat template allows it.
         with_columns: The pools whose prompts keep the other fields of their rows.
+        split_by_columns: Those of them in which these fields also decide what is held out.
 
     Raises:
         ValueError: A pool is empty, a record is unusable, or an answer is missing.
@@ -124,7 +126,13 @@ def make_pools(  # noqa: PLR0913 - the released arguments, and two more
         )
         by_id = config.split == "id"
         released = released_pool(name, config, tokenizer, max_answered) if by_id else None
-        builder = _PoolBuilder(name, settings, released, is_supervised=name in supervised)
+        builder = _PoolBuilder(
+            name,
+            settings,
+            released,
+            is_supervised=name in supervised,
+            by_columns=name in split_by_columns,
+        )
         records = read_pool(config.pools[name], f"data.pools.{name}", columns=name in with_columns)
         for outcome in read_examples(records, template_of(tokenizer), settings):
             builder.add(outcome)
@@ -161,12 +169,20 @@ class _PoolBuilder:
     """Splits one pool's examples, and counts the dropped and shortened ones."""
 
     def __init__(
-        self, name: str, settings: Settings, released: ReleasedPool | None, *, is_supervised: bool
+        self,
+        name: str,
+        settings: Settings,
+        released: ReleasedPool | None,
+        *,
+        is_supervised: bool,
+        by_columns: bool,
     ) -> None:
         self._name = name
         self._settings = settings
         self._is_supervised = is_supervised
-        self._splitter = Splitter(settings.data, released.heldout if released else None)
+        self._splitter = Splitter(
+            settings.data, released.heldout if released else None, by_columns=by_columns
+        )
         self._released_fingerprint = released.fingerprint if released else None
         self._train = TableBuilder(name, needs_answers=settings.needs_answers)
         self._heldout = TableBuilder(name, needs_answers=settings.needs_answers)

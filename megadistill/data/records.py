@@ -59,7 +59,7 @@ class Record:
     (see `data.split`). Records that are derived from this one inherit it.
     """
     columns: Mapping[str, Any] = field(default_factory=dict)
-    """The row's fields other than its prompt, as JSON values. Only reward functions need them."""
+    """The row's fields other than its prompt, as JSON values, for rewards and environments."""
 
     @property
     def answer_turn(self) -> Message | None:

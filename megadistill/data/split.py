@@ -36,10 +36,19 @@ _OPTION = re.compile(r"\s*\(?([A-Z])\s*[.):]\s*\S")
 class Splitter:
     """Assigns the records of one pool to training or held-out data.
 
-    `released` says by ID which records version 0.2 held out (see `compat.format_2_pools`).
+    `released` says by ID which records version 0.2 held out (see `compat.format_2_pools`). With
+    `by_columns`, a row's other fields count as part of its text. An environment's `reset` builds
+    the task from them, so its rows often share one prompt.
     """
 
-    def __init__(self, config: DataConfig, released: Mapping[str, bool] | None = None) -> None:
+    def __init__(
+        self,
+        config: DataConfig,
+        released: Mapping[str, bool] | None = None,
+        *,
+        by_columns: bool = False,
+    ) -> None:
+        self._by_columns = by_columns
         self._released = released or {}
         self._fraction = config.heldout_fraction
         self._by_id = config.split == "id"
@@ -63,6 +72,8 @@ class Splitter:
             # Records with the same text are split by the first one's ID, to land on the same side.
             text = json.dumps([[turn["role"], turn["content"]] for turn in prompt])
             key = self._first_id_by_text.setdefault(stable_hash(text), key)
+        elif key.startswith(TEXT_KEY) and self._by_columns and record.columns:
+            key += f"-{stable_hash(json.dumps(dict(record.columns), sort_keys=True)):016x}"
         elif key.startswith(TEXT_KEY):
             self._warn_of_large_group(key, record)
         return key

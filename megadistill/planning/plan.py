@@ -191,6 +191,8 @@ def _lengths_in_data(config: RunConfig) -> tuple[float, float, int]:
             max_answered=algorithm.longest_answered,
             answered=algorithm.answered_pools,
             supervised=() if algorithm.all_branches() else names,
+            with_columns=algorithm.pools_with_columns,
+            split_by_columns=algorithm.reset_pools,
         ).values()
     except (ValueError, OSError):
         return DEFAULT_PROMPT_TOKENS, DEFAULT_PROMPT_TOKENS, 0
@@ -254,7 +256,8 @@ def _measured(run: RunDir) -> dict[str, float]:
 
 def response_tokens(run: RunDir, config: RunConfig) -> float | None:
     """Return the mean length of a run's sampled responses, or None before its second step."""
-    return _median(run, "rollout/tokens") / (config.batch.size * config.batch.responses) or None
+    tokens = _median(run, "rollout/tokens") + _median(run, "rollout/reply_tokens")
+    return tokens / (config.batch.size * config.batch.responses) or None
 
 
 def _median(run: RunDir, key: str) -> float:

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import groupby, islice
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,8 @@ from megadistill.rundir import RunDir
 from megadistill.types import FIXED_VERSION
 
 MAX_TOKENS = 320
-"""Number of response tokens to show."""
+"""Number of tokens to show of a response, or of each turn and reply of a trajectory."""
+MAX_TURNS = 8
 MAX_CHARACTERS = 600
 """Number of prompt characters to show."""
 MAX_GROUPS = 8
@@ -30,11 +32,13 @@ Decode = Callable[[Sequence[int]], list[str]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Token:
-    """A sampled token, ready for display."""
+    """A sampled token, or the text between two turns, ready for display."""
 
     text: str
     shade: str
-    """CSS class: p1 to p4 for a positive gap, n1 to n4 for a negative one, and empty near zero."""
+    """CSS class: p1 to p4 for a positive gap, n1 to n4 for a negative one, and empty near zero.
+    An environment's reply has `reply`.
+    """
     numbers: str
 
 
@@ -154,8 +158,13 @@ def _gaps(row: Mapping[str, Any]) -> Any:
 
 def _aligned(row: Mapping[str, Any]) -> Any:
     """Return the mask of the tokens that the teacher scored."""
-    aligned = row.get("aligned")
-    return np.ones(len(row["response_ids"]), bool) if aligned is None else np.asarray(aligned, bool)
+    return _mask(row, "aligned") & _mask(row, "sampled")
+
+
+def _mask(row: Mapping[str, Any], column: str) -> Any:
+    """Return a mask over the response's tokens. If it is null or absent, it covers them all."""
+    mask = row.get(column)
+    return np.ones(len(row["response_ids"]), bool) if mask is None else np.asarray(mask, bool)
 
 
 def _mean_gap(row: Mapping[str, Any]) -> float | None:
@@ -198,32 +207,47 @@ def _chosen(rows: Sequence[dict[str, Any]], means: Sequence[float | None]) -> di
 
 
 def _example(row: dict[str, Any], gap_R: Any, why: str, decode: Decode) -> RolloutExample:
-    count = min(len(row["response_ids"]), MAX_TOKENS)
-    texts = decode(row["response_ids"][:count])
+    ids = row["response_ids"]
     aligned_R = _aligned(row)
-    tokens = [
-        Token(
-            text=text,
-            shade=shade(float(gap_R[index])),
-            numbers=(
-                f"gap {gap_R[index]:+.3f}: teacher {row['teacher_logprobs'][index]:.3f}, "
-                f"student {row['student_logprobs'][index]:.3f}, "
-                f"engine {row['rollout_logprobs'][index]:.3f}"
-            )
-            if aligned_R[index]
-            else f"not scored by a teacher: student {row['student_logprobs'][index]:.3f}",
-        )
-        for index, text in enumerate(texts)
-    ]
+    tokens: list[Token] = []
+    start = 0
+    shown_end = 0
+    # The model's turns alternate with the environment's replies.
+    for is_sampled, run in islice(groupby(_mask(row, "sampled")), 2 * MAX_TURNS - 1):
+        if start > shown_end:
+            note = f" … {start - shown_end} more tokens"
+            tokens.append(Token(text=note, shade="faint", numbers="not shown"))
+        length = len(list(run))
+        shown_end = start + min(length, MAX_TOKENS)
+        texts = decode(ids[start:shown_end])
+        if is_sampled:
+            for index, text in enumerate(texts, start):
+                gap = float(gap_R[index]) if aligned_R[index] else None
+                tokens.append(_token(row, index, text, gap))
+        else:
+            numbers = f"{length} tokens from the environment and the template, not trained"
+            tokens.append(Token(text="".join(texts).strip("\n"), shade="reply", numbers=numbers))
+        start += length
     return RolloutExample(
         why=why,
         prompt=prompt_text(row["messages"]),
         tokens=tokens,
-        num_hidden=len(row["response_ids"]) - count,
+        num_hidden=len(ids) - shown_end,
         mean_gap=_mean_gap(row),
         rewards=_rewards(row),
         row=row,
     )
+
+
+def _token(row: Mapping[str, Any], index: int, text: str, gap: float | None) -> Token:
+    student = f"student {row['student_logprobs'][index]:.3f}"
+    if gap is None:
+        return Token(text=text, shade="", numbers=f"not scored by a teacher: {student}")
+    numbers = (
+        f"gap {gap:+.3f}: teacher {row['teacher_logprobs'][index]:.3f}, {student}, "
+        f"engine {row['rollout_logprobs'][index]:.3f}"
+    )
+    return Token(text=text, shade=shade(gap), numbers=numbers)
 
 
 def prompt_text(messages: Sequence[Mapping[str, Any]] | None) -> str:

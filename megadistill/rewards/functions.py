@@ -50,7 +50,11 @@ class Response:
 
     messages: Sequence[Message]
     text: str
-    """The response without control tokens, including any thought."""
+    """The response without control tokens, including any thought. In a trajectory, this is the
+    last turn, so that no tool's output counts as the answer.
+    """
+    turns: Sequence[Message] = ()
+    """All of a trajectory's turns and replies after the prompt."""
     token_ids: Sequence[int] = ()
     finish_reason: str = "stop"
     answer: str | None = None
@@ -118,12 +122,13 @@ def _call_custom(
 ) -> RewardResult:
     """Call a function as TRL's `GRPOTrainer` would for a batch of one response."""
     metrics: dict[str, float] = {}
+    turns = response.turns or [{"role": "assistant", "content": response.text}]
     # As in a dataset, a column that this row lacks is None.
     row: dict[str, Any] = {name: None for name, is_required in named.items() if is_required}
     row |= {"answer": response.answer, **response.columns}
     row |= {
         "prompts": [dict(message) for message in response.messages],
-        "completions": [{"role": "assistant", "content": response.text}],
+        "completions": [dict(message) for message in turns],
         "completion_ids": list(response.token_ids),
         "finish_reason": response.finish_reason,
     }

@@ -8,9 +8,11 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from megadistill.algorithms.peers import Replicas
 from megadistill.config import RunConfig
-from megadistill.config.rewards import CustomReward
+from megadistill.config.rewards import CustomReward, EnvironmentReward
 from megadistill.data.records import accepted_answers
 from megadistill.inference.thought_limits import are_most
 from megadistill.inference.thoughts import response_text, split_thought
@@ -66,6 +68,10 @@ class Rewarder:
             branch: any(isinstance(reward, CustomReward) for reward in settings.rewards.values())
             for branch, settings in config.algorithm.all_branches().items()
         }
+        self._from_environment = {
+            branch: [n for n, r in settings.rewards.items() if isinstance(r, EnvironmentReward)]
+            for branch, settings in config.algorithm.all_branches().items()
+        }
         self._pools = {
             (branch, name): RewardPool(reward, reward_key(branch, name))
             for branch, settings in config.algorithm.all_branches().items()
@@ -97,7 +103,11 @@ class Rewarder:
         }
 
         def wait() -> Rewards:
-            rewards: Rewards = {}
+            rewards: Rewards = {
+                index: dict.fromkeys(self._from_environment[branch_of[index]], episode.reward)
+                for index, rollout in rollouts.items()
+                if (episode := rollout.episode) is not None
+            }
             for (index, branch, name), future in futures.items():
                 outcome = future.result()
                 rewards.setdefault(index, {})[name] = outcome.value
@@ -165,9 +175,12 @@ class Rewarder:
     def _response(self, rollout: Rollout, step: int) -> Response:
         prompt = rollout.prompt
         token_ids = rollout.response_ids_R.tolist()
+        start = _last_turn_start(rollout)
+        context_ids = [*prompt.token_ids, *token_ids[:start]]
         return Response(
             messages=prompt.messages,
-            text=response_text(self._tokenizer, prompt.token_ids, token_ids),
+            text=response_text(self._tokenizer, context_ids, token_ids[start:]),
+            turns=rollout.episode.messages if rollout.episode else (),
             token_ids=token_ids,
             finish_reason=rollout.finish_reason,
             answer=prompt.answer,
@@ -176,6 +189,13 @@ class Rewarder:
             step=step,
             num_steps=self._num_steps,
         )
+
+
+def _last_turn_start(rollout: Rollout) -> int:
+    """Return the index in the response of the first token of the model's last turn."""
+    if rollout.sampled_R is None:
+        return 0
+    return int(np.flatnonzero(~rollout.sampled_R).max(initial=-1)) + 1
 
 
 def _is_cut_in_thought(response: Response) -> bool:

@@ -42,7 +42,7 @@ def trial_problems(config: RunConfig, *, needs_packages: bool) -> Iterator[str]:
                     log.warning("%s: was not called, because %s", key, error)
                 continue
             try:
-                record = _sample(config.data.pools[settings.pool], settings.pool)
+                record = example_record(config.data.pools[settings.pool], settings.pool)
             except (ValueError, ImportError) as error:
                 log.warning("%s: was not called, because its pool cannot be read: %s", key, error)
                 continue
@@ -50,7 +50,7 @@ def trial_problems(config: RunConfig, *, needs_packages: bool) -> Iterator[str]:
                 yield problem
 
 
-def _sample(pool: PoolConfig, name: str) -> Record:
+def example_record(pool: PoolConfig, name: str) -> Record:
     """Return one of a pool's first rows, without downloading anything. Raises `ValueError`."""
     records: list[Record] = []
     for source in pool.sources:

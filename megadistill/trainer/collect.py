@@ -26,6 +26,7 @@ from megadistill.rewards.rewarder import Rewarder
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import DrawnPrompt, Ticket
 from megadistill.rollout.sampler import Sampler
+from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.scoring import Finish, RolloutScorer
 from megadistill.trainer.teachers import Teachers
@@ -159,6 +160,7 @@ class OnPolicyCollector:
         self.views = views or TeacherViews()
         self.teachers = teachers or Teachers()
         self._rewarder = rewarder
+        self._episodes = EpisodeMonitor()
         self._tokenizer = tokenizer
         self._algorithm = algorithm
         self._pools = pools
@@ -331,11 +333,15 @@ class OnPolicyCollector:
         repeats = self._responses
         branch_of = [name for name, drawn in positions.items() for _ in range(len(drawn) * repeats)]
         shard = self._score_finished(step, branch_of, times)
-        local_tokens = sum(len(item.rollout.response_ids_R) for item in shard.values())
+        local_tokens = sum(len(item.rollout.sampled_logprobs_R) for item in shard.values())
         tokens = sum(self.replica.gather(local_tokens))
         measured = self._sampler.measured() if self._sampler is not None else {}
         sampling_s = times["time/rollout"] + measured.get("time/rollout_hidden", 0.0)
         speed = {"rollout/tokens": tokens, "rollout/tokens_per_s": tokens / sampling_s}
+        if any(self._branches[name].resolved_environment for name in positions):
+            measured |= self._episodes.report(
+                step, shard, self.replica, logs=self._engine.is_writer
+            )
         return shard, measured | speed
 
     def _score_fixed(
@@ -442,8 +448,7 @@ class OnPolicyCollector:
         def sample() -> list[Rollout]:
             if self._sampler is None or not positions:
                 return []
-            prompts = self._prompts(positions, 1)
-            return self._sampler.aside(step, [prompt.load() for prompt in prompts])
+            return self._sampler.aside(step, self._prompts(positions, 1))
 
         rest = iter(from_first_rank(self._engine, sample))
         rollouts = {name: [*islice(rest, len(positions.get(name, ())))] for name in self._branches}

@@ -46,6 +46,7 @@ def read_pools(
             answered=answered,
             supervised=() if algorithm.all_branches() else answered,
             with_columns=algorithm.pools_with_columns,
+            split_by_columns=algorithm.reset_pools,
         )
     return pools
 

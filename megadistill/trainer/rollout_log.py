@@ -19,6 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from megadistill.rollout.store import ROLLOUT_SCHEMA, columns, record_batches, write_parquet
@@ -154,17 +156,26 @@ def _entries(batch: Batch) -> list[_Entry]:
             rollout=scored.rollout,
             scores={
                 "branch": scored.branch,
-                "student_logprobs": scored.student.logprobs_R,
-                "teacher_logprobs": scored.teacher.logprobs_R,
+                "student_logprobs": _by_token(scored.student.logprobs_R, scored.rollout),
+                "teacher_logprobs": _by_token(scored.teacher.logprobs_R, scored.rollout),
                 "score": batch.selection.scores[index],
                 "selected": index in selected,
-                "aligned": scored.aligned_R,
+                "aligned": _by_token(scored.aligned_R, scored.rollout),
                 "rewards": json.dumps(dict(scored.rewards)) if scored.rewards else None,
             },
         )
         for index, scored in zip(batch.indices, batch.scored, strict=True)
     ]
     return sorted(entries, key=lambda entry: entry.index)
+
+
+def _by_token(values_R: npt.NDArray[Any] | None, rollout: Rollout) -> npt.NDArray[Any] | None:
+    """Line up the scores of a trajectory's sampled tokens with all of its tokens, adding zeros."""
+    if values_R is None or rollout.sampled_R is None:
+        return values_R
+    spread = np.zeros(len(rollout.sampled_R), values_R.dtype)
+    spread[rollout.sampled_R] = values_R
+    return spread
 
 
 def _batches(entries: Sequence[_Entry]) -> Iterator[pa.RecordBatch]:

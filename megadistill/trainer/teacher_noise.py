@@ -49,7 +49,7 @@ def measure_noise(
         together = _logprobs(parts, name, questions)
         alone = [_logprobs(parts, name, [question])[0] for question in questions]
         noise = {
-            "engines": _mean_difference(student, [rollout.logprobs_R for rollout in rollouts]),
+            "engines": _mean_difference(student, [one.sampled_logprobs_R for one in rollouts]),
             "batching": _mean_difference(together, alone),
             "gap": _mean_difference(together, student),
         }

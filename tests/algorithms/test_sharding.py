@@ -262,3 +262,41 @@ def test_other_algorithms_that_look_across_samples_get_the_whole_batch():
     assert "context: other" in whole_batch_reason(decisions(tree))
     assert "samples" in whole_batch_reason(Reweighted(2))
     assert "object" in whole_batch_reason(object())
+
+
+def with_replies(rng, item):
+    """Insert an environment's tokens, with garbage for log-probs, between the sampled ones."""
+    rollout = item.rollout
+    length = len(rollout.logprobs_R)
+    places = rng.integers(1, length + 1, rng.integers(1, 40))
+    garbage = rng.choice([np.nan, np.inf, -50.0, 0.0], len(places))
+    trajectory = replace(
+        rollout,
+        response_ids_R=np.insert(rollout.response_ids_R, places, 7),
+        logprobs_R=np.insert(rollout.logprobs_R, places, garbage),
+        sampled_R=np.insert(np.ones(length, bool), places, False),
+    )
+    return replace(item, rollout=trajectory)
+
+
+@pytest.mark.parametrize("method", [*SHIPPED, *VARIANTS])
+def test_an_environments_tokens_change_no_weight_and_no_metric(method):
+    rng = np.random.default_rng(METHODS.index(method))
+    plain = random_batch(rng, algorithm_of(method, True), size=9)
+    trajectories = [with_replies(rng, item) for item in plain]
+
+    def outcome(batch, peers):
+        indices = range(peers.index, len(batch), peers.count)
+        algorithm = algorithm_of(method, True)
+        selection = algorithm.select_shard([batch[index] for index in indices], indices, peers)
+        samples = [
+            (one.span.token_ids_N[one.span.scored_positions_R].tolist(), contents(one)[1][1:])
+            for one in selection.samples
+        ]
+        return selection.selected, selection.scores, selection.metrics, samples
+
+    def check(peers):
+        assert outcome(trajectories, peers) == outcome(plain, peers)
+
+    for count in (1, 3):
+        on_replicas(count, check)

@@ -101,6 +101,7 @@ def compare(
             **_distilling(engine, reference),
             **_replaying(engine, reference),
             **_sharing(engine),
+            **_masking(engine, reference),
             **_training(engine, reference, model_dir),
         }
         found[layout_name, model_name] = worst(gaps)
@@ -129,6 +130,19 @@ def _sharing(engine: Engine) -> dict[str, float]:
         assert any(engine.join([shares])) == (engine.config.parallel.cp == 1)
     pairs = zip(("shared", "shared gradient"), shared, computed(), strict=True)
     return {name: float(np.abs(a - b).max() / np.abs(b).max()) for name, a, b in pairs}
+
+
+def _masking(engine: Engine, reference: Reference) -> dict[str, float]:
+    """A trajectory has the scores of the whole response, at the tokens of its mask."""
+    whole = reference.spans[:2]
+    masks = [np.arange(span.num_scored) % 5 < 2 for span in whole]
+    spans = list(map(TokenSpan.with_mask, whole, masks))
+    expected = [values[mask] for values, mask in zip(reference.logprobs, masks, strict=False)]
+    tables = engine.token_divergences(STUDENT, "same", spans)
+    return {
+        "masked": _largest_of(zip(engine.score(STUDENT, spans), expected, strict=True)),
+        "masked kl to itself": max(float(np.abs(table[:, :2]).max()) for table in tables),
+    }
 
 
 def select(directory: Path, student: str, teacher: str) -> tuple[list[int], list[FloatArray]]:

@@ -49,3 +49,11 @@ def moody(completions, **kwargs):
     if text == "crash":
         os._exit(3)
     return [1 / len(text.replace("zero", ""))]
+
+
+def num_results(completions, **kwargs):
+    return [sum(turn["role"] == "tool" for turn in turns) for turns in completions]
+
+
+def of_instances(environments, **kwargs):
+    return [environment.secret for environment in environments]
