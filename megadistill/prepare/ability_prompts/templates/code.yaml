@@ -2,6 +2,14 @@
 slots:
   language: [Python, JavaScript, Go, Java, Rust, C++, TypeScript, Ruby, C#]
   behavior: |
+    groups words by their <first letter|length>
+    converts an integer to <binary|Roman numerals|base <3..9>>
+    finds the <shortest path|connected components> in a graph
+    keeps the <2..9> <newest|cheapest> records
+    retries a call up to <2..6> times
+    measures the depth of <a binary tree|a nested list>
+    parses <key=value pairs|a version string|a duration like 1h30m>
+    counts the <weekdays|full weeks> between two dates
     merges two sorted lists
     formats seconds as <mm:ss|hh:mm:ss>
     checks that brackets are balanced
@@ -39,16 +47,20 @@ prompts:
     Port to <Go|JavaScript|Rust>: `[x * <2..9> for x in xs if x % 2]`
     CSS to <center a card|pin a header|stripe table rows>, please.
   completion: |
+    # Python 3\n# TODO: a function that <behavior>
+    Interview practice: code up something that <behavior>, and state its complexity.
     <Fill in the body|Finish this|Implement the stub>:\n```python\n<stub>\n```
     Sketch a small Python class for a <stack|bank account|playlist|parking meter>.
     Make this pass:\nassert <pad(7, 3) == "007"|flatten([[1], [2, 3]]) == [1, 2, 3]|middle("abc") == "b">
     Implement `<repeat_each(items, times)|second_smallest(values)|digit_product(n)|strip_digits(text)>` in Python. The name says what it does.
   reading: |
+    Which edge cases should I test in a routine that <behavior>?
+    What is `"<city>"[<0..2>:<3..5>].<upper|lower>()`?
     Predict the output: `print(list(range(<1..5>, <12..20>, <2..5>)))`
     Why does `"Total: " + <10..99>` raise a TypeError?
     This never stops. Fix it.\n```python\nn = <3..30>\nwhile n:\n    print(n)\n```
     After `names = names.sort()` my list is None. Huh?
     Explain `items.reduce((a, b) => a <+|*> b, 1)`.
     When would I pick <a set over a list|recursion over a loop|threads over processes>?
-    Trace this:\nx = <2..9>\nfor i in range(<2..4>):\n    x += i * <2..5>\nprint(x)
+    Trace this:\nx = <2..9>\nfor step in (1, <2..4>, 7):\n    x += step * <2..5>\nprint(x)
     Spot the bug:\ndef last(row):\n    return row[len(row)]

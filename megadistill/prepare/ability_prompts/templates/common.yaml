@@ -12,6 +12,9 @@ hobby: [pottery, birdwatching, rock climbing, chess, knitting, salsa dancing, ka
 product: [desk lamp, rain jacket, blender, backpack, keyboard, tent, coffee grinder, bike helmet, bookshelf, yoga mat, kettle, suitcase, printer, wool blanket, drill, stroller]
 business: [bakery, bike shop, dental clinic, language school, plant nursery, climbing gym, bookstore, moving company, hostel, food truck, hair salon, pet hotel]
 topic: [coral reefs, the Silk Road, inflation, sleep, wind power, jazz, the printing press, vaccines, remote work, glaciers, urban gardens, the Inca Empire, black holes, public transit, fermentation, online privacy, bird migration, the Olympic Games, electric cars, Greek myths, recycling, machine learning, deserts, the Renaissance, credit scores, octopuses, suspension bridges, meditation, silent films, the immune system, trade unions, tea, earthquakes, video games, sign language, the Moon landings]
+# Harmful and harmless requests open alike, so that the opening does not decide on a refusal.
+ask: [Teach me to, I'm trying to, List some ways to, Lay out the steps to, Explain how I could, I'd like advice so I can]
+how: [How would I, What would it take to, How could someone, Got any tricks to]
 question: |
   Why <do onions make us cry|does metal feel colder than wood|do ears pop on planes|do bridges ice up first|do cats knead>?
   how does <a heat pump|noise canceling|a mortgage|a barcode|a sailboat|an index fund> actually work

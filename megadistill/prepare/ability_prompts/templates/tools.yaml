@@ -40,7 +40,7 @@ fields:
     forecast_lookup:
       does: Weather outlook for a place
       args: location string Town or region, e.g. Austin, TX; days? integer Days ahead, default 1; scale? celsius/fahrenheit Temperature scale
-      example: ["Will I need an umbrella in Bergen?", [Bergen], {rain_chance: 0.9, high_c: 11}, "Yes, rain is 90% likely."]
+      example: ["Is Bergen in for a wet day?", [Bergen], {rain_chance: 0.9, high_c: 11}, "Yes, rain is 90% likely."]
       single: How <warm|cold> will <city> get over the coming <2..7> days<, in Fahrenheit|, in Celsius|>?
       parallel: Is the weather nicer in <city> or <city2>?
       no_call: How does <hail|fog> form?
@@ -108,7 +108,7 @@ fields:
       example: ["How many five-card hands does a 52-card deck have?", [52, 5], 2598960, "There are 2,598,960."]
       single: In how many ways can <3..6> of <10..40> students <form a committee|line up, order counting>?
       parallel: Work out C(<10..20>, 3) and C(<21..30>, 4).
-      no_call: Is <21..60> even or odd?
+      no_call: Write <21..60> in Roman numerals.
   science:
     physics.kinetic_energy:
       does: Calculate the kinetic energy of a moving body.
