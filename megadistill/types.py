@@ -91,7 +91,11 @@ class EpisodeSummary:
     num_errors: int = 0
     """Number of calls that were malformed, raised an exception, timed out or crashed."""
     end_reason: str
-    """Why it ended, as `environments.trajectory` names it."""
+    """Why it ended: `done`, `max_turns`, `length`, `loop` or `error`."""
+    error: str | None = None
+    """The reason, if the environment failed outside a tool call."""
+    messages: tuple[Message, ...] = ()
+    """The parsed turns and their replies after the prompt, for display and reward functions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -75,6 +75,7 @@ def _write_array(array: npt.NDArray[Any], info: SerializationInfo) -> tuple[int,
 
 
 _SERIALIZER = PlainSerializer(_write_array, when_used="json")
+BoolVector = Annotated[npt.NDArray[np.bool_], _validator("?", 1), _SERIALIZER]
 Int32Vector = Annotated[npt.NDArray[np.int32], _validator("<i4", 1), _SERIALIZER]
 Float32Vector = Annotated[npt.NDArray[np.float32], _validator("<f4", 1), _SERIALIZER]
 Uint16Cube = Annotated[npt.NDArray[np.uint16], _validator("<u2", 3), _SERIALIZER]

@@ -128,6 +128,8 @@ class Order:
     """The limit on the whole response. None means `rollout.max_tokens`."""
     turn: int | None = None
     """Its turn in round-robin dispatch. None means its position among the orders."""
+    episode: wire.EpisodeStart | None = None
+    """The episode to play, or None for a single turn."""
 
     @property
     def pool(self) -> str:

@@ -19,6 +19,7 @@ from statistics import fmean
 import torch
 
 from megadistill.config.rollout import RolloutConfig
+from megadistill.rollout import wire
 from megadistill.rollout.pool.client import EnginePool
 from megadistill.rollout.pool.connection import EngineError, EngineTimeoutError
 from megadistill.rollout.pool.fetcher import Fetcher
@@ -59,7 +60,7 @@ class Pending:
 class Sampler:
     """Rank 0's interface to the engines, which sample in the background."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the first six are public API
         self,
         engines: RolloutEngine,
         config: RolloutConfig,
@@ -68,11 +69,14 @@ class Sampler:
         num_steps: int,
         part_tokens: float = math.inf,
         group_sizes: Mapping[str, int] | None = None,
+        environments: Mapping[str, int] | None = None,
     ) -> None:
         """Create a sampler. Colocated engines sleep unless they are sampling or loading weights.
 
         `take` returns at least `part_tokens` tokens at a time, or a whole step by default. In the
-        pools of `group_sizes`, that many consecutive responses always join the same step.
+        pools of `group_sizes`, that many consecutive responses always join the same step. The
+        branches of `environments` play trajectories, of which that many consecutive ones get the
+        same reset.
         """
         self.look_ahead = config.max_staleness
         """Number of later steps that may be sampled during a step."""
@@ -85,6 +89,7 @@ class Sampler:
         """This process's client for the rollouts of tickets."""
         self._config = config
         self._seed = seed
+        self._environments = environments or {}
         self._num_steps = num_steps
         self._part_tokens = part_tokens
         if config.placement == "colocated":
@@ -190,10 +195,24 @@ class Sampler:
         """Return the sampler's metrics for the last step."""
         return dict(self._metrics)
 
-    def aside(self, step: int, prompts: Sequence[Prompt]) -> list[Rollout]:
-        """Generate rollouts before `step` that are not used for training, with separate seeds."""
+    def aside(self, step: int, prompts: Sequence[Prompt | DrawnPrompt]) -> list[Rollout]:
+        """Generate rollouts before `step` that are not used for training, with separate seeds.
+
+        A drawn prompt is played in the environment of its branch, if that has one.
+        """
         seeds = [seed_for(self._seed, -step, item.id, index) for index, item in enumerate(prompts)]
-        return self.generate(prompts, seeds)
+        if not self._environments:
+            plain = [item.load() if isinstance(item, DrawnPrompt) else item for item in prompts]
+            return self.generate(plain, seeds)
+        orders = []
+        for index, item in enumerate(prompts):
+            branch = item.branch if isinstance(item, DrawnPrompt) else None
+            episode = self._episode(branch, -step, item.id, index)
+            orders.append(Order(source=item, seed=seeds[index], episode=episode))
+        self.wait_for_round()
+        with self._awake():
+            tickets = self._sample(orders, self.version, lambda *_: False, None, None)
+        return self.fetcher.fetch([tickets[index] for index in range(len(orders))])
 
     def generate(
         self, prompts: Sequence[Prompt], seeds: Sequence[int], max_tokens: int | None = None
@@ -397,7 +416,8 @@ class Sampler:
             if isinstance(source, Ticket) and source.num_response_tokens:
                 name += f"+{source.num_response_tokens}"  # The same seed would repeat its noise.
             seed = seed_for(self._seed, job.step, name, job.index)
-            orders[job] = Order(source=source, seed=seed, turn=job.index)
+            episode = self._episode(job.branch, job.step, name, job.index)
+            orders[job] = Order(source=source, seed=seed, turn=job.index, episode=episode)
         return orders
 
     def _round_orders(self, steps: Sequence[int]) -> dict[Job, Order]:
@@ -407,8 +427,22 @@ class Sampler:
             for index, job in self.scheduler.unfinished(step).items():
                 source = self._unfinished[job]
                 name = source.prompt_id if isinstance(source, Ticket) else source.id
-                orders[job] = Order(source=source, seed=seed_for(self._seed, step, name, index))
+                orders[job] = Order(
+                    source=source,
+                    seed=seed_for(self._seed, step, name, index),
+                    episode=self._episode(job.branch, step, name, index),
+                )
         return orders
+
+    def _episode(
+        self, branch: str | None, step: int, prompt_id: str, index: int
+    ) -> wire.EpisodeStart | None:
+        """Return the episode of a step's response `index`, if its branch has an environment."""
+        if branch is None or branch not in self._environments:
+            return None
+        group = index // self._environments[branch]
+        seed = seed_for(self._seed, step, f"episode/{prompt_id}", group)
+        return wire.EpisodeStart(branch=branch, seed=seed)
 
     def _start_round(self, steps: Sequence[int]) -> None:
         """Queue a round that ends once the last of `steps` is complete."""

@@ -38,6 +38,8 @@ ROLLOUT_SCHEMA = pa.schema(
                 "num_calls": pa.int64(),
                 "num_errors": pa.int64(),
                 "end_reason": pa.string(),
+                "error": pa.string(),
+                "messages": pa.string(),
             }
         ),
     }
@@ -117,7 +119,7 @@ def columns(rollout: Rollout) -> dict[str, Any]:
         "versions": rollout.versions_R,
         "finish_reason": rollout.finish_reason,
         "sampled": rollout.sampled_R,
-        "episode": rollout.episode and asdict(rollout.episode),
+        "episode": rollout.episode and _episode_column(rollout.episode),
     }
 
 
@@ -182,6 +184,16 @@ def _with_chat(prompt: Prompt, column: str) -> Prompt:
     )
 
 
+def _episode_column(episode: EpisodeSummary) -> dict[str, Any]:
+    """Encode the messages as JSON, and escape any lone surrogates, which Parquet rejects."""
+    error = episode.error and episode.error.encode(errors="backslashreplace").decode()
+    return asdict(episode) | {"error": error, "messages": json.dumps(episode.messages)}
+
+
+def _episode_from_column(column: dict[str, Any]) -> EpisodeSummary:
+    return replace(EpisodeSummary(**column), messages=tuple(json.loads(column["messages"])))
+
+
 def _routing_columns(rollout: Rollout) -> dict[str, Any]:
     """Store MoE routing as raw bytes, because it has hundreds of expert indices per token."""
     routing = rollout.routing_NLE
@@ -214,5 +226,5 @@ def _rollout_from_row(row: Mapping[str, Any]) -> Rollout:
         if routing is None
         else np.frombuffer(routing, dtype="<u2").reshape(row["routing_shape"]),
         sampled_R=row.get("sampled"),
-        episode=episode and EpisodeSummary(**episode),
+        episode=episode and _episode_from_column(episode),
     )

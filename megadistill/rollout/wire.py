@@ -13,7 +13,7 @@
 
 An engine holds the sequences of an open batch, and announces each with a `Header`. Any rank can
 fetch them until they are released. New weights take effect between two steps of the engine, even
-while batches are open.
+while batches are open. A trajectory is one sequence, whose turns the engine plays on its own.
 
 A teacher's server has only one route.
 
@@ -37,13 +37,18 @@ from typing import Annotated, Literal, Self
 import numpy as np
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, TypeAdapter, model_validator
 
-from megadistill.rollout.frames import Float32Vector, Int32Vector, Uint16Cube
+from megadistill.rollout.frames import BoolVector, Float32Vector, Int32Vector, Uint16Cube
 
 MAX_BODY_BYTES = 256 << 20
 """The largest request that an engine accepts; enough for 512 prompts of 64k tokens."""
 
 HEARTBEAT_S = 1.0
 """Seconds between heartbeats while an engine generates."""
+
+EPISODES_PER_SLOT = 4
+"""The trajectories that an engine plays at once, per sequence that it can decode. The others wait
+for their environments meanwhile.
+"""
 
 FinishReason = Literal["stop", "length", "loop", "cut"]
 Seed = Annotated[int, Field(ge=0, lt=1 << 31)]
@@ -119,19 +124,32 @@ class Tokens(Message):
         return self
 
 
+class EpisodeStart(Message):
+    """The episode in which to play a trajectory."""
+
+    branch: str
+    """The engine looks up this branch's environment in the run's config."""
+    seed: Seed
+    """The environment's seed, which the responses to one prompt share."""
+
+
 class Start(Message):
     """A sequence to sample in an open batch."""
 
     id: int
     """The caller's name for it, unique among the batch's unfinished sequences."""
     note: str = ""
-    """Anything that the caller wants to get back with the fetched sequence."""
+    """Anything that the caller wants to get back with the fetched sequence. For an episode, it is
+    the prompt as `pool.notes` encodes it, and comes back as the environment's reset left it.
+    """
     prompt_ids_P: Int32Vector
     prefix: Tokens | None = None
     """The response so far, if it began on another engine or before a checkpoint."""
     seed: Seed
     max_tokens: Annotated[int, Field(ge=1)]
-    """The limit on the whole response, including `prefix`."""
+    """The limit on the whole response, including `prefix` and an environment's replies."""
+    episode: EpisodeStart | None = None
+    """None samples a single turn."""
 
 
 class Resume(Message):
@@ -184,6 +202,8 @@ class Open(Message):
     """
     heartbeat_s: Annotated[float, Field(gt=0)] = HEARTBEAT_S
     """Seconds between heartbeats. They go on during weight syncs, but stop if a step hangs."""
+    repeatable: bool = True
+    """Whether the timing of environments must not change which sequences are batched together."""
 
 
 class Add(Message):
@@ -309,6 +329,15 @@ class Snapshot(Message):
     headers: list[Header]
 
 
+class Played(Message):
+    """What a trajectory has in addition to a single turn."""
+
+    sampled_R: BoolVector
+    """Whether the model sampled each response token."""
+    summary: str
+    """The fields of an `EpisodeSummary`, as JSON."""
+
+
 class Held(Message):
     """A fetched sequence."""
 
@@ -323,12 +352,17 @@ class Held(Message):
     """The engine's weights version when the sequence ended."""
     routing_NLE: Uint16Cube | None = None
     """The MoE routing, if it is recorded. A cut sequence has none."""
+    played: Played | None = None
 
     @model_validator(mode="after")
     def _check_response(self) -> Self:
         num_tokens = len(self.response.ids_R)
         if not num_tokens and self.finish_reason != "cut":
             raise ValueError(f"found no tokens with finish reason {self.finish_reason}")
+        if self.played is not None and len(self.played.sampled_R) != num_tokens:
+            raise ValueError(
+                f"found a mask for {len(self.played.sampled_R)} tokens, expected {num_tokens}"
+            )
         num_routed = len(self.prompt_ids_P) + num_tokens - 1
         if self.routing_NLE is not None and len(self.routing_NLE) != num_routed:
             raise ValueError(

@@ -25,7 +25,7 @@ from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
 from megadistill.preflight import longest_answered as longest_answered
 from megadistill.rewards.rewarder import Rewarder
-from megadistill.rollout.pool.client import EnginePool
+from megadistill.rollout.pool.client import EnginePool, pool_config
 from megadistill.rollout.pool.fetcher import Fetcher
 from megadistill.rollout.protocol import teacher_version
 from megadistill.rollout.sampler import Sampler
@@ -190,7 +190,7 @@ def _load_pools(
 
 def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
     assert config.rollout is not None
-    engines = EnginePool.connect(run, config.rollout)
+    engines = EnginePool.connect(run, pool_config(config))
     return Sampler(
         engines,
         config.rollout,
@@ -198,6 +198,7 @@ def _connect(run: RunDir, config: RunConfig, num_trainers: int) -> Sampler:
         num_steps=config.steps,
         part_tokens=scoring_chunk_tokens(config, num_trainers),
         group_sizes=dict.fromkeys(config.algorithm.rewarded_pools, config.batch.responses),
+        environments=dict.fromkeys(config.algorithm.environments, config.batch.responses),
     )
 
 

@@ -18,11 +18,14 @@ from megadistill.rollout.backend.model_files import (
     has_multimodal_class,
     kv_cache_bytes,
 )
+from megadistill.rollout.wire import EPISODES_PER_SLOT
 from megadistill.support.processor import multiplies_bf16
 from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 
 CPU_BLOCK = 128
 """Tokens per block of vLLM's KV cache on a CPU."""
+MIN_CPU_BLOCK = 32
+"""The smallest block that vLLM's attention supports on a CPU."""
 PREFILL_TOKENS = 2048
 """Maximum prompt tokens per engine step on a CPU; raised to the context length if that is more."""
 MIN_DEFAULT_STEP_TOKENS = 2048
@@ -110,6 +113,21 @@ def vllm_arguments(settings: EngineSettings) -> dict[str, Any]:
         "enable_chunked_prefill": False,
         "enable_prefix_caching": settings.prefix_cache,
         "max_num_batched_tokens": max(settings.max_model_len, PREFILL_TOKENS),
+    }
+
+
+def multi_turn_arguments(settings: EngineSettings) -> dict[str, Any]:
+    """Return the changes to `vllm_arguments` that keep earlier turns in the prefix cache."""
+    if settings.gpu:
+        return {"enable_prefix_caching": True}
+    if has_delta_net(settings.model):
+        return {}  # Caching these layers' states needs chunked prefill.
+    needed = EPISODES_PER_SLOT * vllm_arguments(settings)["kv_cache_memory_bytes"]
+    return {
+        "enable_prefix_caching": True,
+        # Only full blocks are cached, so each turn computes the last partial one again.
+        "block_size": MIN_CPU_BLOCK,
+        "kv_cache_memory_bytes": min(settings.limits.kv_cache_gib << 30, needed),
     }
 
 

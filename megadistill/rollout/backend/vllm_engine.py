@@ -21,10 +21,16 @@ from megadistill.resolve import ADAPTER_WEIGHTS, resolve
 from megadistill.rollout import wire
 from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.backend.model_files import student_stop_ids
-from megadistill.rollout.backend.vllm_arguments import IN_PROCESS, EngineSettings, vllm_arguments
+from megadistill.rollout.backend.vllm_arguments import (
+    IN_PROCESS,
+    EngineSettings,
+    multi_turn_arguments,
+    vllm_arguments,
+)
 from megadistill.rollout.backend.vllm_start import start_vllm
 from megadistill.rollout.backend.vllm_worker import BACKEND, WorkerExtension
 from megadistill.rollout.server.batches import Batches, Decode, Decoded
+from megadistill.rollout.server.episodes import Environments
 from megadistill.rollout.server.generate import generate
 from megadistill.rollout.server.serve import More
 from megadistill.rollout.wire import RequestError
@@ -54,13 +60,15 @@ class VllmEngine:
         self.version = 0
         self.checksum: str | None = None
         self._adapter: LoRARequest | None = None
-        self.batches = Batches(self)
         self._num_syncs = 0
         """Salts the prefix cache. Unlike the version, it never returns to an earlier value."""
         self._gpu = gpu
         self._colocated = config.rollout.placement == "colocated"
         settings = engine_settings(config, gpu=gpu)
         self._stop_ids = student_stop_ids(config)
+        # Their workers import the user's code while vLLM starts.
+        environments = Environments.of(config, self._stop_ids)
+        self.batches = Batches(self, environments)
         loops = loop_detection(config.rollout)
         self._loops = RepetitionDetectionParams(**loops) if loops else None
         arguments = engine_arguments(config, settings)
@@ -76,6 +84,8 @@ class VllmEngine:
             dict.fromkeys(unshared, BANNED_LOGIT_BIAS) or None
         )
         """A logit bias that bans token IDs missing from a teacher, which could not score them."""
+        if environments is not None:
+            environments.wait_until_ready()
 
     def generate(
         self, body: wire.Generate, cancelled: Callable[[], bool], more: More
@@ -109,7 +119,7 @@ class VllmEngine:
             "prompt_token_ids": request.token_ids_N.tolist(),
             # vLLM cannot reset its prefix cache while requests run, but a cached block only matches
             # requests with the same salt.
-            "cache_salt": f"sync {self._num_syncs}",
+            "cache_salt": f"sync {self._num_syncs} scope {request.cache_scope}",
         }
         params = self._sampling_params(request)
         self._engine.add_request(request.name, prompt, params, lora_request=self._adapter)
@@ -220,7 +230,7 @@ class VllmEngine:
             top_k=sampling.top_k,
             seed=request.seed,
             max_tokens=min(request.max_tokens, self._max_model_len - len(request.token_ids_N)),
-            stop_token_ids=self._stop_ids,
+            stop_token_ids=sorted({*self._stop_ids, *request.stop_ids}),
             logit_bias=self._logit_bias,
             repetition_detection=self._loops,
             logprobs=0,
@@ -239,6 +249,7 @@ def _decoded(output: RequestOutput) -> Decoded:
         logprobs=[entries[token].logprob for token, entries in pairs],
         finish_reason=FINISH_REASONS[completion.finish_reason] if output.finished else None,
         routing_NLE=None if routing_NLE is None else routing_NLE.astype("<u2"),
+        num_cached_tokens=output.num_cached_tokens or 0,
     )
 
 
@@ -288,5 +299,6 @@ def engine_arguments(config: RunConfig, settings: EngineSettings) -> dict[str, A
         "weight_transfer_config": WeightTransferConfig(backend=BACKEND),
         "worker_extension_cls": f"{WorkerExtension.__module__}.{WorkerExtension.__qualname__}",
         **replay,
+        **(multi_turn_arguments(settings) if config.algorithm.environments else {}),
     }
     return with_long_tail(arguments, config)

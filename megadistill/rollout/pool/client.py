@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 
+from megadistill.config import RunConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.rollout import wire
 from megadistill.rollout.addresses import find_engine, log_hint
@@ -145,18 +146,22 @@ class EnginePool:
                 is_cut = True
                 batch.cut()
 
-        batch = self.batch(arrived)
+        batch = self.batch(arrived, has_episodes=any(order.episode for order in orders))
         size = step_size or max(len(orders), 1)
         for start in range(0, len(orders), size):
             batch.add(dict(enumerate(orders[start : start + size], start)))
         batch.run(version, quota)
         return tickets
 
-    def batch(self, arrived: Callable[[Key, Ticket], None]) -> PoolBatch[Key]:
+    def batch(
+        self, arrived: Callable[[Key, Ticket], None], *, has_episodes: bool = False
+    ) -> PoolBatch[Key]:
         """Create an empty batch that reports each ticket to `arrived`."""
         if not isinstance(self.lengths, KnownLengths):
             self.lengths = KnownLengths(self.lengths)
-        return PoolBatch(self.engines, self.config, self.session, self.lengths, arrived)
+        room = self.config.max_num_seqs * (wire.EPISODES_PER_SLOT if has_episodes else 1)
+        config = self.config.model_copy(update={"max_num_seqs": room})
+        return PoolBatch(self.engines, config, self.session, self.lengths, arrived)
 
     @property
     def fetcher(self) -> Fetcher:
@@ -262,6 +267,21 @@ class EnginePool:
         bodies = bodies if len(bodies) > 1 else bodies * len(self.engines)
         pairs = zip(self.engines, bodies, strict=True)
         return Calls([partial(ask, engine, body) for engine, body in pairs])
+
+
+def pool_config(config: RunConfig) -> RolloutConfig:
+    """Return the settings with which a run's `EnginePool` dispatches prompts.
+
+    In fp32 on a CPU, a queue is deterministic, because results do not depend on the batch. They do
+    depend on what the prefix cache holds, so such a run with environments uses round robin.
+    """
+    assert config.rollout is not None, "engines need config.rollout"
+    is_batch_invariant = (
+        not config.on_gpu and (config.student.precision or config.precision) == "fp32"
+    )
+    if is_batch_invariant and config.algorithm.environments:
+        return config.rollout.model_copy(update={"dealing": "turns"})
+    return config.rollout
 
 
 def _startup_timeout_message(run: RunDir, missing: Sequence[int], seconds: float) -> str:

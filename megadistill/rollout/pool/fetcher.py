@@ -135,6 +135,7 @@ def _bodies(sequences: Sequence[wire.Held]) -> list[list[wire.Held]]:
         groups[-1].append(held)
         room -= len(held.note) + held.prompt_ids_P.nbytes + 3 * held.response.ids_R.nbytes
         room -= 0 if held.routing_NLE is None else held.routing_NLE.nbytes
+        room -= 0 if held.played is None else len(held.played.summary)
     return groups
 
 

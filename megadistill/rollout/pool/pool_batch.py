@@ -290,6 +290,7 @@ class PoolBatch(Generic[Key]):
             last=first.last,
             cuttable=config.tail == "carry",
             heartbeat_s=max(heartbeat_s, min(wire.HEARTBEAT_S, self._idle_s / 4)),
+            repeatable=config.dealing == "turns",
         )
 
     def _note(self, channel: _Channel, line: wire.Opened | wire.Snapshot) -> None:
@@ -349,7 +350,14 @@ class PoolBatch(Generic[Key]):
             item, note = source.rollout, note_of(source.rollout.prompt)
         else:
             return wire.Resume(id=number, key=source.key, seed=order.seed, max_tokens=limit)
-        return start_of(item, request_id=number, seed=order.seed, max_tokens=limit, note=note)
+        return start_of(
+            item,
+            request_id=number,
+            seed=order.seed,
+            max_tokens=limit,
+            note=note,
+            episode=order.episode,
+        )
 
 
 def _share_of(quota: Quota, ids: Sequence[int]) -> wire.Until:

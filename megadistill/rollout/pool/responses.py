@@ -1,13 +1,22 @@
 """Conversion of engine output to rollouts, including partial rollouts that are continued."""
 
+import json
+from dataclasses import asdict, replace
+
 import numpy as np
 
 from megadistill.rollout import wire
-from megadistill.types import Int32Array, Prompt, Rollout, Routing
+from megadistill.types import BoolArray, EpisodeSummary, Int32Array, Prompt, Rollout, Routing
 
 
 def start_of(
-    item: Prompt | Rollout, *, request_id: int, seed: int, max_tokens: int, note: str = ""
+    item: Prompt | Rollout,
+    *,
+    request_id: int,
+    seed: int,
+    max_tokens: int,
+    note: str = "",
+    episode: wire.EpisodeStart | None = None,
 ) -> wire.Start:
     """Build the request that samples a prompt or continues a partial rollout.
 
@@ -21,6 +30,7 @@ def start_of(
         prefix=_tokens(item) if isinstance(item, Rollout) else None,
         seed=seed,
         max_tokens=max_tokens,
+        episode=episode,
     )
 
 
@@ -36,6 +46,8 @@ def rollout_of(prompt: Prompt, held: wire.Held) -> Rollout:
         finish_reason=held.finish_reason,
         versions_R=response.versions_R if has_older_tokens else None,
         routing_NLE=held.routing_NLE,
+        sampled_R=held.played.sampled_R if held.played else None,
+        episode=_summary(held.played) if held.played else None,
     )
 
 
@@ -48,7 +60,15 @@ def held_of(rollout: Rollout, note: str = "") -> wire.Held:
         finish_reason=rollout.finish_reason,
         version=rollout.policy_version,
         routing_NLE=rollout.routing_NLE,
+        played=played_of(rollout.sampled_R, rollout.episode),
     )
+
+
+def played_of(sampled_R: BoolArray | None, summary: EpisodeSummary | None) -> wire.Played | None:
+    """Encode a trajectory's mask and summary. A single turn has neither."""
+    if sampled_R is None or summary is None:
+        return None
+    return wire.Played(sampled_R=sampled_R, summary=json.dumps(asdict(summary)))
 
 
 def not_begun(prompt: Prompt) -> Rollout:
@@ -75,6 +95,11 @@ def go_on(begun: Rollout, sequence: wire.Sequence) -> Rollout:
         versions_R=versions_R if len(versions_R) > num_new else None,
         routing_NLE=decode_routing(sequence.routing),
     )
+
+
+def _summary(played: wire.Played) -> EpisodeSummary:
+    summary = EpisodeSummary(**json.loads(played.summary))
+    return replace(summary, messages=tuple(summary.messages))
 
 
 def _tokens(rollout: Rollout) -> wire.Tokens:

@@ -168,7 +168,9 @@ class EngineServer:
         self._job: QueuedRequest | None = None
         self._progress = 0
         """A counter that the engine's thread advances for as long as it is not stuck."""
-        self._jobs: queue.Queue[QueuedRequest] = queue.Queue()
+        self._jobs: queue.Queue[QueuedRequest | None] = queue.Queue()
+        """None only wakes the engine's thread."""
+        self._batches.notify = lambda: self._jobs.put(None)
         app = application(token)
         app.add_api_route("/health", self._health)
         for path in BODIES:
@@ -184,12 +186,14 @@ class EngineServer:
         try:
             while True:
                 self._progress += 1
+                self._batches.advance()
                 try:
                     job = self._jobs.get(block=not self._batches.has_work, timeout=WAKE_EVERY_S)
                 except queue.Empty:
                     self._batches.step()
                 else:
-                    self._serve(job)
+                    if job is not None:
+                        self._serve(job)
         except Exception as error:
             # vLLM's state is unknown after a failure, so report the error and then crash.
             crash = wire.Failure(message=f"{type(error).__name__}: {error}")
@@ -197,9 +201,12 @@ class EngineServer:
             if self._job is not None:
                 self._job.answer_batch(crash)
             while not self._jobs.empty():
-                self._jobs.get().answer_batch(crash)
+                if (job := self._jobs.get()) is not None:
+                    job.answer_batch(crash)
             self.close()
             raise
+        finally:
+            self._batches.close()
 
     def close(self) -> None:
         """Stop listening once the pending responses have been sent."""

@@ -1,0 +1,103 @@
+"""The order in which an engine's trajectories get its decoding slots.
+
+A trajectory has no slot while its environment works. One that has its reply goes before one that
+has not begun, so that its earlier turns are still in the prefix cache.
+
+Rounding depends on which sequences are batched together, so a repeatable trajectory must not return
+whenever its reply arrives. It returns a given number of decoding steps after its turn ended, and
+the decoder stalls if the reply is not there by then. Timing decides only how long that takes.
+"""
+
+from typing import Generic, Protocol, TypeVar
+
+MIN_DELAY_STEPS = 16
+"""The fewest decoding steps between two turns of a repeatable trajectory, while others decode."""
+DELAY_FRACTION = 0.5
+"""That delay as a fraction of the mean turn's length, which bounds the stalls during a turn."""
+
+
+class Player(Protocol):
+    """A trajectory, as the queue sees it."""
+
+    @property
+    def is_repeatable(self) -> bool: ...
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether its environment has answered."""
+
+    def open(self) -> None:
+        """Start resetting its environment."""
+
+
+Item = TypeVar("Item", bound=Player)
+
+
+class TurnQueue(Generic[Item]):
+    """The trajectories that wait for a turn. It has no clock other than the decoder's steps."""
+
+    def __init__(self, num_slots: int, max_open: int) -> None:
+        """Create a queue that keeps at most `max_open` episodes open, with or without a slot."""
+        self.is_stalled = False
+        """Whether the last `pop` found that the decoder must wait for an environment."""
+        self._num_slots = num_slots
+        self._max_open = max_open
+        self._unopened: dict[Item, None] = {}
+        self._open: set[Item] = set()
+        self._new: dict[Item, None] = {}
+        """The open trajectories that have not had a turn, in order of arrival."""
+        self._returning: dict[Item, int] = {}
+        """The step at which each is due, in the order in which their turns ended."""
+        self._step = 0
+        self._num_turns = 0
+        self._num_tokens = 0
+
+    def add(self, item: Item) -> None:
+        """Queue a trajectory for its first turn."""
+        if not (self._open or self._unopened):  # A resumed run has not seen the earlier batches.
+            self._num_turns = 0
+            self._num_tokens = 0
+        self._unopened[item] = None
+
+    def add_again(self, item: Item, num_tokens: int) -> None:
+        """Queue a trajectory that has just ended a turn of `num_tokens` tokens."""
+        self._num_turns += 1
+        self._num_tokens += num_tokens
+        delay = max(MIN_DELAY_STEPS, int(DELAY_FRACTION * self._num_tokens / self._num_turns))
+        self._returning[item] = self._step + (delay if item.is_repeatable else 0)
+
+    def remove(self, item: Item) -> None:
+        """Forget a trajectory that takes no more turns."""
+        self._open.discard(item)
+        for waiting in (self._unopened, self._new, self._returning):
+            waiting.pop(item, None)
+
+    def count_step(self) -> None:
+        """Record that the decoder has taken a step."""
+        self._step += 1
+
+    def pop(self, num_running: int) -> Item | None:
+        """Return a trajectory that continues before the decoder's next step, if there is one."""
+        self._open_episodes()
+        item = self._choose(num_running) if num_running < self._num_slots else None
+        self.is_stalled = item is not None and not item.is_ready
+        if item is None or self.is_stalled:
+            return None
+        self._new.pop(item, None)
+        self._returning.pop(item, None)
+        return item
+
+    def _open_episodes(self) -> None:
+        while self._unopened and len(self._open) < self._max_open:
+            item = next(iter(self._unopened))
+            del self._unopened[item]
+            self._open.add(item)
+            self._new[item] = None
+            item.open()
+
+    def _choose(self, num_running: int) -> Item | None:
+        if self._returning and not (num_running or self._new):
+            # With nothing to decode, the next one would never become due.
+            self._step = max(self._step, min(self._returning.values()))
+        due = [item for item, step in self._returning.items() if step <= self._step]
+        return next((one for one in (*due, *self._new) if one.is_repeatable or one.is_ready), None)
