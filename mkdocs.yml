@@ -72,6 +72,7 @@ nav:
       - Model files: reference/model-files.md
       - Answer parsing: reference/answer-parsing.md
       - Evaluation protocols: reference/evaluation-protocols.md
+      - Ability probes: reference/ability-probes.md
       - Metrics and logs: reference/metrics.md
       - Slurm behavior: reference/slurm-behavior.md
       - What verify checks: reference/verify.md
