@@ -35,6 +35,7 @@ nav:
       - Benchmarks: benchmarks.md
       - Status: status.md
   - Recover or specialize:
+      - Diagnosing a fine-tune: diagnose.md
       - Recovering a specialist: recover.md
       - Specialize and RAFT: raft.md
       - Reading the results: results.md
@@ -80,6 +81,7 @@ nav:
       - Older releases: reference/older-releases.md
   - Look up a setting:
       - Command line: reference/cli.md
+      - Diagnose: reference/diagnose.md
       - Recover: reference/recover.md
       - Specialize: reference/specialize.md
       - Fits: reference/fit.md

@@ -94,10 +94,10 @@ def _why_lacking(model: ModelScores, ability: str, name: str) -> str:
     if scores.mean is None:
         return f"The {name} cannot be asked, because {scores.obstacle}."
     if scores.mean <= scores.floor:
-        return _cut_thoughts(scores, name) or f"The {name} does not show this ability."
+        return _cut_thoughts(scores, name) or f"The {name} scores too low to have anything to lose."
     needed = PREREQUISITES.get(ability)
     if needed in model and _why_lacking(model, needed, name):
-        return f'The {name} does not show "{model[needed].title}", which this depends on.'
+        return f'The {name} lacks "{model[needed].title}", which this depends on.'
     return ""
 
 

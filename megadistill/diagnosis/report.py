@@ -79,7 +79,8 @@ def print_report(config: DiagnoseConfig, diagnosis: Diagnosis) -> None:
         column.justify = "right"
     for result in diagnosis.abilities.values():
         rows.add_row(*map(plain_text, table.row(result)), style=STYLES.get(result.verdict))
-    lines = [*table.notes(diagnosis), PROVENANCE, "", table.headline(diagnosis)]
+    legend = f"Scores range from 0 to 100. {PROVENANCE}"
+    lines = [*table.notes(diagnosis), legend, "", table.headline(diagnosis)]
     if caveat := _caveat(diagnosis):
         lines.append(caveat)
     lines.append(f"Answers before and after: {config.root / PAGE_FILE}")
