@@ -143,9 +143,10 @@ def recover(  # noqa: PLR0913 - each is an option
 ) -> int:
     """Give a fine-tuned model its general ability back.
 
-    This measures what the specialist has lost, trains it, and writes the best model that keeps its
-    domain score to DIR/model, with a report in DIR/report.html. It runs on this machine unless you
-    pass --nodes or --cluster. If it is interrupted, run it again to resume.
+    This finds the abilities that the specialist has lost, fits and trains it with prompts for them,
+    and writes the best model that keeps its domain score to DIR/model, with a report in
+    DIR/report.html. It runs on this machine unless you pass --nodes or --cluster. If it is
+    interrupted, run it again to resume.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
     if an input is invalid or a stage fails.

@@ -9,11 +9,27 @@ from pydantic import Field
 
 from megadistill.config.cluster import ClusterConfig
 from megadistill.config.data import Source
-from megadistill.config.fields import Config, Folder, PositiveFloat, PositiveInt
+from megadistill.config.diagnose import MIN_ITEMS
+from megadistill.config.fields import Config, Folder, PositiveFloat, PositiveInt, added_setting
 from megadistill.config.matching import MatchConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]
 SpecializeMethod = Literal["auto", "fit", "raft", "sft"]
+AbilityName = Literal[
+    "answers",
+    "format",
+    "system_prompt",
+    "multi_turn",
+    "thinking",
+    "tool_calls",
+    "no_tool_calls",
+    "language",
+    "refusal",
+    "over_refusal",
+    "arithmetic",
+    "code",
+    "long_context",
+]
 
 
 class DomainConfig(Config):
@@ -105,6 +121,14 @@ class RecoverConfig(PipelineConfig):
     """The specialist's share of the weight average that method `average` starts from. Setting it
     selects that method. 1 is the specialist itself. By default, it is chosen by validation.
     """
+    probes: Annotated[int, Field(ge=0, le=240)] | None = added_setting(None)
+    """Number of items in each ability probe, or 0 to check no abilities. By default, it follows
+    from the budget.
+    """
+    abilities: list[AbilityName] | None = added_setting(None)
+    """The abilities that get prompts in the fit and in distillation, which may be none. By default,
+    they are those that the probes show to be lost.
+    """
 
     @property
     def fits_first(self) -> bool:
@@ -115,6 +139,11 @@ class RecoverConfig(PipelineConfig):
         if (drop := self.max_domain_drop) > 1:
             advice = f" For {drop:g}%, write {drop / 100:g}." if drop <= 100 else ""
             yield f"max_domain_drop: found {drop:g}, expected a fraction from 0 to 1.{advice}"
+        if self.probes and self.probes < MIN_ITEMS:
+            yield (
+                f"probes: found {self.probes}, expected 0 or at least {MIN_ITEMS}. With fewer "
+                "items, no loss can be significant."
+            )
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
         if self.method == "fit":

@@ -3,11 +3,12 @@
 import json
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from megadistill.config.inference import EngineConfig, ServedConfig
-from megadistill.fitting.calibration import Calibration
+from megadistill.fitting.calibration import GROUP_SPARE_TOKENS, Calibration, CalibrationRows
 from megadistill.fitting.rows import TokenRow
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
@@ -48,7 +49,7 @@ def answer_shards(
     asked = {n: teacher for n, teacher in enumerate(calibration.teachers) if teacher.unanswered}
     shards = []
     for number, teacher in asked.items():
-        longest = max(row.prompt_length for row in teacher.unanswered)
+        longest = max(row.prompt_length for row in _prompts(teacher))
         served = ServedConfig(
             path=teacher.path,
             precision="bf16" if (gpu if bf16 is None else bf16) else "fp32",
@@ -69,14 +70,22 @@ def answer_shards(
 def answer(directory: Path, arguments: AnswerArguments) -> None:
     """Sample the answers, and store their token IDs (shard function)."""
     calibration = Calibration.read(arguments.calibration.path)
-    rows = calibration.teachers[arguments.teacher].unanswered
+    teacher = calibration.teachers[arguments.teacher]
+    rows = _prompts(teacher)
     requests = [
         BatchRequest(key=n, token_ids=rows[n].token_ids, seed=seed_for(calibration.seed, 0, str(n)))
         for n in range(arguments.part, len(rows), arguments.parts)
     ]
     engine = start_batch_engine(EngineSettings.of(arguments.model.served, gpu=arguments.gpu))
-    sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=calibration.answer_tokens)
-    answers = [(one.key, list(one.token_ids)) for one in engine.generate(requests, sampling)]
+    num_whole = sum(request.key < len(teacher.unanswered) for request in requests)
+    answers = []
+    for some, max_tokens in (
+        (requests[:num_whole], calibration.answer_tokens),
+        (requests[num_whole:], min(GROUP_SPARE_TOKENS, calibration.answer_tokens)),
+    ):
+        if some:
+            sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=max_tokens)
+            answers += [(one.key, list(one.token_ids)) for one in engine.generate(some, sampling)]
     engine.close()
     write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "answers": answers}))
 
@@ -89,10 +98,17 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
         answers |= {(stored["teacher"], key): ids for key, ids in stored["answers"]}
     teachers = []
     for number, teacher in enumerate(calibration.teachers):
-        prompts = enumerate(teacher.unanswered)
-        rows = (
-            *teacher.rows,
-            *(TokenRow.of(row.token_ids, answers[number, n]) for n, row in prompts),
+        prompts = enumerate(_prompts(teacher))
+        answered = (TokenRow.of(row.token_ids, answers[number, n]) for n, row in prompts)
+        rows = (*teacher.rows, *islice(answered, len(teacher.unanswered)))
+        groups = tuple(
+            replace(group, rows=tuple(islice(answered, len(group.rows))))
+            for group in teacher.groups
         )
-        teachers.append(replace(teacher, rows=rows, unanswered=()))
+        teachers.append(replace(teacher, rows=rows, unanswered=(), groups=groups))
     return replace(calibration, teachers=tuple(teachers))
+
+
+def _prompts(teacher: CalibrationRows) -> list[TokenRow]:
+    """List the rows that a model answers, in the order of their keys."""
+    return [*teacher.unanswered, *(row for group in teacher.groups for row in group.rows)]

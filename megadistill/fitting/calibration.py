@@ -9,6 +9,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import reduce
 from itertools import chain, cycle, islice, zip_longest
 from pathlib import Path
 
@@ -42,6 +43,9 @@ SAMPLED_FILL = 0.8
 """The expected length of a sampled general answer, as a fraction of its limit."""
 SPARE_ANSWER_TOKENS = 16
 """The tokens of a spare row's answer on which a fitted model is checked."""
+GROUP_FILL = 0.5
+GROUP_SPARE_TOKENS = 32
+"""The same two for a group of prompts. A tool call or a thought can fail after its first token."""
 SYSTEM_EVERY = 4
 SYSTEM_PROMPTS = 8
 """Every fourth general prompt gets one of the user's most common system prompts."""
@@ -50,6 +54,24 @@ SCANT_SHARE = 0.1
 MAX_RECORDS = 50_000
 """The size of the random sample of a file from which rows are chosen."""
 TOKENIZED_RECORDS = 256
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PromptGroup:
+    """General prompts with a token budget of their own, such as those for one ability."""
+
+    source: Source
+    """The prompts, which are taken in order."""
+    tokens: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SpareGroup:
+    """Spare rows that compete only with each other for a place in the next round."""
+
+    rows: tuple[TokenRow, ...]
+    tokens: int
+    """The number of tokens that one round checks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +84,8 @@ class CalibrationRows:
     """Prompts that join `rows` once the model has answered them."""
     spare: tuple[TokenRow, ...] = ()
     """Rows on which a fitted model can be checked, to find those that it gets wrong."""
+    groups: tuple[SpareGroup, ...] = ()
+    """The spare rows of each `PromptGroup`. They get their answers along with `unanswered`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -94,7 +118,7 @@ def default_tokens(spec: ModelSpec) -> int:
     return max(MIN_TOKENS, TOKENS_PER_INPUT * widest)
 
 
-def choose_rows(config: FitConfig) -> Calibration:
+def choose_rows(config: FitConfig, groups: Sequence[PromptGroup] = ()) -> Calibration:
     """Read and tokenize the rows of a fit. Raises `ValueError` if a file has no usable row."""
     chooser = _Chooser(config)
     domains = [
@@ -106,7 +130,8 @@ def choose_rows(config: FitConfig) -> Calibration:
         for specialist, records in zip(config.specialists, domains, strict=True)
     ]
     if config.general_weight > 0:
-        teachers.append(chooser.general(_general_records(config, chain(*domains))))
+        general = chooser.general(_general_records(config, chain(*domains)))
+        teachers.append(reduce(chooser.with_group, groups, general))
     else:
         teachers.append(CalibrationRows(path=config.base, rows=()))
     return Calibration(
@@ -177,6 +202,30 @@ class _Chooser:
         _report_dropped("the general prompts", dropped, has_rows=bool(rows or unanswered))
         return CalibrationRows(
             path=self._config.base, rows=rows, unanswered=unanswered, spare=spare
+        )
+
+    def with_group(self, general: CalibrationRows, group: PromptGroup) -> CalibrationRows:
+        """Add a group's rows to the general ones."""
+        dropped: Counter[str] = Counter()
+        records = list(read_pool(PoolConfig(sources=[group.source]), "general"))
+        prompts = (TokenRow.of(one.prompt_ids.tolist()) for one in self._examples(records, dropped))
+        expected = round(GROUP_FILL * self.answer_tokens)
+        rows: list[TokenRow] = []
+        unanswered: list[TokenRow] = []
+        counter = TokenCounter()
+        tokens = 0
+        while tokens < group.tokens and (row := next(prompts, None)) is not None:
+            # Leaving out the answer saves little after a long prompt, such as one with tools.
+            is_long = row.prompt_length > self.answer_tokens
+            (unanswered if is_long or tokens < ANSWERED_SHARE * group.tokens else rows).append(row)
+            tokens = counter.add(row) + expected * len(unanswered)
+        spare = take_tokens(prompts, (self._config.rounds - 1) * group.tokens, GROUP_SPARE_TOKENS)
+        _report_dropped("the added general prompts", dropped, has_rows=True)
+        return replace(
+            general,
+            rows=(*general.rows, *rows),
+            unanswered=(*general.unanswered, *unanswered),
+            groups=(*general.groups, SpareGroup(rows=spare, tokens=group.tokens)),
         )
 
     def _with_answers(

@@ -7,6 +7,7 @@ Shape legend: R rows, N answer tokens, H hidden size, V vocabulary.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import torch
@@ -16,7 +17,7 @@ from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel
-from megadistill.fitting.calibration import CalibrationRows
+from megadistill.fitting.calibration import CalibrationRows, SpareGroup
 from megadistill.fitting.chunks import Chunk, make_chunks
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
@@ -33,17 +34,26 @@ def with_wrong_rows(
 ) -> tuple[CalibrationRows, int, int]:
     """Check `model` on about `tokens` tokens of spare rows, and add the worst of these rows.
 
-    Also returns the number of rows that were checked, and of those that were wrong.
+    The same is done for each group, within its own budget. Also returns the number of rows that
+    were checked, and of those that were wrong.
     """
-    checked = take_tokens(iter(teacher.spare), tokens)
+    groups = [SpareGroup(rows=teacher.spare, tokens=tokens), *teacher.groups]
+    samples = [take_tokens(iter(group.rows), group.tokens) for group in groups]
+    checked = [row for sample in samples for row in sample]
     if not checked:
         return teacher, 0, 0
-    divergences = largest_divergences(teacher.path, model, checked, ranks)
-    ranked = sorted(zip(divergences, checked, strict=True), reverse=True)
-    wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
-    added = take_tokens(iter(wrong), ADDED_SHARE * tokens)
-    grown = replace(teacher, rows=(*teacher.rows, *added), spare=teacher.spare[len(checked) :])
-    return grown, len(checked), len(wrong)
+    divergences = iter(largest_divergences(teacher.path, model, checked, ranks))
+    rows = teacher.rows
+    num_wrong = 0
+    left = []
+    for group, sample in zip(groups, samples, strict=True):
+        ranked = sorted(zip(islice(divergences, len(sample)), sample, strict=True), reverse=True)
+        wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
+        rows += take_tokens(iter(wrong), ADDED_SHARE * group.tokens)
+        num_wrong += len(wrong)
+        left.append(replace(group, rows=group.rows[len(sample) :]))
+    grown = replace(teacher, rows=rows, spare=left[0].rows, groups=tuple(left[1:]))
+    return grown, len(checked), num_wrong
 
 
 @torch.no_grad()

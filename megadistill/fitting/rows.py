@@ -64,11 +64,16 @@ def num_distinct_tokens(rows: Iterable[TokenRow]) -> int:
     return max(map(TokenCounter().add, rows), default=0)
 
 
-def take_tokens(rows: Iterator[TokenRow], budget: float) -> tuple[TokenRow, ...]:
-    """Take rows until they have `budget` distinct tokens, and leave the others in the iterator."""
+def take_tokens(
+    rows: Iterator[TokenRow], budget: float, answer_tokens: int = 0
+) -> tuple[TokenRow, ...]:
+    """Take rows until they have `budget` distinct tokens, and leave the others in the iterator.
+
+    `answer_tokens` are reserved for each row, for an answer that is sampled later.
+    """
     counter = TokenCounter()
-    taken = []
-    while counter.total < budget and (row := next(rows, None)) is not None:
+    taken: list[TokenRow] = []
+    while counter.total + answer_tokens * len(taken) < budget and (row := next(rows, None)):
         counter.add(row)
         taken.append(row)
     return tuple(taken)

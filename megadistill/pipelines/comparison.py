@@ -12,6 +12,7 @@ from megadistill.inference.model_argument import ModelArgument
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import general_kl, measuring
+from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
 from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
@@ -123,6 +124,10 @@ class Comparison:
     reference_model: str | None = None
     """The model whose sampled answers are the references, if the domain rows have none."""
     lengths: SampledLengths = NO_LENGTHS
+    abilities: AbilityRows = NO_ABILITIES
+    """The prompts that are fitted and trained on beside the general ones."""
+    probes_s: float = 0.0
+    """The modeled duration of probing the returned model's abilities."""
 
     def sizes_at(self, effort: float) -> ComparisonSizes:
         """Choose the sizes for an effort, which is 1 without a time budget."""
@@ -131,7 +136,8 @@ class Comparison:
     @property
     def caveats(self) -> list[str]:
         """Sentences about what the rows and the length limits cannot show."""
-        return [*self.domain.caveats, *self.general.caveats, *self.lengths.caveats]
+        parts = (self.domain, self.general, self.lengths, self.abilities)
+        return [caveat for part in parts for caveat in part.caveats]
 
     @property
     def response_tokens(self) -> float:

@@ -8,6 +8,7 @@ from megadistill.pipelines.model_directory import place_model, remove_model
 from megadistill.pipelines.outcome import MODEL_DIR, REPORT_FILE, RESULTS_FILE, Example, Outcome
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
 from megadistill.pipelines.report import figures
+from megadistill.pipelines.report.abilities import ability_outcomes, ability_warnings
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.report.results_card import results_card
 from megadistill.pipelines.report.results_page import results_page
@@ -52,6 +53,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
     else:
         headlines = figures.difference_headlines(series)
         warnings = figures.unconfirmed_gain(series["domain"], findings.returned)
+    abilities = {} if findings.abilities is None else ability_outcomes(findings.abilities)
     caveats = list(findings.caveats)
     with suppress(ValueError):  # The results do not need the inputs, which may be gone by now.
         caveats += tokenizer_notes(workspace.config)
@@ -66,7 +68,12 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         featured=featured,
         metrics={name: one.metric for name, one in series.items()},
         headlines=headlines,
-        warnings=(*warnings, *figures.regressions(series, findings.returned)),
+        abilities=abilities,
+        warnings=(
+            *warnings,
+            *figures.regressions(series, findings.returned),
+            *ability_warnings(abilities),
+        ),
         caveats=tuple(caveats),
         choices=findings.choices,
         candidates=findings.candidates,

@@ -12,6 +12,7 @@ from megadistill.fitting.answers import answer_shards, with_answers
 from megadistill.fitting.calibration import (
     ANSWER_TOKENS,
     ANSWERED_SHARE,
+    GROUP_FILL,
     SAMPLED_FILL,
     Calibration,
     choose_rows,
@@ -23,6 +24,7 @@ from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
 from megadistill.pipelines.comparison import NO_LENGTHS, Comparison
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
@@ -91,19 +93,31 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
     on_all_ranks(work.run, arguments.gpus)
 
 
-def fit_tokens(machine: Machine, effort: float, lengths: SampledLengths = NO_LENGTHS) -> int:
+def fit_tokens(
+    machine: Machine,
+    effort: float,
+    lengths: SampledLengths = NO_LENGTHS,
+    abilities: AbilityRows = NO_ABILITIES,
+) -> int:
     """Return the calibration tokens per model for an effort, which is 1 without a time budget.
 
     Thoughts make each answer longer, so more tokens are needed to cover as many kinds of prompts.
+    The tokens of `abilities` are additional, unless time or memory is short.
     """
     growth = _answer_tokens(machine, lengths) / ANSWER_TOKENS[machine.on_gpu]
     factor = math.sqrt(effort) * min(max(math.sqrt(growth), 1), MAX_THOUGHT_FACTOR)
-    factor = min(max(factor, TOKEN_FACTORS[0]), TOKEN_FACTORS[1])
+    added = size_factor(abilities)
+    factor = max(added * min(factor, TOKEN_FACTORS[1]), TOKEN_FACTORS[0])
     default = default_tokens(machine.student)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
     while factor > 1 and fit_host_bytes(machine, factor * default) > limit:
         factor = max(1, 0.9 * factor)
-    return round(factor * default)
+    return round(factor * default / added)
+
+
+def size_factor(abilities: AbilityRows) -> float:
+    """Return the factor by which the prompts for abilities raise the tokens of both models."""
+    return 1 + abilities.token_share / 2
 
 
 def fit_host_bytes(machine: Machine, tokens: float) -> float:
@@ -114,8 +128,7 @@ def fit_host_bytes(machine: Machine, tokens: float) -> float:
 
 def _answer_tokens(machine: Machine, lengths: SampledLengths) -> int:
     """Return the part of an answer that is read. It reaches beyond most thoughts."""
-    room = max(lengths.domain.usual, lengths.general.usual)
-    return min(ANSWER_TOKENS[machine.on_gpu] + room, machine.max_context // 2)
+    return min(ANSWER_TOKENS[machine.on_gpu] + lengths.usual_thought, machine.max_context // 2)
 
 
 def summary_of(stage: ShardedStage) -> FitSummary:
@@ -188,14 +201,25 @@ class Fits:
         unanswered = 1 if self._samples_answers else domain.num_unanswered / domain.train.count
         share = ANSWERED_SHARE + unanswered
         count = math.ceil(share * self.tokens / lengths.response / machine.workers)
-        return machine.shards_s(1, machine.generation_s(count, lengths))
+        return machine.shards_s(1, machine.generation_s(count, lengths) + self._abilities_s(limit))
 
     def round_s(self, number: int) -> float:
         """Estimate the duration of the round with this number, starting from 1."""
         machine = self.comparison.machine
         ranks = max(1, machine.config.cluster.gpus_per_node)
-        seconds = fit_seconds(machine.student, 2 * self.tokens, machine.hardware, ranks)
+        tokens = 2 * self.tokens * size_factor(self.comparison.abilities)
+        seconds = fit_seconds(machine.student, tokens, machine.hardware, ranks)
         return START_S + seconds * (1.0 if number == 1 else SECOND_ROUND_COST)
+
+    def _abilities_s(self, limit: int) -> float:
+        """Estimate one engine's time for the answers to the abilities' rows and spare rows."""
+        machine = self.comparison.machine
+        abilities = self.comparison.abilities
+        lengths = Lengths(prompt=abilities.mean_tokens, response=GROUP_FILL * limit, longest=limit)
+        tokens = self.rounds * abilities.token_share * self.tokens / machine.workers
+        return machine.generation_s(
+            math.ceil(tokens / (lengths.prompt + lengths.response)), lengths
+        )
 
     @property
     def _engines(self) -> Engines:
@@ -220,7 +244,8 @@ class Fits:
         comparison = self.comparison
         config = comparison.workspace.config
         answer_tokens = self._engines.answer_tokens
-        version = content_hash([self._hashes, self.tokens, self.rounds, answer_tokens])[:8]
+        names = [file.name for file in comparison.abilities.files]
+        version = content_hash([self._hashes, self.tokens, self.rounds, answer_tokens, *names])[:8]
         file = comparison.workspace.data / f"calibration-{version}.json"
         if not file.exists():
             domain = FileSource(path=str(comparison.domain.train.path))
@@ -241,5 +266,5 @@ class Fits:
                 enable_thinking=config.enable_thinking,
                 date=config.date,
             )
-            choose_rows(settings).write(file)
+            choose_rows(settings, comparison.abilities.groups(self.tokens)).write(file)
         return file

@@ -7,6 +7,7 @@ import statistics
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from megadistill.config.data import FileSource
@@ -66,6 +67,8 @@ class SampledLengths:
 
     domain: Thoughts = Thoughts()
     general: Thoughts = Thoughts()
+    reasoning: Thoughts = Thoughts()
+    """The base model's thoughts on reasoning problems. It may not think on ordinary prompts."""
     answer_limit: int = 0
     """The room that the models' domain answers need after their thoughts."""
     response_mean: float = 0.0
@@ -75,6 +78,11 @@ class SampledLengths:
     """
     caveats: tuple[str, ...] = ()
 
+    @property
+    def usual_thought(self) -> int:
+        """The room for the thought in a response that is fitted or trained on."""
+        return max(self.domain.usual, self.general.usual, self.reasoning.usual)
+
 
 def stored_lengths(workspace: Workspace) -> SampledLengths:
     """Return the result of `sample_lengths`."""
@@ -82,10 +90,18 @@ def stored_lengths(workspace: Workspace) -> SampledLengths:
 
 
 def sample_lengths(
-    workspace: Workspace, machine: Machine, domain: Domain, general: Domain, later_s: float
+    workspace: Workspace,
+    machine: Machine,
+    domain: Domain,
+    general: Domain,
+    later_s: float,
+    reasoning: Path | None = None,
 ) -> Generator[Phase, None, SampledLengths]:
-    """Let each model answer a few validation rows. Raises `ValueError` if most thoughts are cut."""
-    probe = _Probe(workspace, machine, domain, general)
+    """Let each model answer a few validation rows. Raises `ValueError` if most thoughts are cut.
+
+    `reasoning` is a file of further prompts for the base model.
+    """
+    probe = _Probe(workspace, machine, domain, general, reasoning)
     if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
         yield Phase(TITLE, [], probe.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
@@ -100,7 +116,8 @@ def sample_lengths(
         }
         lengths = probe.lengths(responses)
         workspace.store(LENGTHS, lengths)
-        for kind, thoughts in (("domain", lengths.domain), ("general", lengths.general)):
+        for kind in ("domain", "general", "reasoning"):
+            thoughts = getattr(lengths, kind)
             if thoughts.mean:
                 say(
                     f"  Thoughts on {kind} prompts have about {thoughts.mean:,.0f} tokens, and get "
@@ -121,7 +138,14 @@ def assumed_lengths(workspace: Workspace, machine: Machine, domain: Domain) -> S
 class _Probe:
     """The shards that sample the answers, and the limits that follow from them."""
 
-    def __init__(self, workspace: Workspace, machine: Machine, domain: Domain, general: Domain):
+    def __init__(
+        self,
+        workspace: Workspace,
+        machine: Machine,
+        domain: Domain,
+        general: Domain,
+        reasoning: Path | None,
+    ):
         config = self._config = workspace.config
         self._machine = machine
         self._domain = domain
@@ -134,9 +158,13 @@ class _Probe:
         # Token F1 can rank models by the start of their answers. The other metrics need the end.
         kind = domain.metric.kind if domain.has_answers and domain.metric else "token_f1"
         self._whole = {"specialist": kind != "token_f1", "base": kind in EXTRACTING_METRICS}
-        self.shards = {"base": self._shard("base", config.base, domain=domain, general=general)}
+        files = {"domain": domain.validation.path}
+        others = {"general": general.validation.path}
+        if reasoning is not None:
+            others["reasoning"] = reasoning
+        self.shards = {"base": self._shard("base", config.base, files | others)}
         if isinstance(config, RecoverConfig):
-            self.shards["specialist"] = self._shard("specialist", config.specialist, domain=domain)
+            self.shards["specialist"] = self._shard("specialist", config.specialist, files)
 
     @property
     def seconds(self) -> float:
@@ -162,6 +190,7 @@ class _Probe:
         return SampledLengths(
             domain=self._with_references(self._thoughts(list(on_domain.values()))),
             general=self._thoughts([on_general]),
+            reasoning=self._thoughts([responses["base"].get("reasoning", ())]),
             answer_limit=max(
                 self._answer_limit(answers) * self._whole[role]
                 for role, answers in on_domain.items()
@@ -170,15 +199,15 @@ class _Probe:
             caveats=(f"{caveat} Its domain score is too low.",) if caveat else (),
         )
 
-    def _shard(self, role: str, path: str, **sets: Domain) -> Shard[Any]:
+    def _shard(self, role: str, path: str, files: Mapping[str, Path]) -> Shard[Any]:
         prompts = {
             name: Prompts(
-                file=KnownFile.of(rows.validation.path),
+                file=KnownFile.of(file),
                 count=ROWS[self._machine.on_gpu],
                 max_tokens=self._thought_cap + self._answer_cap,
                 thought_tokens=self._thought_cap,
             )
-            for name, rows in sets.items()
+            for name, file in files.items()
         }
         context = self._prompt_tokens + self._thought_cap + self._answer_cap + 1
         served = self._machine.served(path, context)

@@ -1,13 +1,16 @@
 """The result of `recover` or `specialize`, which is also stored as `results.json`."""
 
 import textwrap
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal
 
 from pydantic import ConfigDict, TypeAdapter, with_config
 
+from megadistill.diagnosis import table
+from megadistill.diagnosis.results import AbilityResult, Diagnosis
+from megadistill.evaluate.abilities import PROVENANCE
 from megadistill.pipelines.measurement import Answer
 from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.support.atomic import write_atomic
@@ -21,6 +24,7 @@ WIDTH = 100
 """Number of columns of the summary's sentences and answers."""
 METHOD_TITLES = {"fit": "The fit", "raft": "RAFT", "sft": "SFT"}
 """The models that `specialize` makes, as the subject of a sentence."""
+ABILITY_HEADS = ("Ability", "Base", "Specialist", "Returned", "Regained", "Before", "After")
 
 Unit = Literal["fraction", "nats", "ratio", "fraction_difference", "nats_difference"]
 _FORMATS: Mapping[Unit, tuple[int, str, str]] = {
@@ -93,6 +97,40 @@ class Example:
     answers: Mapping[str, Answer]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbilityOutcome:
+    """One ability before and after a recovery. A score is None if the model was not asked."""
+
+    title: str
+    base: float | None
+    specialist: float | None
+    returned: float | None
+    regained: Figure
+    """(returned - specialist) / (base - specialist), if the specialist shows a loss."""
+    has_prompts: bool
+    """Whether prompts for it were added to the fit and to distillation."""
+    before: AbilityResult
+    """The specialist, compared with the base model."""
+    after: AbilityResult | None
+    """The returned model, compared with the base model."""
+    against_specialist: AbilityResult | None
+    """The returned model, compared with the specialist."""
+
+    @property
+    def is_still_lost(self) -> bool:
+        return self.after is not None and self.after.verdict == "lost"
+
+    @property
+    def cells(self) -> list[str]:
+        """Its row of the table, in the order of `ABILITY_HEADS`."""
+        return [
+            self.title,
+            *map(table.score_text, (self.base, self.specialist, self.returned)),
+            "-" if self.regained.value is None else str(self.regained),
+            *(table.VERDICTS[one.verdict] if one else "-" for one in (self.before, self.after)),
+        ]
+
+
 @with_config(ConfigDict(ser_json_inf_nan="strings"))  # A trial that diverged has no finite KL.
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outcome:
@@ -119,8 +157,10 @@ class Outcome:
     For `specialize`, they are the fit minus SFT (`fit_domain_difference`, ...) and RAFT minus SFT
     (`domain_difference`, `general_kl_difference`, ...).
     """
+    abilities: Mapping[str, AbilityOutcome] = field(default_factory=dict)
+    """The results of `recover` on each probed ability, by a name such as `tool_calls`."""
     warnings: tuple[str, ...] = ()
-    """Test results that contradict the validation results."""
+    """Test results that contradict the validation results, and abilities that are still lost."""
     caveats: tuple[str, ...] = ()
     choices: tuple[Choice, ...] = ()
     candidates: tuple[Candidate, ...] = ()
@@ -152,11 +192,35 @@ class Outcome:
             [_wrapped(self.verdict), *(_wrapped(f"Warning: {text}") for text in self.warnings)],
             list(self._table_lines()),
             list(self._headline_lines()),
+            [*aligned(self.ability_table), *map(_wrapped, self.ability_notes)],
             *(list(self._example_lines(example)) for example in self._short_examples()),
             [_wrapped(f"Note: {text}") for text in self.caveats],
             list(self._path_lines()),
         ]
         return terminal_text("\n\n".join("\n".join(lines) for lines in sections if lines))
+
+    @property
+    def ability_table(self) -> list[Sequence[str]]:
+        """The header and the rows of the table of abilities, or nothing if none were probed."""
+        rows = [one.cells for one in self.abilities.values()]
+        return [ABILITY_HEADS, *rows] if rows else []
+
+    @property
+    def ability_notes(self) -> list[str]:
+        """The sentences that explain that table."""
+        if not self.abilities:
+            return []
+        before = Diagnosis(abilities={name: one.before for name, one in self.abilities.items()})
+        after = Diagnosis(
+            abilities={name: one.after for name, one in self.abilities.items() if one.after}
+        )
+        items = max(one.items for one in before.abilities.values())
+        legend = (
+            f"Scores are percentages of {items} items. Before and After compare the specialist and "
+            f"the returned model with the base model. {PROVENANCE}"
+        )
+        notes = [legend, *table.notes(before), *table.notes(after), table.caveat(after)]
+        return list(dict.fromkeys(filter(None, notes)))
 
     def _path_lines(self) -> Iterator[str]:
         yield f"Model:  {self.model_dir or 'none'}"
@@ -177,9 +241,7 @@ class Outcome:
         for key in self.models:
             name = f"{key} *" if key == self.returned else key
             rows.append([name, *(str(metric.figures.get(key, "n/a")) for metric in metrics)])
-        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-        for row in rows:
-            yield "  ".join(map(str.ljust, row, widths)).rstrip()
+        yield from aligned(rows)
         scopes = "; ".join(f"{metric.title}: {metric.scope}" for metric in metrics)
         returned = "* Returned. " if self.returned else ""
         yield _wrapped(f"{returned}Brackets are 95% confidence intervals. {scopes}.")
@@ -218,6 +280,12 @@ def best_model_setting(method: str) -> str:
 def short_title(method: str) -> str:
     """Name a model of `specialize` in a heading."""
     return "Fit" if method == "fit" else method.upper()
+
+
+def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Lay out the cells of a table as lines of text."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
 def _wrapped(text: str) -> str:

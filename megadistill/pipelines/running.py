@@ -102,7 +102,8 @@ def _is_up_to_date(config: PipelineConfig, record: InputsRecord) -> bool:
     """Return whether the work is finished, and no config in it has been edited since."""
     results = config.root / RESULTS_FILE
     revisable = config.model_dump(mode="json", include=set(REVISABLE))
-    if not results.exists() or not revisable.items() <= record.settings.items():
+    is_revised = any(revisable.get(key) != record.settings.get(key) for key in REVISABLE)
+    if is_revised or not results.exists():
         return False
     if record.settings["output"] != config.output:
         return True  # Copying may have changed the times, and a copy cannot be resumed.

@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoTokenizer
 
 from megadistill.convert.model_card import TEXT_ONLY
 from megadistill.convert.tensor_names import is_encoder
+from megadistill.fitting.rounds import calibration_of
 from megadistill.pipelines.outcome import Outcome
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.hugging_face import read_model
@@ -103,6 +104,19 @@ def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
     assert any(token in caveat for caveat in outcome.caveats for token in (ADDED, "think>"))
 
 
+def assert_abilities_are_covered(outcome, output):
+    """Check that three models were probed, and that the named ability was fitted and trained on."""
+    assert len(list(output.glob("stages/*abilities/shards/*/done.json"))) == 3
+    ability = outcome.abilities["multi_turn"]
+    assert (ability.base, ability.specialist, ability.returned) == (0, 0, 0)
+    assert ability.has_prompts
+    assert ability.title in outcome.report.read_text()
+    (work,) = output.glob("stages/fit-1/shards/*/output")
+    (group,) = calibration_of(work).teachers[-1].groups
+    assert max(len(row.token_ids) - row.prompt_length for row in group.rows) == 31
+    assert "abilities/" in (output / "runs/distill/metrics.jsonl").read_text()
+
+
 @pytest.mark.timeout(1200)
 def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_path):
     base = make_base()
@@ -121,12 +135,12 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         *(sys.executable, "-m", "megadistill", "recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
+        *("probes=5", "abilities=[multi_turn]"),
     ]
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     assert finished.returncode == 0, finished.stdout + finished.stderr
 
     outcome = Outcome.read(output)
-    assert outcome.report.exists()
     assert outcome.returned == "recovered"
     names = [candidate.name for candidate in outcome.candidates]
     assert names == ["base", "average-50", "fit-1", "specialist", "fit-2", "distilled"]
@@ -134,6 +148,7 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
     returned = read_model(outcome.model_dir)
     assert_like_the_specialist(outcome, returned, specialist, tokenizer)
+    assert_abilities_are_covered(outcome, output)
     distilled = outcome.candidates[-1]
     assert distilled.general_kl < 0.25 * outcome.candidates[names.index("specialist")].general_kl
     assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]

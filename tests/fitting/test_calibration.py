@@ -4,10 +4,11 @@ import pytest
 from transformers import AutoTokenizer
 
 from megadistill.api.fitting import fit_config, with_inputs
+from megadistill.config.data import FileSource
 from megadistill.config.inference import EngineConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.fitting import answers
-from megadistill.fitting.calibration import Calibration, choose_rows
+from megadistill.fitting.calibration import Calibration, PromptGroup, choose_rows
 from megadistill.fitting.rows import num_distinct_tokens
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.verify.small_run import WORDS
@@ -16,14 +17,14 @@ from tests.fitting.chat_models import packaged_rows, questions, write_rows
 
 @pytest.fixture
 def choose(chat):
-    def chosen(domain=chat.domain, overrides=(), general=None, **settings):
+    def chosen(domain=chat.domain, overrides=(), general=None, groups=(), **settings):
         defaults = {"base": str(chat.base), "target": "fit", "gpus": 0, "tokens": 1000, "rounds": 2}
         general = general and {"kind": "file", "path": str(general)}
         settings = (
             defaults | {"answer_tokens": 8, "general_weight": 1, "general": general} | settings
         )
         config = fit_config([str(chat.specialist)], [str(domain)], settings, overrides)
-        return choose_rows(with_inputs(config))
+        return choose_rows(with_inputs(config), groups)
 
     return chosen
 
@@ -121,7 +122,10 @@ def test_a_domain_file_with_few_rows_gets_a_warning(choose, tmp_path, caplog):
 def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_path, monkeypatch):
     monkeypatch.setattr(answers, "MIN_PART", 2)
     file = write_rows(tmp_path / "mixed.jsonl", questions(2) + questions(9, answered=False)[2:])
-    choose(file).write(tmp_path / "prompts.json")
+    monkeypatch.setattr(answers, "GROUP_SPARE_TOKENS", 4)
+    added = write_rows(tmp_path / "group.jsonl", questions(40, WORDS[100:], answered=False))
+    groups = [PromptGroup(source=FileSource(path=str(added)), tokens=n) for n in (60, 120)]
+    choose(file, groups=groups).write(tmp_path / "prompts.json")
     before = Calibration.read(tmp_path / "prompts.json")
     assert (len(before.teachers[0].rows), len(before.teachers[0].unanswered)) == (2, 7)
     shards = answers.answer_shards(tmp_path / "prompts.json", EngineConfig(), engines=4, gpu=False)
@@ -133,6 +137,9 @@ def test_rows_without_answers_get_those_of_their_own_model(choose, asked, tmp_pa
         assert new.unanswered == ()
         answered = [row.token_ids + row.token_ids[::-1][:8][:-1] for row in old.unanswered]
         assert [row.token_ids for row in new.rows] == [row.token_ids for row in old.rows] + answered
+    for old, new in zip(before.teachers[1].groups, after.teachers[1].groups, strict=True):
+        answered = [row.token_ids + row.token_ids[::-1][:3] for row in old.rows]
+        assert [row.token_ids for row in new.rows] == answered != []
 
 
 def test_the_packaged_prompts_are_distinct_and_end_with_the_users_turn():

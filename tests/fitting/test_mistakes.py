@@ -1,11 +1,13 @@
 """Finding the rows that a fitted model gets wrong."""
 
+from dataclasses import replace
+
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
 from megadistill.fitting import mistakes
-from megadistill.fitting.calibration import CalibrationRows
+from megadistill.fitting.calibration import CalibrationRows, SpareGroup
 from megadistill.fitting.mistakes import largest_divergences, with_wrong_rows
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import TokenRow, num_distinct_tokens
@@ -57,3 +59,11 @@ def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):
         assert counts == [8, 3]
         assert grown.rows == (*teacher.rows, *added)
         assert grown.spare == later
+
+    # A group's rows get their place even if the others are worse.
+    group = SpareGroup(rows=(worst_first[-1], *later), tokens=1)
+    teacher = replace(teacher, spare=tuple(worst_first[:2]), groups=(group,))
+    grown, *counts = with_wrong_rows(teacher, model, tokens, Ranks())
+    assert counts == [3, 3]
+    assert grown.rows == (*teacher.rows, worst_first[0], worst_first[-1])
+    assert grown.groups[0].rows == later

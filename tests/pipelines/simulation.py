@@ -11,6 +11,8 @@ from pydantic import TypeAdapter
 
 from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
+from megadistill.diagnosis.probing import probe_model
+from megadistill.diagnosis.results import ProbeScores, ScoredAnswer, write_scores
 from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
 from megadistill.launch.workflow.run_stage import Gang
@@ -100,10 +102,11 @@ def returned_path(findings):
 
 
 def write_probe(arguments, output, thoughts=(), answer_tokens=2):
-    """Write a probe's answers. `thoughts` maps a model's role to the lengths of its thoughts."""
-    lengths = dict(thoughts).get(arguments.model.name, [0])
+    """Write a probe's answers. `thoughts` maps a model or a set of prompts to thought lengths."""
+    thoughts = dict(thoughts)
     responses = {}
     for name, prompts in arguments.prompts.items():
+        lengths = thoughts.get(name, thoughts.get(arguments.model.name, [0]))
         limit = prompts.max_tokens
         responses[name] = [
             {
@@ -132,6 +135,8 @@ class Simulation:
     merge_problem: str | None = None
     fallbacks: dict = field(default_factory=dict)
     thoughts: dict = field(default_factory=dict)
+    abilities: dict = field(default_factory=dict)
+    """An ability -> the scores of the base model, the specialist and any other. The default is 1."""
     answer_tokens: int = 2
     stop: str | None = None
     """The stage in whose middle the work is interrupted."""
@@ -143,13 +148,15 @@ class Simulation:
     runs: dict = field(default_factory=dict)
     fitted: list = field(default_factory=list)
     measured: list = field(default_factory=list)
+    probed: list = field(default_factory=list)
     seconds: float = 0.0
 
     def spent_s(self):
         return self.seconds
 
     def run(self):
-        config = parse(RecoverConfig, {"date": "2026-01-01", "ifeval": 0} | self.settings)
+        defaults = {"date": "2026-01-01", "ifeval": 0, "probes": 0}
+        config = parse(RecoverConfig, defaults | self.settings)
         self.workspace = workspace = Workspace(config)
         if config.on_gpu:
             return self._drive(recover_program(workspace, self))
@@ -216,13 +223,28 @@ class Simulation:
             write_probe(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function in (measuring.measure, general_kl.measure_kl):
             self._measure(arguments, output)
+        elif shard.function is probe_model:
+            self._probe_abilities(arguments, output)
         elif shard.function is fits.fit_round:
             self._fit(arguments, output)
         elif shard.function is fit_answers.answer:
             (output / fit_answers.RESULT).write_text("{}")
         elif "choos" in shard.entry:
-            for directory in (output, output.parents[4]):
-                self._write_prompts(directory)
+            self._write_prompts(output)
+            self._write_prompts(output.parents[4])
+
+    def _probe_abilities(self, arguments, output):
+        self.probed.append(arguments)
+        column = {"base": 0, "specialist": 1}.get(Path(arguments.model.path).name, 2)
+        scores = {}
+        for probe in arguments.probes:
+            right = round(probe.limit * self.abilities.get(probe.name, (1, 1, 1))[column])
+            answers = tuple(
+                ScoredAnswer(item=str(n), prompt="q", text="a", value=float(n < right))
+                for n in range(probe.limit)
+            )
+            scores[probe.name] = ProbeScores(title=probe.title, floor=probe.floor, answers=answers)
+        write_scores(output, scores)
 
     def _fit(self, arguments, output):
         self.fitted.append(arguments)

@@ -266,6 +266,8 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     assert run_cli(f"{command} --gpus 8 cluster.gpu_type=h100") == 0
     text = capsys.readouterr().out
     assert "8 x h100 (80 GB)" in text
+    assert re.search(r"(?s)probed with 240 items.*\n  diagnose +\d", text)
+    command += " probes=0"
     assert re.search(
         r"(?s)room for 4,000.*all weights.*train .*total.*disk, at most +3\d\d\.", text
     )

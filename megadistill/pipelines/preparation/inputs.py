@@ -70,7 +70,7 @@ def pipeline_config(kind: type[Kind], request: PipelineRequest) -> Kind:
     for key, value in request.settings.items():
         if value is not None:
             _set(tree, key, os.fspath(value) if isinstance(value, os.PathLike) else value)
-    tree = _placed(tree, request)
+    tree = placed(tree, request)
     _require_domain(kind, tree)
     defaults = {"base", "output"} if issubclass(kind, RecoverConfig) else {"output"}
     defaults -= tree.keys()  # They follow from the other settings, which are validated first.
@@ -84,7 +84,7 @@ def pipeline_config(kind: type[Kind], request: PipelineRequest) -> Kind:
             say(f"Using {tree['base']} as the base model, from {origin}. Change it with --base.")
         tree["specialist"] = with_adapter_base(tree["specialist"], tree["base"])
     if "output" not in tree:
-        tree["output"] = f"runs/{command_of(kind)}_{_default_name(tree)}"
+        tree["output"] = f"runs/{command_of(kind)}_{default_name(tree)}"
     tree["output"] = _absolute(tree["output"])
     return parse(kind, tree)
 
@@ -123,7 +123,7 @@ def _set(tree: Tree, key: str, value: object) -> None:
     tree[name] = value
 
 
-def _placed(tree: Tree, request: PipelineRequest) -> Tree:
+def placed(tree: Tree, request: PipelineRequest) -> Tree:
     """Apply the placement and the overrides, and decide on Slurm and the number of GPUs."""
     placement = request.placement
     if placement.local and (placement.nodes or 1) > 1:
@@ -196,7 +196,7 @@ def _absolute(path: str) -> str:
     return os.path.abspath(resolve_path(path))  # noqa: PTH100 - keeps symbolic links
 
 
-def _default_name(tree: Tree) -> str:
+def default_name(tree: Tree) -> str:
     """Name the output after the specialist, or else after the data."""
     if "specialist" in tree:
         model = split_adapter_name(tree["specialist"])[0]

@@ -85,7 +85,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         steps = round(STEPS[machine.on_gpu] * effort / length_cost)
         plan = FitPlan(
             sizes=sizes,
-            tokens=fit_tokens(machine, effort, comparison.lengths),
+            tokens=fit_tokens(machine, effort, comparison.lengths, comparison.abilities),
             batch=batch,
             layout=layout(batch),
             steps=config.steps or (steps if effort >= TRAINING_EFFORT else 0),
@@ -145,11 +145,11 @@ def _with_larger_fit(
 ) -> FitPlan:
     """Spend the time that is too short for a second round on more tokens for the first."""
     sized = replace(comparison, sizes=plan.sizes)
+    max_tokens = fit_tokens(comparison.machine, math.inf, abilities=comparison.abilities)
     while True:
         larger = replace(plan, tokens=math.ceil(TOKEN_STEP * plan.tokens))
         larger = replace(larger, seconds=_seconds(config, sized, larger, effort=0.0))
-        is_large = larger.tokens > fit_tokens(comparison.machine, math.inf)
-        if is_large or larger.budgeted_s > FILLED_SHARE * budget_s:
+        if larger.tokens > max_tokens or larger.budgeted_s > FILLED_SHARE * budget_s:
             return plan
         plan = larger
 
@@ -177,5 +177,5 @@ def _seconds(
         "validate training": bool(training_s) * one_model_s,
         "blend": 0.0,
         "validate blends": 0.0,
-        "test": comparison.measure_s(TESTED_MODELS, "test") + benchmarks_s,
+        "test": comparison.measure_s(TESTED_MODELS, "test") + benchmarks_s + comparison.probes_s,
     }

@@ -1,4 +1,4 @@
-"""`megadistill recover`: read the inputs, find candidates by one of the methods, and test the best.
+"""`megadistill recover`: diagnose the inputs, find candidates by some method, and test the best.
 
 Each choice is made from stored results, so running the program again repeats the choices and skips
 the finished phases.
@@ -15,6 +15,7 @@ from megadistill.pipelines.preparation.model_pair import fit_problem, with_compa
 from megadistill.pipelines.recover import fitting as recover_fitting
 from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.recover import training as recover_training
+from megadistill.pipelines.recover.abilities import diagnose
 from megadistill.pipelines.replanning import current_machine, needs_plan
 from megadistill.pipelines.report.findings import Findings
 from megadistill.pipelines.resources import check_resources, recovery_needs
@@ -27,6 +28,7 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
     config = workspace.config
     assert isinstance(config, RecoverConfig)
     comparison = yield from read_inputs(config, workspace)
+    comparison = yield from diagnose(config, comparison, recover_inputs.unplanned_s(config))
     if _fits_first(config, workspace):
         problem = fit_problem(comparison.machine.student, comparison.machine.base)
         if problem is None:

@@ -8,14 +8,19 @@ from datetime import timedelta
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines.comparison import Comparison, ComparisonSizes
+from megadistill.pipelines.fits import size_factor
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Fit, Machine, gpu_of, probe
 from megadistill.pipelines.preparation.domain import FEW_ROWS, Domain, prepare_domain
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.recover import fit_plan as recover_fit_plan
 from megadistill.pipelines.recover import training_plan as recover_plan
+from megadistill.pipelines.recover.abilities import prompted, titles
+from megadistill.pipelines.recover.ability_files import write_ability_rows
+from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.recover.prompts import general_rows
 from megadistill.pipelines.recover.texts import overrun
 from megadistill.pipelines.replanning import site_of
@@ -34,6 +39,8 @@ WIDTH = 38
 """The width of the column of labels."""
 EXCERPT = 200
 """The characters that are shown of each end of a long message."""
+SAMPLE_ROWS = 16
+"""The prompts per ability from which their lengths are estimated."""
 
 
 def describe_recovery(config: RecoverConfig) -> list[str]:
@@ -47,18 +54,22 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         root = config.root
         config = config.model_copy(update={"output": folder})
         comparison = _comparison(config)
+        probes = Probes.budgeted(config, comparison).as_configured()
+        comparison = _with_abilities(probes)
+        diagnosis_s = probes.seconds(2)
         rows = list(_rows(comparison.domain))
         machine = comparison.machine
         layout: Fit | None
         if config.fits_first and fit_problem(machine.student, machine.base) is None:
-            plan = recover_fit_plan.make_plan(config, comparison, 0.0)
+            plan = recover_fit_plan.make_plan(config, comparison, diagnosis_s)
             layout = plan.layout if plan.steps else None
-            needs = fitting_needs(machine, plan.layout, plan.tokens)
+            tokens = round(plan.tokens * size_factor(comparison.abilities))
+            needs = fitting_needs(machine, plan.layout, tokens)
             seconds = plan.seconds
             budgeted_s = plan.budgeted_s
             choice = _training(config, plan.layout, has_time=bool(plan.steps))
         else:
-            training = recover_plan.make_plan(config, comparison, 0.0)
+            training = recover_plan.make_plan(config, comparison, diagnosis_s)
             layout = training.fit
             needs = training_needs(machine, training)
             seconds = training.seconds
@@ -66,12 +77,13 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             choice = _training(config, layout, has_time=True)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
-    warnings = filter(None, (overrun(config, budgeted_s), disk_problem(root, needs)))
+    warnings = filter(None, (overrun(config, diagnosis_s + budgeted_s), disk_problem(root, needs)))
     return [
         *_assumptions(comparison),
+        *_ability_lines(probes, comparison),
         choice,
         *rows,
-        *_times(seconds),
+        *_times({"diagnose": diagnosis_s, **seconds}),
         *_sizes(machine, needs, layout),
         *(f"\nWarning: {warning}" for warning in warnings),
     ]
@@ -103,6 +115,29 @@ def _comparison(config: RecoverConfig) -> Comparison:
         reference_model=None if domain.has_answers else config.specialist,
         lengths=lengths,
     )
+
+
+def _with_abilities(probes: Probes) -> Comparison:
+    """Add the prompts of the named abilities, or else of all that may turn out to be lost."""
+    comparison = probes.comparison
+    names = prompted(probes.config, None)
+    if probes.items and probes.config.abilities is None:
+        thinks = comparison.lengths.usual_thought > 0
+        names = [name for name, one in ABILITIES.items() if thinks or not one.needs_thinking]
+    rows = write_ability_rows(comparison.workspace, comparison.machine, names, SAMPLE_ROWS)
+    return replace(comparison, abilities=rows, probes_s=probes.seconds(1))
+
+
+def _ability_lines(probes: Probes, comparison: Comparison) -> Iterator[str]:
+    if not probes.items:
+        reason = "`probes` is 0" if probes.config.probes == 0 else "the budget is too short"
+        yield f"Abilities are not checked, because {reason}."
+    elif probes.config.abilities is None:
+        yield f"Each ability is probed with {probes.items} items, and is assumed to be lost."
+    else:
+        yield f"Each ability is probed with {probes.items} items."
+    if probes.config.abilities:
+        yield f"Prompts are added for: {titles(comparison.abilities) or 'none'}."
 
 
 def _assumptions(comparison: Comparison) -> Iterator[str]:

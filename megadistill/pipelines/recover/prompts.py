@@ -28,6 +28,7 @@ from megadistill.pipelines.preparation.domain import (
     prepare_domain,
     prepare_general,
 )
+from megadistill.pipelines.recover.abilities import reasoning_prompts
 from megadistill.pipelines.recover.training_plan import (
     CANDIDATES_PER_PROMPT,
     PROMPT_TOKENS,
@@ -114,7 +115,9 @@ def domain_rows(
             wanted_rows=FEW_ROWS if config.fits_first else WANTED_ROWS,
         ),
     )
-    yield from sample_lengths(workspace, machine, domain, general_rows(workspace), later_s)
+    general = general_rows(workspace)
+    reasoning = reasoning_prompts(config, workspace, machine)
+    yield from sample_lengths(workspace, machine, domain, general, later_s, reasoning)
     if not domain.has_answers:
         domain = yield from _with_sampled_answers(config, workspace, machine, domain, later_s)
         caveats = [text for text in caveats if text != MAYBE_SEEN] + [NO_ANSWERS]

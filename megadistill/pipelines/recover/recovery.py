@@ -18,6 +18,7 @@ from megadistill.pipelines.comparison import Comparison, measurements
 from megadistill.pipelines.machine import shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.pruning import delete_weights, is_deleted, note_models
+from megadistill.pipelines.recover import abilities
 from megadistill.pipelines.recover import texts as recover_texts
 from megadistill.pipelines.recover.training_plan import BLEND_SHARES, merge_s
 from megadistill.pipelines.replanning import site_caveats
@@ -123,9 +124,14 @@ class Recovery:
         paths = {key: one.path for key, one in tested.items()}
         stage = self.comparison.measure_stage("test", paths, "test")
         benchmarks, benchmark_results = self.comparison.benchmark_stages(paths)
-        yield self.timeline.phase("test", "Testing", [stage, *benchmarks])
+        probes, probe_results = abilities.final_stages(
+            self.config, self.comparison, returned and paths[returned]
+        )
+        yield self.timeline.phase("test", "Testing", [stage, *benchmarks, *probes])
         results = measurements(stage, paths)
         caveats = [*self.caveats, *site_caveats(self.workspace)]
+        if (scores := probe_results()) is None:
+            caveats.insert(0, abilities.unchecked(self.config))
         caveats += recover_texts.thought_caveats(results, tested, self.comparison)
         if returned is not None:
             caveats += recover_texts.limit_caveats(criteria, tested[returned], self.comparison)
@@ -148,7 +154,11 @@ class Recovery:
             candidates=tuple(self.candidates.values()),
             min_domain_score=criteria.min_domain_score,
             benchmarks=benchmark_results(),
-            choices=tuple(self.choices),
+            abilities=scores,
+            choices=(
+                *self.choices,
+                *abilities.prompt_choices(self.config, self.comparison.abilities),
+            ),
             caveats=tuple(caveats),
             minutes=self.timeline.driver.spent_s() / 60,
         )

@@ -57,6 +57,8 @@ class BatchSizes:
     general: int
     domain: int
     response_tokens: int
+    abilities: int = 0
+    """The part of `general` that is prompts for lost abilities."""
 
     @property
     def alternating(self) -> int:
@@ -121,7 +123,7 @@ def make_plan(config: RecoverConfig, comparison: Comparison, spent_s: float) -> 
         length_cost = math.sqrt(batch.response_tokens / default.response_tokens)
         steps = config.steps or round((120 if machine.on_gpu else 48) * effort / length_cost)
         trial_steps = round(TRIAL_STEPS * math.sqrt(effort))
-        general_draws = batch.general * (steps + trial_steps)
+        general_draws = (batch.general - batch.abilities) * (steps + trial_steps)
         plan = TrainingPlan(
             sizes=sizes,
             shares=_shares(config, effort),
@@ -181,10 +183,11 @@ def recovery_tree(
     config: RecoverConfig, comparison: Comparison, batch: BatchSizes, general_prompts: Path
 ) -> dict[str, Any]:
     """Return the config of a run that starts from the specialist, without its optimizer."""
+    abilities = comparison.abilities
     tree = run_tree(
         comparison.machine,
         {"general": general_prompts, "domain": comparison.domain.train.path},
-        prompt_tokens=comparison.sizes.prompt_tokens,
+        prompt_tokens=max(comparison.sizes.prompt_tokens, abilities.longest),
         response_tokens=batch.response_tokens,
     )
     tree["student"] = {"path": config.specialist}
@@ -194,7 +197,12 @@ def recovery_tree(
     }
     general = {"pool": "general", "teacher": "general"}
     domain = {"pool": "domain", "teacher": "domain"}
+    pools = tree["data"]["pools"]
     if config.method == "camopd":
+        if batch.abilities:  # CaMOPD has one general branch, so its pool sets the proportions.
+            with general_prompts.open("rb") as lines:
+                limit = abilities.beside(sum(1 for _ in lines))
+            pools["general"]["sources"] += abilities.sources(limit)
         tree["batch"]["size"] = batch.alternating
         tree["algorithm"] = {
             "kind": "camopd",
@@ -204,13 +212,19 @@ def recovery_tree(
         }
         return tree
     tree["batch"]["size"] = batch.general + batch.domain
+    branches = {
+        "general": general | {"role": "recover"},
+        "domain": domain | {"role": "preserve", "scale": DOMAIN_SCALE},
+    }
+    shares = {"general": batch.general - batch.abilities, "domain": batch.domain}
+    if batch.abilities:
+        pools["abilities"] = {"sources": abilities.sources()}
+        branches["abilities"] = general | {"pool": "abilities", "role": "recover"}
+        shares["abilities"] = batch.abilities
     tree["algorithm"] = {
         "kind": "mopd",
-        "branches": {
-            "general": general | {"role": "recover"},
-            "domain": domain | {"role": "preserve", "scale": DOMAIN_SCALE},
-        },
-        "schedule": {"kind": "mixed", "shares": {"general": batch.general, "domain": batch.domain}},
+        "branches": branches,
+        "schedule": {"kind": "mixed", "shares": shares},
         "loss": {"kind": "jsd", "beta": 0.5},
     }
     return tree
@@ -241,16 +255,18 @@ def choose_batch(config: RecoverConfig, comparison: Comparison, effort: float) -
     if domain.answer_tokens.p95 <= 2 * tokens:
         tokens = max(tokens, domain.answer_tokens.p95 + 4)
     thoughts = comparison.lengths
-    room = max(thoughts.domain.usual, thoughts.general.usual)
+    room = thoughts.usual_thought
     tokens = min(config.max_tokens or room + tokens, machine.max_positions // 2)
     unused = min(max(room - thoughts.general.mean, 0), tokens / 2)
-    general = 128 if machine.on_gpu else 6
+    ordinary = 128 if machine.on_gpu else 6
+    abilities = comparison.abilities.beside(ordinary)
+    general = ordinary + abilities
     general_cost = 0.3 * PROMPT_TOKENS[machine.on_gpu] + 0.9 * (tokens - unused)
     domain_cost = domain.prompt_tokens.mean + min(comparison.response_tokens, tokens)
     domain_cost -= 0 if machine.on_gpu else domain.prefix_tokens
     ratio = min(max(general_cost / max(domain_cost, 1), 0.5), 4)
     rows = min(round(ratio * general), domain.train.count)
-    return BatchSizes(general=general, domain=rows, response_tokens=tokens)
+    return BatchSizes(general=general, domain=rows, response_tokens=tokens, abilities=abilities)
 
 
 def step_lengths(comparison: Comparison, batch: BatchSizes) -> Lengths:
@@ -261,7 +277,9 @@ def step_lengths(comparison: Comparison, batch: BatchSizes) -> Lengths:
     config = comparison.workspace.config
     if isinstance(config, RecoverConfig) and config.method == "camopd":
         share = (CYCLE - 1) / CYCLE
-    general_prompt = comparison.general.prompt_tokens.mean
+    added = batch.abilities / batch.general
+    general_prompt = (1 - added) * comparison.general.prompt_tokens.mean
+    general_prompt += added * comparison.abilities.mean_tokens
     return Lengths(
         prompt=share * general_prompt + (1 - share) * domain.prompt_tokens.mean,
         response=share * min(0.9 * limit, comparison.lengths.general.mean + 600)
@@ -335,5 +353,7 @@ def _seconds(config: RecoverConfig, comparison: Comparison, plan: TrainingPlan) 
     if config.method != "camopd":  # Blends may not be needed, but the budget must allow for them.
         seconds["blend"] = average_s * math.ceil(len(BLEND_SHARES) / machine.workers)
         seconds["validate blends"] = comparison.measure_s(len(BLEND_SHARES), "validation")
-    seconds["test"] = comparison.measure_s(4, "test") + comparison.benchmarks_s(4)
+    seconds["test"] = (
+        comparison.measure_s(4, "test") + comparison.benchmarks_s(4) + comparison.probes_s
+    )
     return seconds

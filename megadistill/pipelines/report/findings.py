@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from megadistill.diagnosis.results import ModelScores
 from megadistill.pipelines.measurement import Measurement
 
 CandidateKind = Literal[
@@ -45,6 +46,17 @@ class Tested:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AbilityScores:
+    """The answers to the ability probes, which played no part in the choice of a model."""
+
+    base: ModelScores
+    specialist: ModelScores
+    returned: ModelScores | None
+    prompted: tuple[str, ...] = ()
+    """The abilities for which prompts were added."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Choice:
     """A setting that the pipeline chose."""
 
@@ -76,6 +88,7 @@ class Findings:
     """The lowest validation score with which a candidate qualifies."""
     benchmarks: Path | None = None
     """The `results` directory of an evaluation whose systems are the keys of `tested`."""
+    abilities: AbilityScores | None = None
     choices: tuple[Choice, ...] = ()
     caveats: tuple[str, ...] = ()
     """Sentences about what the results cannot show."""

@@ -54,10 +54,12 @@ def results_card(config: PipelineConfig, outcome: Outcome) -> str:
         tables={
             "Results": _results_table(outcome),
             "Paired comparisons": [("Comparison", "Estimate", "Note"), *headlines],
+            "Abilities": outcome.ability_table,
             "Method": [("Setting", "Value", "Reason"), *choices],
         },
         notes={
             "Results": ["Brackets are 95% confidence intervals over the test items.", *meanings],
+            "Abilities": list(map(public, outcome.ability_notes)),
             # Every card has a section of its own for TEXT_ONLY.
             "Caveats": [public(text) for text in outcome.caveats if text != TEXT_ONLY],
         },

@@ -1,0 +1,91 @@
+"""The prompts that `recover` adds for lost abilities, and their share of the work."""
+
+import math
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from megadistill.config.data import FileSource
+from megadistill.fitting.calibration import PromptGroup
+from megadistill.pipelines.preparation.domain import TokenCounts
+
+TOKEN_WEIGHTS = {
+    "tool_calls": 4,
+    "no_tool_calls": 2,
+    "language": 3,
+    "long_context": 3,
+    "thinking": 3,
+}
+"""An ability's weight in the fit, unless it is 1. These have long rows, or no ordinary prompts."""
+ORDINARY_WEIGHT = 6
+MAX_SHARE = 1.5
+"""The most tokens that all abilities get, as a multiple of the ordinary general prompts'."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbilityFile:
+    """The prompts for one ability."""
+
+    name: str
+    path: Path
+    count: int
+    prompt_tokens: TokenCounts
+
+    @property
+    def weight(self) -> int:
+        return TOKEN_WEIGHTS.get(self.name, 1)
+
+
+@dataclass(frozen=True, slots=True)
+class AbilityRows:
+    """The prompts for all abilities. The default adds nothing."""
+
+    files: tuple[AbilityFile, ...] = ()
+    caveats: tuple[str, ...] = ()
+
+    @property
+    def count(self) -> int:
+        return sum(file.count for file in self.files)
+
+    @property
+    def token_share(self) -> float:
+        """Their tokens in the fit, as a multiple of the ordinary general prompts'."""
+        return min(sum(file.weight for file in self.files) / ORDINARY_WEIGHT, MAX_SHARE)
+
+    @property
+    def mean_tokens(self) -> float:
+        """The mean length of a prompt."""
+        return sum(file.prompt_tokens.mean * file.count / self.count for file in self.files)
+
+    @property
+    def longest(self) -> int:
+        """The length of the longest prompt, in tokens."""
+        return max((file.prompt_tokens.longest for file in self.files), default=0)
+
+    def beside(self, ordinary: int) -> int:
+        """Return the number of these prompts that training draws with `ordinary` general ones."""
+        return math.ceil(ordinary * self.token_share / MAX_SHARE)
+
+    def groups(self, tokens: int) -> list[PromptGroup]:
+        """Give each ability its budget in a fit whose ordinary general rows have `tokens`."""
+        total = sum(file.weight for file in self.files)
+        return [
+            PromptGroup(
+                source=FileSource(path=str(file.path)),
+                tokens=math.ceil(tokens * self.token_share * file.weight / total),
+            )
+            for file in self.files
+        ]
+
+    def sources(self, limit: int | None = None) -> list[dict[str, Any]]:
+        """Return the sources of a pool with all prompts, or with about `limit` of them."""
+        sources = []
+        for file in self.files:
+            source: dict[str, Any] = {"kind": "file", "path": str(file.path)}
+            if limit is not None:
+                source["limit"] = max(1, round(limit * file.count / self.count))
+            sources.append(source)
+        return sources
+
+
+NO_ABILITIES = AbilityRows()

@@ -1,0 +1,169 @@
+"""Finds the abilities that a specialist has lost, and later tests whether they are back."""
+
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.diagnosis import table
+from megadistill.diagnosis.comparison import compare
+from megadistill.diagnosis.results import AbilityResult, Diagnosis
+from megadistill.evaluate.abilities import ABILITIES
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.workflow.phases import Phase
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
+from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.lengths import LENGTHS, ROWS
+from megadistill.pipelines.machine import Machine
+from megadistill.pipelines.outcome import aligned
+from megadistill.pipelines.recover.ability_files import write_ability_rows, write_prompts
+from megadistill.pipelines.recover.probing import Probes, scores_of
+from megadistill.pipelines.replanning import PLANS
+from megadistill.pipelines.report.findings import AbilityScores, Choice
+from megadistill.pipelines.workspace import Workspace
+
+DECISION = "abilities"
+TITLE = "Checking which abilities the specialist has lost"
+CLEAR_DROP = 0.1
+"""The fraction of the base model's score whose loss earns prompts even if it is not significant."""
+COUNTERWEIGHTS = {"tool_calls": "no_tool_calls", "refusal": "over_refusal"}
+"""An ability -> the one whose prompts keep the model from overdoing it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AbilityPlan:
+    """What a recovery does about abilities. The defaults are for work that was planned without."""
+
+    default_items: int = 0
+    """The number of items in each probe, unless `probes` is set."""
+    diagnosis: Diagnosis | None = None
+    rows: AbilityRows = NO_ABILITIES
+
+
+def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Machine) -> Path | None:
+    """Write a few problems on which to measure the base model's thoughts, if that is needed."""
+    is_probed = config.probes != 0 and config.enable_thinking is not False
+    if not (is_probed or config.abilities) or any(map(workspace.has_decided, (LENGTHS, *PLANS))):
+        return None
+    name = "arithmetic" if config.enable_thinking is False else "thinking"
+    file, _ = write_prompts(machine, name, ROWS[machine.on_gpu], workspace.data / "reasoning.jsonl")
+    return file.path if file.count else None
+
+
+def diagnose(
+    config: RecoverConfig, comparison: Comparison, later_s: float
+) -> Generator[Phase, None, Comparison]:
+    """Probe both models, show the table, and add prompts for what the specialist has lost."""
+    workspace = comparison.workspace
+    if any(map(workspace.has_decided, (DECISION, *PLANS))):
+        plan = _stored_plan(workspace)
+        if plan.diagnosis is not None:  # On other hardware, the stage would be another.
+            yield Phase(TITLE, [], 0.0, later_s)
+    else:
+        budgeted = Probes.budgeted(config, comparison)
+        probes = budgeted.as_configured()
+        diagnosis = None
+        if probes.items:
+            stage = probes.inputs_stage()
+            seconds = probes.seconds(2)
+            if config.minutes is not None:
+                later_s = max(later_s - seconds, 0.0)
+            yield Phase(TITLE, [stage], seconds, later_s)
+            diagnosis = compare(*scores_of(stage), model_name="specialist")
+        rows = write_ability_rows(workspace, comparison.machine, prompted(config, diagnosis))
+        plan = AbilityPlan(default_items=budgeted.items, diagnosis=diagnosis, rows=rows)
+        workspace.store(DECISION, plan)
+    probes = _probes(config, comparison)
+    lines = [] if plan.diagnosis is None else _diagnosis_lines(plan.diagnosis)
+    if not probes.items:
+        lines.append(unchecked(config))
+    if plan.rows.files:
+        lines.append(f"Prompts are added for: {titles(plan.rows)}.")
+    for line in (*lines, *plan.rows.caveats):
+        say(f"  {line}")
+    return replace(comparison, abilities=plan.rows, probes_s=probes.seconds(1))
+
+
+def prompted(config: RecoverConfig, diagnosis: Diagnosis | None) -> list[str]:
+    """List the abilities that get prompts. A needless one costs only a little time."""
+    names: set[str] = set(config.abilities or ())
+    if config.abilities is None and diagnosis is not None:
+        names = {name for name, result in diagnosis.abilities.items() if _has_dropped(result)}
+        names |= {COUNTERWEIGHTS[name] for name in names & COUNTERWEIGHTS.keys()}
+    return [name for name in ABILITIES if name in names]
+
+
+def final_stages(
+    config: RecoverConfig, comparison: Comparison, returned: str | None
+) -> tuple[list[ShardedStage], Callable[[], AbilityScores | None]]:
+    """Create the stages that probe the model at `returned`, and a function for the results."""
+    probes = _probes(config, comparison)
+    if not probes.items:
+        return [], lambda: None
+    inputs = probes.inputs_stage()  # It is done, unless `probes` or the hardware has changed.
+    own = [] if returned is None else [probes.stage("test-abilities", {"returned": returned})]
+
+    def scores() -> AbilityScores:
+        base, specialist = scores_of(inputs)
+        return AbilityScores(
+            base=base,
+            specialist=specialist,
+            returned=scores_of(own[0])[0] if own else None,
+            prompted=tuple(file.name for file in comparison.abilities.files),
+        )
+
+    return (own if inputs.is_done else [inputs, *own]), scores
+
+
+def unchecked(config: RecoverConfig) -> str:
+    """Say that abilities are not checked, and why."""
+    reason = "the work was planned without probes"
+    if config.probes == 0:
+        reason = "`probes` is 0"
+    elif config.minutes is not None:
+        reason = "the plan for the time budget has no room for probes"
+    return (
+        f"Abilities such as tool calls, thinking and other languages were not checked, because "
+        f"{reason}. They may still be lost. Add probes=24 to the command to check them."
+    )
+
+
+def prompt_choices(config: RecoverConfig, rows: AbilityRows) -> list[Choice]:
+    """Describe the added prompts, if there are any."""
+    if not rows.files:
+        return []
+    reason = "They were named in `abilities`."
+    if config.abilities is None:
+        reason = "The specialist's score on each has dropped, or it balances one that has."
+    reason += " The prompts come from model-written templates, which the probes do not use."
+    return [Choice(setting="Prompts for abilities", value=titles(rows), reason=reason)]
+
+
+def titles(rows: AbilityRows) -> str:
+    """List the abilities that have prompts."""
+    return ", ".join(ABILITIES[file.name].title for file in rows.files)
+
+
+def _has_dropped(result: AbilityResult) -> bool:
+    if result.verdict in ("lost", "possible_loss"):
+        return True
+    if result.difference is None or result.base is None:
+        return False
+    # One item is never a clear drop.
+    return -result.difference >= max(CLEAR_DROP * result.base, 2 / result.items) - 1e-9
+
+
+def _diagnosis_lines(diagnosis: Diagnosis) -> list[str]:
+    heads = ["Specialist" if head == "Model" else head for head in table.HEADS]
+    rows = aligned([heads, *map(table.row, diagnosis.abilities.values())])
+    return [*rows, *table.notes(diagnosis), table.headline(diagnosis)]
+
+
+def _stored_plan(workspace: Workspace) -> AbilityPlan:
+    return workspace.decision(DECISION, AbilityPlan) or AbilityPlan()
+
+
+def _probes(config: RecoverConfig, comparison: Comparison) -> Probes:
+    items = _stored_plan(comparison.workspace).default_items
+    return Probes(config, comparison, items).as_configured()

@@ -1,0 +1,103 @@
+"""Writes the prompts for lost abilities, without those that a model cannot read in full."""
+
+import json
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from megadistill.config.data import DataConfig, FileSource
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.data.examples import PROMPT_TOO_LONG, RecordExamples, Settings, read_examples
+from megadistill.data.sources import source_records
+from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.evaluate.abilities import ABILITIES
+from megadistill.fitting.calibration import PROMPT_TOKENS
+from megadistill.pipelines.ability_rows import AbilityFile, AbilityRows
+from megadistill.pipelines.machine import Machine
+from megadistill.pipelines.preparation.domain import TokenCounts
+from megadistill.pipelines.workspace import Workspace
+from megadistill.prepare.ability_prompts import ability_prompts
+from megadistill.support.atomic import write_atomic
+
+ROWS = {False: 256, True: 1024}
+"""The prompts for one ability, by whether the pipeline has GPUs."""
+ROW_FACTORS = {"tool_calls": 3, "language": 3, "thinking": 3, "long_context": 0.5}
+"""The factor on that number. Training draws the abilities' prompts in these proportions."""
+CONTEXT_SHARE = 0.75
+"""The length of a long context as a fraction of the limit, since tokenizers differ."""
+
+
+def write_ability_rows(
+    workspace: Workspace, machine: Machine, names: Sequence[str], rows: int | None = None
+) -> AbilityRows:
+    """Write `data/ability_NAME.jsonl` for each ability, with a caveat if prompts are left out."""
+    files = []
+    caveats = []
+    for name in names:
+        count = round((rows or ROWS[machine.on_gpu]) * ROW_FACTORS.get(name, 1))
+        path = workspace.data / f"ability_{name}.jsonl"
+        file, problems = write_prompts(machine, name, count, path)
+        if file.count:
+            files.append(file)
+        if problems:
+            caveats.append(
+                f"{ABILITIES[name].title}: {problems.total():,} of its "
+                f"{problems.total() + file.count:,} added prompts are left out, because "
+                f"{', or '.join(problems)}."
+            )
+    return AbilityRows(tuple(files), tuple(caveats))
+
+
+def write_prompts(
+    machine: Machine, name: str, count: int, path: Path
+) -> tuple[AbilityFile, Counter[str]]:
+    """Write up to `count` prompts for an ability. Also count those left out, by reason."""
+    config = machine.config
+    limit = min(PROMPT_TOKENS[machine.on_gpu], machine.max_context // 2 - 1)
+    context_tokens = round(CONTEXT_SHARE * limit)
+    rows = ability_prompts(name, count, seed=config.seed, context_tokens=context_tokens)
+    rows = [row | {"messages": list(map(_as_context, row["messages"]))} for row in rows]
+    if ABILITIES[name].needs_thinking:  # Some templates think only when asked to.
+        rows = [row | {"chat_template_kwargs": {"enable_thinking": True}} for row in rows]
+    _write(path, rows)
+    records = list(source_records(FileSource(path=str(path))))
+    data = DataConfig(
+        pools={}, max_prompt_tokens=limit, enable_thinking=config.enable_thinking, date=config.date
+    )
+    settings = Settings(data=data, turns="last", needs_answers=False, max_answered=None)
+    assert isinstance(config, RecoverConfig)
+    by_specialist, by_base = (
+        list(read_examples(records, template_of(load_tokenizer(model)), settings))
+        for model in (config.specialist, config.base)
+    )
+    kept = []
+    lengths = []
+    problems: Counter[str] = Counter()
+    for row, own, other in zip(rows, by_specialist, by_base, strict=True):
+        if problem := _problem(own, "specialist", limit) or _problem(other, "base model", limit):
+            problems[problem] += 1
+        else:
+            kept.append(row)
+            lengths.append(len(own.examples[0].prompt_ids))
+    _write(path, kept)
+    tokens = TokenCounts.of(lengths, [])
+    return AbilityFile(name=name, path=path, count=len(kept), prompt_tokens=tokens), problems
+
+
+def _as_context(turn: dict[str, Any]) -> dict[str, Any]:
+    """Mask an earlier answer, which a pool with `turns: all` would also make a prompt for."""
+    return turn | {"weight": 0} if turn["role"] == "assistant" else turn
+
+
+def _problem(outcome: RecordExamples, model: str, limit: int) -> str | None:
+    if outcome.ignored:
+        return f"the {model}'s chat template omits {min(outcome.ignored)}"
+    if outcome.is_shortened or PROMPT_TOO_LONG in outcome.dropped:
+        return f"they have more than {limit:,} tokens"
+    return None if outcome.examples else f"the {model}'s chat template rejects them"
+
+
+def _write(path: Path, rows: Sequence[dict[str, Any]]) -> None:
+    write_atomic(path, "".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows))

@@ -1,0 +1,103 @@
+"""The ability probes of a recovery: their size, their duration and their stages."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Self
+
+from megadistill.config.diagnose import ProbesConfig
+from megadistill.config.pipelines import RecoverConfig
+from megadistill.diagnosis.results import ModelScores, read_scores
+from megadistill.diagnosis.suite import ITEMS, ProbeSuite
+from megadistill.evaluate.abilities import ABILITIES
+from megadistill.launch.workflow.stages import ShardedStage
+from megadistill.pipelines.comparison import Comparison
+from megadistill.pipelines.lengths import ANSWER_TOKENS
+from megadistill.planning.estimate import Lengths
+
+BUDGET_SHARE = 0.25
+"""The largest part of a time budget that probing all three models takes by default."""
+FEWER_ITEMS = (120, 64, 32, 16, 12)
+"""The sizes of a probe under a short budget. Smaller ones would miss all but a total loss."""
+
+
+@dataclass(frozen=True)
+class Probes:
+    """The probes that the base model, the specialist and the returned model all answer."""
+
+    config: RecoverConfig
+    comparison: Comparison
+    items: int
+    """The number of items in each probe, or 0 if abilities are not checked."""
+
+    @classmethod
+    def budgeted(cls, config: RecoverConfig, comparison: Comparison) -> Self:
+        """Choose the default number of items, or as many as the time budget allows."""
+        default = ITEMS[comparison.machine.on_gpu]
+        if config.minutes is None or config.probes is not None:
+            return cls(config, comparison, default)
+        for items in (default, *(count for count in FEWER_ITEMS if count < default)):
+            probes = cls(config, comparison, items)
+            if probes.seconds(2) + probes.seconds(1) <= BUDGET_SHARE * 60 * config.minutes:
+                return probes
+        return cls(config, comparison, 0)
+
+    def as_configured(self) -> Self:
+        """Apply the setting `probes`, if the user has set it."""
+        return self if self.config.probes is None else replace(self, items=self.config.probes)
+
+    def seconds(self, num_models: int) -> float:
+        """Estimate the duration of a stage that probes this many models."""
+        if not self.items:
+            return 0.0
+        suite = self._suite
+        machine = self.comparison.machine
+        thoughts = self.comparison.lengths
+        answer = suite.answer_tokens / suite.num_answers
+        thought = thoughts.reasoning.mean / len(ABILITIES)
+        if self.config.enable_thinking:
+            thought = max(thought, thoughts.general.mean)
+        lengths = Lengths(
+            prompt=suite.prompt_tokens / suite.num_answers,
+            response=answer + thought,
+            longest=4 * answer + thoughts.usual_thought,
+        )
+        return machine.shards_s(num_models, machine.generation_s(suite.num_answers, lengths))
+
+    def inputs_stage(self) -> ShardedStage:
+        """Create the stage that probes the base model and the specialist."""
+        models = {"base": self.config.base, "specialist": self.config.specialist}
+        return self.stage("abilities", models)
+
+    def stage(self, name: str, models: Mapping[str, str]) -> ShardedStage:
+        """Create the stage that probes `models`, which maps names to paths."""
+        suite = self._suite
+        machine = self.comparison.machine
+        shards = [
+            suite.shard(model, machine.served(path, suite.context))
+            for model, path in models.items()
+        ]
+        return self.comparison.workspace.stage(name, shards, concurrency=machine.workers)
+
+    @cached_property
+    def _suite(self) -> ProbeSuite:
+        config = self.config
+        machine = self.comparison.machine
+        lengths = self.comparison.lengths
+        room = max(one.limit for one in (lengths.domain, lengths.general, lengths.reasoning))
+        may_think = config.enable_thinking is not False
+        settings = ProbesConfig(
+            items=self.items,
+            abilities=[
+                name for name, one in ABILITIES.items() if may_think or not one.needs_thinking
+            ],
+            thought_tokens=room + ANSWER_TOKENS[machine.on_gpu] if room else None,
+            enable_thinking=bool(config.enable_thinking),
+            date=config.date,
+        )
+        return ProbeSuite.of(settings, gpu=machine.on_gpu, positions=machine.max_context)
+
+
+def scores_of(stage: ShardedStage) -> list[ModelScores]:
+    """Read each model's results from a finished `Probes.stage`."""
+    return [read_scores(output) for output in stage.outputs]

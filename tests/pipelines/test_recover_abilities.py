@@ -1,0 +1,203 @@
+"""`recover` adds prompts for lost abilities, and reports on them, given dictated probe scores."""
+
+import json
+import re
+from typing import get_args
+
+import pytest
+
+from megadistill.config import parse
+from megadistill.config.pipelines import AbilityName, RecoverConfig
+from megadistill.data.pools import make_pools
+from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS
+from megadistill.fitting.calibration import Calibration
+from megadistill.fitting.rows import num_distinct_tokens
+from megadistill.pipelines.delivery import deliver
+from megadistill.pipelines.outcome import Outcome
+from megadistill.pipelines.recover import ability_files
+from megadistill.pipelines.report import results_page
+from tests.pipelines.conftest import CONTROLS
+from tests.pipelines.simulation import StoppedError, make_inputs, returned_path
+from tests.tiny import make_bpe_tokenizer
+
+TOOL_TEMPLATE = (
+    "{% if tools %}<|system|>{{ tools | tojson }}<|end|>{% endif %}"
+    "{% for m in messages %}<|{{ m.role }}|>{{ m.content }}"
+    "{% for call in m.tool_calls or [] %}{{ call.function | tojson }}{% endfor %}<|end|>{% endfor %}"
+    "{% if add_generation_prompt %}<|assistant|>{% if enable_thinking %}<think>{% endif %}{% endif %}"
+)
+SCORES = {
+    "tool_calls": (1, 0, 0.5),
+    "language": (0.75, 0.25, 0.75),
+    "refusal": (0.5, 0.375, 0.5),  # Three of 24 items are a clear drop, but not a significant one.
+    "format": (0.25, 0.21, 0.25),
+    "code": (0, 0.5, 0),
+}
+
+
+@pytest.fixture(autouse=True)
+def little_work(monkeypatch):
+    monkeypatch.setattr(results_page, "_charts", lambda *_: [])
+    monkeypatch.setattr(ability_files, "ROWS", {False: 48, True: 48})
+    # These tokenizers need about one token per byte.
+    monkeypatch.setattr(ability_files, "CONTEXT_SHARE", 0.2)
+
+
+@pytest.fixture(scope="module")
+def tokenizer():
+    return make_bpe_tokenizer(CONTROLS, chat_template=TOOL_TEMPLATE, eos_token="<|end|>")
+
+
+@pytest.fixture(scope="module")
+def with_tools(tmp_path_factory, tokenizer):
+    return make_inputs(tmp_path_factory.mktemp("tools"), tokenizer)
+
+
+def rendered(simulation, tokenizer, name):
+    """Tokenize an ability's prompts with transformers."""
+    lines = (simulation.workspace.data / f"ability_{name}.jsonl").read_text().splitlines()
+    options = {"add_generation_prompt": True, "return_dict": False}
+    options["enable_thinking"] = name == "thinking"
+    return {
+        tuple(tokenizer.apply_chat_template(row["messages"], row.get("tools"), **options))
+        for row in map(json.loads, lines)
+    }
+
+
+def pool_prompts(run, tokenizer, name):
+    return [tuple(p.token_ids) for p in make_pools(run.data, tokenizer, 0, [name])[name].train]
+
+
+def calibration_of(simulation):
+    return Calibration.read(simulation.fitted[0].calibration.path)
+
+
+def test_the_table_and_its_warnings_reach_every_output(simulate_recover, with_tools, capsys):
+    simulation, findings = simulate_recover(with_tools | {"probes": None}, abilities=SCORES)
+    assert re.search(r"Tool calls +100 +0 +-100 .* lost", "".join(capsys.readouterr()))
+    paths = [with_tools["base"], with_tools["specialist"], returned_path(findings)]
+    assert [one.model.path for one in simulation.probed] == paths
+    assert paths[-1].endswith("distill/export")  # As without probes, although it lost `code`.
+
+    deliver(simulation.workspace, findings)
+    outcome = Outcome.read(simulation.workspace.root)
+    prompted = [name for name, one in outcome.abilities.items() if one.has_prompts]
+    assert prompted == ["tool_calls", "no_tool_calls", "language", "refusal", "over_refusal"]
+    regained = [outcome.abilities[name].regained for name in SCORES]
+    assert [one.value for one in regained] == [0.5, 1.0, None, None, None]
+    # The central 95% of a binomial distribution with n = 24 and p = 0.5.
+    assert (regained[0].low, regained[0].high) == pytest.approx((7 / 24, 17 / 24))
+    worse, lost = outcome.warnings
+    assert re.match(r"Code: .* significantly worse than the specialist.* -50 points", worse)
+    assert lost.startswith("Still lost: Tool calls.")
+    card = (outcome.model_dir / "README.md").read_text()
+    for text in (outcome.summary, outcome.report.read_text(), card):
+        words = " ".join(re.sub(r"<[^>]+>|\|", " ", text).replace("\\", "").split())
+        assert "Tool calls 100 0 50 50.0% [29.2, 70.8] lost lost" in words
+        assert worse in words
+        assert lost in words
+
+
+def test_every_ability_arrives_whole_in_the_fit_and_in_training(
+    simulate_recover, with_tools, tokenizer, tmp_path
+):
+    plain, _ = simulate_recover(with_tools | {"output": str(tmp_path / "plain" / "out")})
+    # The counterweights share some prompts with their opposites, which would be counted twice.
+    names = [name for name in ABILITIES if name not in ("no_tool_calls", "over_refusal")]
+    simulation, _ = simulate_recover(with_tools | {"abilities": names})
+    before = calibration_of(plain)
+    domain, general = calibration_of(simulation).teachers
+    assert domain == before.teachers[0]
+    assert set(general.rows) > set(before.teachers[1].rows)
+    assert general.spare == before.teachers[1].spare
+    assert sum(one.tokens for one in general.groups) == pytest.approx(1.5 * before.tokens, abs=13)
+
+    prompts = {name: rendered(simulation, tokenizer, name) for name in names}
+    for own, group in zip(prompts.values(), general.groups, strict=True):
+        answered = [row for row in general.unanswered if row.token_ids in own]
+        rows = answered + [row for row in general.rows if row.token_ids in own]
+        tokens = num_distinct_tokens(rows) + 64 * len(answered)
+        assert answered
+        assert group.tokens <= tokens < group.tokens + max(map(len, own)) + 64
+        assert set() < {row.token_ids for row in group.rows} <= own - {r.token_ids for r in rows}
+
+    run = simulation.runs["distill"]
+    assert set(pool_prompts(run, tokenizer, "abilities")) == set().union(*prompts.values())
+    assert max(map(len, prompts["long_context"])) > plain.runs["distill"].data.max_prompt_tokens
+    assert run.algorithm.branches["abilities"].teacher == "general"
+    shares = run.algorithm.schedule.shares
+    assert (shares["general"], shares["abilities"]) == (6, 6)
+    assert shares["domain"] >= 2 * plain.runs["distill"].algorithm.schedule.shares["domain"] - 1
+
+
+@pytest.mark.parametrize(("method", "pool"), [("average", "abilities"), ("camopd", "general")])
+def test_the_methods_without_a_fit_train_on_the_prompts(
+    simulate_recover, with_tools, tokenizer, method, pool
+):
+    simulation, _ = simulate_recover(with_tools | {"method": method, "abilities": ["multi_turn"]})
+    own = rendered(simulation, tokenizer, "multi_turn")
+    for run in simulation.runs.values():
+        prompts = pool_prompts(run, tokenizer, pool)
+        added = sum(prompt in own for prompt in prompts)
+        assert (added, len(prompts) - added) == ((45, 400) if method == "camopd" else (48, 0))
+
+
+def test_prompts_that_the_models_cannot_read_are_reported(simulate_recover, monkeypatch):
+    monkeypatch.setattr(ability_files, "CONTEXT_SHARE", 1.0)
+    simulation, findings = simulate_recover({"abilities": ["tool_calls", "long_context"]})
+    caveats = "\n".join(findings.caveats)
+    assert re.search(r"Tool calls: 144 of its 144 .* template omits tool", caveats)
+    assert re.search(r"Long context: 24 of its 24 .* 2,048 tokens", caveats)
+    assert "abilities" not in simulation.runs["distill"].data.pools
+
+
+def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_recover):
+    simulation, _ = simulate_recover(
+        {"probes": 12}, thoughts={"reasoning": [200]}, abilities={"thinking": (1, 0, 1)}
+    )
+    assert calibration_of(simulation).answer_tokens == 2 * 200 + 128
+    assert simulation.runs["distill"].rollout.max_tokens == 2 * 200 + 64
+    assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
+
+
+def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
+    settings = {"probes": 12, "abilities": [], "enable_thinking": False}
+    simulation, findings = simulate_recover(
+        settings, abilities=SCORES, results={"specialist": (0.95, 1.0)}
+    )
+    assert calibration_of(simulation).teachers[1].groups == ()
+    assert findings.abilities.base.keys() == ABILITIES.keys() - {"thinking"}
+    outcome = deliver(simulation.workspace, findings)  # No model qualifies.
+    assert outcome.abilities["tool_calls"].cells[1:] == ["100", "0", "-", "-", "lost", "-"]
+
+
+@pytest.mark.parametrize(("minutes", "items"), [(15, {0}), (30, {12, 16})])
+def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
+    simulate_recover, minutes, items
+):
+    simulation, findings = simulate_recover({"minutes": minutes, "probes": None}, abilities=SCORES)
+    assert 0.7 * minutes < findings.minutes <= 1.01 * minutes
+    assert max((one.probes[0].limit for one in simulation.probed), default=0) in items
+    assert ("were not checked" in findings.caveats[0]) == (items == {0})
+
+
+def test_a_rerun_probes_no_model_twice_and_other_probes_train_nothing(simulate_recover):
+    with pytest.raises(StoppedError):
+        simulate_recover({"probes": 12}, abilities=SCORES, stop="fit-2")
+    resumed, findings = simulate_recover({"probes": 12}, abilities=SCORES)
+    assert resumed.started[0] == "fit-2"
+    assert [one.model.path for one in resumed.probed] == [returned_path(findings)]
+    larger, findings = simulate_recover({"probes": 16}, abilities=SCORES)
+    assert larger.started == ["abilities", "test-abilities"]
+    assert len(findings.abilities.base["code"].answers) == 16
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("abilities", ["tools"]), ("probes", 3), ("probes", MAX_ITEMS + 1)]
+)
+def test_the_settings_accept_only_what_the_probes_have(recover_settings, key, value):
+    assert get_args(AbilityName) == tuple(ABILITIES)
+    settings = recover_settings | {"output": "out", "probes": MAX_ITEMS}
+    assert parse(RecoverConfig, settings).probes == MAX_ITEMS
+    with pytest.raises(ValueError, match=key):
+        parse(RecoverConfig, settings | {key: value})
