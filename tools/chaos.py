@@ -24,13 +24,14 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from megadistill.verify.small_run import losses, make_models
+from megadistill.verify.small_run import losses
 from tests.e2e.faults import (
     FAULTS,
     OF_TEACHERS,
     Disturbed,
     Outcome,
     let_finish,
+    make_calling_models,
     run_undisturbed,
     same_rows,
     same_weights,
@@ -66,7 +67,7 @@ def soak(
     folder: Path, seed: int, num_faults: int, minutes: float, continuous: bool = False
 ) -> dict[str, Any]:
     """Run the whole experiment, and return the result as JSON values."""
-    make_models(folder)
+    make_calling_models(folder)
     dice = random.Random(seed)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
         run = Disturbed(cluster=c, folder=folder, dice=dice, continuous=continuous)

@@ -27,7 +27,8 @@ from megadistill.metrics import read_metrics
 from megadistill.rollout import wire
 from megadistill.rollout.pool.connection import Connection, EngineError
 from megadistill.rundir import RunDir, is_whole
-from megadistill.verify.small_run import finish, start, train_command, write_run
+from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
+from tests.e2e import faulty_tools
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until
 from tests.tiny import Tree
 
@@ -425,6 +426,13 @@ def run_undisturbed(
     return RunDir(folder / "runs" / "undisturbed")
 
 
+def make_calling_models(folder: Path) -> None:
+    """Save the two tiny models with a tokenizer in which many words are tool calls."""
+    make_models(folder)
+    for name in ("general", "domain"):
+        faulty_tools.calling_tokenizer().save_pretrained(folder / name)
+
+
 def write_config(
     folder: Path,
     name: str,
@@ -433,10 +441,21 @@ def write_config(
     continuous: bool = False,
     served: bool = False,
 ) -> Path:
-    """A tiny run of two trainers and an engine on two nodes, which saves every step."""
+    """A tiny run of two trainers and an engine on two nodes, which saves every step.
+
+    Its domain branch calls faulty tools, unless it is continuous, which rules out tools.
+    """
     teachers: Tree = {name: {"path": str(folder / name)} for name in ("general", "domain")}
     if served:
         teachers["general"]["serve"] = {"timeout_s": HANG_TIMEOUT_S}
+    algorithm: Tree = {
+        "kind": "camopd",
+        "schedule": {"general": 1, "domain": 1},
+        "general": {"pool": "general", "teacher": "general", "scale": 2.0},
+        "domain": {"pool": "medical", "teacher": "domain"},
+    }
+    if not continuous:
+        algorithm["domain"]["environment"] = faulty_tools.SETTINGS
     return write_run(
         folder,
         name,
@@ -446,7 +465,8 @@ def write_config(
         parallel={"dp": 2},
         evaluate={"every": 0},
         cluster={"nodes": 2, "cpus_per_node": 1, "max_attempts": 1000, "time_minutes": 60},
-        **({"rollout": CONTINUOUS} if continuous else {}),
+        algorithm=algorithm,
+        rollout=CONTINUOUS if continuous else {"max_tokens": 20, "max_num_seqs": 8},
     )
 
 

@@ -2,6 +2,7 @@
 
 One job suffers six faults in turn. With `--all`, it suffers every fault, and so does a second job
 that combines `tail: carry` with `max_staleness`. `-rP` shows the time that each recovery took.
+Throughout the first job, the model also calls a tool that hangs and one that crashes.
 """
 
 import sys
@@ -9,10 +10,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import pyarrow.parquet as pq
 import pytest
 
 from megadistill.rundir import RunDir
-from megadistill.verify.small_run import finish, losses, make_models, start
+from megadistill.verify.small_run import finish, losses, start
 from tests.e2e.faults import (
     FAULTS,
     NUM_TESTED,
@@ -20,6 +22,7 @@ from tests.e2e.faults import (
     PATIENCE_S,
     Disturbed,
     let_finish,
+    make_calling_models,
     same_rollouts,
     same_rows,
     same_weights,
@@ -28,6 +31,7 @@ from tests.e2e.faults import (
     suffer,
     write_config,
 )
+from tests.e2e.faulty_tools import ERRORS
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here
 from tests.tiers import runs_all
 
@@ -61,7 +65,7 @@ class World:
 def world(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     continuous = request.param == "continuous"
     folder = tmp_path_factory.mktemp("faults")
-    make_models(folder)
+    make_calling_models(folder)
     with small_disk(folder / "disk") as disk, local_cluster(MEGADISTILL_PYTHON=sys.executable) as c:
         world = World(
             folder,
@@ -73,6 +77,21 @@ def world(request, tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
         world.disturbed.reach(2)
         yield world
         c.call("scancel", "--quiet", world.disturbed.job)
+
+
+@pytest.mark.parametrize("fault", ERRORS)
+def test_the_run_continues_when_a_tool_fails(world: World, fault: str) -> None:
+    run = world.disturbed
+    if run.continuous:
+        pytest.skip("`tail: carry` rules out tools")
+
+    def has_reached_the_model() -> bool:
+        tables = (pq.read_table(file, columns=["episode"]) for file in run.run.rollout_files())
+        return any(ERRORS[fault] in str(table.to_pylist()) for table in tables)
+
+    run.wait(lambda: has_reached_the_model() or run.step > 20)
+    assert has_reached_the_model()
+    assert run.attempts == 1
 
 
 @pytest.mark.parametrize("fault", CHOSEN)
