@@ -13,6 +13,7 @@ from megadistill.resolve import resolve
 from megadistill.rewards.functions import load_custom
 from megadistill.rewards.rewarder import reward_key
 from megadistill.rewards.trial import example_record
+from megadistill.support.extensions import is_importable
 from megadistill.support.reward_convention import named_parameters
 
 
@@ -29,6 +30,7 @@ def check_branch(config: RunConfig, name: str, *, models: bool) -> None:
     except (ValueError, ImportError):
         record = None
     description = check_environment(algorithm.environments[name], key, record)
+    _check_job_path(config, name)
     for label, reward in branch.rewards.items():
         if reward.kind == "environment" and not description.has_reward:
             raise ValueError(
@@ -43,6 +45,22 @@ def check_branch(config: RunConfig, name: str, *, models: bool) -> None:
             )
     if models:
         _check_template(config, key, description, record)
+
+
+def _check_job_path(config: RunConfig, name: str) -> None:
+    """Check that a job still finds the code if the config replaces the shell's `PYTHONPATH`."""
+    if (python_path := config.cluster.environment.get("PYTHONPATH")) is None:
+        return
+    environment = config.algorithm.environments[name]
+    paths = filter(
+        None, [environment.import_path, *environment.tools, *environment.reward_functions]
+    )
+    for package in sorted({path.partition(":")[0].partition(".")[0] for path in paths}):
+        if not is_importable(package, python_path):
+            raise ValueError(
+                f"{config.algorithm.environment_key(name)}: a job cannot import {package}. Install "
+                "it, or add its directory to cluster.environment.PYTHONPATH."
+            )
 
 
 def _reads_instances(reward: CustomReward) -> bool:

@@ -55,7 +55,6 @@ OF_BRANCH = (
     ("{branch}/fixed/nll", "fixed NLL", "{:.3f}"),
     ("{branch}/aligned_fraction", "aligned", "{:.0%}"),
     ("{branch}/reward", "reward", "{:.3f}"),
-    ("{branch}/episode/turns", "turns", "{:.1f}"),
     ("{branch}/unscored_fraction", "unscored", "{:.1%}"),
     ("{branch}/selected_fraction", "selected", "{:.0%}"),
     ("{branch}/student_mass", "in top K", "{:.0%}"),

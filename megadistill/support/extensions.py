@@ -155,6 +155,13 @@ def extension_problems(config: Config, *, pools: Collection[str] | None = None) 
     return problems
 
 
+def is_importable(package: str, python_path: str) -> bool:
+    """Return whether a new interpreter with this `PYTHONPATH` finds a top-level package."""
+    command = [sys.executable, "-c", _FIND_MODULE, package]
+    environment = os.environ | {"PYTHONPATH": python_path}
+    return not subprocess.run(command, env=environment, capture_output=True, check=False).returncode
+
+
 def _custom_sections(value: object, key: str) -> Iterator[tuple[str, CustomConfig]]:
     """Yield each `kind: custom` section under `value` with its dotted key."""
     custom = value.custom if isinstance(value, BenchmarkConfig) else value
@@ -193,9 +200,7 @@ def _check_workers_find(import_path: str, job_path: str | None) -> None:
     if roots & {Path(directory).resolve() for directory in searched}:
         return
     # Editable installs and .pth files are visible only to a new interpreter.
-    command = [sys.executable, "-c", _FIND_MODULE, package]
-    environment = os.environ | {"PYTHONPATH": python_path}
-    if subprocess.run(command, env=environment, capture_output=True, check=False).returncode:
+    if not is_importable(package, python_path):
         variable = "PYTHONPATH" if job_path is None else "cluster.environment.PYTHONPATH"
         raise ExtensionError(
             f"import_path: this process can import {package}, but worker processes cannot. Install "

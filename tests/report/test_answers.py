@@ -104,6 +104,13 @@ def test_a_wrong_request_is_rejected(tmp_path, asked, message):
         answers.before_and_after(make_run(tmp_path / "run"), [asked], 7)
 
 
+def test_a_pool_that_needs_tools_is_not_answered_without_them(tmp_path):
+    tree = camopd_tree()
+    tree["algorithm"]["general"]["tools"] = ["megadistill.environments.examples:add"]
+    with pytest.raises(ValueError, match=r"--answers.*'general'.*tools"):
+        answers.before_and_after(make_run(tmp_path / "run", tree), ["general=1"], 7)
+
+
 @pytest.mark.parametrize(("exports", "advice"), [(True, "--watch"), (False, "checkpoint.export")])
 def test_a_run_without_an_export_says_what_to_do(tmp_path, exports, advice):
     run = make_run(tmp_path / "run", camopd_tree(checkpoint={"export": exports}))

@@ -1,6 +1,7 @@
 """A branch with an environment: its config, checks, rows, rewards, metrics and previews."""
 
 import json
+import os
 import re
 from contextlib import closing
 from dataclasses import replace
@@ -100,6 +101,16 @@ def test_tool_definitions_count_toward_the_prompt_and_are_previewed(tmp_path, ca
     output = capsys.readouterr().out
     assert "Add two integers." in output
     assert "turn<|im_end|>⟧\n<|im_start|>user\n<tool_response>\nthe tool's result" in output
+
+
+@pytest.mark.integration
+def test_an_environment_that_only_the_shell_finds_is_rejected(tmp_path, monkeypatch):
+    (tmp_path / "my_game.py").write_text(f"from {EXAMPLES} import GuessNumber")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    branch = {"environment": {"import_path": "my_game:GuessNumber"}}
+    cluster = {"environment": {"PYTHONPATH": str(tmp_path / "other")}}
+    with pytest.raises(ConfigError, match=r"my_game.*cluster\.environment\.PYTHONPATH"):
+        check_run(config_of(tmp_path, branch, cluster=cluster), models=False)
 
 
 def test_rows_with_one_prompt_keep_their_columns_and_are_split_by_them(tmp_path):
