@@ -10,10 +10,10 @@ the decoder stalls if the reply is not there by then. Timing decides only how lo
 
 from typing import Generic, Protocol, TypeVar
 
-MIN_DELAY_STEPS = 16
-"""The fewest decoding steps between two turns of a repeatable trajectory, while others decode."""
-DELAY_FRACTION = 0.5
-"""That delay as a fraction of the mean turn's length, which bounds the stalls during a turn."""
+MIN_DELAY_STEPS = 32
+"""The fewest decoding steps between two turns of a repeatable trajectory, while others decode. If
+the mean turn is longer, that is the delay, which hides any tool that takes no longer than a turn.
+"""
 
 
 class Player(Protocol):
@@ -63,7 +63,7 @@ class TurnQueue(Generic[Item]):
         """Queue a trajectory that has just ended a turn of `num_tokens` tokens."""
         self._num_turns += 1
         self._num_tokens += num_tokens
-        delay = max(MIN_DELAY_STEPS, int(DELAY_FRACTION * self._num_tokens / self._num_turns))
+        delay = max(MIN_DELAY_STEPS, self._num_tokens // self._num_turns)
         self._returning[item] = self._step + (delay if item.is_repeatable else 0)
 
     def remove(self, item: Item) -> None:
