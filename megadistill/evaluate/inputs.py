@@ -108,9 +108,10 @@ def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
     released = None
     if data.split == "id" and served:  # This split treats duplicates as version 0.2 read them.
         released = released_pool(pool, data, load_tokenizer(served[0].path), None).heldout
-    is_played = any(one.environment and one.pool == pool for one in config.benchmarks.values())
-    splitter = Splitter(data, released, by_columns=is_played)
-    records = read_pool(data.pools[pool], key, columns=is_played)
+    played = [b.environment for b in config.benchmarks.values() if b.environment and b.pool == pool]
+    # As in training, a row's other fields decide its side only if a `reset` reads them.
+    splitter = Splitter(data, released, by_columns=any(one.import_path for one in played))
+    records = read_pool(data.pools[pool], key, columns=bool(played))
     heldout = [record for record in records if splitter.holds_out(record, record.messages)]
     if not heldout:
         raise ValueError(f"{key}: no record is held out; increase data.heldout_fraction")

@@ -177,14 +177,15 @@ def test_the_hash_covers_the_settings_and_the_imported_modules(tmp_path, monkeyp
         assert (current() == before) == ("unused" in name)
 
 
-def test_a_pool_gives_the_rows_that_training_holds_out_with_their_fields(tmp_path):
-    file = write(tmp_path, [{"prompt": "Play.", "secret": number} for number in range(12)])
+@pytest.mark.parametrize("has_reset", [True, False])
+def test_a_pool_gives_the_rows_that_training_holds_out_with_their_fields(tmp_path, has_reset):
+    file = write(tmp_path, [{"prompt": f"Play {n // 2}.", "secret": n} for n in range(12)])
     data = {"pools": {"p": {"sources": [{"kind": "file", "path": str(file)}]}}}
-    game = {"pool": "p", "environment": GUESS}
+    game = {"pool": "p", "environment": GUESS if has_reset else {"tools": [f"{EXAMPLES}:add"]}}
     base = tree(tmp_path, {"mine": served(tmp_path, "qwen3")}, environment=game)
     config = parse(EvaluateConfig, base | {"data": data | {"heldout_fraction": 0.4}})
     items = read_items("environment", str(inputs.records_file(config, "environment", tmp_path)))
-    columns = {"with_columns": ["p"], "split_by_columns": ["p"]}
+    columns = {"with_columns": ["p"], "split_by_columns": ["p"] if has_reset else []}
     pool = make_pools(config.data, chat_tokenizer("qwen3"), 0, ["p"], **columns)["p"]
     assert 0 < len(pool.heldout) < 12
     assert [item.reference for item in items] == [prompt.columns for prompt in pool.heldout]
