@@ -28,7 +28,7 @@ def _source_files(module: str) -> set[Path]:
     spec = PathFinder.find_spec(package, [str(Path.cwd())])
     if spec is None or spec.origin is None:
         spec = find_spec(package) or spec
-    locations = [] if spec is None else spec.submodule_search_locations or [spec.origin]
+    locations = [] if spec is None else spec.submodule_search_locations or [spec.origin or ""]
     files: set[Path] = set()
     for root in (Path(location).resolve().parent for location in locations if location):
         is_installed = root == Path(sysconfig.get_path("purelib")).resolve()
