@@ -13,7 +13,6 @@ from megadistill.diagnosis.comparison import differences
 from megadistill.diagnosis.examples import Example, clearest, shortened
 from megadistill.diagnosis.results import AbilityResult, Diagnosis, ModelScores, ProbeScores
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, PROVENANCE
-from megadistill.report.page import render
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
 from megadistill.support.terminal import plain_console, plain_text
@@ -41,6 +40,8 @@ def write_report(
     config: DiagnoseConfig, diagnosis: Diagnosis, base: ModelScores, model: ModelScores
 ) -> None:
     """Write every answer, the page, and last the results."""
+    from megadistill.report.page import render  # noqa: PLC0415 - slow to import
+
     lines = [
         json.dumps({"role": role, "ability": name, **asdict(answer)}, ensure_ascii=False) + "\n"
         for role, scores in (("base", base), ("model", model))

@@ -105,3 +105,16 @@ def test_endpoints_that_think_answer_and_judge_with_the_defaults(make_world, ser
     world.tree["benchmarks"] = {"exact_match": benchmark | {"judge": None, "max_tokens": 100}}
     with pytest.raises(ValueError, match=r"3 of 3 .*thinking_max_tokens \(200\)"):
         world.run(thinking_max_tokens=200)
+
+
+def test_the_thinking_probe_sees_a_thought_that_the_server_separates(make_world, serve):
+    reply = json.loads(completion("Here is the result."))
+    reply["choices"][0]["message"]["reasoning"] = "Let me work through this one step at a time."
+    systems = {
+        "thinker": serve((200, json.dumps(reply)), 100),
+        "plain": serve("Here is the result.", 0) | {"model": "plain"},
+    }
+    world = make_world("qwen3")
+    world.run(systems=systems, benchmarks={"probe_thinking": {"limit": 2}})
+    values = {s: [row["value"] for row in world.results(s, "probe_thinking")] for s in systems}
+    assert values == {"thinker": [1, 1], "plain": [0, 0]}
