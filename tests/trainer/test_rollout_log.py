@@ -72,7 +72,7 @@ def released_table():
         }
         for index, item in enumerate(make_batch().scored)
     ]
-    return pa.Table.from_pylist(rows)
+    return pa.Table.from_pylist(rows).drop_columns(["sampled", "episode"])
 
 
 @pytest.mark.parametrize(
@@ -84,7 +84,8 @@ def test_every_layout_writes_the_file_of_the_last_release(run, shares, monkeypat
     for step in (1, 2):
         write(logs, step, shares)
     expected = released_table()
-    table = pq.read_table(run.rollout_file(2)).drop_columns(["aligned", "rewards"])
+    added = ["aligned", "rewards", "sampled", "episode"]
+    table = pq.read_table(run.rollout_file(2)).drop_columns(added)
     assert table.to_pylist() == expected.to_pylist()
     assert table.drop_columns("answer").schema == expected.drop_columns("answer").schema
     assert pq.read_metadata(run.rollout_file(2)).num_row_groups > 1
