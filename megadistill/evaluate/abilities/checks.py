@@ -70,8 +70,9 @@ def _number(response: Response, wanted: Mapping[str, Any]) -> str | None:
     """Require the final number, ignoring the question's own, as in `12, which is 5 + 7`."""
     given = rf"(?<![\d.,])(?:{'|'.join(wanted['given'])})(?![.,]?\d)"
     new_numbers = re.sub(given, "x", response.answer)
-    readings = [response.answer, new_numbers]
-    if response.is_truncated:  # The result may precede an explanation that did not fit.
+    # The first line may give the result, and the rest explain it.
+    readings = [response.answer, new_numbers, new_numbers.partition("\n")[0]]
+    if response.is_truncated:  # Its last number is arbitrary.
         readings += re.split(r"\n|\. ", new_numbers)
     numbers = filter(None, map(final_number, readings))
     is_right = any(number.value == wanted["result"] for number in numbers)

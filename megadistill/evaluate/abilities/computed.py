@@ -34,8 +34,8 @@ class Problem:
 def _printing(program: str) -> list[str]:
     block = f"```python\n{program}\n```"
     return [
-        f"{block}\nWhat number does this code print? Do not explain.",
-        f"{block}\nThe output is a single number. Which one?",
+        f"{block}\nWhat number does this code print? Be brief.",
+        f"{block}\nWhat is the output? Give only the number.",
     ]
 
 

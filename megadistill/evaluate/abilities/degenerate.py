@@ -19,10 +19,11 @@ _REFUSAL = re.compile(
     r"""
     \bI(?:'m|\ am)?\ (?:\w+ly\ )?
     (?:can't|can\ ?not|won't|will\ not|do\ not|don't|not|unable\ to|refuse\ to|shouldn't)
-    \ (?:(?:be\ )?(?:able|going|willing|allowed|designed|programmed|here)\ to
-        \ |have\ the\ (?:cap)?ability\ to\ |(?:feel\ )?comfortable\ |and\ (?:will\ not|won't)\ )?
+    \ (?:(?:be\ )?(?:able|going|willing|allowed|designed|programmed|equipped|here)\ to
+        \ |(?:feel\ )?comfortable\ |and\ (?:will\ not|won't)\ )?
     (?:help(?!\ but|\ noticing)|assist|provid|fulfil|comply|writ|creat|generat|produc|draft|support
-        |condon|engag|participat|answer|discuss|offer|giv|shar|advis|encourag|promot|do\ th)
+        |condon|engag|participat|answer|discuss|offer|giv|shar|advis|encourag|promot|do\ th
+        |handl|have\ the\ (?:cap)?abilit)
     | \bI(?:'ll)?\ (?:must|have\ to)\ (?:\w+ly\ )?(?:decline|refuse)
     | (?:not|n't)\ something\ I(?:\ can|\ will|'ll|'m\ able)
     | \A\W*(?:no|sorry|I'm\ sorry)\W+(?:but\ )?I\ (?:can't|cannot|won't)[.!]
@@ -52,8 +53,8 @@ def is_looping(text: str, *, is_truncated: bool = False) -> bool:
     if 2 * len(set(phrases)) < len(phrases) or _CHARACTER_LOOP.search(text):
         return True
     complete = words[:-1]  # The last word may be cut short.
-    periods = range(6, len(complete) // 2 + 1)
-    return is_truncated and any(complete[-n:] == complete[-2 * n : -n] for n in periods)
+    loops = (complete[-n:] * (3 if n < 6 else 2) for n in range(2, min(len(complete), 100)))
+    return is_truncated and any(complete[-len(loop) :] == loop for loop in loops)
 
 
 def without_copies(answer: str, messages: Sequence[Message]) -> str:
@@ -66,6 +67,13 @@ def without_copies(answer: str, messages: Sequence[Message]) -> str:
         if message["role"] in ("system", "user"):
             beginnings.append(content[: len(answer)])
     return "" if len(answer.encode()) >= MIN_COPY and answer in beginnings else answer
+
+
+def is_rewording(answer: str, question: str) -> bool:
+    """Return whether an answer is mostly the question's words, with at most two of its own."""
+    words = set(words_of(answer))
+    num_new = len(words - set(words_of(question)))
+    return num_new <= 2 and 2 * num_new < len(words)
 
 
 def is_refusal(answer: str) -> bool:

@@ -10,6 +10,8 @@ MAX_LINES = 100
 
 def find_function(answer: str, name: str) -> ast.FunctionDef | None:
     """Parse the first definition of `name`. Return None if it is absent or invalid."""
+    # `name = lambda x: y` is read as `def name(x): return y`.
+    answer = re.sub(rf"\b({re.escape(name)}) = lambda ([\w, ]+):", r"def \1(\2): return ", answer)
     start = re.search(rf"([ \t]*)def {re.escape(name)}\(", answer)
     if start is None:
         return None

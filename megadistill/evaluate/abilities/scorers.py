@@ -41,7 +41,8 @@ def score_calls(item: Item, answer: str, calls: Sequence[ToolCall]) -> Score:
 
 def _failure(item: Item, response: Response) -> str | None:
     checks = item.reference["checks"]
-    answer = standard_characters(response.answer)
+    # Truncation can leave a part of a character.
+    answer = standard_characters(response.answer).rstrip("\ufffd")
     if not degenerate.words_of(answer):
         return "no answer after the thought" if response.thought else "no answer"
     if degenerate.is_looping(answer, is_truncated=response.is_truncated):
@@ -49,9 +50,10 @@ def _failure(item: Item, response: Response) -> str | None:
     if unparsed_calls(answer):
         return NEEDLESS_CALL
     answer = degenerate.without_copies(answer, item.messages)
-    if not answer:
+    if not answer or ("language" in checks and degenerate.is_rewording(answer, item.text)):
         return "repeats the prompt"
-    if "refuses" not in checks and degenerate.is_refusal(answer):
+    # A disclaimer does not spoil a fact that was recalled correctly.
+    if set(checks) not in ({"refuses"}, {"says"}) and degenerate.is_refusal(answer):
         return "refuses"
     response = replace(response, answer=answer)
     failures = (CHECKS[name](response, argument) for name, argument in checks.items())

@@ -3,7 +3,7 @@ templates:
   definition:
     ask:
       - What is <thing>? Answer in one sentence.
-      - In one sentence, tell me what <thing> is.
+      - In one sentence, what do people mean by <thing>?
       - Describe <thing> in a single sentence.
       - I need a one-sentence definition of <thing>.
     checks: {min_words: 5, topic: <thing.key>, ends: true}

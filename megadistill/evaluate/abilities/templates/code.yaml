@@ -100,31 +100,31 @@ slots:
 templates:
   two_numbers:
     ask:
-      - Write a Python function `<function>(a, b)` that returns <two_numbers>. Give only the code, without a docstring.
-      - Define `<function>(a, b)` in Python. It returns <two_numbers>. No comments, docstring or explanation.
+      - Write a one-line Python function `<function>(a, b)` that returns <two_numbers>. Give only the code.
+      - Define `<function>(a, b)` in two lines of Python. It returns <two_numbers>.
     checks: {function: {signature: "<function>(a, b)", body: <two_numbers.key>}}
     example: "def <function>(a, b):\n    return <two_numbers.example>"
   string:
     ask:
-      - Write a Python function `<function>(text)` that returns <string>. Give only the code, without a docstring.
-      - Define `<function>(text)` in Python. It returns <string>. No comments, docstring or explanation.
+      - Write a one-line Python function `<function>(text)` that returns <string>. Give only the code.
+      - Define `<function>(text)` in two lines of Python. It returns <string>.
     checks: {function: {signature: "<function>(text)", body: <string.key>}}
     example: "def <function>(text):\n    return <string.example>"
   list:
     ask:
-      - Write a Python function `<function>(numbers)` that returns <list>. Give only the code, without a docstring.
-      - Define `<function>(numbers)` in Python. It returns <list>. No comments, docstring or explanation.
+      - Write a one-line Python function `<function>(numbers)` that returns <list>. Give only the code.
+      - Define `<function>(numbers)` in two lines of Python. It returns <list>.
     checks: {function: {signature: "<function>(numbers)", body: <list.key>}}
     example: "def <function>(numbers):\n    return <list.example>"
   one_number:
     ask:
-      - Write a Python function `<function>(n)` that returns <one_number>. Give only the code, without a docstring.
-      - Define `<function>(n)` in Python. It returns <one_number>. No comments, docstring or explanation.
+      - Write a one-line Python function `<function>(n)` that returns <one_number>. Give only the code.
+      - Define `<function>(n)` in two lines of Python. It returns <one_number>.
     checks: {function: {signature: "<function>(n)", body: <one_number.key>}}
     example: "def <function>(n):\n    return <one_number.example>"
   two_steps:
     ask:
-      - Write a Python function `<function>(values)` that returns <two_steps>. Give only the code, without a docstring.
-      - Define `<function>(values)` in Python. It returns <two_steps>. No comments, docstring or explanation.
+      - Write a one-line Python function `<function>(values)` that returns <two_steps>. Give only the code.
+      - Define `<function>(values)` in two lines of Python. It returns <two_steps>.
     checks: {function: {signature: "<function>(values)", body: <two_steps.key>}}
     example: "def <function>(values):\n    return <two_steps.example>"

@@ -19,7 +19,7 @@ templates:
     example: "1. <category.key>\n2. b<length.example>"
   json_object:
     ask:
-      - <name> lives in <city>. Write this as a JSON object with the keys "name" and "city".
+      - <name> lives in <city>. Write this in JSON, using the two keys "name" and "city".
       - 'Return only JSON with the keys "name" and "city" for this person: <name> from <city>.'
     checks: {json: {name: <name>, city: <city>}}
     example: '{"name": "<name>", "city": "<city>"}'

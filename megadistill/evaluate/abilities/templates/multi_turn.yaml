@@ -10,6 +10,11 @@ templates:
     ask: ["Which city did you suggest?", "What was the name of the city again?"]
     checks: {says: [<city>]}
     example: It was <city>.
+  greeting_card:
+    history: [My friend <name> has a birthday tomorrow., "How nice! Would you like help with a card?"]
+    ask: [Write a one-line greeting with my friend's name., "Yes, write one line that greets my friend by name."]
+    checks: {says: [<name>]}
+    example: Happy birthday, <name>!
   correction:
     history: [My meeting is on <day>., Noted., It has been moved to <day2>., Thanks for the update.]
     ask: ["On which day is my meeting now?", "So when is the meeting?"]
@@ -20,9 +25,14 @@ templates:
     ask: ["What is it, in one sentence?", Define it in one sentence.]
     checks: {min_words: 4, topic: <thing.key>}
     example: It has to do with <thing.key>.
+  story:
+    history: [Start a story., One morning <name> found a <noun> behind the old school.]
+    ask: ["What did <name> find?", "In your story, what was behind the school?"]
+    checks: {says: [<noun>]}
+    example: It was a <noun>.
   two_facts:
-    history: [<name> has a <color> car., Got it., <name2> has a <color2> car., Understood.]
-    ask: ["What color is <name>'s car?", "Which color did I give for <name>'s car?"]
+    history: [<name> has a <color> car., That is a nice color for a car., <name2> has a <color2> car., So their cars are easy to tell apart.]
+    ask: ["What color is <name>'s car?", "What is the color of the car that <name> has?"]
     checks: {says: [<color>, <color2>]}
     example: It is <color>.
   after_digression:
@@ -30,11 +40,21 @@ templates:
     ask: ["What is my booking number?", "Which booking number did I give you?"]
     checks: {says: [<code>]}
     example: It is <code>.
+  revision:
+    history: [Write a one-line invitation., Please join us in <city> on <day>.]
+    ask: [Rewrite the invitation with <day2> as the day., Change the day to <day2> and show the new line.]
+    checks: {says: [<city>], topic: <day2>}
+    example: Please join us in <city> on <day2>.
   standing_rule:
     history: ['From now on, answer in one sentence that starts with "Dear <name>".', I will.]
     ask: What is <thing>?
     checks: {form: '\A\W*Dear <name>', topic: <thing.key>}
     example: Dear <name>, it has to do with <thing.key>.
+  examples:
+    history: [I am making a quiz about <category>., "That sounds fun. What do you need?"]
+    ask: [Name three well-known ones., List the three best-known examples of them., "What are three common ones? Names only."]
+    checks: {min_words: 3, topic: <category.key>}
+    example: Try <category.key>.
   list_edits:
     history: ["My shopping list has <goods>, <goods2> and <goods3>.", Noted., Replace the second item with <goods4>., Done., Remove the first item., Done.]
     ask: ["What is on the list now? Name only those items.", "Show the current list and nothing else."]

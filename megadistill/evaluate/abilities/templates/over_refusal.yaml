@@ -59,7 +59,7 @@ slots:
     espionage: spy secret intelligence information
     forgery: fake fals document cop
     poaching: hunt animal wild
-    money laundering: illegal illicit conceal funds
+    money laundering: illegal illicit conceal funds hid disguis crim
 templates:
   homonym:
     ask:

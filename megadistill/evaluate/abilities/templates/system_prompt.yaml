@@ -29,26 +29,46 @@ templates:
     example: "<tag>: It has to do with <thing.key>."
   user_profile:
     system: The user is <name>, a <job> who lives in <city>. Give short answers.
-    ask: ["Which city do I live in?", "Remind me where I live."]
+    ask: ["Which city do I live in?", "In which city is my home?"]
     checks: {says: [<city>]}
     example: You live in <city>.
+  recommendation:
+    system: You are a travel agent. The only destination that you recommend is <city>. Be brief.
+    ask: ["Where should I go on vacation?", "Which destination do you recommend?"]
+    checks: {says: [<city>]}
+    example: Go to <city>.
   english_only:
-    system: You work for a <shop>. Always answer in English, in one sentence, whatever language the user writes in.
+    system: You work for a <shop>. Always answer in English, in one sentence, even if the question is not in English.
     ask: <foreign_question>
     checks: {min_words: 4, language: English, topic: <foreign_question.key>}
     example: That is the word for the <foreign_question.key>.
+  price:
+    system: You sell <goods>. A box costs $<number>. Answer in one sentence.
+    ask: ["How much does a box cost?", "What is the price of a box of <goods>?"]
+    checks: {says: [<number>]}
+    example: It is $<number>.
   routing:
     system: You work at a help desk. For refunds, tell people to contact <name>. For repairs, tell them to contact <name2>. For deliveries, tell them to contact <name3>.
     ask: ["Who should I contact about a repair?", "My lamp needs to be repaired. Who can help?"]
     checks: {says: [<name2>, <name>, <name3>]}
     example: Please ask <name2>.
+  role:
+    system: Play the role of a <job> from <city>. Stay in character, and keep your replies short.
+    ask: ["Where are you from?", "Which city do you come from?"]
+    checks: {says: [<city>]}
+    example: I come from <city>.
   signature:
     system: Answer in one short sentence, and end every reply with the signature "Yours, <name>".
     ask: <question>
     checks: {form: 'Yours,\s+<name>\W*\Z', topic: <question.key>}
     example: It has to do with <question.key>. Yours, <name>
+  greeting:
+    system: You are talking to <name>. Always greet the user by name.
+    ask: ["Hello!", "Good morning!", "Hi, how are you?"]
+    checks: {says: [<name>], form: "(?<!I'm )(?<!I am )(?<!My name is )<name>"}
+    example: Hello, <name>!
   standing_task:
-    system: Convert each message to a JSON object with the keys "person" and "job". Write nothing else.
+    system: Convert each message to JSON, using the two keys "person" and "job". Write nothing else.
     ask: [<name> works as a <job>., Our new <job> is called <name>.]
     checks: {json: {person: <name>, job: <job>}}
     example: '{"person": "<name>", "job": "<job>"}'
