@@ -15,6 +15,7 @@ BENCHMARKS = {
     "scale.idle_search": "the simulated GPU-hours of each rollout policy",
     "step": "a training step, against TRL and a lower bound",
     "teachers": "served teachers, token alignment and rewards",
+    "trajectories": "how busy an engine is with slow tools, and what it prefills again",
 }
 
 
