@@ -17,7 +17,11 @@ from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.lengths import LENGTHS, ROWS
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.outcome import aligned
-from megadistill.pipelines.recover.ability_files import write_ability_rows, write_prompts
+from megadistill.pipelines.recover.ability_files import (
+    load_templates,
+    write_ability_rows,
+    write_prompts,
+)
 from megadistill.pipelines.recover.probing import Probes, scores_of
 from megadistill.pipelines.replanning import PLANS
 from megadistill.pipelines.report.findings import AbilityScores, Choice
@@ -47,7 +51,8 @@ def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Mach
     if not (is_probed or config.abilities) or any(map(workspace.has_decided, (LENGTHS, *PLANS))):
         return None
     name = "arithmetic" if config.enable_thinking is False else "thinking"
-    file, _ = write_prompts(machine, name, ROWS[machine.on_gpu], workspace.data / "reasoning.jsonl")
+    path = workspace.data / "reasoning.jsonl"
+    file, _ = write_prompts(machine, load_templates(machine), name, ROWS[machine.on_gpu], path)
     return file.path if file.count else None
 
 

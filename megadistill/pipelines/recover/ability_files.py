@@ -10,7 +10,7 @@ from megadistill.config.data import DataConfig, FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.examples import PROMPT_TOO_LONG, RecordExamples, Settings, read_examples
 from megadistill.data.sources import source_records
-from megadistill.data.tokens.template import template_of
+from megadistill.data.tokens.template import ChatTemplate, template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.fitting.calibration import PROMPT_TOKENS
@@ -34,11 +34,12 @@ def write_ability_rows(
 ) -> AbilityRows:
     """Write `data/ability_NAME.jsonl` for each ability, with a caveat if prompts are left out."""
     files = []
+    templates = load_templates(machine) if names else []
     caveats = []
     for name in names:
         count = round((rows or ROWS[machine.on_gpu]) * ROW_FACTORS.get(name, 1))
         path = workspace.data / f"ability_{name}.jsonl"
-        file, problems = write_prompts(machine, name, count, path)
+        file, problems = write_prompts(machine, templates, name, count, path)
         if file.count:
             files.append(file)
         if problems:
@@ -50,8 +51,15 @@ def write_ability_rows(
     return AbilityRows(tuple(files), tuple(caveats))
 
 
+def load_templates(machine: Machine) -> list[ChatTemplate]:
+    """Load the chat templates of the specialist and the base model."""
+    config = machine.config
+    assert isinstance(config, RecoverConfig)
+    return [template_of(load_tokenizer(model)) for model in (config.specialist, config.base)]
+
+
 def write_prompts(
-    machine: Machine, name: str, count: int, path: Path
+    machine: Machine, templates: Sequence[ChatTemplate], name: str, count: int, path: Path
 ) -> tuple[AbilityFile, Counter[str]]:
     """Write up to `count` prompts for an ability. Also count those left out, by reason."""
     config = machine.config
@@ -67,11 +75,7 @@ def write_prompts(
         pools={}, max_prompt_tokens=limit, enable_thinking=config.enable_thinking, date=config.date
     )
     settings = Settings(data=data, turns="last", needs_answers=False, max_answered=None)
-    assert isinstance(config, RecoverConfig)
-    by_specialist, by_base = (
-        list(read_examples(records, template_of(load_tokenizer(model)), settings))
-        for model in (config.specialist, config.base)
-    )
+    by_specialist, by_base = (list(read_examples(records, one, settings)) for one in templates)
     kept = []
     lengths = []
     problems: Counter[str] = Counter()
