@@ -106,12 +106,13 @@ def fit_tokens(
     """
     growth = _answer_tokens(machine, lengths) / ANSWER_TOKENS[machine.on_gpu]
     factor = math.sqrt(effort) * min(max(math.sqrt(growth), 1), MAX_THOUGHT_FACTOR)
+    checked = min(max(factor, TOKEN_FACTORS[0]), 1)  # The check of the memory allows for this.
     added = size_factor(abilities)
     factor = max(added * min(factor, TOKEN_FACTORS[1]), TOKEN_FACTORS[0])
     default = default_tokens(machine.student)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
-    while factor > 1 and fit_host_bytes(machine, factor * default) > limit:
-        factor = max(1, 0.9 * factor)
+    while factor > checked and fit_host_bytes(machine, factor * default) > limit:
+        factor = max(checked, 0.9 * factor)
     return round(factor * default / added)
 
 

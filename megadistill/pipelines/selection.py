@@ -57,6 +57,8 @@ class Criteria:
     """Whether a model below the domain limit qualifies, as a last resort, if the rows cannot show
     that it is below it.
     """
+    has_lost_ability: bool = False
+    """Whether the specialist has lost an ability, which ordinary prompts may hardly show."""
 
     @property
     def min_domain_score(self) -> float:
@@ -91,10 +93,11 @@ class Criteria:
                 "empty or garbled, check the model and its chat template. Otherwise, check the "
                 "prompts' format and --metric."
             )
-        if self.specialist.general_kl < MIN_KL:
+        kl = self.specialist.general_kl
+        if kl <= 0 or (kl < MIN_KL and not self.has_lost_ability):
             return (
                 "The specialist has lost no measurable general ability: its KL divergence from the "
-                f"base model is {self.specialist.general_kl:.3f} nats per token. Keep using it."
+                f"base model is {kl:.3f} nats per token. Keep using it."
             )
         return None
 

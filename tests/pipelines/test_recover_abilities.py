@@ -160,6 +160,14 @@ def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_rec
     assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
 
 
+def test_a_lost_ability_is_recovered_even_if_ordinary_answers_hardly_changed(simulate_recover):
+    results = {"specialist": (0.8, 0.004), "fit-2": (0.8, 0.001)}
+    _, findings = simulate_recover(
+        {"probes": 12, "method": "fit"}, results=results, abilities={"language": (1, 0, 1)}
+    )
+    assert "fit-2" in returned_path(findings)
+
+
 def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
     settings = {"probes": 12, "abilities": [], "enable_thinking": False}
     simulation, findings = simulate_recover(
@@ -171,7 +179,7 @@ def test_no_prompts_are_added_if_the_user_names_no_ability(simulate_recover):
     assert outcome.abilities["tool_calls"].cells[1:] == ["100", "0", "-", "-", "lost", "-"]
 
 
-@pytest.mark.parametrize(("minutes", "items"), [(15, {0}), (30, {12, 16})])
+@pytest.mark.parametrize(("minutes", "items"), [(14, {0}), (22, {12, 16})])
 def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
     simulate_recover, minutes, items
 ):

@@ -107,6 +107,13 @@ def test_the_job_rejects_data_that_changed_while_it_was_queued(cli, toy, monkeyp
     assert own.exists()
 
 
+def test_a_change_of_probes_resumes_a_finished_pipeline(cli, toy):
+    cli(RECOVER)
+    for value in ("0", "0", "null"):
+        assert cli(f"recover {OUT} probes={value}")[0] == 0
+    assert [config.probes for config, _ in toy.calls] == [None, 0, None]
+
+
 def test_a_finished_pipeline_resumes_after_a_change_of_ifeval_or_of_a_config(cli, toy):
     toy.changes = {"returned": None, "verdict": "No model qualifies."}
     code, text = cli(RECOVER)
@@ -118,9 +125,6 @@ def test_a_finished_pipeline_resumes_after_a_change_of_ifeval_or_of_a_config(cli
     os.utime(OUT / "results.json", (0, 0))
     assert cli(f"recover {OUT}")[0] == 1
     assert len(toy.calls) == 3
-    for value in ("0", "0", "null"):
-        assert cli(f"recover {OUT} probes={value}")[0] == 1
-    assert [config.probes for config, _ in toy.calls[3:]] == [0, None]
     cli(f"recover {OUT} --max-domain-drop 0.1")
     assert [config.max_domain_drop for config, _ in toy.calls[2:]] == [0.03, 0.1]
 

@@ -99,6 +99,12 @@ def prompted(config: RecoverConfig, diagnosis: Diagnosis | None) -> list[str]:
     return [name for name in ABILITIES if name in names]
 
 
+def is_any_lost(workspace: Workspace) -> bool:
+    """Return whether the specialist was found to be significantly worse on some ability."""
+    diagnosis = _stored_plan(workspace).diagnosis
+    return diagnosis is not None and bool(diagnosis.lost)
+
+
 def final_stages(
     config: RecoverConfig, comparison: Comparison, returned: str | None
 ) -> tuple[list[ShardedStage], Callable[[], AbilityScores | None]]:

@@ -82,6 +82,7 @@ class Recovery:
             specialist=measured[-1],
             max_domain_drop=config.max_domain_drop,
             uses_intervals=uses_intervals,
+            has_lost_ability=abilities.is_any_lost(self.workspace),
         )
         self.record(criteria, measured)
         self.caveats += recover_texts.input_caveats(criteria)
