@@ -58,10 +58,10 @@ def simulate(lengths, latency, *, repeatable=True, max_open=16, queue=None):
 
 
 def end_turn(queue, player):
-    length = player.lengths.pop(0)
+    player.lengths.pop(0)
     if player.lengths:
         player.wait = player.latency()
-        queue.add_again(player, length)
+        queue.add_again(player)
     else:
         player.is_open = False
         queue.remove(player)
@@ -82,9 +82,14 @@ def test_neither_timing_nor_an_earlier_batch_changes_what_is_decoded_together(se
 
 @pytest.mark.parametrize("repeatable", [True, False])
 def test_others_use_the_slots_while_tools_run(repeatable):
-    wait = MIN_DELAY_STEPS
+    wait = 2 * MIN_DELAY_STEPS
     steps = simulate([[wait] * 3] * 2 * SLOTS, lambda: wait, repeatable=repeatable)
     assert [len(step) for step in steps] == [0] * wait + [SLOTS] * 6 * wait
+
+
+def test_a_short_first_turn_does_not_stall_the_long_ones():
+    steps = simulate([[1, 1]] + [[200, 200]] * 2, lambda: 100)
+    assert all(steps[100:300])
 
 
 def test_a_later_turn_goes_before_a_new_trajectory():

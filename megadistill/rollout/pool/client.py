@@ -272,8 +272,8 @@ class EnginePool:
 def pool_config(config: RunConfig) -> RolloutConfig:
     """Return the settings with which a run's `EnginePool` dispatches prompts.
 
-    In fp32 on a CPU, a queue is deterministic, because results do not depend on the batch. They do
-    depend on what the prefix cache holds, so such a run with environments uses round robin.
+    In fp32 on a CPU, a queue is deterministic, because results do not depend on the batch. In long
+    sequences they do depend on prefix cache hits, so such a run with environments uses round robin.
     """
     assert config.rollout is not None, "engines need config.rollout"
     is_batch_invariant = (

@@ -493,7 +493,7 @@ class Batches:
                 self._announce(sequence, held)
                 changed[batch.body.batch] = batch
             elif sequence.end_turn(reason, decoded.num_cached_tokens):
-                self._turns.add_again(sequence, len(sequence.turn_ids))
+                self._turns.add_again(sequence)
             else:
                 self._await_reward(sequence)
         for batch in changed.values():

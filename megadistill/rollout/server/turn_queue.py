@@ -47,7 +47,7 @@ class TurnQueue(Generic[Item]):
         self._new: dict[Item, None] = {}
         """The open trajectories that have not had a turn, in order of arrival."""
         self._returning: dict[Item, int] = {}
-        """The step at which each is due, in the order in which their turns ended."""
+        """The step at which each one's last turn ended, oldest first."""
         self._step = 0
         self._num_turns = 0
         self._num_tokens = 0
@@ -59,12 +59,10 @@ class TurnQueue(Generic[Item]):
             self._num_tokens = 0
         self._unopened[item] = None
 
-    def add_again(self, item: Item, num_tokens: int) -> None:
-        """Queue a trajectory that has just ended a turn of `num_tokens` tokens."""
+    def add_again(self, item: Item) -> None:
+        """Queue a trajectory that has just ended a turn."""
         self._num_turns += 1
-        self._num_tokens += num_tokens
-        delay = max(MIN_DELAY_STEPS, self._num_tokens // self._num_turns)
-        self._returning[item] = self._step + (delay if item.is_repeatable else 0)
+        self._returning[item] = self._step
 
     def remove(self, item: Item) -> None:
         """Forget a trajectory that takes no more turns."""
@@ -75,6 +73,7 @@ class TurnQueue(Generic[Item]):
     def count_step(self) -> None:
         """Record that the decoder has taken a step."""
         self._step += 1
+        self._num_tokens += len(self._open) - len(self._new) - len(self._returning)
 
     def pop(self, num_running: int) -> Item | None:
         """Return a trajectory that continues before the decoder's next step, if there is one."""
@@ -96,8 +95,14 @@ class TurnQueue(Generic[Item]):
             item.open()
 
     def _choose(self, num_running: int) -> Item | None:
+        # Unfinished turns add their tokens too, since the first turns to end are the shortest.
+        delay = max(MIN_DELAY_STEPS, self._num_tokens // max(self._num_turns, 1))
         if self._returning and not (num_running or self._new):
             # With nothing to decode, the next one would never become due.
-            self._step = max(self._step, min(self._returning.values()))
-        due = [item for item, step in self._returning.items() if step <= self._step]
+            self._step = max(self._step, min(self._returning.values()) + delay)
+        due = [
+            item
+            for item, step in self._returning.items()
+            if step + delay <= self._step or not item.is_repeatable
+        ]
         return next((one for one in (*due, *self._new) if one.is_repeatable or one.is_ready), None)
