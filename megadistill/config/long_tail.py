@@ -63,7 +63,8 @@ class LongTailConfig(EngineConfig):
     """Speculative decoding. It does not change the distribution of the responses."""
     prefix_caching: bool = added_setting(False)
     """Whether requests with a common prefix share its KV cache until the next weight update. This
-    changes how prompts are batched, and so the rounding. `replay_routing` always enables it.
+    changes how prompts are batched, and so the rounding. `replay_routing` and environments enable
+    it too.
     """
     vllm_options: VllmOptions = added_setting({})
     """Additional arguments for vLLM's `EngineArgs`, such as `{max_num_batched_tokens: 16384}`.
