@@ -12,7 +12,7 @@ SEEDS = (0, 1, 2)
 FIRST_RUN = "default-0"
 """The run whose weight average and best fit are tested by themselves."""
 TIMED_RUN = "minutes-15"
-"""The output of `megadistill recover --minutes 15 ifeval=0`, which is run by hand on idle cores."""
+"""The output of `recover --minutes 15 ifeval=0 probes=0`, which is run by hand on idle cores."""
 SYSTEMS = {
     "base": "Base",
     "specialist": "Specialist",

@@ -40,6 +40,7 @@ def train(domain: Domain, name: str, alternatives: Sequence[str] = ()) -> None:
         "output": str(root),
         "date": DATE,
         "ifeval": 0,
+        "probes": 0,
     }
     root.mkdir(parents=True, exist_ok=True)
     config = parse(RecoverConfig, tree | domain.runs()[name])
