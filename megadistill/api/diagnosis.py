@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from megadistill.config import DiagnoseConfig, parse, read_tree, resolve_path
+from megadistill.config import DiagnosisConfig, parse, read_tree, resolve_path
 from megadistill.config.loading import FILES, Overrides
 from megadistill.diagnosis.results import Diagnosis as Diagnosis
 from megadistill.diagnosis.running import CONFIG_FILE, is_diagnosis, run_diagnosis
@@ -71,7 +71,7 @@ def diagnose(  # noqa: PLR0913 - each is an option of the command
 
 def diagnose_config(
     request: PipelineRequest, abilities: Sequence[str] | None = None, probes: Sequence[str] = ()
-) -> DiagnoseConfig:
+) -> DiagnosisConfig:
     """Build a config with absolute paths, and fill in its base model and output directory.
 
     Raises `ValueError`.
@@ -87,7 +87,7 @@ def diagnose_config(
         tree["probes"] = _with_probes(tree.get("probes") or {}, _listed(probes))
     tree = placed(tree, request)
     heading = target if target.endswith(FILES) else "cannot diagnose"
-    config = parse(DiagnoseConfig, {"base": "", "output": ""} | tree, heading)
+    config = parse(DiagnosisConfig, {"base": "", "output": ""} | tree, heading)
     model = absolute_model(config.model)
     base = absolute_model(config.base)
     if "base" not in tree:
@@ -103,7 +103,7 @@ def diagnose_config(
         if probe["path"] and Path(resolve_path(probe["path"])).exists():
             probe["path"] = _absolute(probe["path"])
     tree |= {"model": with_adapter_base(model, base), "base": base, "output": _absolute(output)}
-    return parse(DiagnoseConfig, tree)
+    return parse(DiagnosisConfig, tree)
 
 
 def _first_tree(target: str) -> dict[str, Any]:

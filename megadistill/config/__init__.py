@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Literal
 
 from megadistill.config.campaign import CampaignConfig
-from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.evaluate import EvaluateConfig
 from megadistill.config.fields import cache_dir, resolve_path
 from megadistill.config.fit import FitConfig
@@ -28,7 +28,7 @@ __all__ = [
     "KINDS",
     "CampaignConfig",
     "ConfigError",
-    "DiagnoseConfig",
+    "DiagnosisConfig",
     "EvaluateConfig",
     "FitConfig",
     "KindName",
@@ -77,7 +77,7 @@ KINDS: dict[
         | SpecializeConfig
         | RecoverConfig
         | FitConfig
-        | DiagnoseConfig
+        | DiagnosisConfig
     ],
 ] = {
     "run": RunConfig,
@@ -90,7 +90,7 @@ KINDS: dict[
     "specialize": SpecializeConfig,  # It comes first to win a tie, as it has no key of its own.
     "recover": RecoverConfig,
     "fit": FitConfig,
-    "diagnose": DiagnoseConfig,
+    "diagnose": DiagnosisConfig,
 }
 """Name of a kind of configuration file -> its model."""
 

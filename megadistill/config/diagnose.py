@@ -55,7 +55,7 @@ class ProbesConfig(Config):
     """The date that chat templates see as today. Defaults to the day the work started."""
 
 
-class DiagnoseConfig(ProbesConfig):
+class DiagnosisConfig(ProbesConfig):
     """The settings of `megadistill diagnose`."""
 
     model: str

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 
-from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import is_supported, read_spec
 from megadistill.convert.weight_files import read_header, weight_map
@@ -81,7 +81,7 @@ class EnginePlan:
         return 2 / self.concurrency * (self.start_s + work_s)
 
 
-def plan_engines(config: DiagnoseConfig, context: int) -> EnginePlan:
+def plan_engines(config: DiagnosisConfig, context: int) -> EnginePlan:
     """Size the engines so that the models run side by side if the machine has room for both."""
     models = [resolve("model", name) for name in (config.base, config.model)]
     parameters = max(map(_count_parameters, models))

@@ -7,7 +7,7 @@ from functools import partial
 from rich import box
 from rich.table import Table
 
-from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.diagnosis import table
 from megadistill.diagnosis.comparison import differences
 from megadistill.diagnosis.examples import Example, clearest, shortened
@@ -37,7 +37,7 @@ class _Section:
 
 
 def write_report(
-    config: DiagnoseConfig, diagnosis: Diagnosis, base: ModelScores, model: ModelScores
+    config: DiagnosisConfig, diagnosis: Diagnosis, base: ModelScores, model: ModelScores
 ) -> None:
     """Write every answer, the page, and last the results."""
     from megadistill.report.page import render  # noqa: PLC0415 - slow to import
@@ -73,7 +73,7 @@ def write_report(
     write_atomic(config.root / RESULTS_FILE, json.dumps(results, indent=1) + "\n")
 
 
-def print_report(config: DiagnoseConfig, diagnosis: Diagnosis) -> None:
+def print_report(config: DiagnosisConfig, diagnosis: Diagnosis) -> None:
     """Print the table, the conclusion and what to do next."""
     rows = Table(*table.HEADS, box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True)
     for column in rows.columns[1:-1]:
@@ -109,7 +109,7 @@ def _caveat(diagnosis: Diagnosis) -> str:
     return text if has_all or not text else f"{text} Raise --items to narrow the intervals."
 
 
-def _recovery(config: DiagnoseConfig, diagnosis: Diagnosis) -> str:
+def _recovery(config: DiagnosisConfig, diagnosis: Diagnosis) -> str:
     """Return the command that repairs the weights, if they have lost a built-in ability."""
     lost = [diagnosis.abilities[name] for name in diagnosis.lost if name in ABILITIES]
     if all(result.p_value is None for result in lost):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import ConfigError, dump, first_day
-from megadistill.config.diagnose import DiagnoseConfig
+from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import ServedConfig
 from megadistill.config.work import LimitsConfig
 from megadistill.diagnosis import report
@@ -31,7 +31,7 @@ CONFIG_FILE = "config.yaml"
 STAGE = "probes"
 
 
-def run_diagnosis(config: DiagnoseConfig, *, wait: bool = False) -> Diagnosis | None:
+def run_diagnosis(config: DiagnosisConfig, *, wait: bool = False) -> Diagnosis | None:
     """Probe both models, unless their answers are stored, and write the report.
 
     The config's paths must be absolute. Returns None if the work continues in Slurm jobs. Raises
@@ -56,7 +56,7 @@ def run_diagnosis(config: DiagnoseConfig, *, wait: bool = False) -> Diagnosis | 
     return driver.run(_program(config.model_copy(update={"date": date})), wait=wait)
 
 
-def driver_of(config: DiagnoseConfig) -> Driver:
+def driver_of(config: DiagnosisConfig) -> Driver:
     """Return the driver. Each model gets a job of its own, which holds only the GPUs it needs."""
     cluster = config.cluster.model_copy(update={"separate_jobs": True}) if config.slurm else None
     return Driver(config.root, config.root.name, (COMMAND, str(config.root)), cluster)
@@ -67,7 +67,7 @@ def is_diagnosis(directory: Path) -> bool:
     return directory.is_dir() and PipelineRecord.read(directory).command[:1] == (COMMAND,)
 
 
-def probe_problems(config: DiagnoseConfig) -> list[str]:
+def probe_problems(config: DiagnosisConfig) -> list[str]:
     """Check the names of the abilities, and load and try the user's probes."""
     if problems := extension_problems(config):
         return problems
@@ -79,7 +79,7 @@ def probe_problems(config: DiagnoseConfig) -> list[str]:
     return []
 
 
-def model_problems(config: DiagnoseConfig, *, download: bool = True) -> list[str]:
+def model_problems(config: DiagnosisConfig, *, download: bool = True) -> list[str]:
     """Check that both models can be prompted, and download those that are on the Hub."""
     problems = []
     for flag, name in (("MODEL", config.model), ("--base", config.base)):
@@ -90,7 +90,7 @@ def model_problems(config: DiagnoseConfig, *, download: bool = True) -> list[str
     return problems
 
 
-def _machine_problems(config: DiagnoseConfig) -> Iterator[str]:
+def _machine_problems(config: DiagnosisConfig) -> Iterator[str]:
     gpus = config.cluster.gpus_per_node
     if config.slurm and shutil.which("sbatch") is None:
         yield "The settings ask for Slurm, but sbatch was not found. Add --local to run here."
@@ -103,7 +103,7 @@ def _machine_problems(config: DiagnoseConfig) -> Iterator[str]:
         yield f"engine.tp: found {config.engine.tp}, but --gpus is {gpus}"
 
 
-def _program(config: DiagnoseConfig) -> Generator[Phase, None, Diagnosis]:
+def _program(config: DiagnosisConfig) -> Generator[Phase, None, Diagnosis]:
     root = config.root
     write_format(root)
     write_atomic(root / CONFIG_FILE, dump(config))

@@ -13,7 +13,7 @@ from safetensors.numpy import save_file
 import megadistill
 from megadistill.cli import main
 from megadistill.cli.check import problem_of
-from megadistill.config import DiagnoseConfig
+from megadistill.config import DiagnosisConfig
 from megadistill.config.diagnose import ProbesConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.diagnosis import models, probing, running
@@ -256,7 +256,7 @@ def test_a_crash_does_not_look_like_a_loss(world, error, monkeypatch):
 
 def test_two_cores_or_enough_gpus_run_both_models_at_once(world, monkeypatch):
     def plan(**settings):
-        config = DiagnoseConfig(model="tuned", base="base", output="out", **settings)
+        config = DiagnosisConfig(model="tuned", base="base", output="out", **settings)
         found = models.plan_engines(config, 4096)
         return found.concurrency, found.engine.tp, found.engine.threads
 
