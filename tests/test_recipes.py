@@ -53,6 +53,7 @@ def test_a_campaign_is_copied_with_all_that_its_stages_name_and_include(tmp_path
 
 
 @pytest.mark.parametrize("name", recipes.recipes())
+@pytest.mark.integration  # Checking an import path starts a process.
 def test_every_copied_configuration_is_valid_where_it_was_copied_to(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
