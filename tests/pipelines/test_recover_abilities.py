@@ -186,7 +186,7 @@ def test_a_budget_shrinks_the_probes_or_says_that_they_were_skipped(
     simulation, findings = simulate_recover({"minutes": minutes, "probes": None}, abilities=SCORES)
     assert 0.7 * minutes < findings.minutes <= 1.01 * minutes
     assert max((one.probes[0].limit for one in simulation.probed), default=0) in items
-    assert ("were not checked" in findings.caveats[0]) == (items == {0})
+    assert any("were not checked" in caveat for caveat in findings.caveats) == (items == {0})
 
 
 def test_a_rerun_probes_no_model_twice_and_other_probes_train_nothing(simulate_recover):

@@ -132,7 +132,7 @@ class Recovery:
         results = measurements(stage, paths)
         caveats = [*self.caveats, *site_caveats(self.workspace)]
         if (scores := probe_results()) is None:
-            caveats.insert(0, abilities.unchecked(self.config))
+            caveats.append(abilities.unchecked(self.config))
         caveats += recover_texts.thought_caveats(results, tested, self.comparison)
         if returned is not None:
             caveats += recover_texts.limit_caveats(criteria, tested[returned], self.comparison)
