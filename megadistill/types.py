@@ -80,7 +80,7 @@ FIXED_VERSION = -1
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EpisodeSummary:
-    """What happened in the environment during one trajectory."""
+    """A summary of the episode behind one trajectory."""
 
     reward: float | None = None
     """The environment's reward, or None if it gave none."""

@@ -1,4 +1,4 @@
-"""What a diagnosis reads from a model's files: its identity, its context and its engine's size."""
+"""Reads a model's identity, context length and engine size from its files."""
 
 import math
 import os

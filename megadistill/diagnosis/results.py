@@ -30,7 +30,7 @@ class ScoredAnswer:
     value: float = 0.0
     """The score, from 0 to 1."""
     remark: str = ""
-    """What the scorer found, such as why the answer failed."""
+    """The scorer's explanation, such as why the answer failed."""
     is_truncated: bool = False
     is_cut_in_thought: bool = False
 

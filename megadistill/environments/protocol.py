@@ -1,4 +1,4 @@
-"""What the caller of an environment sends and receives, at the level of chat messages."""
+"""The requests and replies of an environment, at the level of chat messages."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ class Call(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Description:
-    """What an environment offers."""
+    """The tools and optional methods of an environment."""
 
     tools: tuple[Tool, ...]
     """The JSON schemas of its tools, for the chat template."""

@@ -103,7 +103,7 @@ class ItemOptions:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Response:
-    """What a model wrote, for scorers that need more than its answer."""
+    """A model's full response, for scorers that need more than its answer."""
 
     answer: str
     thought: str | None = None

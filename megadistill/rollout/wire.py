@@ -330,7 +330,7 @@ class Snapshot(Message):
 
 
 class Played(Message):
-    """What a trajectory has in addition to a single turn."""
+    """The fields of a trajectory that a single turn lacks."""
 
     sampled_R: BoolVector
     """Whether the model sampled each response token."""

@@ -43,7 +43,7 @@ def test_the_adjustment_is_holms_but_ignores_tests_that_cannot_be_significant():
 
 @pytest.mark.parametrize(("items", "redrawn"), [(24, 0.1), (24, 1.0), (240, 0.1)])
 def test_equally_able_models_get_a_loss_in_at_most_one_run_in_twenty(items, redrawn):
-    """Rounding changes the course of some answers, which are then right or wrong anew."""
+    """Rounding changes the course of some answers, whose scores are then drawn again."""
     random = np.random.default_rng(0)
     accuracies = np.linspace(0.15, 0.85, 13)[:, None]
     runs = 500

@@ -37,7 +37,7 @@ COUNTERWEIGHTS = {"tool_calls": "no_tool_calls", "refusal": "over_refusal"}
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbilityPlan:
-    """What a recovery does about abilities. The defaults are for work that was planned without."""
+    """The ability settings of a recovery. The defaults are for work planned without them."""
 
     default_items: int = 0
     """The number of items in each probe, unless `probes` is set."""
