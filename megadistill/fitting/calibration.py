@@ -44,8 +44,9 @@ SAMPLED_FILL = 0.8
 SPARE_ANSWER_TOKENS = 16
 """The tokens of a spare row's answer on which a fitted model is checked."""
 GROUP_FILL = 0.5
+"""The expected length of an answer in a `PromptGroup`, as a fraction of its limit."""
 GROUP_SPARE_TOKENS = 32
-"""The same two for a group of prompts. A tool call or a thought can fail after its first token."""
+"""The checked answer tokens of a group's spare row. A tool call can fail after its first token."""
 SYSTEM_EVERY = 4
 SYSTEM_PROMPTS = 8
 """Every fourth general prompt gets one of the user's most common system prompts."""

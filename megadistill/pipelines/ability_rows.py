@@ -18,6 +18,7 @@ TOKEN_WEIGHTS = {
 }
 """An ability's weight in the fit, unless it is 1. These have long rows, or no ordinary prompts."""
 ORDINARY_WEIGHT = 6
+"""The weight of the ordinary general prompts, on the same scale."""
 MAX_SHARE = 1.5
 """The most tokens that all abilities get, as a multiple of the ordinary general prompts'."""
 

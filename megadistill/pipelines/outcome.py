@@ -217,7 +217,8 @@ class Outcome:
         items = max(one.items for one in before.abilities.values())
         legend = (
             f"Scores are percentages of {items} items. Before and After compare the specialist and "
-            f"the returned model with the base model. {PROVENANCE}"
+            "the returned model with the base model. Regained is the share of the specialist's "
+            f"loss that is back. {PROVENANCE}"
         )
         notes = [legend, *table.notes(before), *table.notes(after), table.caveat(after)]
         return list(dict.fromkeys(filter(None, notes)))

@@ -19,7 +19,7 @@ from megadistill.support.json_files import read_json
 Plan = TypeVar("Plan")
 SITES = "sites"
 PLANS = ("fit-plan", "plan")
-BEFORE_MEASURING = (*PLANS, "lengths", "calibration")
+BEFORE_MEASURING = (*PLANS, "lengths", "abilities", "calibration")
 """The decisions that depend on the kind of device, and on which measurements then depend."""
 UNKNOWN_SITE = "other hardware"
 

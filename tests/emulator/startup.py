@@ -16,6 +16,7 @@ ENGINE_MODULES = {"megadistill.rollout.vllm_server", "megadistill.rollout.teache
 IN_ENGINE = "EMULATED_GPU_IN_ENGINE"
 """Set in a process that runs vLLM, from which its workers inherit it."""
 VLLM_SHARDS = (
+    "megadistill.diagnosis.probing:",
     "megadistill.evaluate.generating:",
     "megadistill.fitting.answers:",
     "megadistill.pipelines.measuring:",

@@ -97,6 +97,11 @@ def make_inputs(directory, tokenizer, shape=SMALL, *, answers=True):
     }
 
 
+def on(nodes, gpus, gigabytes=80):
+    cluster = {"nodes": nodes, "gpus_per_node": gpus, "gpu_memory_gb": gigabytes}
+    return {"cluster": cluster, "slurm": True}
+
+
 def returned_path(findings):
     return findings.tested[findings.returned].path
 

@@ -18,7 +18,7 @@ from megadistill.pipelines.pruning import is_deleted
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
-from tests.pipelines.simulation import LARGE, SMALL, StoppedError, make_inputs, returned_path
+from tests.pipelines.simulation import LARGE, SMALL, StoppedError, make_inputs, on, returned_path
 
 WEIGHTS_8B = 2 * 8_030_261_248
 
@@ -26,11 +26,6 @@ WEIGHTS_8B = 2 * 8_030_261_248
 @pytest.fixture(scope="module")
 def large(tmp_path_factory, bpe_tokenizer):
     return make_inputs(tmp_path_factory.mktemp("large"), bpe_tokenizer, LARGE)
-
-
-def on(nodes, gpus, gigabytes=80):
-    cluster = {"nodes": nodes, "gpus_per_node": gpus, "gpu_memory_gb": gigabytes}
-    return {"cluster": cluster, "slurm": True}
 
 
 def interrupt(simulate, settings, stop, **options):

@@ -16,8 +16,11 @@ from megadistill.pipelines.delivery import deliver
 from megadistill.pipelines.outcome import Outcome
 from megadistill.pipelines.recover import ability_files
 from megadistill.pipelines.report import results_page
+from megadistill.planning.plan import make_job
+from megadistill.planning.suggest import problems
+from tests.chat_templates import chat_tokenizer
 from tests.pipelines.conftest import CONTROLS
-from tests.pipelines.simulation import StoppedError, make_inputs, returned_path
+from tests.pipelines.simulation import LARGE, StoppedError, make_inputs, on, returned_path
 from tests.tiny import make_bpe_tokenizer
 
 TOOL_TEMPLATE = (
@@ -90,6 +93,7 @@ def test_the_table_and_its_warnings_reach_every_output(simulate_recover, with_to
     worse, lost = outcome.warnings
     assert re.match(r"Code: .* significantly worse than the specialist.* -50 points", worse)
     assert lost.startswith("Still lost: Tool calls.")
+    assert "no prompts" not in lost
     card = (outcome.model_dir / "README.md").read_text()
     for text in (outcome.summary, outcome.report.read_text(), card):
         words = " ".join(re.sub(r"<[^>]+>|\|", " ", text).replace("\\", "").split())
@@ -142,6 +146,27 @@ def test_the_methods_without_a_fit_train_on_the_prompts(
         assert (added, len(prompts) - added) == ((45, 400) if method == "camopd" else (48, 0))
 
 
+def test_added_prompts_weigh_like_general_ones_and_take_no_weight_from_the_domain(simulate_recover):
+    simulation, _ = simulate_recover({"abilities": ["format"]})
+    algorithm = simulation.runs["distill"].algorithm
+    shares = algorithm.schedule.shares
+    assert (algorithm.normalise, shares["general"], shares["abilities"]) == ("sequence", 6, 1)
+    scales = {name: branch.scale for name, branch in algorithm.branches.items()}
+    assert scales == {"general": 6 / 7, "abilities": 1 / 7, "domain": 2}
+
+
+def test_a_hybrid_model_gets_prompts_in_the_mode_of_the_probes_too(simulate_recover, tmp_path):
+    qwen3 = chat_tokenizer("qwen3")
+    settings = make_inputs(tmp_path / "hybrid", qwen3) | {"probes": 12}
+    simulation, _ = simulate_recover(settings, abilities={"format": (1, 0, 1)})
+    assert {one.enable_thinking for one in simulation.probed} == {False}
+    (group,) = calibration_of(simulation).teachers[1].groups
+    trained = pool_prompts(simulation.runs["distill"], qwen3, "abilities")
+    for prompts in (trained, [row.token_ids for row in group.rows]):
+        endings = {qwen3.decode(list(ids)).rpartition("assistant\n")[2] for ids in prompts}
+        assert endings == {"", "<think>\n\n</think>\n\n"}
+
+
 def test_prompts_that_the_models_cannot_read_are_reported(simulate_recover, monkeypatch):
     monkeypatch.setattr(ability_files, "CONTEXT_SHARE", 1.0)
     simulation, findings = simulate_recover({"abilities": ["tool_calls", "long_context"]})
@@ -160,10 +185,27 @@ def test_a_base_model_that_thinks_only_on_problems_gets_room_for_it(simulate_rec
     assert all(one.thought_tokens > 2 * 200 + 192 for one in simulation.probed)
 
 
-def test_a_lost_ability_is_recovered_even_if_ordinary_answers_hardly_changed(simulate_recover):
+def test_thoughts_on_problems_get_no_room_if_no_prompts_are_added(simulate_recover):
+    simulation, _ = simulate_recover({"probes": 12}, thoughts={"reasoning": [200]})
+    assert calibration_of(simulation).answer_tokens == 128
+    assert simulation.runs["distill"].rollout.max_tokens == 64
+    assert [one.thought_tokens for one in simulation.probed] == 3 * [2 * 200 + 8 + 256]
+
+
+def test_thoughts_are_measured_if_thinking_is_named_but_otherwise_off(simulate_recover, tmp_path):
+    with pytest.raises(StoppedError):
+        simulate_recover({"abilities": ["thinking"], "enable_thinking": False}, stop="lengths")
+    rows = map(json.loads, (tmp_path / "out/data/reasoning.jsonl").read_text().splitlines())
+    assert {row["chat_template_kwargs"]["enable_thinking"] for row in rows} == {True}
+
+
+@pytest.mark.parametrize("settings", [{"probes": 12}, {"abilities": ["language"]}])
+def test_a_lost_ability_is_recovered_even_if_ordinary_answers_hardly_changed(
+    simulate_recover, settings
+):
     results = {"specialist": (0.8, 0.004), "fit-2": (0.8, 0.001)}
     _, findings = simulate_recover(
-        {"probes": 12, "method": "fit"}, results=results, abilities={"language": (1, 0, 1)}
+        settings | {"method": "fit"}, results=results, abilities={"language": (1, 0, 1)}
     )
     assert "fit-2" in returned_path(findings)
 
@@ -198,6 +240,36 @@ def test_a_rerun_probes_no_model_twice_and_other_probes_train_nothing(simulate_r
     larger, findings = simulate_recover({"probes": 16}, abilities=SCORES)
     assert larger.started == ["abilities", "test-abilities"]
     assert len(findings.abilities.base["code"].answers) == 16
+
+
+def test_a_loss_that_later_probes_find_is_said_to_have_had_no_prompts(simulate_recover):
+    simulate_recover({"method": "fit"})
+    simulation, findings = simulate_recover({"method": "fit", "probes": 24}, abilities=SCORES)
+    assert "no prompts for: Tool calls" in deliver(simulation.workspace, findings).warnings[-1]
+
+
+@pytest.mark.parametrize(("stop", "items"), [("fit-1", [240, 240, 240]), ("fit-2", [24])])
+def test_a_move_to_gpus_keeps_the_probes_once_models_have_been_measured(
+    simulate_recover, stop, items
+):
+    settings = {"probes": None, "method": "fit"}
+    with pytest.raises(StoppedError):
+        simulate_recover(settings, stop=stop)
+    simulation, _ = simulate_recover(settings | on(1, 8))
+    assert [one.probes[0].limit for one in simulation.probed] == items
+    assert all(one.gpu for one in simulation.probed)
+    assert simulate_recover(settings)[0].started == []
+
+
+@pytest.mark.parametrize(("gpus", "gigabytes"), [(1, 80), (8, 24)])
+def test_an_8b_model_is_still_trained_with_long_documents(
+    simulate_recover, tokenizer, tmp_path, gpus, gigabytes
+):
+    settings = make_inputs(tmp_path / "8b", tokenizer, LARGE | {"max_position_embeddings": 2**17})
+    settings |= on(1, gpus, gigabytes) | {"abilities": ["long_context"]}
+    run = simulate_recover(settings)[0].runs["distill"]
+    assert run.data.max_prompt_tokens > 4000
+    assert problems(make_job(run, prompt_tokens=1000, response_tokens=300)) == []
 
 
 @pytest.mark.parametrize(

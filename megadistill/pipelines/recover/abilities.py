@@ -14,7 +14,7 @@ from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
 from megadistill.pipelines.comparison import Comparison
-from megadistill.pipelines.lengths import LENGTHS, ROWS
+from megadistill.pipelines.lengths import LENGTHS, ROWS, Thoughts
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.outcome import aligned
 from megadistill.pipelines.recover.ability_files import (
@@ -22,7 +22,7 @@ from megadistill.pipelines.recover.ability_files import (
     write_ability_rows,
     write_prompts,
 )
-from megadistill.pipelines.recover.probing import Probes, scores_of
+from megadistill.pipelines.recover.probing import ProbeLimits, Probes, scores_of
 from megadistill.pipelines.replanning import PLANS
 from megadistill.pipelines.report.findings import AbilityScores, Choice
 from megadistill.pipelines.workspace import Workspace
@@ -41,6 +41,7 @@ class AbilityPlan:
 
     default_items: int = 0
     """The number of items in each probe, unless `probes` is set."""
+    limits: ProbeLimits | None = None
     diagnosis: Diagnosis | None = None
     rows: AbilityRows = NO_ABILITIES
 
@@ -50,7 +51,8 @@ def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Mach
     is_probed = config.probes != 0 and config.enable_thinking is not False
     if not (is_probed or config.abilities) or any(map(workspace.has_decided, (LENGTHS, *PLANS))):
         return None
-    name = "arithmetic" if config.enable_thinking is False else "thinking"
+    may_think = config.enable_thinking is not False or "thinking" in (config.abilities or ())
+    name = "thinking" if may_think else "arithmetic"
     path = workspace.data / "reasoning.jsonl"
     file, _ = write_prompts(machine, load_templates(machine), name, ROWS[machine.on_gpu], path)
     return file.path if file.count else None
@@ -63,7 +65,7 @@ def diagnose(
     workspace = comparison.workspace
     if any(map(workspace.has_decided, (DECISION, *PLANS))):
         plan = _stored_plan(workspace)
-        if plan.diagnosis is not None:  # On other hardware, the stage would be another.
+        if plan.diagnosis is not None:  # With another `probes`, the stage would be another.
             yield Phase(TITLE, [], 0.0, later_s)
     else:
         budgeted = Probes.budgeted(config, comparison)
@@ -77,7 +79,9 @@ def diagnose(
             yield Phase(TITLE, [stage], seconds, later_s)
             diagnosis = compare(*scores_of(stage), model_name="specialist")
         rows = write_ability_rows(workspace, comparison.machine, prompted(config, diagnosis))
-        plan = AbilityPlan(default_items=budgeted.items, diagnosis=diagnosis, rows=rows)
+        plan = AbilityPlan(
+            default_items=budgeted.items, limits=probes.limits, diagnosis=diagnosis, rows=rows
+        )
         workspace.store(DECISION, plan)
     probes = _probes(config, comparison)
     lines = [] if plan.diagnosis is None else _diagnosis_lines(plan.diagnosis)
@@ -87,7 +91,10 @@ def diagnose(
         lines.append(f"Prompts are added for: {titles(plan.rows)}.")
     for line in (*lines, *plan.rows.caveats):
         say(f"  {line}")
-    return replace(comparison, abilities=plan.rows, probes_s=probes.seconds(1))
+    lengths = comparison.lengths
+    if not plan.rows.files:  # Only the added prompts need room for these thoughts.
+        lengths = replace(lengths, reasoning=Thoughts())
+    return replace(comparison, lengths=lengths, abilities=plan.rows, probes_s=probes.seconds(1))
 
 
 def prompted(config: RecoverConfig, diagnosis: Diagnosis | None) -> list[str]:
@@ -100,9 +107,9 @@ def prompted(config: RecoverConfig, diagnosis: Diagnosis | None) -> list[str]:
 
 
 def is_any_lost(workspace: Workspace) -> bool:
-    """Return whether the specialist was found to be significantly worse on some ability."""
-    diagnosis = _stored_plan(workspace).diagnosis
-    return diagnosis is not None and bool(diagnosis.lost)
+    """Return whether the probes show a lost ability. Without probes, a named one counts."""
+    plan = _stored_plan(workspace)
+    return bool(plan.rows.files if plan.diagnosis is None else plan.diagnosis.lost)
 
 
 def final_stages(
@@ -112,7 +119,7 @@ def final_stages(
     probes = _probes(config, comparison)
     if not probes.items:
         return [], lambda: None
-    inputs = probes.inputs_stage()  # It is done, unless `probes` or the hardware has changed.
+    inputs = probes.inputs_stage()  # It is done, unless `probes` changed or the GPUs shrank.
     own = [] if returned is None else [probes.stage("test-abilities", {"returned": returned})]
 
     def scores() -> AbilityScores:
@@ -176,5 +183,6 @@ def _stored_plan(workspace: Workspace) -> AbilityPlan:
 
 
 def _probes(config: RecoverConfig, comparison: Comparison) -> Probes:
-    items = _stored_plan(comparison.workspace).default_items
-    return Probes(config, comparison, items).as_configured()
+    plan = _stored_plan(comparison.workspace)
+    limits = plan.limits or ProbeLimits.of(comparison)
+    return Probes(config, comparison, plan.default_items, limits).as_configured()

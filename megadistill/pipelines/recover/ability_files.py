@@ -1,6 +1,7 @@
 """Writes the prompts for lost abilities, without those that a model cannot read in full."""
 
 import json
+import random
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -68,7 +69,11 @@ def write_prompts(
     rows = ability_prompts(name, count, seed=config.seed, context_tokens=context_tokens)
     rows = [row | {"messages": list(map(_as_context, row["messages"]))} for row in rows]
     if ABILITIES[name].needs_thinking:  # Some templates think only when asked to.
-        rows = [row | {"chat_template_kwargs": {"enable_thinking": True}} for row in rows]
+        rows = [_in_mode(row, thinks=True) for row in rows]
+    elif config.enable_thinking is None:
+        # The probes turn thinking off, while a template may think by default. Cover both modes.
+        rng = random.Random(config.seed)
+        rows = [_in_mode(row, thinks=False) if rng.getrandbits(1) else row for row in rows]
     _write(path, rows)
     records = list(source_records(FileSource(path=str(path))))
     data = DataConfig(
@@ -88,6 +93,10 @@ def write_prompts(
     _write(path, kept)
     tokens = TokenCounts.of(lengths, [])
     return AbilityFile(name=name, path=path, count=len(kept), prompt_tokens=tokens), problems
+
+
+def _in_mode(row: dict[str, Any], *, thinks: bool) -> dict[str, Any]:
+    return row | {"chat_template_kwargs": {"enable_thinking": thinks}}
 
 
 def _as_context(turn: dict[str, Any]) -> dict[str, Any]:

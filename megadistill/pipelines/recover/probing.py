@@ -21,6 +21,27 @@ FEWER_ITEMS = (120, 64, 32, 16, 12)
 """The sizes of a probe under a short budget. Smaller ones would miss all but a total loss."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ProbeLimits:
+    """The probes' length limits. They are stored, so that a move to other hardware repeats none."""
+
+    gpu: bool
+    """Whether answers and documents have the lengths that suit GPUs."""
+    max_context: int
+    thought_tokens: int | None
+
+    @classmethod
+    def of(cls, comparison: Comparison) -> Self:
+        machine = comparison.machine
+        lengths = comparison.lengths
+        room = max(one.limit for one in (lengths.domain, lengths.general, lengths.reasoning))
+        return cls(
+            gpu=machine.on_gpu,
+            max_context=machine.max_context,
+            thought_tokens=room + ANSWER_TOKENS[machine.on_gpu] if room else None,
+        )
+
+
 @dataclass(frozen=True)
 class Probes:
     """The probes that the base model, the specialist and the returned model all answer."""
@@ -29,18 +50,20 @@ class Probes:
     comparison: Comparison
     items: int
     """The number of items in each probe, or 0 if abilities are not checked."""
+    limits: ProbeLimits
 
     @classmethod
     def budgeted(cls, config: RecoverConfig, comparison: Comparison) -> Self:
         """Choose the default number of items, or as many as the time budget allows."""
         default = ITEMS[comparison.machine.on_gpu]
+        limits = ProbeLimits.of(comparison)
         if config.minutes is None or config.probes is not None:
-            return cls(config, comparison, default)
+            return cls(config, comparison, default, limits)
         for items in (default, *(count for count in FEWER_ITEMS if count < default)):
-            probes = cls(config, comparison, items)
+            probes = cls(config, comparison, items, limits)
             if probes.seconds(2) + probes.seconds(1) <= BUDGET_SHARE * 60 * config.minutes:
                 return probes
-        return cls(config, comparison, 0)
+        return cls(config, comparison, 0, limits)
 
     def as_configured(self) -> Self:
         """Apply the setting `probes`, if the user has set it."""
@@ -73,9 +96,9 @@ class Probes:
         """Create the stage that probes `models`, which maps names to paths."""
         suite = self._suite
         machine = self.comparison.machine
+        context = min(suite.context, self.limits.max_context)
         shards = [
-            suite.shard(model, machine.served(path, suite.context))
-            for model, path in models.items()
+            suite.shard(model, machine.served(path, context)) for model, path in models.items()
         ]
         return self.comparison.workspace.stage(name, shards, concurrency=machine.workers)
 
@@ -83,19 +106,19 @@ class Probes:
     def _suite(self) -> ProbeSuite:
         config = self.config
         machine = self.comparison.machine
-        lengths = self.comparison.lengths
-        room = max(one.limit for one in (lengths.domain, lengths.general, lengths.reasoning))
         may_think = config.enable_thinking is not False
         settings = ProbesConfig(
             items=self.items,
             abilities=[
                 name for name, one in ABILITIES.items() if may_think or not one.needs_thinking
             ],
-            thought_tokens=room + ANSWER_TOKENS[machine.on_gpu] if room else None,
+            thought_tokens=self.limits.thought_tokens,
             enable_thinking=bool(config.enable_thinking),
             date=config.date,
         )
-        return ProbeSuite.of(settings, gpu=machine.on_gpu, positions=machine.max_context)
+        positions = min(self.limits.max_context, machine.max_context)
+        suite = ProbeSuite.of(settings, gpu=self.limits.gpu, positions=positions)
+        return replace(suite, gpu=machine.on_gpu)
 
 
 def scores_of(stage: ShardedStage) -> list[ModelScores]:

@@ -212,7 +212,7 @@ def recovery_tree(
         }
         return tree
     tree["batch"]["size"] = batch.general + batch.domain
-    branches = {
+    branches: dict[str, dict[str, Any]] = {
         "general": general | {"role": "recover"},
         "domain": domain | {"role": "preserve", "scale": DOMAIN_SCALE},
     }
@@ -221,6 +221,9 @@ def recovery_tree(
         pools["abilities"] = {"sources": abilities.sources()}
         branches["abilities"] = general | {"pool": "abilities", "role": "recover"}
         shares["abilities"] = batch.abilities
+        # The loss adds up the branches' means, so these two divide the general loss's weight.
+        for name in ("general", "abilities"):
+            branches[name]["scale"] = shares[name] / batch.general
     tree["algorithm"] = {
         "kind": "mopd",
         "branches": branches,

@@ -51,11 +51,14 @@ def ability_warnings(abilities: Mapping[str, AbilityOutcome]) -> Iterator[str]:
                 f"specialist. The change is {table.change_text(change.difference)} points, with a "
                 f"95% interval from {table.interval_text(change)}."
             )
-    if lost := [one.title for one in abilities.values() if one.is_still_lost]:
-        yield (
-            f"Still lost: {', '.join(lost)}. The returned model scores significantly below the "
-            "base model there."
+    if lost := [one for one in abilities.values() if one.is_still_lost]:
+        warning = (
+            f"Still lost: {', '.join(one.title for one in lost)}. The returned model scores "
+            "significantly below the base model there."
         )
+        if unprompted := [one.title for one in lost if not one.has_prompts]:
+            warning += f" The recovery had no prompts for: {', '.join(unprompted)}."
+        yield warning
 
 
 def _regained(scores: AbilityScores, before: AbilityResult) -> Figure:
