@@ -29,6 +29,7 @@ from megadistill.evaluate.episodes import shards as episodes
 from megadistill.evaluate.episodes.identity import environment_hash
 from megadistill.evaluate.episodes.transcripts import PlayArguments
 from megadistill.evaluate.generating import ItemsArguments
+from megadistill.evaluate.model_versions import versioned
 from megadistill.evaluate.protocol import Fields
 from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.splits import with_begun_split
@@ -89,10 +90,16 @@ class Evaluation:
         files = requirements.find_files(self.config, download=True)
         work = begin(self.config, "eval", "run")
         items = {name: self.items(name, self.file(name, files)) for name in self.config.benchmarks}
-        scores = self.score(work, items, self.generate(work, items))
-        measured = self.measure(work)
-        judged = self.run_external(work)
+        current = self.with_versions()
+        scores = current.score(work, items, current.generate(work, items))
+        measured = current.measure(work)
+        judged = current.run_external(work)
         return work, partial(self.finish, work, items, scores | measured, judged)
+
+    def with_versions(self) -> "Evaluation":
+        """Record the models' files, and return a copy that tells them from earlier versions."""
+        systems = versioned(self.config.root, self.systems)
+        return replace(self, systems=systems, models=versioned(self.config.root, self.models))
 
     @property
     def rules(self) -> results.Rules:
@@ -278,6 +285,7 @@ class Evaluation:
         """Write the results and tables once all stages are done, and return the Markdown table."""
         for stage in work.stages:
             stage.check()
+        self.with_versions()  # The shards may have downloaded models.
         directories = self.write_results(items, made, judged)
         baseline = self.config.baseline or next(iter(self.config.systems))
         order = sorted(directories, key=lambda name: name != baseline)
