@@ -24,3 +24,28 @@ WorkDirectory = Annotated[
 ]
 Wait = Annotated[bool, Option("--wait", help="Wait for the submitted Slurm jobs to end.")]
 Local = Annotated[bool, Option("--local", help="Run on this machine, even if Slurm is available.")]
+Seed = Annotated[int | None, Option(metavar="N", help="The random seed. Defaults to 0.")]
+Nodes = Annotated[
+    int | None, Option(min=1, metavar="N", help="Run under Slurm on this many nodes.")
+]
+Gpus = Annotated[
+    int | None,
+    Option(
+        min=0,
+        max=64,
+        metavar="N",
+        help="GPUs per node, or 0 for CPUs. On this machine, the default is all of its GPUs.",
+    ),
+]
+Cluster = Annotated[
+    str | None, Option(metavar="FILE", help="Run under Slurm with this site profile.")
+]
+Base = Annotated[
+    str | None,
+    Option(
+        metavar="MODEL",
+        help="The model that it was fine-tuned from. Defaults to the one that its adapter config "
+        "or model card names.",
+    ),
+]
+FINE_TUNE_HELP = "The fine-tuned model or adapter, or an output directory or config to resume."

@@ -8,8 +8,7 @@ from typing import Annotated
 from typer import Argument, Option
 
 from megadistill.cli.application import app, command, echo
-from megadistill.cli.arguments import Local, Wait
-from megadistill.cli.pipelines import Cluster, Gpus, Nodes, Seed
+from megadistill.cli.arguments import FINE_TUNE_HELP, Base, Cluster, Gpus, Local, Nodes, Seed, Wait
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.support.escaping import shell_word
 from megadistill.support.imports import explained_imports
@@ -24,13 +23,7 @@ from megadistill.support.imports import explained_imports
     ],
 )
 def diagnose(  # noqa: PLR0913 - each is an option
-    model: Annotated[
-        str,
-        Argument(
-            metavar="MODEL",
-            help="The fine-tuned model or adapter, or an output directory or config to resume.",
-        ),
-    ],
+    model: Annotated[str, Argument(metavar="MODEL", help=FINE_TUNE_HELP)],
     overrides: Annotated[
         list[str] | None,
         Argument(
@@ -38,14 +31,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
             help="Other settings, such as context_tokens=32000, or YAML files to merge.",
         ),
     ] = None,
-    base: Annotated[
-        str | None,
-        Option(
-            metavar="MODEL",
-            help="The model that it was fine-tuned from. Defaults to the one that its adapter "
-            "config or model card names.",
-        ),
-    ] = None,
+    base: Base = None,
     output: Annotated[
         str | None,
         Option(metavar="DIR", help="Where to write everything. Defaults to runs/diagnose_NAME."),

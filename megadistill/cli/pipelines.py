@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from typer import Argument, Option
 
 from megadistill.cli.application import app, command
-from megadistill.cli.arguments import Local, Wait
+from megadistill.cli.arguments import FINE_TUNE_HELP, Base, Cluster, Gpus, Local, Nodes, Seed, Wait
 from megadistill.config.matching import MatchKind
 
 if TYPE_CHECKING:
@@ -46,22 +46,6 @@ Pattern = Annotated[
     str | None,
     Option(metavar="REGEX", help="The part of an answer to compare. It implies --metric regex."),
 ]
-Seed = Annotated[int | None, Option(metavar="N", help="The random seed. Defaults to 0.")]
-Nodes = Annotated[
-    int | None, Option(min=1, metavar="N", help="Run under Slurm on this many nodes.")
-]
-Gpus = Annotated[
-    int | None,
-    Option(
-        min=0,
-        max=64,
-        metavar="N",
-        help="GPUs per node, or 0 for CPUs. On this machine, the default is all of its GPUs.",
-    ),
-]
-Cluster = Annotated[
-    str | None, Option(metavar="FILE", help="Run under Slurm with this site profile.")
-]
 
 
 @command(
@@ -73,22 +57,9 @@ Cluster = Annotated[
     ],
 )
 def recover(  # noqa: PLR0913 - each is an option
-    specialist: Annotated[
-        str,
-        Argument(
-            metavar="SPECIALIST",
-            help="The fine-tuned model or adapter, or an output directory or config to resume.",
-        ),
-    ],
+    specialist: Annotated[str, Argument(metavar="SPECIALIST", help=FINE_TUNE_HELP)],
     overrides: Settings = None,
-    base: Annotated[
-        str | None,
-        Option(
-            metavar="MODEL",
-            help="The model that it was fine-tuned from. Defaults to the one that its adapter "
-            "config or model card names.",
-        ),
-    ] = None,
+    base: Base = None,
     domain: Annotated[
         str | None,
         Option(

@@ -65,7 +65,9 @@ class DiagnosisConfig(ProbesConfig):
     output: Folder
     """The directory of the answers, the results and the report."""
     engine: EngineConfig | None = None
-    """The resources of each model's engine. By default, they suit the model and the machine."""
+    """The resources of each model's engine. By default, they suit the model and the machine. If you
+    set any of them, none is chosen for you, so also set `tp` for a large model.
+    """
     cluster: ClusterConfig = Field(default_factory=ClusterConfig)
     """The GPUs that may be used, and the site's Slurm settings."""
     slurm: bool = False

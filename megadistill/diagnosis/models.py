@@ -10,20 +10,16 @@ import psutil
 
 from megadistill.config.diagnose import DiagnosisConfig
 from megadistill.config.inference import EngineConfig
-from megadistill.convert.families import is_supported, read_spec
+from megadistill.convert.families import WRAPPERS, is_supported, read_spec
 from megadistill.convert.weight_files import read_header, weight_map
 from megadistill.planning.gpus import local_gpu, requested_gpu
 from megadistill.preflight import engine_problems
-from megadistill.resolve import resolve
+from megadistill.resolve import read_settings, resolve
 from megadistill.rollout.backend.model_files import kv_cache_bytes, read_model_config
-from megadistill.support.hashing import WHOLE_BYTES, content_hash, fingerprint
+from megadistill.rollout.backend.vllm_arguments import CPU_BLOCK
+from megadistill.support.model_hashing import exact_hash
 
 GIB = 2**30
-MODEL_FILES = (
-    *("*config.json", "*.safetensors", "*.index.json", "*token*", "vocab.*", "merges.txt"),
-    *("*.model", "chat_template.*", "additional_chat_templates/*"),
-)
-"""The files that affect a model's answers. Logs and checkpoints beside them do not."""
 DEFAULT_POSITIONS = 2048
 """The context that is assumed for a model whose config does not state one."""
 CPU_SEQUENCES = 128
@@ -43,24 +39,16 @@ START_S = {False: 30.0, True: 120.0}
 
 
 def weights_hash(model: str) -> str:
-    """Identify the files that a model's name stands for now.
-
-    `fingerprint` only samples a large file, and so can miss a change to a few tensors. Such a file
-    is also identified by its place and its modification time.
-    """
-    directory = resolve("model", model)
-    parts = []
-    for file in sorted({file for pattern in MODEL_FILES for file in directory.glob(pattern)}):
-        if file.is_file():
-            parts += [file.name, fingerprint(file)]
-            if (status := file.stat()).st_size > WHOLE_BYTES:
-                parts += [str(file.resolve()), str(int(status.st_mtime))]
-    return content_hash(parts)
+    """Identify the files that a model's name stands for now."""
+    return exact_hash(resolve("model", model))
 
 
 def max_positions(model: str) -> int:
     """Return the length of a model's context."""
-    config = read_model_config(resolve("model", model))
+    directory = resolve("model", model)
+    config = read_model_config(directory)
+    if wrapper := WRAPPERS.get(read_settings(directory / "config.json").get("model_type", "")):
+        config = {**wrapper.defaults, **config}  # Gemma 3's published configs omit the context.
     return int(config.get("max_position_embeddings", config.get("n_positions", DEFAULT_POSITIONS)))
 
 
@@ -129,4 +117,6 @@ def _gpu_engine(models: Sequence[Path], needed_gpus: float, gpus: int) -> Engine
 
 def _cpu_cache_bytes(model: Path, context: int) -> int:
     wanted = min(kv_cache_bytes(model, CPU_CACHED_TOKENS, 4), MAX_CPU_CACHE_BYTES)
-    return max(wanted, kv_cache_bytes(model, context, 4)) if is_supported(model) else wanted
+    # A sequence is rounded up to whole blocks, and vLLM leaves one block empty.
+    longest = min(context, max_positions(str(model))) + 2 * CPU_BLOCK
+    return max(wanted, kv_cache_bytes(model, longest, 4)) if is_supported(model) else wanted

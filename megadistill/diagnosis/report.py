@@ -88,6 +88,7 @@ def print_report(config: DiagnosisConfig, diagnosis: Diagnosis) -> None:
     if command := _recovery(config, diagnosis):
         lines.append(f"To repair the model: {command}")
     console = plain_console()
+    console.print(plain_text(f"\nModel: {config.model}\nBase: {config.base}"), soft_wrap=True)
     console.print(rows)
     console.print(plain_text("\n".join(lines)), soft_wrap=True)
 

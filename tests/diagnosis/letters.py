@@ -19,3 +19,4 @@ LETTERS = Benchmark(
 )
 FROM_FILE = replace(LETTERS, generate=None, rows=to_item)
 UNSEEDED = replace(LETTERS, generate=lambda options: [to_item({"id": random.random()})])
+WITH_TUPLE = replace(LETTERS, generate=lambda _: [replace(to_item({"id": 0}), reference=(1, 2))])

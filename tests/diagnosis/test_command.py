@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
+from transformers import AutoConfig
 
 import megadistill
 from megadistill.cli import main
@@ -21,6 +22,7 @@ from megadistill.diagnosis.suite import ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.launch.workflow.phase_records import PipelineRecord
+from megadistill.support import model_hashing
 from megadistill.support.hashing import WHOLE_BYTES, fingerprint
 from tests.chat_templates import chat_tokenizer
 from tests.diagnosis.models import write_letter_model
@@ -142,6 +144,7 @@ def test_a_loss_exits_with_1_and_its_answers_are_on_the_page(world, capsys):
     assert "model-written" in page
     assert len(Path("out/answers.jsonl").read_text().splitlines()) == 24
     assert exit_code("diagnose", "out") == 1
+    assert f"Model: {Path('tuned').absolute()}" in capsys.readouterr().out
     assert world.num_prompts == [12, 12]
 
 
@@ -187,19 +190,37 @@ def test_answers_survive_a_failure_and_a_change_of_the_items(world):
     assert world.num_prompts == [10, 10]
 
 
-def test_a_small_change_to_large_weights_changes_their_identity(tmp_path):
-    directory = write_letter_model(tmp_path, "a")
+def test_large_weights_are_identified_by_all_of_their_content_and_read_once(tmp_path, monkeypatch):
+    directory = write_letter_model(tmp_path / "model", "a")
     file = directory / "extra.safetensors"
     save_file({"w": np.zeros(WHOLE_BYTES, np.uint8)}, file)
     os.utime(file, (0, 0))
     before = fingerprint(file), models.weights_hash(str(directory))
     (directory / "train.log").write_text("done")
-    assert models.weights_hash(str(directory)) == before[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(model_hashing, "hashlib", None)
+        assert models.weights_hash(str(directory)) == before[1]
+    # A job may see the model under another path, or merge an adapter again.
+    copy = shutil.copytree(directory, tmp_path / "copy", copy_function=shutil.copy)
+    assert models.weights_hash(str(copy)) == before[1]
     with file.open("r+b") as stream:
         stream.seek(100_000)
         stream.write(b"1")
+    os.utime(file, (0, 0))
     assert fingerprint(file) == before[0]
     assert models.weights_hash(str(directory)) != before[1]
+
+
+def test_a_context_that_the_config_omits_is_the_one_that_transformers_assumes(tmp_path):
+    text = {"model_type": "gemma3_text", "hidden_size": 2560, "num_hidden_layers": 34}
+    (tmp_path / "config.json").write_text(json.dumps({"model_type": "gemma3", "text_config": text}))
+    expected = AutoConfig.from_pretrained(tmp_path).text_config.max_position_embeddings
+    assert models.max_positions(str(tmp_path)) == expected
+
+
+def test_the_cpu_cache_is_not_sized_for_more_than_the_models_context(world):
+    config = DiagnosisConfig(model="tuned", base="base", output="out")
+    assert models.plan_engines(config, 10**8).engine.kv_cache_gib == 1
 
 
 def test_a_model_without_a_tokenizer_uses_the_base_models(world):
@@ -236,6 +257,7 @@ def test_a_users_probes_are_generated_or_read_from_a_file(world):
         ("tuned --base=base --probe=absent:MINE", "probes.mine.import_path"),
         ("tuned --base=base --probe=a:MINE --probe=b:MINE", "b:MINE and a:MINE"),
         (f"tuned --base=base --probe={LETTERS}:FROM_FILE", "probes.from_file.path"),
+        (f"tuned --base=base --probe={LETTERS}:WITH_TUPLE", "(1, 2)"),
     ],
 )
 def test_bad_input_exits_with_2_and_writes_nothing(world, words, message, capsys):

@@ -163,6 +163,11 @@ def _checked_items(
     ids = {item.id for item in items if isinstance(item, Item) and isinstance(item.id, str)}
     if not items or len(ids) < len(items):
         raise _wrong_result(name, items, "one or more Items whose ids are distinct strings")
+    for item in items:
+        # `eval` passes items to its shards as JSON, and `diagnose` does not.
+        if json.loads(json.dumps(item.reference)) != item.reference:
+            expected = "a reference that JSON preserves, with lists for tuples and strings as keys"
+            raise _wrong_result(f"{name} (item {item.id!r})", item.reference, expected)
     return iter(items)
 
 
