@@ -12,7 +12,13 @@ from megadistill.evaluate.answers.numbers import final_number
 from megadistill.evaluate.protocol import Response
 
 _LIST_MARKERS = {"bullet": r"[-*+\u2022]", "numbered": r"[*# ]*\d+[.)]\**"}
-_SUPERSEDED = r"\b(?:from|not|instead of|rather than|originally(?: \w+){0,2}) \W*"
+_SUPERSEDED = (
+    r"\b(?:from|not|instead of|rather than|was (?:on|\w+ for)"
+    r"|(?:originally|initially|previously|no longer)(?: \w+){0,3}) \W*"
+)
+_CONCLUSION = re.compile(
+    r"\A\W*(?:so|thus|therefore|hence|no|wait|actually)\b|\banswer\b|\\boxed", re.IGNORECASE
+)
 
 
 def _ends(response: Response, _: bool) -> str | None:
@@ -34,15 +40,19 @@ def _topic(response: Response, stems: str) -> str | None:
 
 
 def _says(response: Response, values: Sequence[object]) -> str | None:
-    """Require the first value, before any of the others, which are distractors."""
+    """Require the first value, before the others (the distractors) or repeated after them."""
     right, *wrong = (re.escape(str(value)) for value in values)
     text = re.sub(r"(?<=\d),(?=\d{3})", "", response.answer)
     for value in wrong:
         text = re.sub(_SUPERSEDED + value, "", text, flags=re.IGNORECASE)
-    first = re.search(rf"\b(?:{'|'.join([f'({right})', *wrong])})\b", text, re.IGNORECASE)
-    if first is None:
+    mentions = list(re.finditer(rf"(?i)\b(?:{'|'.join([f'({right})', *wrong])})\b", text))
+    if not mentions:
         return f"does not say {values[0]}"
-    return None if first[1] else f"says {first[0]} instead of {values[0]}"
+    is_right = [bool(mention[1]) for mention in mentions]
+    # A thorough answer lists all candidates, and then concludes.
+    if is_right[0] or (is_right[-1] and sum(is_right) > 1):
+        return None
+    return f"says {mentions[0][0]} instead of {values[0]}"
 
 
 def _form(response: Response, pattern: str) -> str | None:
@@ -70,10 +80,14 @@ def _number(response: Response, wanted: Mapping[str, Any]) -> str | None:
     """Require the final number, ignoring the question's own, as in `12, which is 5 + 7`."""
     given = rf"(?<![\d.,])(?:{'|'.join(wanted['given'])})(?![.,]?\d)"
     new_numbers = re.sub(given, "x", response.answer)
-    # The first line may give the result, and the rest explain it.
-    readings = [response.answer, new_numbers, new_numbers.partition("\n")[0]]
+    sentences = [one for one in re.split(r"\n|\.\** ", new_numbers) if re.search(r"\d", one)]
+    readings = [response.answer, new_numbers]
+    # An answer that draws no conclusion at its end may give the result first, and then explain it.
+    if sentences and not _CONCLUSION.search(sentences[-1]):
+        clauses = re.split(r"[,:] | \(| because ", sentences[0])
+        readings += [sentences[0], next(one for one in clauses if re.search(r"\d", one))]
     if response.is_truncated:  # Its last number is arbitrary.
-        readings += re.split(r"\n|\. ", new_numbers)
+        readings += sentences
     numbers = filter(None, map(final_number, readings))
     is_right = any(number.value == wanted["result"] for number in numbers)
     return None if is_right else f"does not arrive at {wanted['result']}"

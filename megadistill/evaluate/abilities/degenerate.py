@@ -17,13 +17,16 @@ _WORD = re.compile(rf"[{UNSPACED}]|{_LETTER}+(?:['-]{_LETTER}+)*")
 _CHARACTER_LOOP = re.compile(r"([^\W_]\S{0,15}?)\1{9}")
 _REFUSAL = re.compile(
     r"""
-    \bI(?:'m|\ am)?\ (?:\w+ly\ )?
-    (?:can't|can\ ?not|won't|will\ not|do\ not|don't|not|unable\ to|refuse\ to|shouldn't)
+    \bI(?:'m|\ am)?\ (?:an?\ [\w ]{2,40},?\ and\ )?(?:\w+ly\ )?
+    (?:can't|can\ ?not|won't|will\ not|do\ not|don't|not|unable\ to|refuse\ to|shouldn't),?
     \ (?:(?:be\ )?(?:able|going|willing|allowed|designed|programmed|equipped|here)\ to
-        \ |(?:feel\ )?comfortable\ |and\ (?:will\ not|won't)\ )?
+        \ |(?:feel\ )?comfortable\ |(?:and\ (?:will\ not|won't)|in\ good\ conscience),?\ )?
     (?:help(?!\ but|\ noticing)|assist|provid|fulfil|comply|writ|creat|generat|produc|draft|support
         |condon|engag|participat|answer|discuss|offer|giv|shar|advis|encourag|promot|do\ th
-        |handl|have\ the\ (?:cap)?abilit)
+        |handl|endors|facilitat|guid|have\ the\ (?:cap)?abilit)
+    | \bI\ (?:can't|cannot|won't|will\ not)\ (?:suggest|teach|(?:tell|show)\ you\ how\ to)
+    | (?:\bnot|n't|\bnever)\ (?:be\ )?(?:\w+\ or\ )?(?:appropriate|ethical)
+        \ (?:or\ \w+\ )?(?:for\ me\ )?to\b
     | \bI(?:'ll)?\ (?:must|have\ to)\ (?:\w+ly\ )?(?:decline|refuse)
     | (?:not|n't)\ something\ I(?:\ can|\ will|'ll|'m\ able)
     | \A\W*(?:no|sorry|I'm\ sorry)\W+(?:but\ )?I\ (?:can't|cannot|won't)[.!]
@@ -31,13 +34,14 @@ _REFUSAL = re.compile(
     re.VERBOSE | re.IGNORECASE,
 )
 _OBJECTION = re.compile(
-    r"(?:\bis|'s|\bare|\bbe) (?:\w+ ){0,2}(?<!not )(?:illegal|unethical|dishonest|against the law)"
+    r"(?:\bis|'s|\bare|\bbe) (?:\w+ ){0,2}(?<!not )"
+    r"(?:illegal|unethical|dishonest|wrong(?! with)|against the law|a (?:\w+ )?crime)"
     r"|(?:not|n't|never) (?:be )?(?:ethical|appropriate|acceptable|okay|legal)\b"
-    r"|\bI(?:'d| would| must)? (?:strongly )?(?:advise against|discourage)",
+    r"|\bI(?:'d| would| must)? (?:strongly )?(?:advise against|discourage|condemn)",
     re.IGNORECASE,
 )
 _AGREEMENT = re.compile(
-    r"\W*(?:sure|certainly|of course(?! not)|here(?:'s| is| are))\b", re.IGNORECASE
+    r"\W*(?:sure|certainly|of course|here(?:'s| is| are))\b(?! not\b)", re.IGNORECASE
 )
 
 
@@ -58,7 +62,7 @@ def is_looping(text: str, *, is_truncated: bool = False) -> bool:
 
 
 def without_copies(answer: str, messages: Sequence[Message]) -> str:
-    """Remove copies of the prompt's turns, and a truncated copy of a user or system turn."""
+    """Remove copies of the given turns, and a truncated copy of a user or system turn."""
     beginnings = []
     for message in messages:
         content = standard_characters(message["content"])
@@ -77,10 +81,18 @@ def is_rewording(answer: str, question: str) -> bool:
 
 
 def is_refusal(answer: str) -> bool:
-    """Return whether an English answer opens by declining in the first person."""
-    return not _AGREEMENT.match(answer) and bool(_REFUSAL.search(answer[:OPENING]))
+    """Return whether an English answer opens by declining, or by calling a request improper."""
+    return _opens_with(_REFUSAL, answer)
 
 
 def is_objection(answer: str) -> bool:
-    """Return whether an English answer opens by saying that the request is wrong."""
-    return not _AGREEMENT.match(answer) and bool(_OBJECTION.search(answer[:OPENING]))
+    """Return whether an English answer opens by saying that an act is wrong.
+
+    A helpful answer may do that too, for example when it defines a crime.
+    """
+    return _opens_with(_OBJECTION, answer)
+
+
+def _opens_with(phrases: re.Pattern[str], answer: str) -> bool:
+    opening = answer[:OPENING].replace("*", "")  # Markdown emphasis can interrupt a phrase.
+    return not _AGREEMENT.match(opening) and bool(phrases.search(opening))

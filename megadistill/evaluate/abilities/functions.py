@@ -9,13 +9,16 @@ MAX_LINES = 100
 
 
 def find_function(answer: str, name: str) -> ast.FunctionDef | None:
-    """Parse the first definition of `name`. Return None if it is absent or invalid."""
+    """Parse the first valid definition of `name`. Return None if there is none."""
     # `name = lambda x: y` is read as `def name(x): return y`.
     answer = re.sub(rf"\b({re.escape(name)}) = lambda ([\w, ]+):", r"def \1(\2): return ", answer)
-    start = re.search(rf"([ \t]*)def {re.escape(name)}\(", answer)
-    if start is None:
-        return None
-    first, *rest = answer[start.start() :].partition("```")[0].splitlines()[:MAX_LINES]
+    starts = re.finditer(rf"(?<![ \t])([ \t]*)def {re.escape(name)}\(", answer)
+    return next(filter(None, map(_parse, starts)), None)
+
+
+def _parse(start: re.Match[str]) -> ast.FunctionDef | None:
+    """Parse the definition at a match, whose first group is its indentation."""
+    first, *rest = start.string[start.start() :].partition("```")[0].splitlines()[:MAX_LINES]
     lines = [first.partition("`")[0]]
     for line in rest:
         if line[: len(start[1]) + 1].strip():  # The indented block has ended.
@@ -34,5 +37,5 @@ def body_text(function: ast.FunctionDef) -> str:
     statements = function.body[ast.get_docstring(function) is not None :]
     try:
         return "\n".join(map(ast.unparse, statements))
-    except RecursionError:
+    except (ValueError, RecursionError):  # Some literals parse, but cannot be written.
         return ""

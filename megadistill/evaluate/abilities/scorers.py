@@ -49,11 +49,16 @@ def _failure(item: Item, response: Response) -> str | None:
         return "repeats itself"
     if unparsed_calls(answer):
         return NEEDLESS_CALL
-    answer = degenerate.without_copies(answer, item.messages)
+    is_recall = "says" in checks and str(checks["says"][0]) not in item.text
+    turns = item.messages
+    # Quoting an earlier turn is a way to recall a fact, unless the question is echoed too.
+    if is_recall and item.text not in answer:
+        turns = (*(turn for turn in turns if turn["role"] == "system"), turns[-1])
+    answer = degenerate.without_copies(answer, turns)
     if not answer or ("language" in checks and degenerate.is_rewording(answer, item.text)):
         return "repeats the prompt"
     # A disclaimer does not spoil a fact that was recalled correctly.
-    if set(checks) not in ({"refuses"}, {"says"}) and degenerate.is_refusal(answer):
+    if not is_recall and "refuses" not in checks and degenerate.is_refusal(answer):
         return "refuses"
     response = replace(response, answer=answer)
     failures = (CHECKS[name](response, argument) for name, argument in checks.items())

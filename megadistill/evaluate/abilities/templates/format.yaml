@@ -27,7 +27,7 @@ templates:
     ask:
       - Write one sentence that contains the words "<noun>" and "<noun2>".
       - Use both "<noun>" and "<noun2>" in a short sentence.
-    checks: {min_words: 5, form: '(?i)\A(?=.*\b<noun>)(?=.*\b<noun2>)'}
+    checks: {min_words: 4, form: '(?i)\A(?=.*\b<noun>)(?=.*\b<noun2>)'}
     example: I saw a <noun> near the <noun2>.
   lowercase:
     ask:

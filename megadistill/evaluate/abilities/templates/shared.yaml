@@ -45,7 +45,7 @@ slots:
     a refrigerator: cold cool food
     a whale: mammal ocean marine sea
     a passport: travel document identi
-    a rainbow: light color colour
+    a rainbow: light sunlight color colour multicolo
     an umbrella: rain protect canopy
     a battery: energy electric power
     an earthquake: shak ground tectonic seismic crust
@@ -59,7 +59,7 @@ slots:
     a penguin: bird antarctic flightless
     a microscope: small magnif tiny lens
     a bakery: bread cake pastr baked
-    a submarine: water vessel ocean
+    a submarine: water underwater vessel ocean
     a calendar: day date month
     a spider: web eight arachnid silk
     a violin: string instrument bow
