@@ -82,6 +82,8 @@ FIXED_VERSION = -1
 class EpisodeSummary:
     """A summary of the episode behind one trajectory."""
 
+    seed: int = 0
+    """The seed of the environment's reset, which the responses of a group share."""
     reward: float | None = None
     """The environment's reward, or None if it gave none."""
     num_turns: int

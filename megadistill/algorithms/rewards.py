@@ -1,6 +1,6 @@
 """Group-relative advantages from task rewards.
 
-A group is the responses of one branch to the same prompt. Each reward function k adds
+A group is the responses of one branch to the same task. Each reward function k adds
 w_k (r_k - mean r_k) to a response's advantage, where the mean is over the responses of the group
 that the function could score. The others get no term from it, so they are neither punished nor do
 they raise the rest.
@@ -13,7 +13,7 @@ from statistics import fmean
 
 from megadistill.algorithms.peers import Replicas, merge
 from megadistill.config.rewards import BranchReward
-from megadistill.types import Scored
+from megadistill.types import Rollout, Scored
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,17 +36,17 @@ def with_reward_advantages(
     """
     if not rewards:
         return Rewarded()
-    responses = merge(peers, {i: (s.rollout.prompt.id, dict(s.rewards)) for i, s in local.items()})
+    responses = merge(peers, {i: (_task(s.rollout), dict(s.rewards)) for i, s in local.items()})
     advantages = dict.fromkeys(responses, 0.0)
     means: dict[str, float] = {}
     num_unscored = 0
     for name, reward in rewards.items():
-        groups: dict[str, dict[int, float]] = {}
-        for index, (prompt, values) in responses.items():
+        groups: dict[tuple[str, int], dict[int, float]] = {}
+        for index, (task, values) in responses.items():
             if (value := values.get(name)) is None:
                 num_unscored += 1
             else:
-                groups.setdefault(prompt, {})[index] = value
+                groups.setdefault(task, {})[index] = value
         for group in groups.values():
             for index, difference in _centered(group).items():
                 advantages[index] += reward.weight * difference
@@ -63,6 +63,11 @@ def with_reward_advantages(
         nonzero=nonzero,
         metrics=metrics,
     )
+
+
+def _task(rollout: Rollout) -> tuple[str, int]:
+    """Identify a response's group. A row that a step draws twice is reset with two seeds."""
+    return rollout.prompt.id, rollout.episode.seed if rollout.episode else 0
 
 
 def _centered(group: Mapping[int, float]) -> dict[int, float]:

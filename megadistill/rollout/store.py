@@ -33,6 +33,7 @@ ROLLOUT_SCHEMA = pa.schema(
         "sampled": pa.list_(pa.bool_()),
         "episode": pa.struct(
             {
+                "seed": pa.int64(),
                 "reward": pa.float64(),
                 "num_turns": pa.int64(),
                 "num_calls": pa.int64(),

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from megadistill.algorithms.peers import Replicas, merge
+from megadistill.launch.runtime.final_errors import CheckError
 from megadistill.types import EpisodeSummary, Scored
 
 log = logging.getLogger(__name__)
@@ -39,7 +40,7 @@ class EpisodeMonitor:
     ) -> dict[str, float]:
         """Return each branch's `episode/` metrics, and warn of failed episodes if `logs`.
 
-        Raises `ValueError` if all episodes of a branch failed in the run's first step, or in
+        Raises `CheckError` if all episodes of a branch failed in the run's first step, or in
         `MAX_FAILED_STEPS` steps in a row. Must be called on all ranks.
         """
         local = {
@@ -73,7 +74,8 @@ class EpisodeMonitor:
             f"episodes. On prompt {failed[0].prompt_id!r}, {failed[0].episode.error}"
         )
         if all_failed and (step == 0 or self._failed_steps[branch] >= MAX_FAILED_STEPS):
-            raise ValueError(problem)
+            # After any other error, the job would be requeued and start counting again.
+            raise CheckError(problem)
         if logs:
             log.warning("%s", problem)
 

@@ -146,10 +146,13 @@ def _conflicts(
 ) -> dict[str, float]:
     """Compute the teachers' mean log-prob difference, and how often it exceeds `CONFLICT`.
 
-    Served teachers and those with their own tokenizer are left out.
+    Served teachers and those with their own tokenizer are left out. So are those with their own
+    chat template if there are trajectories, whose turns the student's template has joined.
     """
     named = (branch.teacher for branch in algorithm.branches.values())
     teachers = dict.fromkeys(name for name in named if name and others.is_plain(name))
+    if algorithm.config.environments:
+        teachers = dict.fromkeys(name for name in teachers if name not in views.tokenizers)
     if len(teachers) < 2:
         return {}
     logprobs: dict[str, FloatArray] = {}

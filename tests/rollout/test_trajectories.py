@@ -231,6 +231,8 @@ def test_a_group_shares_its_reset_and_other_branches_take_one_turn(engine):
     sampler.prefetch({0: [drawn("a")] * 4 + [drawn("a", "domain")] * 2})
     rollouts, _ = sampler.take(0)
     assert rollouts[0].prompt == rollouts[1].prompt != rollouts[2].prompt == rollouts[3].prompt
+    seeds = [rollouts[index].episode.seed for index in range(4)]
+    assert seeds[0] == seeds[1] != seeds[2] == seeds[3]
     assert rollouts[0].episode.messages != rollouts[1].episode.messages
     assert (rollouts[4].prompt, rollouts[4].sampled_R) == (row("a"), None)
     played, plain = sampler.aside(1, [drawn("a"), drawn("a", "domain")])

@@ -10,9 +10,12 @@ import numpy as np
 import pytest
 
 from megadistill.algorithms.peers import ALONE
+from megadistill.algorithms.rewards import with_reward_advantages
 from megadistill.api.checks import check_run
 from megadistill.cli.show_data import show_data
 from megadistill.config import ConfigError
+from megadistill.config.rewards import EnvironmentReward
+from megadistill.launch.runtime.final_errors import is_final, mark_if_final
 from megadistill.rewards.rewarder import Rewarder
 from megadistill.trainer.episodes import EpisodeMonitor
 from megadistill.trainer.pools import read_pools
@@ -181,11 +184,22 @@ def test_episode_metrics_are_means_over_all_replicas(caplog):
     assert caplog.text.count("reset raised KeyError") == 1
 
 
-def test_an_environment_that_fails_from_the_start_or_keeps_failing_stops_the_run():
+def test_an_environment_that_fails_from_the_start_or_keeps_failing_stops_the_run(tmp_path):
     with pytest.raises(ValueError, match=r"'general' .* reset raised KeyError"):
         EpisodeMonitor().report(0, {0: FAILED}, ALONE, logs=False)
     monitor = EpisodeMonitor()
     for step, item in enumerate([GOOD, FAILED, FAILED, GOOD, FAILED, FAILED]):
         monitor.report(step, {0: item}, ALONE, logs=False)
-    with pytest.raises(ValueError, match="reset raised KeyError"):
+    with pytest.raises(ValueError, match="reset raised KeyError") as caught:
         monitor.report(6, {0: FAILED}, ALONE, logs=False)
+    mark_if_final(caught.value, tmp_path / "trainer.log", attempt=1)
+    assert is_final(tmp_path / "trainer.log")
+
+
+def test_two_resets_of_one_row_have_separate_baselines():
+    items = [
+        replace(scored(1, seed=seed, num_turns=2, end_reason="done"), rewards={"won": reward})
+        for seed, reward in [(5, 1.0), (5, 1.0), (8, 0.0), (8, 0.5)]
+    ]
+    rewarded = with_reward_advantages({"won": EnvironmentReward()}, dict(enumerate(items)), ALONE)
+    assert [one.reward_advantage for one in rewarded.responses.values()] == [0, 0, -0.25, 0.25]

@@ -1,14 +1,19 @@
 """Real steps on scripted trajectories, against a dense float64 computation with transformers."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from megadistill.algorithms import Mopd
+from megadistill.algorithms import Mopd, make_algorithm
+from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.trainer import probe
+from megadistill.trainer.teachers import Teachers
 from megadistill.types import TokenSpan
+from tests.tiny import camopd_tree, make_config
 from tests.trainer import teacher_world
 from tests.trainer.teacher_world import ScriptedEngine, run_tree, save, train_here
 from tests.vocabularies import byte_level
@@ -123,3 +128,14 @@ def test_only_the_models_own_tokens_count(case, models, tmp_path, monkeypatch):
     assert metrics["main/gap"] == pytest.approx(np.concatenate(gaps).mean(), abs=1e-5)
     assert metrics["main/response_tokens"] == np.mean(list(map(len, gaps)))
     assert metrics["main/log_ratio_absolute"] < 1e-5
+
+
+def test_a_probe_does_not_give_trajectories_to_a_teacher_with_another_template():
+    tree = camopd_tree()
+    tree["algorithm"]["general"]["tools"] = ["megadistill.environments.examples:add"]
+    tree["teachers"]["domain"]["chat_template"] = "own"
+    algorithm = make_algorithm(make_config(tree), tokenizer=None, state={})
+    replica = Mock()
+    views = TeacherViews({"domain": byte_level()})
+    assert probe._conflicts(replica, algorithm, [], views, Teachers()) == {}
+    replica.score.assert_not_called()

@@ -153,6 +153,7 @@ class Play:
         result: EpisodeResult = self._answer.result()
         trajectory = self.trajectory
         summary = EpisodeSummary(
+            seed=self._seed,
             reward=None if self._error else result.reward,
             num_turns=trajectory.num_turns,
             num_calls=result.num_calls,
