@@ -9,7 +9,8 @@ import pytest
 from tokenizers import AddedToken
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-from megadistill.resolve import resolve
+from megadistill.cli.hub import SMALL_MODEL
+from megadistill.resolve import TOKENIZER_FILES, locate
 from tests.chat_templates import LLAMA_TOKENS, QWEN_TOKENS, QWEN_WORDS, make_backend
 
 
@@ -73,13 +74,13 @@ FAMILIES = {
         words=(*TOOL_WORDS, "<arg_key>", "</arg_key>", "<arg_value>", "</arg_value>"),
         eos="<|endoftext|>",
     ),
-    "granite4": Family(
-        source="ibm-granite/granite-4.0-350m",
+    "granite4": Family(  # tools/test.sh downloads its tokenizer.
+        source="ibm-granite/granite-4.0-350m@bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2",
         answer_end="<|end_of_text|>",
         call_end="<|end_of_text|>",
     ),
     "smollm2": Family(
-        source="HuggingFaceTB/SmolLM2-135M-Instruct",
+        source=SMALL_MODEL,
         answer_end="<|im_end|>",
         call_end=None,
         max_calls=0,
@@ -92,7 +93,7 @@ def make_published_tokenizer(name):
     family = FAMILIES[name]
     if "/" in family.source:
         try:
-            directory = resolve("model", family.source, download=False)
+            directory = locate("model", family.source, files=TOKENIZER_FILES, download=False)
         except ValueError as error:
             pytest.skip(str(error))
         return AutoTokenizer.from_pretrained(directory)
