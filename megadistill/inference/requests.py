@@ -22,7 +22,7 @@ STRICT_JSON = json.JSONDecoder(parse_constant=_reject_constant)
 
 @dataclass(frozen=True, slots=True)
 class ToolCall:
-    """A call of a tool. It is never executed."""
+    """A call of a tool, as a model wrote it."""
 
     name: str
     arguments: Mapping[str, Any] | str

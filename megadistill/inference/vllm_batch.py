@@ -1,6 +1,7 @@
 """Batch generation with vLLM's offline engine, from a stream of requests."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -50,7 +51,7 @@ class VllmBatch:
         self, requests: Iterable[BatchRequest], sampling: SamplingParams
     ) -> Iterator[BatchResponse]:
         """Yield responses as they finish."""
-        for output in self._run((request, self._params(request, sampling)) for request in requests):
+        for output in self._run(requests, partial(self._params, sampling=sampling)):
             completion = output.outputs[0]
             reason = completion.finish_reason
             assert reason in ("stop", "length"), f"vLLM finished a sequence with {reason!r}"
@@ -71,11 +72,11 @@ class VllmBatch:
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
         requests = (
-            (BatchRequest(key=key, token_ids=tokens, seed=0), params)
+            BatchRequest(key=key, token_ids=tokens, seed=0)
             for key, (tokens, _) in enumerate(sequences)
         )
         means = [float("nan")] * len(sequences)
-        for output in self._run(requests):
+        for output in self._run(requests, lambda _: params):
             key = int(output.request_id)
             tokens, num_scored = sequences[key]
             assert output.prompt_logprobs is not None
@@ -92,7 +93,7 @@ class VllmBatch:
             detokenize=False,
             output_kind=RequestOutputKind.FINAL_ONLY,
         )
-        (output,) = self._run([(BatchRequest(key=0, token_ids=token_ids, seed=0), params)])
+        (output,) = self._run([BatchRequest(key=0, token_ids=token_ids, seed=0)], lambda _: params)
         logprobs = output.outputs[0].logprobs
         assert logprobs is not None
         return {token: entry.logprob for token, entry in logprobs[0].items()}
@@ -113,14 +114,16 @@ class VllmBatch:
         self._engine.engine_core.shutdown()
 
     def _run(
-        self, requests: Iterable[tuple[BatchRequest, vllm.SamplingParams]]
+        self,
+        requests: Iterable[BatchRequest],
+        params_of: Callable[[BatchRequest], vllm.SamplingParams],
     ) -> Iterator[RequestOutput]:
-        waiting = iter(requests)
+        waiting = iter(requests)  # It may have more requests after it has run out.
         while True:
             free_slots = self._max_queued - self._engine.get_num_unfinished_requests()
-            for request, params in islice(waiting, free_slots):
+            for request in islice(waiting, free_slots):
                 prompt = {"type": "token", "prompt_token_ids": list(request.token_ids)}
-                self._engine.add_request(str(request.key), prompt, params)
+                self._engine.add_request(str(request.key), prompt, params_of(request))
             if not self._engine.has_unfinished_requests():
                 return
             for output in self._engine.step():

@@ -42,6 +42,16 @@ request = BatchRequest(key=0, token_ids=prompts[0], seed=0, logprobs=True)
 request = BatchRequest(key=0, token_ids=prompts[0], seed=0, stop_ids=answers[0][0][:1])
 (stopped,) = engine.generate([request], sampling)
 found |= {"hot": [hot.token_ids, hot.logprobs], "stopped": stopped.token_ids}
+# The turns of one episode must not wait for the long turn of another.
+from megadistill.evaluate.episodes.local import Scheduler
+longest = max(answers, key=lambda number: len(answers[number][0]))
+found["turns"] = []
+def game(limits):
+    for limit in limits:
+        own = SamplingParams(max_tokens=limit)
+        turn = yield BatchRequest(key=limit, token_ids=prompts[longest], seed=0, sampling=own)
+        found["turns"].append(len(turn.token_ids))
+Scheduler(iter([game([12]), game([1, 2])])).run(engine, sampling, max_open=2)
 # Unlike torch's own allocations, the pages that `cpu_cache` maps cannot be resized.
 (found["lazy cache"],) = engine._engine.collective_rpc(
     lambda worker: not worker.model_runner.kv_caches[0].untyped_storage().resizable()
@@ -63,6 +73,7 @@ def test_answers_and_likelihoods_match_transformers(
     found = json.loads(ended.stdout.splitlines()[-1])
     assert found["threads"] == 1
     assert found["lazy cache"]
+    assert found["turns"] == [1, 2, 12]
     assert sorted(map(int, found["answers"])) == list(range(len(PROMPTS)))
     for number, prompt in enumerate(PROMPTS):
         ids, reason = found["answers"][str(number)]
