@@ -1,6 +1,7 @@
 """Starts an environment's worker processes and sends them requests, from an event loop."""
 
 import asyncio
+import errno
 import json
 import os
 import resource
@@ -56,7 +57,9 @@ class Worker:
             raise WorkerError(f"{subject} took more than {timeout_s:g} s")
         self.kill()
         if "fork_error" in answer:
-            raise WorkerError(f"{subject} got no process: {answer['fork_error']}")
+            raise WorkerError(
+                f"{subject} got no process ({answer['fork_error']}). Lower max_concurrent."
+            )
         code = f" with exit code {answer['exit_code']}" if "exit_code" in answer else ""
         raise WorkerError(f"{subject} crashed{code}")
 
@@ -108,12 +111,11 @@ class Workers:
             if self._process.poll() is not None:
                 self.close()
                 self._start()
-            while True:
-                with suppress(BlockingIOError):
-                    return self._connect()
-                await asyncio.sleep(0.1)  # The fork server has a backlog.
+            while (worker := self._connect()) is None:
+                await asyncio.sleep(0.1)
         except OSError as error:
             raise WorkerError(f"no worker could be started: {error}") from None
+        return worker
 
     def close(self) -> None:
         """End all processes, and wait for that."""
@@ -121,10 +123,17 @@ class Workers:
             self._process.communicate(b"\n", timeout=60)
         self._control.close()
 
-    def _connect(self) -> Worker:
+    def _connect(self) -> Worker | None:
+        """Send the fork server a socket for a worker, or return None if there is a backlog."""
         link, other = socket.socketpair()
         with link, other:
-            socket.send_fds(self._control, [b"\n"], [other.fileno()])
+            try:
+                socket.send_fds(self._control, [b"\n"], [other.fileno()])
+            except OSError as error:
+                # Linux limits the descriptors in transit per user, so all engines of a node count.
+                if error.errno in (errno.EAGAIN, errno.ETOOMANYREFS):
+                    return None
+                raise
             kept = link.dup()
         kept.setblocking(False)
         return Worker(kept)

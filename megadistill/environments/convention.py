@@ -15,6 +15,7 @@ from typing import Any
 
 from megadistill.config.custom import CustomConfig
 from megadistill.config.environments import EnvironmentConfig
+from megadistill.data.readers.raw_rows import match_fields
 from megadistill.support.extensions import (
     ExtensionError,
     check_arguments,
@@ -101,8 +102,10 @@ class Environment:
         """Start an episode, and return the text to append to the prompt."""
         if self._reset is None:
             return ""
+        row = match_fields(row, named_parameters(self._reset)[0])
         parameter = inspect.signature(self._reset).parameters.get("seed")
-        if parameter and parameter.default in (None, parameter.empty) and row.get("seed") is None:
+        has_seed = row.get("seed") not in (None, "")  # An empty cell of a table is "".
+        if parameter and parameter.default in (None, parameter.empty) and not has_seed:
             row = {**row, "seed": seed}
         return _observation(_call_with_accepted(self._reset, row)) or ""
 
@@ -147,8 +150,9 @@ def _by_name(functions: Sequence[Function]) -> dict[str, Function]:
 
 
 def _call_with_accepted(function: Function, arguments: Mapping[str, Any]) -> Any:
-    """Call a function with those of the arguments that it accepts."""
+    """Call a function with those of the arguments that it accepts, matched in any case."""
     named, takes_any = named_parameters(function)
+    arguments = match_fields(arguments, named)
     return _awaited(function(**{k: v for k, v in arguments.items() if takes_any or k in named}))
 
 

@@ -5,6 +5,7 @@ a worker's socket is closed, the worker is killed with everything that it starte
 """
 
 import ctypes
+import fcntl
 import gc
 import json
 import os
@@ -16,12 +17,14 @@ import time
 import traceback
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.environments import worker
 from megadistill.environments.convention import UserCode
+from megadistill.environments.signals import survive_job_signals
 
 POLL_S = 0.1
 """Longest time until the exit of a child process is noticed."""
@@ -107,6 +110,7 @@ def fork(function: Callable[[], None]) -> int:
     if pid := os.fork():
         return pid
     try:
+        survive_job_signals()
         os.setpgid(0, 0)
         adopt_orphans()
         function()
@@ -148,7 +152,7 @@ def kill_descendants() -> None:
 
 
 def unforkable_resources() -> set[str]:
-    """Name the threads, which a fork would lose, and the sockets and files that it would share."""
+    """Name the threads, which a fork would lose, and the open inputs that it would share."""
     process = psutil.Process()
     # tqdm leaves this thread behind after any progress bar, and works without it.
     threads = [thread for thread in threading.enumerate() if type(thread).__name__ != "TMonitor"]
@@ -157,4 +161,14 @@ def unforkable_resources() -> set[str]:
         *(f"the thread {thread.name}" for thread in threads),
         *(f"the file {file.path}" for file in files),
         *(f"socket {connection.fd}" for connection in process.net_connections("all")),
+        *(f"pipe {descriptor}" for descriptor in _input_pipes()),
     }
+
+
+def _input_pipes() -> Iterator[int]:
+    """Yield the descriptors of the pipes that this process reads, such as a helper's output."""
+    for path in filter(Path.is_fifo, Path("/dev/fd").iterdir()):
+        descriptor = int(path.name)
+        with suppress(OSError):  # A thread of the user's has closed it.
+            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE != os.O_WRONLY:
+                yield descriptor

@@ -7,6 +7,7 @@ from typing import Any
 
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.config.rows import Message
+from megadistill.data.readers.raw_rows import match_fields
 from megadistill.environments.calls import as_output, call_problem, error_result
 from megadistill.environments.client import Worker, WorkerError
 from megadistill.environments.protocol import Call, Description, EpisodeResult, Opening, Reply
@@ -45,7 +46,8 @@ class EpisodeState:
     async def open(self, descriptions: Mapping[str | None, Description]) -> Opening:
         """Choose the row's environment and reset it."""
         if None not in descriptions:
-            self._name = str(self._columns.get(NAME_COLUMN))
+            self._columns = match_fields(self._columns, [NAME_COLUMN])
+            self._name = str(self._columns.get(NAME_COLUMN)).strip()
         if self._name in descriptions:
             self._description = descriptions[self._name]
             if observation := await self._reset():

@@ -17,6 +17,7 @@ from contextlib import suppress
 from megadistill.config.environments import EnvironmentConfig
 from megadistill.environments import fork_server
 from megadistill.environments.convention import UserCode, load_code
+from megadistill.environments.signals import JOB_SIGNALS
 from megadistill.environments.worker import seed_generators
 from megadistill.support.extensions import ExtensionError
 
@@ -24,7 +25,6 @@ log = logging.getLogger(__name__)
 
 MAX_PRINTED_BYTES = 2**20
 """Amount of the user's printed output that reaches the log."""
-_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class _Supervisor:
@@ -61,8 +61,7 @@ class _Supervisor:
 
     def _serve(self) -> None:
         """Become the fork server."""
-        for number in _STOP_SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
         os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         os.dup2(self._output_writer, 1)
         os.dup2(self._output_writer, 2)
@@ -98,7 +97,7 @@ def _preload(config: EnvironmentConfig) -> UserCode | None:
 def main() -> None:
     """Supervise until the client stops or disappears."""
     # Slurm can signal every process of a job. This one has to outlive the others.
-    for number in (*_STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2):
+    for number in (*JOB_SIGNALS, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)
     control = socket.socket(fileno=int(sys.argv.pop()))  # The user's module may parse arguments.
     control.set_inheritable(False)

@@ -1,6 +1,9 @@
 """Episodes in real worker processes: TRL's convention, limits, faults and determinism."""
 
+import errno
 import random
+import signal
+import socket
 import subprocess
 import sys
 import time
@@ -16,6 +19,7 @@ from megadistill.environments.checks import check_environment
 from megadistill.environments.pool import EnvironmentPool
 from megadistill.environments.protocol import EpisodeResult, Reply
 from megadistill.inference.requests import ToolCall
+from megadistill.launch.runtime.processes import SHIELDED
 from tests.environments import user_code
 
 pytestmark = pytest.mark.integration
@@ -224,6 +228,36 @@ def test_a_killed_helper_process_is_replaced(functions, ancestor):
     assert_ends(worker)
 
 
+def test_a_worker_survives_preemption_and_can_terminate_its_own_children():
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHIELDED)  # As in an engine.
+    try:
+        opened = make_pool(import_path=f"{CODE}:Counter")
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    with opened as pool:
+        episode = start(pool)
+        worker = psutil.Process(int(call(episode, "misbehave", how="pid")))
+        for process in (worker, *worker.parents()[:2]):
+            assert "megadistill.environments.supervisor" in process.cmdline()
+            process.terminate()
+        assert call(episode, "misbehave", how="terminate") == "(-15, -15)"
+        assert episode.finish().result() == EpisodeResult(reward=0, num_calls=2)
+
+
+def test_an_episode_waits_while_other_engines_have_many_sockets_in_transit(functions, monkeypatch):
+    functions.wait_until_ready()
+    errors = [OSError(errno.ETOOMANYREFS, "Too many references")] * 4
+    send = socket.send_fds
+
+    def send_fds(*arguments):
+        if errors:
+            raise errors.pop()
+        return send(*arguments)
+
+    monkeypatch.setattr(socket, "send_fds", send_fds)
+    assert start(functions).opening.result().error is None
+
+
 def test_no_process_outlives_a_killed_engine():
     script = f"""
 from megadistill.environments.pool import EnvironmentConfig, EnvironmentPool
@@ -254,6 +288,28 @@ class Game:
     monkeypatch.chdir(tmp_path)
     with make_pool(import_path="threaded:Game") as pool:
         assert content(start(pool).opening) == "Go.5"
+
+
+def test_episodes_do_not_share_a_program_that_the_module_starts(tmp_path, monkeypatch):
+    (tmp_path / "piped.py").write_text("""
+from subprocess import PIPE, Popen
+echo = Popen(["cat"], stdin=PIPE, stdout=PIPE, bufsize=0)
+class Game:
+    def reset(self, letter):
+        echo.stdin.write(letter.encode())
+    def step(self, text):
+        return echo.stdout.read(1).decode()
+""")
+    monkeypatch.chdir(tmp_path)
+    with make_pool(import_path="piped:Game") as pool:
+        start(pool, letter="a").opening.result()
+        assert content(start(pool, letter="b").send("")) == "b"
+
+
+@pytest.mark.parametrize(("cell", "seed"), [("8", "8"), ("", "5")])
+def test_a_row_of_a_spreadsheet_reaches_reset(classes, cell, seed):
+    episode = classes.start(PROMPT, {"Environment": "dice ", "Seed": cell}, 5)
+    assert content(episode.opening).split()[:2] == ["Go.", seed]
 
 
 def test_the_example_game_gives_hints_and_a_reward():

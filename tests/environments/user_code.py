@@ -1,6 +1,7 @@
 """Tools and environments as users write them, including faulty ones. Workers import this module."""
 
 import asyncio
+import multiprocessing
 import os
 import random
 import signal
@@ -32,7 +33,18 @@ def _start_daemon():
     return int(subprocess.check_output(command, shell=True, start_new_session=True))
 
 
+def _terminate_children():
+    program = subprocess.Popen(["sleep", "600"])
+    program.terminate()
+    fork = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
+    fork.start()
+    fork.terminate()
+    fork.join()
+    return program.wait(), fork.exitcode
+
+
 FAULTS = {
+    "terminate": _terminate_children,
     "raise": lambda: 1 / 0,
     "exit": lambda: sys.exit("bye"),
     "input": input,
