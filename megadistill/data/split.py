@@ -72,8 +72,8 @@ class Splitter:
             # Records with the same text are split by the first one's ID, to land on the same side.
             text = json.dumps([[turn["role"], turn["content"]] for turn in prompt])
             key = self._first_id_by_text.setdefault(stable_hash(text), key)
-        elif key.startswith(TEXT_KEY) and self._by_columns and record.columns:
-            key += f"-{stable_hash(json.dumps(dict(record.columns), sort_keys=True)):016x}"
+        elif key.startswith(TEXT_KEY) and self._by_columns and (task := _task_fields(record)):
+            key += f"-{stable_hash(json.dumps(task, sort_keys=True)):016x}"
         elif key.startswith(TEXT_KEY):
             self._warn_of_large_group(key, record)
         return key
@@ -156,6 +156,24 @@ def _as_turns(prompt: str | Sequence[Message]) -> Sequence[Message]:
 def _text_hash(turns: Iterable[Message]) -> str:
     texts = (_without_options(t["content"]) for t in turns if t["role"] in ("system", "user"))
     return f"{TEXT_KEY}{stable_hash(_normalized(' '.join(texts))):016x}"
+
+
+def _task_fields(record: Record) -> dict[str, Any]:
+    """Return a row's fields other than its prompt, in the same form for every file type."""
+    fields: dict[str, Any] = _canonical(dict(record.columns))
+    fields.pop("prompt", None)  # A `Prompt` column is among them.
+    return fields
+
+
+def _canonical(value: Any) -> Any:
+    """Turn scalars into text, as in a CSV file, and drop the empty fields that tables add."""
+    if isinstance(value, dict):
+        fields = {_normalized(name).casefold(): _canonical(item) for name, item in value.items()}
+        return {name: item for name, item in fields.items() if item != ""}
+    if isinstance(value, list):
+        return list(map(_canonical, value))
+    text = "" if value is None or value != value else _normalized(str(value)).casefold()
+    return text.removesuffix(".0")
 
 
 def _normalized(text: str) -> str:

@@ -12,7 +12,14 @@ from megadistill.config.data import DataConfig, PackagedSource, PoolConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.records import TURN, Record
 from megadistill.data.sources import read_pool
-from megadistill.data.split import LARGE_GROUP, is_heldout, record_key, row_key, split_column
+from megadistill.data.split import (
+    LARGE_GROUP,
+    Splitter,
+    is_heldout,
+    record_key,
+    row_key,
+    split_column,
+)
 from tests.chat_templates import make_chat_tokenizer
 
 NUM_ROWS = 40
@@ -177,3 +184,15 @@ def test_many_prompts_with_one_key_get_a_warning(tmp_path, caplog):
     caplog.clear()
     pool_of(write(tmp_path / "same.jsonl", rows[:1] * LARGE_GROUP), heldout_fraction=0)
     assert "split_key" not in caplog.text
+
+
+def test_the_tasks_of_an_environment_keep_their_sides_in_a_spreadsheet(tmp_path):
+    def keys(name, rows):
+        splitter = Splitter(DataConfig(pools={}), by_columns=True)
+        records = read_pool(PoolConfig(sources=[write(tmp_path / name, rows)]), columns=True)
+        return [splitter.key(record, record.messages) for record in records]
+
+    expected = keys("tasks.jsonl", [{"prompt": "Go.", "size": n, "hard": True} for n in range(3)])
+    saved = [{"Hard": "TRUE", "Prompt": "Go.", "Size": f"{n}.0 ", "Note": ""} for n in range(3)]
+    assert len(set(expected)) == 3
+    assert keys("tasks.csv", saved) == expected
