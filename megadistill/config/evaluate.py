@@ -264,6 +264,13 @@ class EvaluateConfig(StagedConfig):
                 yield f"{key}.environment: missing; set its `import_path` or its `tools`."
             elif settings.rows_key == "path" and settings.path in ("packaged", "hub"):
                 yield f"{key}.path: an environment needs your rows. Set `path`, `pool` or `source`."
+            elif settings.environment.import_path:  # Its pool is split by all of a row's fields.
+                yield from (
+                    f"signals.{label}.pool: found {signal.pool!r}, whose tasks come from "
+                    f"{key}.environment. Held-out metrics cannot play them; use another pool."
+                    for label, signal in self.signals.items()
+                    if signal.pool == settings.pool
+                )
 
     def _signal_problems(self) -> Iterator[str]:
         pools = sorted(self.data.pools) if self.data else []

@@ -14,7 +14,7 @@ from megadistill.evaluate.benchmarks import read_items
 from megadistill.evaluate.episodes import local
 from megadistill.evaluate.episodes.identity import environment_hash
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from tests.chat_templates import chat_tokenizer
+from tests.chat_templates import chat_tokenizer, make_chat_tokenizer
 from tests.evaluate.test_evaluation import World
 from tests.evaluate.test_tool_calls import completion, served, tree, write
 from tests.inference import scripted
@@ -136,6 +136,19 @@ def test_an_episode_that_reaches_a_length_limit_keeps_its_reward(start):
     assert [body["max_tokens"] for body in endpoint.bodies if "Play." in str(body)] == [3, 3, 1]
 
 
+@pytest.mark.integration
+def test_a_reply_that_the_template_rejects_costs_only_its_own_episode(start, monkeypatch):
+    tokenizer = make_chat_tokenizer("qwen3")
+    check = "{% if 'higher' in messages[-1].content %}{{ raise_exception('no') }}{% endif %}"
+    tokenizer.chat_template = check + tokenizer.chat_template
+    monkeypatch.setattr(local, "load_tokenizer", lambda path: tokenizer)
+    rows = [{"prompt": "Play.", "secret": secret} for secret in (6, 3)]
+    world, _, _ = start(lambda prompt: "3", lambda number, body: "3", rows, environment=GUESS)
+    world.run()
+    rejected, won = world.results("local", "game")
+    assert (rejected["hole"], won["value"]) == ("unreadable", 1)
+
+
 def test_a_waiting_episode_does_not_hold_up_the_others():
     slow_tool = Future()
     played = []
@@ -177,6 +190,19 @@ def test_the_hash_covers_the_settings_and_the_imported_modules(tmp_path, monkeyp
         assert (current() == before) == ("unused" in name)
 
 
+def test_the_hash_of_an_installed_environment_leaves_out_other_libraries(tmp_path, monkeypatch):
+    site = tmp_path / "site-packages"
+    site.mkdir()
+    (site / "installed_game.py").write_text("import library")
+    monkeypatch.syspath_prepend(site)
+    config = EnvironmentConfig(import_path="installed_game:Game")
+    before = environment_hash(config)
+    (site / "library.py").write_text("VERSION = 2")
+    assert environment_hash(config) == before
+    (site / "installed_game.py").write_text("VERSION = 2")
+    assert environment_hash(config) != before
+
+
 @pytest.mark.parametrize("has_reset", [True, False])
 def test_a_pool_gives_the_rows_that_training_holds_out_with_their_fields(tmp_path, has_reset):
     file = write(tmp_path, [{"prompt": f"Play {n // 2}.", "secret": n} for n in range(12)])
@@ -189,6 +215,10 @@ def test_a_pool_gives_the_rows_that_training_holds_out_with_their_fields(tmp_pat
     pool = make_pools(config.data, chat_tokenizer("qwen3"), 0, ["p"], **columns)["p"]
     assert 0 < len(pool.heldout) < 12
     assert [item.reference for item in items] == [prompt.columns for prompt in pool.heldout]
+    if has_reset:  # A held-out metric would split the pool by its prompts alone.
+        signals = {"nll": {"kind": "nll", "pool": "p"}}
+        with pytest.raises(ConfigError, match=r"signals\.nll\.pool: found 'p'"):
+            parse(EvaluateConfig, base | {"data": data, "signals": signals})
 
 
 @pytest.mark.parametrize(

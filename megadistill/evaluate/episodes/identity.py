@@ -1,7 +1,6 @@
 """Hashes an environment's settings and source files, without running any of its code."""
 
 import ast
-import sysconfig
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
@@ -31,7 +30,7 @@ def _source_files(module: str) -> set[Path]:
     locations = [] if spec is None else spec.submodule_search_locations or [spec.origin or ""]
     files: set[Path] = set()
     for root in (Path(location).resolve().parent for location in locations if location):
-        is_installed = root == Path(sysconfig.get_path("purelib")).resolve()
+        is_installed = root.name in ("site-packages", "dist-packages")
         waiting = list(_files_of(root, module))
         if package == "megadistill":  # An upgrade must not invalidate results.
             return set(waiting[-1:])

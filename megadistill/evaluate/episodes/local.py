@@ -14,7 +14,7 @@ from megadistill.config.inference import ServedConfig
 from megadistill.convert.families import is_supported
 from megadistill.data.records import Record
 from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
-from megadistill.environments.pool import EnvironmentPool
+from megadistill.environments.pool import EnvironmentPool, Episode
 from megadistill.environments.trajectory import (
     PromptTooLongError,
     TokenLimits,
@@ -22,6 +22,7 @@ from megadistill.environments.trajectory import (
     TurnFormat,
 )
 from megadistill.evaluate.episodes.transcripts import (
+    OPEN_EPISODES,
     PlayArguments,
     Transcript,
     missing_row,
@@ -36,9 +37,6 @@ from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 
 log = logging.getLogger(__name__)
-
-OPEN_EPISODES = 2
-"""Number of open episodes in multiples of `max_num_seqs`, since some are waiting for a tool."""
 
 Game = Generator[BatchRequest | Future[Any], Any, None]
 """An episode as a coroutine. It yields what it waits for, and is sent the result."""
@@ -63,6 +61,13 @@ def play_locally(
     )
     keys = count()
 
+    def give_up(position: int, episode: Episode, error: ValueError) -> None:
+        item = draws[position].item
+        log.warning("item %r: %s", item.id, error)
+        episode.abort()
+        reason = "prompt_too_long" if isinstance(error, PromptTooLongError) else "unreadable"
+        blocks.add(position, missing_row(item, reason))
+
     def play(position: int) -> Game:
         draw = draws[position]
         item = draw.item
@@ -75,10 +80,7 @@ def play_locally(
         try:
             trajectory = Trajectory(turn_format, opening.messages, options, limits)
         except (PromptTooLongError, UnreadableTextError) as error:
-            log.warning("item %r: %s", item.id, error)
-            episode.abort()
-            reason = "prompt_too_long" if isinstance(error, PromptTooLongError) else "unreadable"
-            blocks.add(position, missing_row(item, reason))
+            give_up(position, episode, error)
             return
         while True:
             response = yield BatchRequest(
@@ -90,8 +92,12 @@ def play_locally(
             )
             turn = trajectory.add_turn(response.token_ids)
             reply = yield episode.send(turn.text, turn.calls)
-            if reply.end or not trajectory.add_reply(reply.messages):
-                break
+            try:
+                if reply.end or not trajectory.add_reply(reply.messages):
+                    break
+            except UnreadableTextError as error:
+                give_up(position, episode, error)
+                return
         result = yield episode.finish(trajectory.response_ids)
         transcript = Transcript(
             opening=opening,

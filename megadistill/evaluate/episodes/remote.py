@@ -11,6 +11,7 @@ from megadistill.environments.pool import EnvironmentPool, Episode
 from megadistill.environments.protocol import Reply
 from megadistill.environments.trajectory import Turn
 from megadistill.evaluate.episodes.transcripts import (
+    OPEN_EPISODES,
     PlayArguments,
     Transcript,
     missing_row,
@@ -23,9 +24,6 @@ from megadistill.inference.thoughts import split_thought
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.refine.blocks import Blocks
 from megadistill.rollout.seeds import seed_for
-
-OPEN_EPISODES = 2
-"""Number of open episodes in multiples of the model's `concurrency`."""
 
 
 def play_remotely(

@@ -27,6 +27,8 @@ end. `num_tokens` counts the model's own tokens.
 """
 ENVIRONMENT_FAILED = "environment_failed"
 NO_REWARD = "no_reward"
+OPEN_EPISODES = 2
+"""Number of open episodes for each turn that a model can write at once. Some wait for a tool."""
 
 
 class PlayArguments(GenerateArguments):
