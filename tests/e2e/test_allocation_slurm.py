@@ -1,4 +1,4 @@
-"""A pipeline of toy shards and fake trainers, in one job of a real Slurm."""
+"""Pipelines in one job of a real Slurm: toy shards and fake trainers, and the start of `recover`."""
 
 import json
 import os
@@ -8,12 +8,15 @@ import time
 import pytest
 
 from megadistill.config.cluster import ClusterConfig, ContainerConfig
+from megadistill.diagnosis.results import read_scores
 from megadistill.launch import slurm
 from megadistill.launch.runtime.attempts import read_attempts
 from megadistill.launch.workflow import status
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.rundir import RunDir
+from tests.diagnosis.models import write_letter_model
 from tests.e2e.local_slurm import ROOT, local_cluster, used_here, wait_until
+from tests.emulator.environment import emulated_environment
 from tests.launch.fake_pipeline import shards_then_training, slurm_driver
 from tests.launch.test_submit import make_command
 
@@ -137,3 +140,46 @@ def test_the_job_returns_after_preemption_but_not_after_cancel_or_a_repeated_fai
     canceled, failed = read_jobs(root / "stages" / "allocation")
     assert (cluster.state(canceled), cluster.state(failed)) == ("CANCELLED", "FAILED")
     assert not (tmp_path / f"megadistill-{failed}").exists()
+
+
+@pytest.mark.vllm
+@pytest.mark.emulated
+@pytest.mark.slow
+@pytest.mark.timeout(1500)
+def test_recover_probes_both_models_on_the_gpu_of_its_job(cluster, tmp_path, monkeypatch):
+    for name, value in emulated_environment(tmp_path / "gpus", 1).items():
+        monkeypatch.setenv(name, value)
+    base = write_letter_model(tmp_path / "base", "a", positions=512)
+    specialist = write_letter_model(tmp_path / "specialist", "b", positions=512)
+    domain = tmp_path / "domain.csv"
+    domain.write_text(
+        "prompt,answer\n" + "".join(f"question {n},{'bc'[n % 2]}\n" for n in range(400))
+    )
+    root = tmp_path / "out"
+    cluster.call(
+        *(sys.executable, "-m", "megadistill", "recover", str(specialist), f"--base={base}"),
+        *(f"--domain={domain}", f"--output={root}", "--nodes=1", "--gpus=1", "probes=5"),
+        *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
+        *("cluster.time_minutes=30", "ifeval=0"),
+    )
+    (job,) = read_jobs(root / "stages" / "allocation")
+
+    def has_diagnosis():
+        state = status.WorkflowState.of(root)
+        assert state.is_active, list(state.errors())
+        return (root / "decisions" / "abilities.json").exists()
+
+    try:
+        wait_until(has_diagnosis, patience_s=1200, every_s=2)
+    finally:
+        status.cancel(root)
+    cluster.wait_for_state(job, "CANCELLED")
+    assert len(list(root.rglob("*_submitted.pkl"))) == 1
+    letters = {}
+    for shard in root.glob("stages/abilities/shards/*"):
+        arguments = json.loads((shard / "shard.json").read_text())["arguments"]
+        assert (arguments["gpu"], arguments["precision"]) == (True, "bf16")
+        texts = [one.text for one in read_scores(shard / "output")["refusal"].answers]
+        assert [len(text) > 100 for text in texts] == 5 * [True]  # The limit on CPUs is lower.
+        letters[arguments["model"]["path"]] = set("".join(texts))
+    assert letters == {str(base): {"a"}, str(specialist): {"b"}}
