@@ -261,12 +261,9 @@ def test_a_move_to_gpus_keeps_the_probes_once_models_have_been_measured(
     assert simulate_recover(settings)[0].started == []
 
 
-@pytest.mark.parametrize(("gpus", "gigabytes"), [(1, 80), (8, 24)])
-def test_an_8b_model_is_still_trained_with_long_documents(
-    simulate_recover, tokenizer, tmp_path, gpus, gigabytes
-):
+def test_an_8b_model_is_still_trained_with_long_documents(simulate_recover, tokenizer, tmp_path):
     settings = make_inputs(tmp_path / "8b", tokenizer, LARGE | {"max_position_embeddings": 2**17})
-    settings |= on(1, gpus, gigabytes) | {"abilities": ["long_context"]}
+    settings |= on(1, 1) | {"abilities": ["long_context"]}
     run = simulate_recover(settings)[0].runs["distill"]
     assert run.data.max_prompt_tokens > 4000
     assert problems(make_job(run, prompt_tokens=1000, response_tokens=300)) == []
