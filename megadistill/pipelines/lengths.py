@@ -120,8 +120,8 @@ def sample_lengths(
             thoughts = getattr(lengths, kind)
             if thoughts.mean:
                 say(
-                    f"  Thoughts on {kind} prompts have about {thoughts.mean:,.0f} tokens, and get "
-                    f"room for {thoughts.limit:,}."
+                    f"  Thoughts on {kind} prompts average {thoughts.mean:,.0f} tokens, including "
+                    f"any that never end, and get room for {thoughts.limit:,}."
                 )
     return stored_lengths(workspace)
 
