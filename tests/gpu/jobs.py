@@ -27,7 +27,7 @@ from tests.gpu import collectives
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
-from tests.megatron.ranks import compare, nll, run_config
+from tests.megatron.ranks import compare, masked_gradient_error, nll, run_config
 from tests.megatron.reference import random_samples, random_spans
 from tests.megatron.worlds import renew_world
 
@@ -44,6 +44,7 @@ def run_all(directory, fp32_cases, bf16_cases, fp8_cases):
     return found | {
         "bf16": {name: measure(directory, *case) for name, case in bf16_cases.items()},
         "adapters": compare_adapted(directory, {"tp2 sp": SP})["tp2 sp"],
+        "trajectories": train_on_trajectories(directory),
         "attention": torch_attention_heads(directory),
         "blackwell": wide_heads_on_blackwell(directory),
         "waiting": waiting(directory),
@@ -90,6 +91,19 @@ def measure(directory, name, layout, settings, samples):
         measured = measure_engine(config, samples)
     renew_world()
     return measured
+
+
+def train_on_trajectories(directory):
+    """Return the masked gradient's error in the settings that the fp32 cases cannot cover."""
+    teachers = {"wide": ModelConfig(path=str(directory / "wide"))}
+    errors = {}
+    for name, layout, settings, lengths in (
+        ("cp2", {"cp": 2}, {"precision": "bf16"}, (900,)),
+        ("fp8, Triton head", SP, {"precision": "fp8_current", "head": "auto"}, (9, 20)),
+    ):
+        with opened(directory / "shallow", layout, teachers=teachers, **settings) as engine:
+            errors[name] = masked_gradient_error(engine, "wide", random_samples(lengths))
+    return errors
 
 
 def torch_attention_heads(directory):

@@ -122,6 +122,11 @@ def test_fp8_is_about_as_far_from_fp32_as_rounding_in_plain_torch(name, measured
         assert 0.5 < ours[what] / expected[what] < 2, what
 
 
+def test_a_trajectory_has_the_gradient_of_its_own_tokens(measured):
+    for name, error in measured["trajectories"].items():
+        assert error <= torch.finfo(torch.bfloat16).eps, name
+
+
 def test_adapters_agree_with_peft(measured):
     found = measured["adapters"]
     assert found.keys() == ADAPTED_LIMITS.keys()

@@ -6,6 +6,7 @@ import shutil
 import signal
 import threading
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -243,13 +244,19 @@ def test_the_eta_follows_the_estimate_at_first_and_the_observed_pace_later():
     assert remaining_s(100, spent_s=500, fraction=0) > 0
 
 
-def test_a_phase_of_one_shard_shows_the_progress_that_the_shard_reports(tmp_path):
+def test_a_phase_of_one_stage_shows_the_progress_that_its_shards_report(tmp_path):
     stage = items_stage(tmp_path, 0, items=2)
     driver(tmp_path).run(one_phase(stage))
     (phase,) = PipelineRecord.read(tmp_path).phases
     assert phase.progress() == (1.0, "1 of 1 shards done")
     ShardProgress(3, 30, "blocks").write(stage.outputs[0])
     assert phase.progress() == (0.1, "3 of 30 blocks done")
+    (record,) = phase.stages
+    second = ShardFolder(record.root / "shards" / "second").output
+    second.mkdir(parents=True)
+    ShardProgress(5, 20, "blocks").write(second)
+    three = replace(record, keys=(*record.keys, "second", "not begun"))
+    assert replace(phase, stages=(three,)).progress() == (0.1, "8 of 80 blocks done")
 
 
 def test_the_working_time_of_jobs_leaves_out_the_queue(tmp_path):

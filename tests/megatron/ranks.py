@@ -142,7 +142,34 @@ def _masking(engine: Engine, reference: Reference) -> dict[str, float]:
     return {
         "masked": _largest_of(zip(engine.score(STUDENT, spans), expected, strict=True)),
         "masked kl to itself": max(float(np.abs(table[:, :2]).max()) for table in tables),
+        "masked gradient": masked_gradient_error(engine, "wide", reference.samples[:2]),
     }
+
+
+def masked_gradient_error(engine: Engine, teacher: str, samples: Sequence[Sample]) -> float:
+    """Compare the gradient of trajectories with that of whole responses with zero weights."""
+    loss = partial(
+        policy_gradient_and, divergence=partial(full_vocabulary, divergence="reverse_kl")
+    )
+
+    def gradient(batch: Sequence[Sample]) -> FloatArray:
+        states = engine.read(teacher, [one.span for one in batch], ScoreRequest(hidden=True))
+        taught = [
+            replace(
+                one, divergence_weights_R=abs(one.weights_R), teacher=teacher, hidden_RD=s.hidden_RD
+            )
+            for one, s in zip(batch, states, strict=True)
+        ]
+        return engine.sketch(taught, loss, exact=True)
+
+    masked = []
+    whole = []
+    for sample in samples:
+        mask = np.arange(sample.span.num_scored) % 5 < 2
+        masked.append(Sample(span=sample.span.with_mask(mask), weights_R=sample.weights_R[mask]))
+        whole.append(Sample(span=sample.span, weights_R=sample.weights_R * mask))
+    expected = gradient(whole)
+    return float(np.abs(gradient(masked) - expected).max() / np.abs(expected).max())
 
 
 def select(directory: Path, student: str, teacher: str) -> tuple[list[int], list[FloatArray]]:

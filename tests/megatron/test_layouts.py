@@ -53,6 +53,7 @@ LIMITS = {
     "replayed gradient": 1e-5,
     "masked": 1e-5,
     "masked kl to itself": 0.0,
+    "masked gradient": 1e-5,
     "shared": 1e-5,
     "shared gradient": 1e-5,
     "busiest expert": 0.1,  # a few padding tokens of a micro-batch are sent to experts, too

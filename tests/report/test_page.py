@@ -229,3 +229,22 @@ def test_a_prompt_that_ends_without_text_shows_its_last_text(run: RunDir) -> Non
     pq.write_table(pa.Table.from_pylist(rows), run.rollout_file(1))
     (group,) = samples.sample_groups(run, run.look_at_config())
     assert {example.prompt for example in group.examples} == {"look it up"}
+
+
+def test_each_turn_of_a_long_trajectory_is_truncated_separately(monkeypatch):
+    monkeypatch.setattr(samples, "MAX_TOKENS", 2)
+    monkeypatch.setattr(samples, "MAX_TURNS", 2)
+    text = "ABCdeFGHiJ"
+    row = {
+        "messages": [],
+        "response_ids": list(map(ord, text)),
+        "sampled": list(map(str.isupper, text)),
+        "teacher_logprobs": [-1.0 * index for index in range(10)],
+        "student_logprobs": [0.0] * 10,
+        "rollout_logprobs": [0.0] * 10,
+    }
+    example = samples._example(row, samples._gaps(row), "", lambda ids: list(map(chr, ids)))
+    assert [one.text for one in example.tokens] == ["A", "B", " … 1 more tokens", "de", "F", "G"]
+    assert example.tokens[-1].numbers.startswith("gap -6.000")
+    assert example.num_hidden == len("HiJ")
+    assert example.mean_gap == pytest.approx(-(1 + 2 + 5 + 6 + 7 + 9) / 7)
