@@ -1,4 +1,4 @@
-"""Test whether `recover` brings back tool calls, languages and thinking.
+"""Test whether a recovery brings back tool calls, languages, thinking or skill at a game.
 
     python -m tools.ability_proof granite base=MODEL specialist=MODEL recovered=MODEL
     python -m tools.ability_proof thinking    # only print the stored results
@@ -26,7 +26,13 @@ from tools.recover_proof.table import mean_text, ratio_text
 
 ROOT = Path("runs/ability_proof")
 RESULTS = Path(__file__).parents[2] / "results" / "abilities"
-TESTS = {"granite": ("bfcl", "language", "domain"), "thinking": ("thinking", "domain")}
+TESTS = {
+    "granite": ("bfcl", "language", "domain"),
+    "thinking": ("thinking", "domain"),
+    "game": ("guess_test", "domain"),
+}
+GAMES = ("guess_validation", "guess_test")
+"""The files that `tools.environment_proof.rows` writes."""
 
 
 def domain_rows() -> Iterator[Fields]:
@@ -47,6 +53,15 @@ SAMPLES: dict[str, tuple[Callable[[], Iterator[Fields]], int]] = {
 
 def entry(test: str) -> dict[str, Any]:
     """Write a test's sample, and return its entry in an evaluation's config."""
+    if test in GAMES:
+        game = {"import_path": "tools.environment_proof.game:GuessTheNumber"}
+        return {
+            "kind": "environment",
+            "path": str(benchmarks.DATA / f"{test}.jsonl"),
+            "max_tokens": 384,
+            "temperature": 1.0,  # There are only 20 different games.
+            "environment": game | {"max_turns": 6, "max_turn_tokens": 16},
+        }
     rows, count = SAMPLES[test]
     file = ROOT / f"{test}.jsonl"
     if not file.exists():
@@ -111,7 +126,9 @@ def main() -> None:
     )
     parser.add_argument("study", choices=TESTS)
     parser.add_argument("models", nargs="*", metavar="NAME=MODEL")
-    parser.add_argument("--tests", nargs="+", choices=SAMPLES, help="by default, the study's")
+    parser.add_argument(
+        "--tests", nargs="+", choices=[*SAMPLES, *GAMES], help="by default, the study's"
+    )
     options = parser.parse_args()
     file = RESULTS / f"{options.study}.csv"
     for name, _, model in (one.partition("=") for one in options.models):

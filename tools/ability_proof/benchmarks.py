@@ -13,6 +13,7 @@ from typing import Any
 
 from langdetect import DetectorFactory, LangDetectException, detect
 
+from megadistill.evaluate.abilities.degenerate import is_looping, without_copies
 from megadistill.evaluate.answers.numbers import final_number
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score, user
 from megadistill.inference.requests import SamplingParams, ToolCall
@@ -93,9 +94,10 @@ def _score_bfcl(item: Item, answer: str, calls: Sequence[ToolCall]) -> Score:
 
 
 def _score_language(item: Item, answer: str) -> Score:
-    """Score 1 for an answer in the prompt's language. A label like `card_arrival` has none."""
+    """Score 1 for an answer in the prompt's language that is not a label, an echo or a loop."""
     DetectorFactory.seed = 0
-    if answer.isascii() and " " not in answer:
+    answer = without_copies(answer, item.messages)
+    if (answer.isascii() and " " not in answer) or is_looping(answer):
         return Score(value=0.0)
     try:
         language = detect(answer)[:2]

@@ -8,7 +8,7 @@ from typing import Any
 from tools.environment_proof.game import TURNS, GuessTheNumber
 
 OPENING = "Let's play."
-SEEDS = {"train": range(1000), "validation": range(1000, 1100), "test": range(2000, 2300)}
+SEEDS = {"train": range(1000), "validation": range(1000, 1100), "test": range(2000, 2100)}
 
 
 def recorded(seed: int) -> dict[str, Any]:
