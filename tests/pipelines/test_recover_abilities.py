@@ -196,7 +196,8 @@ def test_thoughts_are_measured_if_thinking_is_named_but_otherwise_off(simulate_r
     with pytest.raises(StoppedError):
         simulate_recover({"abilities": ["thinking"], "enable_thinking": False}, stop="lengths")
     rows = map(json.loads, (tmp_path / "out/data/reasoning.jsonl").read_text().splitlines())
-    assert {row["chat_template_kwargs"]["enable_thinking"] for row in rows} == {True}
+    switches = {switch for row in rows for switch in row["chat_template_kwargs"].items()}
+    assert switches == {("enable_thinking", True), ("thinking", True)}
 
 
 @pytest.mark.parametrize("settings", [{"probes": 12}, {"abilities": ["language"]}])

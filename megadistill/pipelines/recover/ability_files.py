@@ -96,7 +96,8 @@ def write_prompts(
 
 
 def _in_mode(row: dict[str, Any], *, thinks: bool) -> dict[str, Any]:
-    return row | {"chat_template_kwargs": {"enable_thinking": thinks}}
+    # The templates of Granite 3 and DeepSeek call the switch `thinking`.
+    return row | {"chat_template_kwargs": {"enable_thinking": thinks, "thinking": thinks}}
 
 
 def _as_context(turn: dict[str, Any]) -> dict[str, Any]:
