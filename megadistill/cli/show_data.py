@@ -76,6 +76,8 @@ def show_data(
                 text = _passage(_decode(prompt.token_ids, tokenizer), full=full)
                 console.print(text.append(f"{OPEN}the sampled response{CLOSE}", TRAINED))
         _print_statistics(console, built)
+        if playing:
+            console.print("These lengths exclude the environment's tools and opening text.")
 
 
 def _student_tokenizer(model: str) -> PreTrainedTokenizerBase:

@@ -87,14 +87,19 @@ class Table:
         level = 1 - self.confidence
         units = ", ".join(text for unit, text in UNITS.items() if unit in set(_units(self.frame)))
         units = units[:1].upper() + units[1:]
-        legend = (
-            f"{units}, with {self.confidence:.0%} confidence intervals. + / -: significantly "
-            f"better / worse than {escape(self.systems[0])} at level {level:.2g} (paired tests on "
-            "the same items, Holm-corrected over the table)."
-        )
-        has_truncated = self.frame.remark.str.contains("truncated").any()
-        truncated = ["Truncated answers reached `max_tokens`."] if has_truncated else []
-        return " ".join([legend, *truncated, *map(escape, self.remarks)])
+        notes = [f"{units}, with {self.confidence:.0%} confidence intervals."]
+        if len(self.systems) > 1:
+            notes.append(
+                f"+ / -: significantly better / worse than {escape(self.systems[0])} at level "
+                f"{level:.2g} (paired tests on the same items, Holm-corrected over the table)."
+            )
+        cells = zip(_units(self.frame), self.frame.remark, strict=True)
+        truncated = {unit for unit, remark in cells if "truncated" in str(remark)}
+        if truncated - {REWARD}:
+            notes.append("Truncated answers reached `max_tokens`.")
+        if REWARD in truncated:
+            notes.append("Truncated episodes ended at `max_tokens` or `max_turn_tokens`.")
+        return " ".join([*notes, *map(escape, self.remarks)])
 
 
 def mark(rows: Sequence[Mapping[str, Any]], confidence: float) -> pd.DataFrame:

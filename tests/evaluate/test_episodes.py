@@ -124,7 +124,7 @@ def test_an_episode_that_reaches_a_length_limit_keeps_its_reward(start):
     rows = [{"prompt": prompt, "secret": 6} for prompt in ("Play.", "?" * 9000)]
     settings = {"environment": GUESS | {"max_turn_tokens": 3}, "max_tokens": 100}
     world, engine, endpoint = start(lambda prompt: "3 3 6", script, rows, **settings)
-    world.run()
+    assert "Truncated episodes ended at `max_tokens` or `max_turn_tokens`." in world.run()
     for system, reason in (("local", "prompt_too_long"), ("remote", "context_exceeded")):
         played, too_long = world.results(system, "game")
         assert (played["value"], played["finish_reason"]) == (0.25, "length")

@@ -103,6 +103,7 @@ def test_tool_definitions_count_toward_the_prompt_and_are_previewed(tmp_path, ca
     show_data(config, None, 1, full=True)
     output = capsys.readouterr().out
     assert "Add two integers." in output
+    assert "These lengths exclude the environment's tools" in output
     assert "turn<|im_end|>⟧\n<|im_start|>user\n<tool_response>\nthe tool's result" in output
 
 
