@@ -116,7 +116,7 @@ def lines(scores: pd.DataFrame) -> Iterator[str]:
             share = (
                 "" if is_input or full is None or zero is None else ratio_text(values_I, full, zero)
             )
-            yield f"{test:10}{name:18}{mean_text(values_I):22}{share}"
+            yield f"{test:18}{name:18}{mean_text(values_I):22}{share}"
 
 
 def main() -> None:
