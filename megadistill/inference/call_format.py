@@ -15,7 +15,7 @@ from megadistill.data.tokens.template import CALLS, TOOLS, render, template_of
 from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options
 from megadistill.inference.requests import ToolCall, calls_of, open_thought
 from megadistill.inference.thoughts import OPENING_TOKENS, reply_text
-from megadistill.inference.tool_parsers import FORMATS, PHI, before_calls
+from megadistill.inference.tool_parsers import FORMATS, GRANITE, PHI, before_calls
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
@@ -127,6 +127,8 @@ def _is_phi(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def _candidates(tokenizer: PreTrainedTokenizerBase) -> Iterator[_TextParser]:
+    if "<|start_of_role|>" in str(tokenizer.chat_template):  # Its rendered calls look like Hermes.
+        yield partial(_parse_text, GRANITE.parse)
     yield from (partial(_parse_text, call_format.parse) for call_format in FORMATS)
     if getattr(tokenizer, "response_template", None):
         yield partial(_parse_response, tokenizer)

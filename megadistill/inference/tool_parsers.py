@@ -90,17 +90,25 @@ def _call(name: Any, arguments: Any) -> ToolCall:
     return ToolCall(name, arguments)
 
 
-def _json_calls(cursor: _Cursor, keys: Sequence[str] = ("arguments",)) -> Iterator[ToolCall]:
-    """Read an object with a name and arguments under one of `keys`, or a list of such objects."""
+def _json_calls(
+    cursor: _Cursor, keys: Sequence[str] = ("arguments",), *, may_quote: bool = False
+) -> Iterator[ToolCall]:
+    """Read an object with a name and arguments under one of `keys`, or a list of such objects.
+
+    With `may_quote`, the arguments may also be a string that contains their JSON.
+    """
     value = cursor.json()
     for call in value if value and isinstance(value, list) else [value]:
         if not isinstance(call, dict):
             raise ValueError("expected an object")
-        yield _call(call.get("name"), next((call[key] for key in keys if key in call), None))
+        arguments = next((call[key] for key in keys if key in call), None)
+        if may_quote and isinstance(arguments, str):
+            arguments = STRICT_JSON.decode(arguments)
+        yield _call(call.get("name"), arguments)
 
 
-def _hermes(cursor: _Cursor) -> Iterator[ToolCall]:
-    yield from _json_calls(cursor)
+def _hermes(cursor: _Cursor, *, may_quote: bool = False) -> Iterator[ToolCall]:
+    yield from _json_calls(cursor, may_quote=may_quote)
     cursor.expect("</tool_call>")
 
 
@@ -208,6 +216,8 @@ def _types_of(schema: Any) -> set[str]:
 
 
 HERMES = CallFormat("Hermes", "<tool_call>", _hermes)
+GRANITE = CallFormat("Granite 4", "<tool_call>", partial(_hermes, may_quote=True))
+"""Granite 4 sometimes quotes its arguments, which vLLM accepts from it but not as Hermes."""
 QWEN_XML = CallFormat(
     "Qwen XML",
     "<tool_call>",

@@ -145,6 +145,8 @@ def test_only_calls_in_the_models_format_and_outside_its_thoughts_count(call_for
         (formats.HERMES, HERMES.replace("arguments", "parameters")),
         (formats.HERMES, "<tool_call>[]</tool_call>"),
         pytest.param(formats.HERMES, "<tool_call>" + "[" * 100_000, id="deep"),
+        (formats.GRANITE, HERMES.replace('{"port": "Oslo"}', '"Oslo"')),
+        (formats.GRANITE, HERMES.replace('{"port": "Oslo"}', '"[1]"')),
         (formats.LLAMA, JSON[:-1]),
         (formats.LLAMA, '<|python_tag|>tide.call(port="Oslo")'),
         (formats.QWEN_XML, "<tool_call><function=tide><parameter=port>Oslo</function></tool_call>"),
@@ -153,6 +155,16 @@ def test_only_calls_in_the_models_format_and_outside_its_thoughts_count(call_for
 )
 def test_a_broken_call_is_malformed_rather_than_absent(call_format, text):
     assert call_format.parse(text, ())[-1].is_malformed
+
+
+@pytest.mark.parametrize(("marker", "is_call"), [("<|start_of_role|>", True), ("", False)])
+def test_only_granite_may_write_its_arguments_as_a_string(marker, is_call):
+    """This is how vLLM's `granite4` and `hermes` parsers differ."""
+    tokenizer = make_chat_tokenizer("qwen3")
+    tokenizer.chat_template = marker + QWEN3
+    text = HERMES.replace('{"port": "Oslo"}', r'"{\n  \"port\": \"Oslo\"\n}"')
+    calls = call_parser(tokenizer)([], tokenizer.encode(text, add_special_tokens=False), ())
+    assert calls == (TIDE if is_call else ToolCall("", text),)
 
 
 def test_tags_inside_an_argument_are_text():
