@@ -126,10 +126,15 @@ class RecoverConfig(PipelineConfig):
     """The abilities that get prompts in the fit and in distillation, which may be none. By default,
     they are those that the probes show to be lost.
     """
-    domain_thinking: bool = added_setting(True)
+    domain_thinking: bool | None = added_setting(None)
     """Whether to restore thoughts on domain prompts, if the base model thinks and the specialist
-    has stopped. Only the method `auto` does that.
+    has stopped. Only the method `auto` does that, and by default only if the budget has time.
     """
+
+    @property
+    def asks_for_teaching(self) -> bool:
+        """Whether the run for mixed use or thinking takes place even if time is short."""
+        return self.mixed_use is not None or self.domain_thinking is True
 
     @property
     def fits_first(self) -> bool:

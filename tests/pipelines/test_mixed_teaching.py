@@ -98,7 +98,8 @@ def test_a_teacher_that_fails_costs_only_the_branch(recover_settings, tmp_path):
 )
 def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers(tmp_path, family):
     inputs = make_inputs(tmp_path, chat_tokenizer(family))
-    settings = settings_of(inputs, tmp_path)
+    short_budget = {"minutes": 1, "domain_thinking": True} if family == "qwen3" else {}
+    settings = settings_of(inputs, tmp_path, **short_budget)
     simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts={"base": [40]})
     assert "mixed-fixed" in returned_path(simulation.run())
     run = simulation.runs["mixed-fixed"]

@@ -20,7 +20,7 @@ def restores_thinking(context: Context) -> bool:
     # Work whose training was given up later must still measure its models as it did.
     if config.method == "fit" and not context.workspace.has_decided("conversation-rows"):
         return False
-    is_wanted = config.domain_thinking and config.enable_thinking is not False
+    is_wanted = False not in (config.domain_thinking, config.enable_thinking)
     # A template that thinks only on request shows no thoughts in the sampled lengths.
     is_lost = any(file.name == "thinking" for file in context.abilities.files)
     base_thinks = context.lengths.domain.mean > END_TOKENS or is_lost

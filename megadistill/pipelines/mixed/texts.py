@@ -10,7 +10,10 @@ from megadistill.pipelines.report.findings import Choice
 
 SUBJECTS = {MIXED: "Mixed use", THINKING: "Thinking on domain prompts"}
 WAYS = {"fixed": "fixed answers", "on_policy": "on-policy", "camopd": "CaMOPD"}
-NO_TIME = "Thinking on domain prompts was not restored, because the budget has no time for it."
+NO_TIME = (
+    "Thinking on domain prompts was not restored, because the budget has no time for it. To "
+    "restore it anyway, add domain_thinking=true and use another --output."
+)
 NOT_TRAINED = "Mixed use was not taught, because that needs a fit and training after it."
 NO_START = "Mixed use was not taught, because no model has learned the domain."
 

@@ -227,7 +227,7 @@ def _with_shorter_run(
 def _mixed_steps(config: RecoverConfig, context: Context, plan: FitPlan) -> list[Step]:
     """Model the phases of mixed use. Those that nobody asked for give way to a short budget."""
     steps = MixedPlan(context).steps() if plan.short_layout else []
-    if config.mixed_use is not None:
+    if config.asks_for_teaching:
         return steps
     return [step.taking(step.seconds if plan.has_average else 0.0, least_s=0) for step in steps]
 

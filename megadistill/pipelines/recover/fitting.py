@@ -236,7 +236,7 @@ class FittingRecovery(Recovery[HighestMerit]):
             self.caveats += [mixed_texts.NOT_TRAINED] if self.config.mixed_use else []
             return
         least_s = sum(one.seconds - one.optional_s for one in MixedPlan(self.context).steps())
-        if self.config.mixed_use is None and not self.has_time("domain-thinking", least_s):
+        if not (self.config.asks_for_teaching or self.has_time("domain-thinking", least_s)):
             self.caveats.append(mixed_texts.NO_TIME)
             return
         teaching = Teaching(self, self.conversations, "checkpoint", has_answers=True)
