@@ -22,6 +22,10 @@ from megadistill.convert.shapes import check_lora
 PART = ".adapters."
 """Substring that distinguishes adapter parameters from base weights in Megatron names."""
 PEFT_PREFIX = "base_model.model."
+BF16_STEP = 1 << 16
+"""The difference between the fp32 bit patterns of two adjacent bf16 numbers."""
+ROUNDED_ROWS = 1024
+"""The rows that are rounded at a time, which bounds the memory of the random numbers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,18 +114,53 @@ def find_entry(spec: ModelSpec, megatron_name: str) -> Entry:
 def with_adapters(
     tensors: Iterator[tuple[str, Tensor]], adapters: Mapping[str, Tensor], scale: float
 ) -> Iterator[tuple[str, Tensor]]:
-    """Yield the Hugging Face tensors with their adapters merged in. `adapters` uses peft names."""
+    """Yield the Hugging Face tensors with their adapters merged in. `adapters` uses peft names.
+
+    A short run changes most weights by less than half a bf16 ulp, which rounding to the nearest
+    value would erase. bf16 weights are therefore rounded stochastically.
+    """
     for name, weight_OI in tensors:
         module = PEFT_PREFIX + name.removesuffix(".weight")
         if (down_RI := adapters.get(f"{module}.lora_A.weight")) is None:
             yield name, weight_OI
         else:
             up_OR = adapters[f"{module}.lora_B.weight"]
-            yield name, merged(weight_OI.to(down_RI.device), down_RI, up_OR, scale)
+            merge = _merged_stochastically if weight_OI.dtype == torch.bfloat16 else merged
+            yield name, merge(weight_OI.to(down_RI.device), down_RI, up_OR, scale)
 
 
 def merged(weight_OI: Tensor, down_RI: Tensor, up_OR: Tensor, scale: float) -> Tensor:
     """Compute W + scale * B A in at least fp32, and round it once to the dtype of W."""
+    return _unrounded_sum(weight_OI, down_RI, up_OR, scale).to(weight_OI.dtype)
+
+
+def _unrounded_sum(weight_OI: Tensor, down_RI: Tensor, up_OR: Tensor, scale: float) -> Tensor:
     dtype = torch.promote_types(weight_OI.dtype, torch.float32)
     delta_OI = up_OR.to(dtype) @ down_RI.to(dtype)
-    return delta_OI.mul_(scale).add_(weight_OI).to(weight_OI.dtype)
+    return delta_OI.mul_(scale).add_(weight_OI)
+
+
+def _merged_stochastically(
+    weight_OI: Tensor, down_RI: Tensor, up_OR: Tensor, scale: float
+) -> Tensor:
+    """Round W + scale * B A to one of the two adjacent bf16 numbers, so that its mean is exact.
+
+    The random numbers depend only on the frozen W. They are the same in every weight sync and
+    export of a run, on any device, and differ in a later run that starts from the result.
+    """
+    sum_OI = _unrounded_sum(weight_OI, down_RI, up_OR, scale)
+    generator = torch.Generator().manual_seed(int(weight_OI[0].view(torch.int16).sum()))
+
+    def draw(limit: int, *shape: int) -> Tensor:
+        return torch.randint(limit, shape, generator=generator, dtype=torch.int32).to(sum_OI.device)
+
+    # Each row applies a random linear hash to the columns' keys, so the host draws few numbers.
+    num_outputs, num_inputs = sum_OI.shape
+    keys_I = draw(BF16_STEP // 2, num_inputs)  # The hash must not overflow int32.
+    factors_O1, offsets_O1 = draw(BF16_STEP, 2, num_outputs, 1)
+    for start in range(0, num_outputs, ROUNDED_ROWS):
+        rows = slice(start, start + ROUNDED_ROWS)
+        noise_OI = (factors_O1[rows] * keys_I).add_(offsets_O1[rows]).bitwise_and_(BF16_STEP - 1)
+        noise_OI.masked_fill_(sum_OI[rows].isnan(), 0)  # A carry would turn CUDA's NaN into zero.
+        sum_OI[rows].view(torch.int32).add_(noise_OI).bitwise_and_(-BF16_STEP)
+    return sum_OI.bfloat16()
