@@ -37,6 +37,7 @@ BLOCK = 1 << 24
 """Number of entries merged at a time, which bounds the memory used by upcasting."""
 HALF_BITS = 16
 """Bits examined per pass of the radix selection. Non-negative floats sort like their bits."""
+CPU = torch.device("cpu")
 
 Combine = Callable[[Tensor], Tensor]
 """A function from the `[M, P]` entries of all models to the `[P]` merged ones."""
@@ -80,7 +81,7 @@ def merge_linear(
 def weighted_mean(weights: Sequence[float]) -> Combine:
     """Return the function that averages the models with these relative weights."""
     fractions_M = torch.tensor(weights, dtype=torch.float64) / math.fsum(weights)
-    return lambda parts_MP: (fractions_M[:, None] * parts_MP.double()).sum(0)
+    return lambda parts_MP: (fractions_M.to(parts_MP.device)[:, None] * parts_MP.double()).sum(0)
 
 
 def merge_ties(
@@ -188,10 +189,15 @@ def _choose_tokenizer(models: ModelSet) -> int:
     return index
 
 
-def merge_tensor(models: ModelSet, name: str, merged: Combine) -> Tensor:
-    """Merge one tensor of the text models, in the first model's dtype."""
+def merge_tensor(
+    models: ModelSet, name: str, merged: Combine, device: torch.device = CPU
+) -> Tensor:
+    """Merge one tensor of the text models on `device`.
+
+    The result is in host memory, and has the first model's dtype.
+    """
     parts = [models.read(index, name) for index in range(len(models.readers))]
-    return _merge_parts(models.readers, name, parts, merged, models.readers[0].dtype(name))
+    return _merge_parts(models.readers, name, parts, merged, models.readers[0].dtype(name), device)
 
 
 def write_merged(
@@ -236,12 +242,14 @@ def _merge_parts(
     parts: Sequence[Tensor],
     merged: Combine,
     dtype: torch.dtype,
+    device: torch.device = CPU,
 ) -> Tensor:
     result = torch.empty(parts[0].shape, dtype=dtype)
     blocks = torch.split(result.view(-1), BLOCK)
-    for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts), strict=True):
-        block_P.copy_(merged(parts_MP))
-        if not block_P.float().isfinite().all():
+    for block_P, parts_MP in zip(blocks, _blocks(readers, name, parts, device), strict=True):
+        merged_P = merged(parts_MP).to(dtype)
+        block_P.copy_(merged_P)
+        if not merged_P.float().isfinite().all():
             raise ValueError(
                 f"{name}: found NaN or infinity in the merged values, which do not fit "
                 f"in {result.dtype}"
@@ -250,12 +258,15 @@ def _merge_parts(
 
 
 def _blocks(
-    readers: Sequence[TextModelReader], name: str, tensors: Sequence[Tensor]
+    readers: Sequence[TextModelReader],
+    name: str,
+    tensors: Sequence[Tensor],
+    device: torch.device = CPU,
 ) -> Iterator[Tensor]:
-    """Yield one tensor of all models as stacked fp32 `[M, P]` blocks."""
+    """Yield one tensor of all models as stacked fp32 `[M, P]` blocks on `device`."""
     parts = [torch.split(tensor.flatten(), BLOCK) for tensor in tensors]
     for block in zip(*parts, strict=True):
-        parts_MP = torch.stack([part_P.float() for part_P in block])
+        parts_MP = torch.stack([part_P.to(device).float() for part_P in block])
         for reader, finite in zip(readers, parts_MP.isfinite().all(dim=1), strict=True):
             if not finite:
                 raise ValueError(f"{name}: found NaN or infinity in {reader.directory}")

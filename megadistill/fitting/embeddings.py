@@ -21,10 +21,10 @@ PRIOR_COUNT = 0.25
 """The count that every token starts with, so that a token that nobody reads keeps the average."""
 
 
-def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet) -> Tensor:
-    """Return the `[V, H]` embeddings, in the first model's dtype."""
+def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet, device: torch.device) -> Tensor:
+    """Return the `[V, H]` embeddings, in the first model's dtype. `device` computes the mean."""
     mean = weighted_mean([teacher.weight for teacher in teachers])
-    embeddings_VH = merge_tensor(models, EMBEDDING, mean)
+    embeddings_VH = merge_tensor(models, EMBEDDING, mean, device)
     counts_MV = torch.stack([_counts(teacher, len(embeddings_VH)) for teacher in teachers])
     totals_M1 = counts_MV.sum(1, keepdim=True).clamp(min=1)
     seen_S = counts_MV.sum(0).nonzero()[:, 0]

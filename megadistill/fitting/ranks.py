@@ -4,11 +4,13 @@ On one machine, a fit spawns its own. Across nodes, a launcher starts them and s
 `WORLD_SIZE` and the other variables of torch.distributed: `slurm/fit.sh` or `torchrun`.
 """
 
+import atexit
 import logging
 import multiprocessing
 import os
 import pickle
 import re
+import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -24,12 +26,15 @@ from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
+from megadistill.launch.runtime.roles import threads_per_process
 from megadistill.support.rendezvous import open_store
 
 T = TypeVar("T")
 
 TIMEOUT = timedelta(hours=6)
 """How long a rank waits for the others. Rank 0 samples the answers and writes the model alone."""
+EXIT_S = 15
+"""How long the shutdown of Python may take in a rank that has failed."""
 _LAUNCHER_VARIABLE = re.compile(
     r"((LOCAL|GROUP|ROLE)_)?(RANK|WORLD_SIZE)|ROLE_NAME|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+"
 )
@@ -146,13 +151,20 @@ def _run_rank(
     os.environ |= variables | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
     logging.basicConfig(format="%(message)s")
     logging.getLogger(__package__).setLevel(level)
-    torch.set_num_threads(max(1, torch.get_num_threads() // int(variables["WORLD_SIZE"])))
+    torch.set_num_threads(_rank_threads(int(variables["WORLD_SIZE"]), gpu=gpu))
     with _joined(gpu=gpu) as ranks:
         try:
             pickle.loads(work)(ranks)
         except (ValueError, OSError) as error:
             errors.put(error)  # Once this rank has left, the others fail too.
             raise
+
+
+def _rank_threads(size: int, *, gpu: bool) -> int:
+    """Return the threads of each of `size` spawned ranks."""
+    if gpu:  # With GPUs, OMP_NUM_THREADS is already one process's share of the cores.
+        return min(torch.get_num_threads(), threads_per_process(size))
+    return max(1, torch.get_num_threads() // size)
 
 
 @contextmanager
@@ -172,5 +184,9 @@ def _joined(*, gpu: bool) -> Iterator[Ranks]:
     dist.init_process_group(backend, timeout=TIMEOUT, store=store, rank=rank, world_size=size)
     try:
         yield Ranks(rank, size, device)
-    finally:
-        dist.destroy_process_group()
+    except BaseException:
+        # NCCL cannot destroy a group while other ranks wait in a collective, and those are stopped
+        # only once this process has exited. Its destructor can block too, so SIGALRM ends that.
+        atexit.register(signal.alarm, EXIT_S)
+        raise
+    dist.destroy_process_group()

@@ -159,7 +159,7 @@ class _Solver:
             for reader, t in zip(self.readers, teachers, strict=True)
         ]
         self.saved = _SavedParts(work / f"blocks-{content_hash([inputs, ranks.device.type])}")
-        self._embeddings_VH = fit_embeddings(teachers, self.models)
+        self._embeddings_VH = fit_embeddings(teachers, self.models, ranks.device)
         self._ranks = ranks
         self._is_inexact = any(row.teacher_prompt for one in teachers for row in one.rows)
         is_tied = HEAD not in self.models.names
@@ -204,8 +204,9 @@ class _Solver:
 
     def _read(self, name: str) -> Tensor:
         """Return a tensor of the fitted model, which is the average until it has been fitted."""
-        fitted = self.fitted(name)
-        return merge_tensor(self.models, name, self.mean) if fitted is None else fitted
+        if (fitted := self.fitted(name)) is not None:
+            return fitted
+        return merge_tensor(self.models, name, self.mean, self._ranks.device)
 
     def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[ChunkStates]:
         chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])

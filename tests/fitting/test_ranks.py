@@ -1,6 +1,9 @@
 """Several ranks, against one."""
 
 import os
+import signal
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 
@@ -10,7 +13,13 @@ import torch
 from megadistill.fitting import solver
 from megadistill.fitting.calibration import Calibration, CalibrationRows
 from megadistill.fitting.mistakes import largest_divergences
-from megadistill.fitting.ranks import Ranks, is_first_process, on_all_ranks, outside_launcher
+from megadistill.fitting.ranks import (
+    Ranks,
+    _rank_threads,
+    is_first_process,
+    on_all_ranks,
+    outside_launcher,
+)
 from megadistill.fitting.rounds import Round
 from tests.convert.conftest import read_all
 from tests.fitting.models import fine_tuned, fit, small_model, two_teachers
@@ -58,6 +67,43 @@ def test_cpu_ranks_meet_if_each_gets_a_thread(tmp_path, monkeypatch, threads, si
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
     on_all_ranks(partial(count_ranks, tmp_path), 0, cpu_ranks=2)
     assert [file.read_text() for file in tmp_path.iterdir()] == [f"{size} on cpu"] * size
+
+
+@pytest.mark.parametrize(
+    ("gpu", "inherited", "threads"), [(True, 12, 12), (True, 96, 12), (True, 2, 2), (False, 16, 2)]
+)
+def test_the_cores_are_divided_among_eight_ranks_only_once(monkeypatch, gpu, inherited, threads):
+    monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(96)))
+    monkeypatch.setattr(torch, "get_num_threads", lambda: inherited)
+    assert _rank_threads(8, gpu=gpu) == threads
+
+
+FAILING_RANK = """
+import atexit, time
+from unittest import mock
+from megadistill.fitting import ranks
+
+ranks.EXIT_S = 1
+ranks.open_store = mock.Mock()
+ranks.dist = mock.Mock(destroy_process_group=lambda: time.sleep(600))
+atexit.register(time.sleep, 600)
+ranks.on_all_ranks(mock.Mock(side_effect=OSError("No space left")), gpus=0)
+"""
+
+
+@pytest.mark.multi
+def test_a_failing_rank_reports_and_exits_even_if_its_group_cannot_be_destroyed():
+    done = subprocess.run(
+        [sys.executable, "-c", FAILING_RANK],
+        env=os.environ | {"RANK": "1", "WORLD_SIZE": "2"},
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert "OSError: No space left" in done.stderr
+    assert done.returncode == -signal.SIGALRM
 
 
 def test_only_the_first_rank_looks_for_unfinished_work(tmp_path, monkeypatch):
