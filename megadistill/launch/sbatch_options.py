@@ -34,6 +34,8 @@ START = (
     "node",
 )
 
+MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+
 SCRATCH = "megadistill-"
 """Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
 
@@ -73,11 +75,10 @@ def sbatch_parameters(
             additional[key.replace("-", "_")] = value or True
     if placement.reservation:
         additional["reservation"] = placement.reservation
-    has_memory_option = not additional.keys().isdisjoint(("mem", "mem_per_cpu", "mem_per_gpu"))
     return {
         **texts,
         **gres_parameters(cluster, placement.gres, other_gres),
-        **({} if has_memory_option else memory_parameters(cluster)),
+        **({} if has_memory_option(cluster) else memory_parameters(cluster)),
         "nodes": cluster.nodes,
         "ntasks_per_node": 1,
         "cpus_per_task": cluster.cpus_per_node,
@@ -116,6 +117,12 @@ def gres_parameters(
     if gpus and use_gres:
         entries.insert(0, f"gpu:{gpus}")
     return {"gpus_per_node": None if use_gres else gpus, "gres": ",".join(entries) or None}
+
+
+def has_memory_option(cluster: ClusterConfig) -> bool:
+    """Return whether one of the job's sbatch options replaces `memory_parameters`."""
+    names = (option.partition("=")[0] for option in placement_of(cluster).sbatch_options)
+    return any(name.replace("_", "-") in MEMORY_OPTIONS for name in names)
 
 
 def memory_parameters(cluster: ClusterConfig) -> dict[str, str | None]:

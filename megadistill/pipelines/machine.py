@@ -26,6 +26,8 @@ from megadistill.planning.estimate import (
 )
 from megadistill.planning.gpus import Gpu, local_gpu, requested_gpu
 from megadistill.planning.hardware import Hardware, measured_cpu
+from megadistill.planning.host import node_memory
+from megadistill.planning.host_limit import HostLimit, requested_memory
 from megadistill.planning.plan import kept_fraction
 from megadistill.planning.suggest import problems, quickest
 from megadistill.preflight import engine_problems
@@ -74,6 +76,8 @@ class TrainingLayout:
     """The modeled duration of a step."""
     trainer_bytes: float = 0.0
     """The modeled memory of a trainer rank."""
+    host_bytes: float = 0.0
+    """The modeled host memory of the fullest node, if the run has GPUs."""
 
     @property
     def has_adapters(self) -> bool:
@@ -99,6 +103,8 @@ def probe(config: PipelineConfig, model: str) -> Probe:
     hardware = measured_cpu(spec_of(model), "bf16" if bf16 else "fp32", 1024)
     if config.slurm and cluster.cpus_per_node:
         hardware = replace(hardware, cores=cluster.cpus_per_node)
+    if config.slurm and (limit := requested_memory(cluster)):
+        hardware = replace(hardware, memory=limit.num_bytes)
     return Probe(hardware=hardware, bf16=bf16)
 
 
@@ -153,11 +159,17 @@ class Machine:
         return min(self.max_positions, int((usable - self.weight_bytes) // self._token_bytes))
 
     @property
+    def host_limit(self) -> HostLimit | None:
+        """The memory that the work may use on a node, or None if Slurm decides it."""
+        if self.config.slurm:
+            return requested_memory(self.config.cluster)
+        return HostLimit(psutil.virtual_memory().total / GIB)
+
+    @property
     def host_memory(self) -> float | None:
-        """A node's memory in bytes, or None if Slurm decides it."""
-        if not self.config.slurm:
-            return float(psutil.virtual_memory().total)
-        return self.config.cluster.memory_gib and GIB * self.config.cluster.memory_gib
+        """The same in bytes."""
+        limit = self.host_limit
+        return None if limit is None else limit.num_bytes
 
     @property
     def run_start_s(self) -> float:
@@ -214,8 +226,11 @@ class Machine:
         if not self.on_gpu:
             return pair_bytes + self.hardware.process_bytes <= 0.8 * self.hardware.memory
         # Each process also keeps its two models in the host's memory.
-        host_bytes = min(self.config.cluster.gpus_per_node, MAX_MODELS) * pair_bytes
-        fits_host = host_bytes <= 0.8 * (self.host_memory or math.inf)
+        cluster, limit = self.config.cluster, self.host_limit
+        processes = min(cluster.gpus_per_node, MAX_MODELS)
+        if cluster.separate_jobs and limit and limit.key == "memory_per_gpu_gib":
+            processes = cluster.gpus_per_node  # Each job gets only its own GPU's share.
+        fits_host = processes * pair_bytes <= 0.8 * (self.host_memory or math.inf)
         return fits_host and pair_bytes + SCORING_BYTES <= 0.8 * self.hardware.memory
 
     @property
@@ -303,14 +318,19 @@ class Machine:
                         overrides=settings | _layout_settings(best.config),
                         step_s=sum(step_seconds(best).values()),
                         trainer_bytes=sum(trainer_memory(best).values()),
+                        host_bytes=node_memory(best) if self.on_gpu else 0.0,
                     )
                     layouts.append(layout)
             if layouts:
                 return min(layouts, key=lambda layout: layout.step_s)
         place = f"GPUs of {hardware.memory / 1e9:.0f} GB" if self.on_gpu else "this memory"
+        advice = "Raise --gpus or --nodes."
+        if job.host_limit is not None:
+            place += f" and for the host's memory, of which {job.host_limit}"
+            advice = "Raise --gpus or --nodes, or use more host memory."
         raise ValueError(
             f"Training does not fit in memory: no layout is small enough for {place}. "
-            f"{' '.join(problems(job))} Raise --gpus or --nodes."
+            f"{' '.join([*problems(job), advice])}"
         )
 
     def _alternatives(
@@ -342,6 +362,7 @@ class Machine:
             hardware=hardware,
             layout=ONE_PROCESS,
             kept=kept_fraction(config),
+            host_limit=self.host_limit if self.on_gpu else None,  # For CPUs, it is in `hardware`.
         )
 
 

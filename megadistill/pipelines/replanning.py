@@ -15,6 +15,7 @@ from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.pipelines.machine import Machine, Probe, gpu_of
 from megadistill.pipelines.workspace import Workspace
+from megadistill.planning.host_limit import requested_memory
 from megadistill.support.json_files import read_json
 
 Plan = TypeVar("Plan")
@@ -49,8 +50,11 @@ def is_legacy_work(workspace: Workspace) -> bool:
     return not workspace.has_decided(RULES)
 
 
-def site_of(config: PipelineConfig) -> str:
-    """Describe the hardware. Under Slurm, the result is the same on every node."""
+def site_of(config: PipelineConfig, *, is_legacy: bool = False) -> str:
+    """Describe the hardware. Under Slurm, the result is the same on every node.
+
+    Version 0.4 and earlier stored this text without the requested memory.
+    """
     cluster = config.cluster
     if config.on_gpu:
         node = f"{cluster.gpus_per_node} x {gpu_of(config)}"
@@ -59,13 +63,15 @@ def site_of(config: PipelineConfig) -> str:
     else:
         memory_gib = psutil.virtual_memory().total / 2**30
         node = f"{len(os.sched_getaffinity(0))} CPU core(s) and {memory_gib:.0f} GiB"
+    if config.slurm and not is_legacy and (limit := requested_memory(cluster)):
+        node += f" and {limit.gib:.0f} GiB"
     return node if cluster.nodes == 1 else f"{cluster.nodes} nodes with {node} each"
 
 
 def current_machine(workspace: Workspace, model: str, probe: Callable[[], Probe]) -> Machine:
     """Return the machine that trains `model`. It is probed again if the hardware has changed."""
     config = workspace.config
-    site = site_of(config)
+    site = site_of(config, is_legacy=is_legacy_work(workspace))
     stored = workspace.decided("machine", Probe, probe)
     sites = workspace.decided(SITES, Sites, lambda: Sites((_first_site(workspace, stored, site),)))
     if sites.names[-1] != site:

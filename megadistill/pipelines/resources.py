@@ -189,15 +189,14 @@ def memory_problem(machine: Machine, needs: Needs) -> str | None:
             f"than {gpu_of(config)} has. Use larger GPUs, or --method {other}."
         )
     needed = needs.fit_host + (0.0 if machine.on_gpu else needs.fit_device)
-    if (memory := machine.host_memory) is not None and needed > memory:
-        place = "cluster.memory_gib is" if config.slurm else "this machine has"
+    if (limit := machine.host_limit) is not None and needed > limit.num_bytes:
         fewest = needed - needs.fit_host + fit_host_bytes(machine, fit_tokens(machine, effort=0.0))
         remedy = f"--method {other} if there is memory for training"
-        if isinstance(config, RecoverConfig) and fewest <= memory:
+        if isinstance(config, RecoverConfig) and fewest <= limit.num_bytes:
             remedy = "a short --minutes, which makes the fit read fewer tokens"
         return (
-            f"The fit needs {needed / GIB:.0f} GiB of host memory, but {place} {memory / GIB:.0f} "
-            f"GiB. Use more memory, or {remedy}."
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but {limit}. Use more memory, "
+            f"or {remedy}."
         )
     return None
 

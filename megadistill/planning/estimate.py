@@ -16,6 +16,7 @@ from megadistill.config.schema import ParallelConfig, scores_student, scoring_ch
 from megadistill.convert.families import ModelSpec
 from megadistill.launch.layout import Layout
 from megadistill.planning.hardware import Hardware
+from megadistill.planning.host_limit import HostLimit
 from megadistill.planning.lengths import Lengths as Lengths
 from megadistill.planning.sampling import (
     Carry,
@@ -65,6 +66,8 @@ class PlannedJob:
     """The fraction of responses that are trained on."""
     served: Mapping[str, ModelSpec] = field(default_factory=dict)
     """The teachers that the job serves, if their architectures are known."""
+    host_limit: HostLimit | None = None
+    """The host memory that the job may use on each node, if that is known."""
 
     @property
     def specs(self) -> dict[str, ModelSpec]:

@@ -3,7 +3,6 @@
 import math
 
 from megadistill.config.algorithm import DistillationConfig, RaftConfig
-from megadistill.config.cluster import ClusterConfig
 from megadistill.config.distillation import (
     AcceptedTokens,
     CrossEntropyLoss,
@@ -12,7 +11,6 @@ from megadistill.config.distillation import (
     JsdLoss,
     TopKLoss,
 )
-from megadistill.launch.sbatch_options import memory_parameters
 from megadistill.planning.estimate import GIB, PlannedJob, teacher_parameters, trainer_memory
 from megadistill.planning.served import cpu_server_memory
 
@@ -95,27 +93,14 @@ def server_memory(job: PlannedJob) -> list[float]:
 
 
 def host_problems(job: PlannedJob) -> list[str]:
-    """Report if a node needs more host memory than the job requests from Slurm."""
-    request = _requested_memory(job.config.cluster)
-    needed = node_memory(job) / GIB
-    if request is None or needed <= request[1]:
+    """Report if a node needs more host memory than the job may use."""
+    limit = job.host_limit
+    if limit is None or (needed := node_memory(job)) <= limit.num_bytes:
         return []
-    key, gib = request
     return [
-        f"A node needs {needed:.1f} GiB of host memory, but the job requests {gib} GiB. Raise "
-        f"cluster.{key}, or add trainer nodes."
+        f"A node needs {needed / GIB:.1f} GiB of host memory, but {limit}. Use more memory, or add "
+        "trainer nodes."
     ]
-
-
-def _requested_memory(cluster: ClusterConfig) -> tuple[str, int] | None:
-    """Return the key that limits a node's memory, and the GiB. None means that the site does."""
-    parameters = memory_parameters(cluster)
-    if (size := parameters["mem"]) and size != "0":
-        key = "memory_gib" if cluster.memory_gib else "memory_per_gpu_gib"
-        return key, int(size.removesuffix("G"))
-    if (size := parameters.get("mem_per_cpu")) and cluster.cpus_per_node:
-        return "memory_per_cpu_gib", int(size.removesuffix("G")) * cluster.cpus_per_node
-    return None
 
 
 def _table_bytes(job: PlannedJob) -> int:

@@ -21,6 +21,7 @@ from megadistill.planning.estimate import GIB, Lengths, PlannedJob, step_seconds
 from megadistill.planning.gpus import requested_gpu
 from megadistill.planning.hardware import GPUS, HardwareName, measured_cpu
 from megadistill.planning.host import host_memory, host_problems, node_memory
+from megadistill.planning.host_limit import requested_memory
 from megadistill.planning.measured import measured_gpu
 from megadistill.planning.served import describe_scorers
 from megadistill.planning.suggest import differences, problems, quickest
@@ -93,6 +94,7 @@ def make_job(
         layout=layout(config, config.cluster.nodes, gpus if machine.name != "cpu" else 0),
         kept=kept_fraction(config),
         served=_served_specs(config),
+        host_limit=requested_memory(config.cluster),
     )
 
 
@@ -130,8 +132,8 @@ def show_plan(job: PlannedJob, price: float | None = None, run: RunDir | None = 
         console.print("The effect of rollout.speculative on time and memory is not modeled.")
     for line in describe_scorers(job):
         console.print(line, soft_wrap=True)
-    memory_problems = problems(job)
-    for problem in memory_problems + host_problems(job):
+    memory_problems = problems(job) + host_problems(job)
+    for problem in memory_problems:
         console.print(f"Does not fit: {problem}", soft_wrap=True)
     unsupported = dict.fromkeys(
         problem

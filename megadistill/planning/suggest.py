@@ -18,7 +18,7 @@ from megadistill.planning.estimate import (
     step_seconds,
     trainer_memory,
 )
-from megadistill.planning.host import batch_memory, engine_memory, server_memory
+from megadistill.planning.host import batch_memory, engine_memory, host_problems, server_memory
 from megadistill.planning.served import served_problems
 from megadistill.preflight import engine_problems
 from megadistill.rundir import leaves
@@ -42,7 +42,7 @@ CONTEXT = 8192
 
 
 def problems(job: PlannedJob) -> list[str]:
-    """Describe everything that does not fit, each with the settings that would help."""
+    """Describe everything that does not fit on its device, with the settings that would help."""
     messages = list(served_problems(job))
     parts = trainer_memory(job)
     hardware = job.hardware
@@ -88,7 +88,7 @@ def problems(job: PlannedJob) -> list[str]:
 
 def quickest(job: PlannedJob) -> PlannedJob | None:
     """Return the run in the layout with the shortest estimated step, or None if no layout fits."""
-    fitting = (other for other in _candidates(job) if not problems(other))
+    fitting = (other for other in _candidates(job) if not (problems(other) or host_problems(other)))
     return min(fitting, key=lambda other: sum(step_seconds(other).values()), default=None)
 
 

@@ -7,18 +7,31 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
+import psutil
 import pytest
 
 from megadistill import preflight
+from megadistill.config import parse
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines import machine
 from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.pruning import is_deleted
+from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
-from tests.pipelines.simulation import LARGE, SMALL, StoppedError, make_inputs, on, returned_path
+from tests.pipelines.simulation import (
+    LARGE,
+    SMALL,
+    TWO_CORES,
+    StoppedError,
+    make_inputs,
+    on,
+    returned_path,
+)
 from tests.specialists import edit_json
 
 WEIGHTS_8B = 2 * 8_030_261_248
@@ -32,6 +45,10 @@ def large(tmp_path_factory, bpe_tokenizer):
 def interrupt(simulate, settings, stop, **options):
     with pytest.raises(StoppedError):
         simulate(settings, stop=stop, **options)
+
+
+def with_memory(settings, **request):
+    return settings | {"cluster": settings["cluster"] | request}
 
 
 def has_weights(path):
@@ -61,7 +78,15 @@ def test_engines_and_the_run_fit_on_the_card(simulate_recover, large, gpus, giga
         (on(4, 1, 16), r"15 GiB of weights .* 1 x GPU \(16 GB\)"),
         (on(1, 1, 24) | {"method": "camopd"}, "Training does not fit .* 24 GB"),
         ({"cluster": {"gpus_per_node": 8, "gpu_type": "v100"}, "slurm": True}, "v100 has no bf16"),
-        ({"cluster": on(1, 8)["cluster"] | {"memory_gib": 16}, "slurm": True}, "memory_gib is 16"),
+        (with_memory(on(1, 8), memory_gib=16), r"fit needs .* 16 GiB.*cluster\.memory_gib"),
+        (
+            with_memory(on(1, 8), exclusive=False, memory_per_gpu_gib=2),
+            r"fit needs .* 16 GiB.*cluster\.memory_per_gpu_gib",
+        ),
+        (
+            with_memory(on(1, 1), memory_gib=16) | {"method": "camopd"},
+            r"Training does not fit .* 16 GiB.*cluster\.memory_gib",
+        ),
         ({}, "30 GiB in fp32"),
     ],
 )
@@ -73,6 +98,40 @@ def test_a_plan_that_cannot_fit_is_rejected_before_the_first_job(
     with pytest.raises(ValueError, match=message):
         simulate_recover(large | without_domain | settings, on_stage=started.append)
     assert started == []
+
+
+def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
+    simulate_recover, large
+):
+    def host_gib(run):
+        return node_memory(make_job(run, prompt_tokens=50, response_tokens=300)) / 2**30
+
+    runs = []
+    shared = with_memory(on(2, 8), exclusive=False, memory_per_gpu_gib=25)
+    interrupt(simulate_recover, large | shared, "distill", on_stage=runs.append)
+    runs = [stage.config for stage in runs if isinstance(stage, Gang)]
+    assert [host_gib(run) <= 200 for run in runs] == [True, True]
+    simulation, _ = simulate_recover(large | with_memory(on(2, 8), memory_gib=1000))
+    assert simulation.started[0] == "distill"
+    assert host_gib(simulation.runs["distill"]) > 200
+
+
+def test_a_local_run_is_left_out_if_the_host_has_no_memory_for_it(
+    simulate_recover, large, monkeypatch
+):
+    memory = psutil.virtual_memory()._replace(total=36 * 2**30)
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+    simulation, findings = simulate_recover(large | {"cluster": {"gpus_per_node": 1}})
+    assert "distill" not in simulation.runs
+    assert any("host memory" in choice.reason for choice in findings.choices)
+
+
+def test_a_cpu_job_plans_with_the_memory_that_it_requests(recover_settings):
+    cluster = {"exclusive": False, "cpus_per_node": 4, "memory_per_cpu_gib": 3}
+    settings = {"cluster": cluster, "slurm": True, "output": "unused"}
+    config = parse(RecoverConfig, recover_settings | settings)
+    with mock.patch.object(machine, "measured_cpu", return_value=TWO_CORES):
+        assert machine.probe(config, config.base).hardware.memory == 12 * 2**30
 
 
 def test_an_assumed_memory_is_stated(simulate_recover, caplog):
@@ -267,7 +326,8 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     assert re.search(r"(?s)probed with 240 items.*\n  diagnose +\d", text)
     command += " probes=0"
     assert re.search(
-        r"(?s)room for 4,000.*all weights.*train .*total.*disk, at most +3\d\d\.", text
+        r"(?s)room for 4,000.*all weights.*train .*total.*host memory, training.*disk, at most +3\d\d\.",
+        text,
     )
     assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24") == 0
     assert "Nothing is trained, for lack of memory" in capsys.readouterr().out

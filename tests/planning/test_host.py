@@ -9,6 +9,7 @@ from megadistill.algorithms import Mopd
 from megadistill.planning import plan
 from megadistill.planning.estimate import GIB
 from megadistill.planning.host import batch_memory, host_memory, host_problems, node_memory
+from megadistill.planning.suggest import quickest
 from tools.bench.scale.idle_jobs import medical_job
 
 FULL = "algorithm.loss.kind=jsd"
@@ -72,9 +73,27 @@ def test_too_little_host_memory_names_the_key_that_requests_it(request_: str, ke
     assert re.search(rf"{node_memory(job) / GIB:.1f} GiB.* 64 GiB.*cluster\.{key}\b", problem)
 
 
-@pytest.mark.parametrize("request_", ["", "cluster.memory_gib=512", "cluster.exclusive=false"])
+@pytest.mark.parametrize(
+    "request_",
+    [
+        "",
+        "cluster.memory_gib=512",
+        "cluster.exclusive=false",
+        "cluster.memory_gib=64 cluster.sbatch_options=[--mem=1T]",
+    ],
+)
 def test_enough_or_unknown_host_memory_is_no_problem(request_: str) -> None:
     assert not host_problems(medical_job("medical", request_))
+
+
+def test_the_suggested_layout_fits_in_the_requested_host_memory() -> None:
+    size = "cluster.nodes=2 cluster.rollout_nodes=1 rollout.engines=8"
+    unlimited = quickest(medical_job("medical", size))
+    assert unlimited is not None
+    gib = int(node_memory(unlimited) / GIB)
+    best = quickest(medical_job("medical", f"{size} cluster.memory_gib={gib}"))
+    assert best is not None
+    assert node_memory(best) <= gib * GIB
 
 
 def test_the_plan_shows_host_memory_and_what_it_does_not_model(

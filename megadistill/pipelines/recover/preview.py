@@ -232,6 +232,7 @@ def _sizes(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Ite
         f"{place}, fitting": needs.fit_device + (0 if machine.on_gpu else needs.fit_host),
         f"{place}, training": layout.trainer_bytes if layout else 0,
         "host memory, fitting": needs.fit_host if machine.on_gpu else 0,
+        "host memory, training": layout.host_bytes if layout else 0,
         "disk, at most": needs.disk,
     }
     yield "\nMemory and disk, in GiB"

@@ -78,7 +78,7 @@ def untrained_choice(config: RecoverConfig, *, has_layout: bool) -> Choice:
     elif has_layout:
         reason = "The budget left no time for it."
     else:
-        reason = "Training does not fit in memory. Raise --gpus or --nodes to try it."
+        reason = "Training does not fit in memory. To try it, use more GPUs, nodes or host memory."
     return Choice(setting=ON_POLICY, value="None", reason=reason)
 
 

@@ -8,6 +8,7 @@ from megadistill.launch.layout import layout
 from megadistill.planning.estimate import PlannedJob
 from megadistill.planning.hardware import H100
 from megadistill.planning.lengths import Lengths
+from megadistill.planning.host_limit import requested_memory
 from megadistill.planning.plan import kept_fraction
 
 QWEN3_8B = {
@@ -36,4 +37,5 @@ def medical_job(recipe: str, overrides: str = "") -> PlannedJob:
         hardware=H100,
         layout=layout(config, config.cluster.nodes, config.cluster.gpus_per_node),
         kept=kept_fraction(config),
+        host_limit=requested_memory(config.cluster),
     )
