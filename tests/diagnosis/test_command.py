@@ -142,7 +142,9 @@ def test_a_loss_exits_with_1_and_its_answers_are_on_the_page(world, capsys):
     world.damage = lambda ability, text: "<script>card_arrival</script>"
     words = ["tuned", "--base=base", "--output=out", "--abilities=answers,arithmetic", *WORDS]
     assert exit_code("diagnose", *words) == 1
-    assert "Arithmetic 100 0 -100 -100 to -29 lost" in " ".join(capsys.readouterr().out.split())
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "Arithmetic 100 0 -100 -100 to -29 lost" in printed
+    assert printed.endswith("--domain FILE")
     page = Path("out/report.html").read_text()
     assert page.count("&lt;script&gt;card_arrival") == 6
     assert "<script" not in page

@@ -56,6 +56,7 @@ def write_few_rows(patch):
     few.__set_name__(run, "_sizes")
     patch.setattr(run, "_sizes", few)
     patch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
+    patch.setattr(conversation_run, "MAX_DRAWN_ROWS", FEW_ROWS)
 
 
 def _once(function, describe=None):

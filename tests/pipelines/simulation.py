@@ -199,6 +199,8 @@ class Simulation:
     checks: dict = field(default_factory=dict)
     """A key of `RESULTS` -> its scores by conversation check or ability. The default is 1."""
     answer_tokens: int = 2
+    num_prompts: int = 400
+    """The number of prompts that a model writes."""
     stop: str | None = None
     """The stage in whose middle the work is interrupted."""
     on_stage: object = None
@@ -285,8 +287,8 @@ class Simulation:
         elif shard.function is fit_answers.answer:
             (output / fit_answers.RESULT).write_text("{}")
         elif "choos" in shard.entry:
-            self._write_prompts(output)
-            self._write_prompts(output.parents[4])
+            self._write_prompts(output, self.num_prompts)
+            self._write_prompts(output.parents[4], self.num_prompts)
 
     def _merge(self, shard, output):
         if self.merge_problem:
@@ -347,10 +349,16 @@ class Simulation:
             measurement = with_checks(measurement, arguments.checks, self.checks.get(key, {}))
         (output / measuring.RESULT).write_bytes(TypeAdapter(Measurement).dump_json(measurement))
 
-    def _write_prompts(self, root):
-        rows = ({"id": str(n), "prompt": f"sampled question {n}"} for n in range(400))
+    def _write_prompts(self, root, count):
+        rows = ({"id": str(n), "prompt": f"sampled question {n}"} for n in range(count))
         (root / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
         summary = PromptSummary(
-            wanted=400, sampled=640, kept=400, dropped={}, mean_tokens=30, benchmarks={}, content=""
+            wanted=count,
+            sampled=640,
+            kept=count,
+            dropped={},
+            mean_tokens=30,
+            benchmarks={},
+            content="",
         )
         (root / "summary.json").write_text(json.dumps(asdict(summary)))

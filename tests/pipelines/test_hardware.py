@@ -78,7 +78,6 @@ def test_engines_and_the_run_fit_on_the_card(simulate_recover, large, gpus, giga
         (on(4, 1, 16), r"15 GiB of weights .* 1 x GPU \(16 GB\)"),
         (on(1, 1, 24) | {"method": "camopd"}, "Training does not fit .* 24 GB"),
         ({"cluster": {"gpus_per_node": 8, "gpu_type": "v100"}, "slurm": True}, "v100 has no bf16"),
-        (with_memory(on(1, 8), memory_gib=16), r"fit needs .* 16 GiB.*cluster\.memory_gib"),
         (
             with_memory(on(1, 8), exclusive=False, memory_per_gpu_gib=2),
             r"fit needs .* 16 GiB.*cluster\.memory_per_gpu_gib",
@@ -111,7 +110,7 @@ def test_layouts_fit_in_the_requested_host_memory_and_follow_a_change_of_it(
     interrupt(simulate_recover, large | shared, "distill", on_stage=runs.append)
     runs = [stage.config for stage in runs if isinstance(stage, Gang)]
     assert [host_gib(run) <= 200 for run in runs] == [True, True]
-    simulation, _ = simulate_recover(large | with_memory(on(2, 8), memory_gib=1000))
+    simulation, _ = simulate_recover(large | on(2, 8))
     assert simulation.started[0] == "distill"
     assert host_gib(simulation.runs["distill"]) > 200
 
@@ -323,6 +322,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     assert run_cli(f"{command} --gpus 8 cluster.gpu_type=h100") == 0
     text = capsys.readouterr().out
     assert "8 x h100 (80 GB)" in text
+    assert re.search(r"(?s)writes [\d,]+ general prompts.*\n  prompts +\d", text)
     assert re.search(r"(?s)probed with 240 items.*\n  diagnose +\d", text)
     command += " probes=0"
     assert re.search(
@@ -364,6 +364,9 @@ def test_larger_gpus_repeat_no_measurement_that_a_small_one_limited(
     interrupt(simulate_recover, settings | on(1, 1, 23), "test", thoughts=thoughts)
     simulation, _ = simulate_recover(settings | on(1, 8), thoughts=thoughts)
     assert simulation.started == [
+        "general_prompts-sample",
+        "general_prompts-score",
+        "general_prompts-choose",
         "fixed-answers",
         "conversations-fit-2",
         "validate-conversations-fit-2",

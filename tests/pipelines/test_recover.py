@@ -40,6 +40,7 @@ def test_the_default_fits_then_distills_on_fixed_answers_and_then_on_policy(simu
         "validate-distilled",
         "test",
     ]
+    assert not any("general_prompts" in name for name in simulation.started)
     (fit,) = simulation.fitted
     short, run = simulation.runs.values()
     assert (short.student.path, short.rollout) == (str(fit.target), None)

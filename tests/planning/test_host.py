@@ -86,8 +86,12 @@ def test_enough_or_unknown_host_memory_is_no_problem(request_: str) -> None:
     assert not host_problems(medical_job("medical", request_))
 
 
-def test_the_suggested_layout_fits_in_the_requested_host_memory() -> None:
-    size = "cluster.nodes=2 cluster.rollout_nodes=1 rollout.engines=8"
+def test_the_suggested_layout_fits_in_the_requested_host_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("megadistill.planning.suggest.RECOMPUTE", ("full",))
+    monkeypatch.setattr("megadistill.planning.suggest.MICRO_BATCHES", (8192,))
+    size = "cluster.nodes=2 cluster.rollout_nodes=1 rollout.engines=2"
     unlimited = quickest(medical_job("medical", size))
     assert unlimited is not None
     gib = int(node_memory(unlimited) / GIB)

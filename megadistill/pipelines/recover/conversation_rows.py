@@ -16,9 +16,11 @@ from megadistill.data.tokens.template import REASONING, ChatTemplate
 from megadistill.fitting.calibration import general_records, sample_records
 from megadistill.inference.call_format import verbatim
 from megadistill.inference.thoughts import split_thought
+from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.measuring import SampledResponse
 from megadistill.pipelines.recover.ability_files import load_templates
+from megadistill.pipelines.recover.distillation import own_prompts
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.support.atomic import write_atomic
 
@@ -44,8 +46,18 @@ def domain_turns(context: Context) -> list[Record]:
     return _within_limit(context, turns)
 
 
+def general_prompts(context: Context, generated: KnownFile | None = None) -> list[Record]:
+    """Return the packaged prompts together with the generated ones or the user's."""
+    file = own_prompts(context, generated)
+    own = None if file is None else FileSource(path=str(file))
+    return _within_limit(context, general_records(own, _seed(context)))
+
+
 def paired_rows(
-    context: Context, earlier: Sequence[Record], domain: Sequence[Record]
+    context: Context,
+    earlier: Sequence[Record],
+    domain: Sequence[Record],
+    generated: KnownFile | None = None,
 ) -> dict[str, Iterator[PairedRow]]:
     """Return each branch's endless rows. Earlier domain turns are drawn from `earlier`."""
     seed = _seed(context)
@@ -54,8 +66,6 @@ def paired_rows(
     limit = min(EARLIER_TOKENS, context.machine.max_context // 8)
     earlier = [shortened(_without_thought(one), limit, templates[0]) for one in earlier]
     contexts = Contexts(domain=earlier, ignored=ignored, seed=seed)
-    train = context.general.train
-    general = general_records(FileSource(path=str(train.path)) if train.count else None, seed)
     abilities = [
         PairedRow(record, record)
         for file in context.abilities.files
@@ -63,7 +73,7 @@ def paired_rows(
     ]
     random.Random(seed).shuffle(abilities)
     return {
-        "general": contexts.general_rows(cycle(_within_limit(context, general))),
+        "general": contexts.general_rows(cycle(general_prompts(context, generated))),
         "domain": contexts.domain_rows(cycle(domain)),
         "abilities": cycle(abilities),
     }

@@ -25,15 +25,21 @@ from megadistill.pipelines.recover.conversation_rows import (
     TEACHER_CONTEXT,
     UNKNOWN,
     domain_turns,
+    general_prompts,
     paired_rows,
     shortened,
     with_response,
     write_rows,
 )
-from megadistill.pipelines.recover.distillation import WARMUP_STEPS, central_rate
+from megadistill.pipelines.recover.distillation import (
+    WARMUP_STEPS,
+    BatchSizes,
+    Passes,
+    central_rate,
+)
 from megadistill.pipelines.run_configs import run_tree
 from megadistill.planning.estimate import Lengths
-from megadistill.prepare.contexts import ROWS_PER_CONTEXT, PairedRow
+from megadistill.prepare.contexts import GIVEN_SHARE, ROWS_PER_CONTEXT, PairedRow
 from megadistill.prepare.contexts.modes import in_mode
 from megadistill.support.hashing import content_hash
 
@@ -54,6 +60,8 @@ MIN_PART = 512
 """The fewest prompts for which it pays to start another engine."""
 ON_POLICY_ROWS = 4096
 """The fewest rows of each side that an on-policy run draws from."""
+MAX_DRAWN_ROWS = 100_000
+"""On GPUs, both sides have a row for each general draw of that run, up to this many."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +84,8 @@ class ConversationRun:
     """The number of steps that get rows of their own. A longer run repeats them."""
     is_direct: bool = False
     """Whether the domain rows turn thinking off, because another branch teaches their thoughts."""
+    generated: KnownFile | None = None
+    """General prompts that the base model has written."""
 
     @property
     def batch(self) -> dict[str, int]:
@@ -136,16 +146,54 @@ class ConversationRun:
         """Do what `tree` does, but without the run's name, length and optimizer."""
         return self._tree(self._answered_files())
 
+    def passes(self, steps: int) -> Passes:
+        """Count the passes of a run of this length."""
+        draws = {name: steps * rows for name, rows in self.batch.items()}
+        return self._passes(draws, self._sizes.counts, len(self._used_domain))
+
+    def on_policy_passes(self, batch: BatchSizes, steps: int, *, has_contexts: bool) -> Passes:
+        """Count those of an on-policy run, which `has_contexts` if `add_contexts` changed it."""
+        draws = {"general": steps * batch.ordinary, "domain": steps * batch.domain}
+        if not has_contexts:
+            return self._passes(draws, draws, self.context.domain.train.count, given_share=1.0)
+        rows = {name: self._file(f"{name}-prompts").read_bytes().count(b"\n") for name in draws}
+        return self._passes(draws, rows, len(self._domain))
+
     def add_contexts(self, tree: dict[str, Any]) -> None:
         """Change an on-policy run's config so that its prompts are in conversations too."""
         counts = {"general": 2 * self.context.general.train.count, "domain": len(self._domain)}
+        draws = tree["steps"] * tree["algorithm"]["schedule"]["shares"]["general"]
+        drawn = min(draws, MAX_DRAWN_ROWS) if self.context.machine.on_gpu else 0
         for name, count in counts.items():
             if not (file := self._file(f"{name}-prompts")).exists():
                 rows = self._paired_rows(self._answered_domain(), self._domain)[name]
-                write_rows(file, islice(rows, max(count, ON_POLICY_ROWS)))
+                write_rows(file, islice(rows, max(count, drawn, ON_POLICY_ROWS)))
             source = {"kind": "file", "path": str(file)}
             tree["data"]["pools"][name] = {"sources": [source], "turns": "last"}
             tree["algorithm"]["branches"][name]["teacher_context"] = dict(TEACHER_CONTEXT)
+
+    def _passes(
+        self,
+        draws: Mapping[str, int],
+        rows: Mapping[str, int],
+        domain_prompts: int,
+        given_share: float = GIVEN_SHARE,
+    ) -> Passes:
+        """Count the passes over the prompts, or over the `rows` if those are repeated more."""
+        prompts = {
+            "general": len(general_prompts(self.context, self.generated)),
+            "domain": domain_prompts,
+        }
+        passes = {}
+        for name, share in (("general", given_share), ("domain", 1.0)):
+            repeats = draws[name] / rows[name]
+            passes[name] = max(share * draws[name] / prompts[name], repeats if repeats > 1 else 0)
+        return Passes(
+            general=passes["general"],
+            general_prompts=prompts["general"],
+            domain=passes["domain"],
+            domain_prompts=domain_prompts,
+        )
 
     def _tree(self, files: Mapping[str, Path]) -> dict[str, Any]:
         config, batch = self._config, self.batch
@@ -201,7 +249,7 @@ class ConversationRun:
     def _paired_rows(
         self, earlier: Sequence[Record], domain: Sequence[Record]
     ) -> dict[str, Iterator[PairedRow]]:
-        rows = paired_rows(self.context, earlier, domain)
+        rows = paired_rows(self.context, earlier, domain, self.generated)
         if not self.is_direct:
             return rows
         # General rows have both modes, or the model would choose its teacher by the switch.
@@ -255,7 +303,8 @@ class ConversationRun:
 
     def _file(self, name: str) -> Path:
         abilities = [file.name for file in self.context.abilities.files]
-        version = content_hash([asdict(self._sizes), abilities, self._samples_domain])[:8]
+        inputs = [asdict(self._sizes), abilities, self._samples_domain]
+        version = content_hash([*inputs, self.generated.content] if self.generated else inputs)[:8]
         kind = "direct" if self.is_direct else "conversation"
         return self.context.workspace.data / f"{kind}-{name}-{version}.jsonl"
 

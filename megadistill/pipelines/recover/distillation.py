@@ -6,6 +6,7 @@ from typing import Any
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.calibration import PACKAGED_PROMPTS
+from megadistill.launch.workflow.shards import KnownFile
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.defaults import ADAPTER_RATE_FACTOR
 from megadistill.pipelines.machine import Machine, TrainingLayout
@@ -38,6 +39,11 @@ class BatchSizes:
     """The part of `general` that is prompts for lost abilities."""
 
     @property
+    def ordinary(self) -> int:
+        """The rest of `general`."""
+        return self.general - self.abilities
+
+    @property
     def alternating(self) -> int:
         """The size of a step with only one branch, at about the same cost."""
         return 2 * self.general
@@ -45,6 +51,16 @@ class BatchSizes:
     def for_repair(self) -> "BatchSizes":
         """Return the batch of a round that must win back part of the domain score."""
         return replace(self, domain=REPAIR_PROMPTS * self.domain)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Passes:
+    """How often a run draws each prompt, on average, and the numbers of prompts."""
+
+    general: float
+    general_prompts: int
+    domain: float
+    domain_prompts: int
 
 
 def choose_batch(config: RecoverConfig, context: Context, effort: float) -> BatchSizes:
@@ -134,7 +150,7 @@ def recovery_tree(
         "general": general | {"role": "recover"},
         "domain": domain | {"role": "preserve", "scale": DOMAIN_SCALE},
     }
-    shares = {"general": batch.general - batch.abilities, "domain": batch.domain}
+    shares = {"general": batch.ordinary, "domain": batch.domain}
     if batch.abilities:
         pools["abilities"] = {"sources": abilities.sources()}
         branches["abilities"] = general | {"pool": "abilities", "role": "recover"}
@@ -151,10 +167,20 @@ def recovery_tree(
     return tree
 
 
-def distillation_tree(config: RecoverConfig, context: Context, batch: BatchSizes) -> dict[str, Any]:
+def own_prompts(context: Context, generated: KnownFile | None) -> Path | None:
+    """Return the general prompts that join the packaged ones: generated ones, or the user's."""
+    if generated is not None:
+        return generated.path
+    return context.general.train.path if context.general.train.count else None
+
+
+def distillation_tree(
+    config: RecoverConfig, context: Context, batch: BatchSizes, generated: KnownFile | None = None
+) -> dict[str, Any]:
     """Return the config of a run after a fit, without its starting point and optimizer."""
-    tree = recovery_tree(config, context, batch, context.general.train.path)
+    file = own_prompts(context, generated)
+    tree = recovery_tree(config, context, batch, file or context.general.train.path)
     general = tree["data"]["pools"]["general"]
-    own = general["sources"] if context.general.train.count else []
+    own = general["sources"] if file else []
     general["sources"] = [*own, {"kind": "file", "path": PACKAGED_PROMPTS, "ignore": ["kind"]}]
     return tree

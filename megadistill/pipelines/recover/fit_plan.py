@@ -9,7 +9,7 @@ from functools import cache
 from typing import Self
 
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.fitting.calibration import default_tokens
+from megadistill.fitting.calibration import MAX_RECORDS, default_tokens
 from megadistill.pipelines.budget import TOLERATED_SLOWDOWN, Budget, Step, TimedPlan, largest_plan
 from megadistill.pipelines.comparison import Comparison
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
@@ -18,19 +18,23 @@ from megadistill.pipelines.final_test import final_step
 from megadistill.pipelines.fits import Fits, fit_tokens, size_factor
 from megadistill.pipelines.machine import MERGE_S, TrainingLayout
 from megadistill.pipelines.mixed.plan import MixedPlan
-from megadistill.pipelines.recover.conversation_run import ConversationRun
+from megadistill.pipelines.recover.conversation_rows import general_prompts
+from megadistill.pipelines.recover.conversation_run import DECISION, ConversationRun
 from megadistill.pipelines.recover.distillation import (
     BatchSizes,
     choose_batch,
     distillation_tree,
     step_lengths,
 )
+from megadistill.pipelines.recover.prompts import sampling_s
+from megadistill.pipelines.recover.training_plan import PROMPT_USES
 from megadistill.pipelines.steps import (
     BLEND,
     DISTILL,
     FIRST_FIT,
     PREPARE,
     REFIT,
+    SAMPLE_PROMPTS,
     SECOND_FIT,
     SHORT_RUN,
     SHORT_RUN_AGAIN,
@@ -43,6 +47,7 @@ from megadistill.pipelines.steps import (
     VALIDATE_SHORT_RUN,
 )
 from megadistill.pipelines.workspace import Workspace
+from megadistill.prepare.contexts import GIVEN_SHARE
 
 RUN = "distill"
 SHORT_RUN_NAME = "conversations"
@@ -52,6 +57,8 @@ SECOND_ROUND_EFFORT = 0.7
 """The least effort at which a plan without a short run has a second round of the fit."""
 FULL_EFFORT = 1.0
 """The least effort at which the plan has a weight average and an on-policy run."""
+PROMPTS_EFFORT = 0.5
+"""The least effort at which the base model writes general prompts, which it does only on GPUs."""
 TOKEN_STEP = 1.1
 """The factor by which the fit's tokens are raised or lowered until they suit the budget."""
 FIT_SHARE = 0.25
@@ -84,6 +91,8 @@ class FitPlan(TimedPlan):
     """The steps of the short run that get rows of their own. Further ones repeat them."""
     has_average: bool = True
     """Whether the report compares the result with a weight average."""
+    prompts: int = 0
+    """The general prompts that the base model writes for both runs."""
 
     @property
     def tested_models(self) -> int:
@@ -103,6 +112,7 @@ class FitPlan(TimedPlan):
             layout=self.layout if workspace.has_finished(RUN) else None,
             short_layout=self.short_layout if workspace.has_finished(SHORT_RUN_NAME) else None,
             short_steps=0,
+            prompts=self.prompts if _has_chosen_prompts(workspace) else 0,
         )
 
 
@@ -113,6 +123,8 @@ def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> FitPla
     has_short_run = config.method != "fit" and not context.is_legacy
     short_run = ConversationRun(context, config.specialist, SHORT_STEPS)
     short_layout = short_run.layout() if has_short_run else None
+
+    packaged = len(general_prompts(context)) if _may_generate(config, context) else None
 
     @cache
     def layout(batch: BatchSizes) -> TrainingLayout | None:
@@ -143,6 +155,9 @@ def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> FitPla
             sampled_steps=config.steps or short_steps,
             has_average=context.is_legacy or effort >= FULL_EFFORT,
         )
+        if packaged is not None and effort >= PROMPTS_EFFORT:
+            # Spare time pays for about this many on-policy steps even if none are planned.
+            plan = _with_prompts(plan, config.steps or steps, short_run.batch["general"], packaged)
         if short_layout is None:
             return _timed(config, context, plan, has_second=effort >= SECOND_ROUND_EFFORT)
         if budget is not None:
@@ -154,11 +169,7 @@ def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> FitPla
         plan = _with_shorter_run(config, context, plan, budget)
     elif budget is not None and not plan.seconds[SECOND_FIT.key]:
         plan = _with_larger_fit(config, context, plan, budget)
-    if config.ifeval is None:
-        return plan
-    extra_s = Comparison(replace(context, sizes=plan.sizes)).benchmarks_s(plan.tested_models)
-    seconds = plan.seconds | {TEST.key: plan.seconds[TEST.key] + extra_s}
-    return replace(plan, seconds=seconds, extra_s=extra_s)
+    return plan if config.ifeval is None else _with_extra_benchmarks(context, plan)
 
 
 def revised_plan(config: RecoverConfig, context: Context, old: FitPlan, spent_s: float) -> FitPlan:
@@ -177,12 +188,35 @@ def revised_plan(config: RecoverConfig, context: Context, old: FitPlan, spent_s:
         workspace.forget(SHORT_RUN_NAME)
     elif new.short_layout is None:  # The same, but no other fit can get such a run.
         new = replace(new, short_layout=old.short_layout, short_steps=0)
+    if old.prompts and _has_chosen_prompts(workspace):
+        sampling = {SAMPLE_PROMPTS.key: old.seconds[SAMPLE_PROMPTS.key]}
+        new = replace(new, prompts=old.prompts, seconds=sampling | new.seconds)
     return replace(new, sizes=sizes, tokens=old.tokens, has_average=old.has_average)
 
 
 def fits_of(config: RecoverConfig, context: Context, plan: FitPlan) -> Fits:
     """Return the maker of the plan's fits."""
     return Fits(context=context, specialist=config.specialist, tokens=plan.tokens, rounds=ROUNDS)
+
+
+def _has_chosen_prompts(workspace: Workspace) -> bool:
+    """Return whether a run's rows depend on which general prompts there are."""
+    return workspace.has_decided(DECISION) or workspace.has_finished(RUN)
+
+
+def _may_generate(config: RecoverConfig, context: Context) -> bool:
+    is_wanted = context.machine.on_gpu and config.general is None and config.method != "fit"
+    return is_wanted and not (context.is_legacy or _has_chosen_prompts(context.workspace))
+
+
+def _with_prompts(plan: FitPlan, steps: int, short_rows: int, packaged: int) -> FitPlan:
+    """Plan enough prompts for one pass of the longer run, unless the packaged ones nearly do."""
+    wanted = steps * plan.batch.ordinary if plan.layout else 0
+    if plan.short_layout is not None:  # Both runs then have rows in conversations.
+        wanted = math.ceil(GIVEN_SHARE * max(wanted, plan.sampled_steps * short_rows))
+    if wanted <= PROMPT_USES * packaged:
+        return plan
+    return replace(plan, prompts=min(wanted - packaged, MAX_RECORDS))
 
 
 def _with_smaller_fit(
@@ -224,6 +258,13 @@ def _with_shorter_run(
     return plan
 
 
+def _with_extra_benchmarks(context: Context, plan: FitPlan) -> FitPlan:
+    """Add the time of the IF-Eval prompts that the user asked for, which is outside the budget."""
+    extra_s = Comparison(replace(context, sizes=plan.sizes)).benchmarks_s(plan.tested_models)
+    seconds = plan.seconds | {TEST.key: plan.seconds[TEST.key] + extra_s}
+    return replace(plan, seconds=seconds, extra_s=extra_s)
+
+
 def _mixed_steps(config: RecoverConfig, context: Context, plan: FitPlan) -> list[Step]:
     """Model the phases of mixed use. Those that nobody asked for give way to a short budget."""
     steps = MixedPlan(context).steps() if plan.short_layout else []
@@ -252,7 +293,10 @@ def _timed(
     # The fit's answers take every engine. The others run in pairs, except on local GPUs.
     at_once = 1 if machine.on_gpu and not config.slurm else min(2, machine.workers)
     validated = plan.tested_models + (layout is not None)
+    thought_tokens = context.lengths.general.usual
+    prompts_s = sampling_s(machine, plan.prompts, context.general.prefix_tokens, thought_tokens)
     steps = [
+        *([SAMPLE_PROMPTS.taking(prompts_s)] if plan.prompts else []),
         PREPARE.taking(max(*single_s, fits.answers_s() + sum(single_s) / at_once)),
         FIRST_FIT.taking(fits.round_s(1)),
         short_run,

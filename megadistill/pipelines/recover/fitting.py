@@ -36,6 +36,7 @@ from megadistill.pipelines.recover.fit_plan import (
     make_plan,
     revised_plan,
 )
+from megadistill.pipelines.recover.generated_prompts import try_to_generate_prompts
 from megadistill.pipelines.recover.ranking import WANTED_GAIN, HighestMerit
 from megadistill.pipelines.recover.recovery import Recovery
 from megadistill.pipelines.replanning import current_plan
@@ -49,6 +50,7 @@ from megadistill.pipelines.steps import (
     FITTING_STEPS,
     MIXED_STEPS,
     PREPARE,
+    SAMPLE_PROMPTS,
     SHORT_RUN,
     SHORT_RUN_AGAIN,
     TRAIN_MIXED,
@@ -108,7 +110,7 @@ class FittingRecovery(Recovery[HighestMerit]):
         if config.method == "fit":  # The user may have given up the training of `auto`.
             plan = plan.without_unfinished_runs(workspace)
         context = replace(context, sizes=plan.sizes)
-        timeline = Timeline.of(context, driver, plan, FITTING_STEPS)
+        timeline = Timeline.of(context, driver, plan, (SAMPLE_PROMPTS, *FITTING_STEPS))
         return cls(
             config=config,
             plan=plan,
@@ -117,8 +119,11 @@ class FittingRecovery(Recovery[HighestMerit]):
         )
 
     def prepare(self) -> Generator[Phase, None, str | None]:
-        """Sample the answers that later phases need. Return why there can be no fit, or None."""
+        """Sample what later phases need. Return why there can be no fit, or None."""
         machine = self.context.machine
+        if self.plan.prompts:
+            generated = yield from try_to_generate_prompts(self, self.plan.prompts)
+            self.conversations = replace(self.conversations, generated=generated)
         if self.plan.has_average:
             self._averages, merges = self.averages([AVERAGE_SHARE])
         else:
@@ -211,7 +216,7 @@ class FittingRecovery(Recovery[HighestMerit]):
             return
         start = shape.start
         self.candidates.prune(start.path)
-        tree = distillation_tree(config, self.context, plan.batch)
+        tree = distillation_tree(config, self.context, plan.batch, self.conversations.generated)
         tree |= self.run_settings(RUN, start.path, shape.steps)
         step, label = DISTILL, "Fit, then distillation"
         if plan.short_layout is not None:
@@ -225,8 +230,13 @@ class FittingRecovery(Recovery[HighestMerit]):
         model = {"distilled": Model(label, "checkpoint", str(run.run.export))}
         yield from self.candidates.validate_one(VALIDATE_DISTILLED, model)
         helped = self._best().name == "distilled"
+        passes = self.conversations.on_policy_passes(
+            plan.batch, run.config.steps, has_contexts=plan.short_layout is not None
+        )
         self.choices += [
-            recover_texts.training_choice(plan.batch, run.config, start.label, helped=helped),
+            recover_texts.training_choice(
+                plan.batch, run.config, start.label, passes, helped=helped
+            ),
             recover_texts.layout_choice(plan.layout),
         ]
 
@@ -308,7 +318,8 @@ class FittingRecovery(Recovery[HighestMerit]):
         comment = f"Distillation on fixed answers that starts from: {fit.label}."
         run = training_stage(self.workspace, tree, layout, comment)
         yield from self.run(step, run, layout)
-        self.choices.append(recover_texts.short_run_choice(run.config, fit.label))
+        passes = self.conversations.passes(run.config.steps)
+        self.choices.append(recover_texts.short_run_choice(run.config, fit.label, passes))
         return {name: Model(f"{fit.label}, distilled", "checkpoint", str(run.run.export))}
 
     def _first_steps(self, layout: TrainingLayout) -> int:

@@ -78,6 +78,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             sizes = plan.sizes
             too_short = overrun(config, plan, diagnosis_s)
             choice = _training(config, layout or plan.layout, has_time=layout is not None)
+            prompts = plan.prompts
         else:
             training = recover_plan.make_plan(config, context, diagnosis_s)
             layout = training.fit
@@ -86,6 +87,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             sizes = training.sizes
             too_short = overrun(config, training, diagnosis_s)
             choice = _training(config, layout, has_time=True)
+            prompts = training.prompts
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
     warnings = filter(None, (blind and f"{blind} {ADVICE}", too_short, disk_problem(root, needs)))
@@ -94,6 +96,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         *_assumptions(context),
         *_ability_lines(probes, context),
         choice,
+        *([f"The base model writes {prompts:,} general prompts for it."] if prompts else []),
         _measured(config, sizes),
         *rows,
         *_times({"diagnose": diagnosis_s, **seconds}),

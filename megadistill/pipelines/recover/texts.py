@@ -7,7 +7,7 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.summary import FitSummary
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.machine import TrainingLayout
-from megadistill.pipelines.recover.distillation import BatchSizes
+from megadistill.pipelines.recover.distillation import BatchSizes, Passes
 from megadistill.pipelines.recover.ranking import RecoveryRanking
 from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.pipelines.scorers import TextAgreement
@@ -17,6 +17,10 @@ NEEDLESS_TRAINING = Choice(
     setting=ON_POLICY,
     value="None",
     reason="The best model already keeps the domain, and has little general KL left to remove.",
+)
+NO_GENERATED_PROMPTS = (
+    "The base model could not write general prompts, so distillation repeated the packaged ones. "
+    "To distill on more prompts, pass your own with --general, and choose another --output."
 )
 STALLED = Choice(
     setting="Further fits",
@@ -61,13 +65,25 @@ def fit_choice(best: Candidate, summary: FitSummary, num_fits: int) -> Choice:
     return Choice(setting="Fit", value=best.label, reason=reason)
 
 
-def short_run_choice(run: RunConfig, start: str) -> Choice:
+def prompts_choice(kept: int, candidates: int) -> Choice:
+    """Describe the sampled general prompts."""
+    return Choice(
+        setting="General prompts",
+        value=f"{kept:,}, written by the base model",
+        reason=(
+            f"Of {candidates:,} samples, those on which the two models differ most, after removing "
+            "duplicates and overlaps with IF-Eval and with the held-out prompts."
+        ),
+    )
+
+
+def short_run_choice(run: RunConfig, start: str, passes: Passes) -> Choice:
     """Describe a distillation on fixed answers."""
     return Choice(
         setting="Distillation on fixed answers",
         value=f"{run.steps} steps of {run.batch.size} rows at a rate of {run.optimizer.lr:.1e}",
         reason=f"This made one of the candidates, from: {start}. Domain and general rows had the "
-        "same varied contexts.",
+        f"same varied contexts. {_passes(passes)}",
     )
 
 
@@ -82,7 +98,9 @@ def untrained_choice(config: RecoverConfig, *, has_layout: bool) -> Choice:
     return Choice(setting=ON_POLICY, value="None", reason=reason)
 
 
-def training_choice(batch: BatchSizes, run: RunConfig, start: str, *, helped: bool) -> Choice:
+def training_choice(
+    batch: BatchSizes, run: RunConfig, start: str, passes: Passes, *, helped: bool
+) -> Choice:
     """Describe the run, and whether its model was kept."""
     value = (
         f"{run.steps} steps at a learning rate of {run.optimizer.lr:.1e}, on {batch.general} "
@@ -90,7 +108,14 @@ def training_choice(batch: BatchSizes, run: RunConfig, start: str, *, helped: bo
     )
     outcome = "ranked above" if helped else "did not rank above"
     reason = f"It started from: {start}. It {outcome} the other models on the validation rows."
-    return Choice(setting=ON_POLICY, value=value, reason=reason)
+    return Choice(setting=ON_POLICY, value=value, reason=f"{reason} {_passes(passes)}")
+
+
+def _passes(passes: Passes) -> str:
+    return (
+        f"It made up to {passes.general:.2f} passes over {passes.general_prompts:,} general "
+        f"prompts, and {passes.domain:.2f} over {passes.domain_prompts:,} domain prompts."
+    )
 
 
 def layout_choice(layout: TrainingLayout) -> Choice:

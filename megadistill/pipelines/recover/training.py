@@ -20,7 +20,6 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.defaults import MAX_STRETCH
 from megadistill.pipelines.machine import TrainingLayout
 from megadistill.pipelines.mixed import texts as mixed_texts
-from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.recover import training_texts
 from megadistill.pipelines.recover.distillation import (
     CYCLE,
@@ -28,6 +27,7 @@ from megadistill.pipelines.recover.distillation import (
     BatchSizes,
     recovery_tree,
 )
+from megadistill.pipelines.recover.generated_prompts import generate_prompts
 from megadistill.pipelines.recover.ranking import TrainingRanking
 from megadistill.pipelines.recover.recovery import Recovery
 from megadistill.pipelines.recover.training_plan import (
@@ -45,14 +45,12 @@ from megadistill.pipelines.run_configs import drop_checkpoints, training_stage
 from megadistill.pipelines.steps import (
     AVERAGE,
     MEASURE_LOSS,
-    SAMPLE_PROMPTS,
     TRIALS,
     VALIDATE_TRIALS,
     steps_of_round,
     training_steps,
 )
 from megadistill.pipelines.timeline import Timeline
-from megadistill.prepare.magpie import prompt_stages, read_summary
 from megadistill.rundir import step_of
 
 PLAN = "plan"
@@ -126,17 +124,9 @@ class TrainingRecovery(Recovery[TrainingRanking]):
 
     def general_prompts(self) -> Generator[Phase, None, Path]:
         """Return the general training prompts, which the base model writes if there are none."""
-        general = self.context.general
         if not self.plan.prompts:
-            return general.train.path
-        sampling = recover_inputs.general_prompts_config(
-            self.config, self.workspace, self.context.machine, general, self.plan.prompts
-        )
-        yield self.timeline.phase(SAMPLE_PROMPTS, prompt_stages(sampling))
-        summary = read_summary(sampling)
-        self.choices.append(training_texts.prompts_choice(summary.kept, sampling.num_candidates))
-        self.caveats += [summary.warning] if summary.warning else []
-        return recover_inputs.prompts_file(sampling)
+            return self.context.general.train.path
+        return (yield from generate_prompts(self, self.plan.prompts))
 
     def choose_start(self) -> Candidate:
         """Choose the model that training starts from."""

@@ -99,7 +99,7 @@ def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> Traini
         length_cost = math.sqrt(batch.response_tokens / default.response_tokens)
         steps = config.steps or round(machine.defaults.steps_without_fit * effort / length_cost)
         trial_steps = round(TRIAL_STEPS * math.sqrt(effort))
-        general_draws = (batch.general - batch.abilities) * (steps + trial_steps)
+        general_draws = batch.ordinary * (steps + trial_steps)
         plan = TrainingPlan(
             sizes=sizes,
             shares=_shares(config, effort),

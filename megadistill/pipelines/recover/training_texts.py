@@ -9,18 +9,6 @@ from megadistill.pipelines.recover.training_plan import TrainingPlan
 from megadistill.pipelines.report.findings import Candidate, Choice
 
 
-def prompts_choice(kept: int, candidates: int) -> Choice:
-    """Describe the sampled general prompts."""
-    return Choice(
-        setting="General prompts",
-        value=f"{kept:,}, written by the base model",
-        reason=(
-            f"Of {candidates:,} samples, those on which the two models differ most, after removing "
-            "duplicates and overlaps with IF-Eval and with the held-out prompts."
-        ),
-    )
-
-
 def method_choices(
     config: RecoverConfig, plan: TrainingPlan, ranking: RecoveryRanking, start: Candidate
 ) -> list[Choice]:

@@ -4,6 +4,6 @@ If only one side had earlier turns, a system prompt or tools, a model would choo
 those, and not by the request.
 """
 
-from megadistill.prepare.contexts.rows import ROWS_PER_CONTEXT, Contexts, PairedRow
+from megadistill.prepare.contexts.rows import GIVEN_SHARE, ROWS_PER_CONTEXT, Contexts, PairedRow
 
-__all__ = ["ROWS_PER_CONTEXT", "Contexts", "PairedRow"]
+__all__ = ["GIVEN_SHARE", "ROWS_PER_CONTEXT", "Contexts", "PairedRow"]

@@ -26,6 +26,8 @@ ROWS_PER_CONTEXT = 3
 MAX_ROWS_PER_CONTEXT = 12
 GENERAL_KINDS = (*("given", "near_miss") * 4, "given", "remark") * 2 + ("text_task",)
 """The kinds of the general requests that do not depend on their context, in turn."""
+GIVEN_SHARE = GENERAL_KINDS.count("given") / len(GENERAL_KINDS)
+"""The largest share of the general rows that are given prompts. Templates write the others."""
 FOLLOW_UPS = ("follow_up", "thanks", "follow_up")
 GENERAL_RESTYLED = 0.5
 DOMAIN_RESTYLED = 0.15

@@ -7,8 +7,8 @@ from megadistill.convert.families import parse_spec
 from megadistill.launch.layout import layout
 from megadistill.planning.estimate import PlannedJob
 from megadistill.planning.hardware import H100
-from megadistill.planning.lengths import Lengths
 from megadistill.planning.host_limit import requested_memory
+from megadistill.planning.lengths import Lengths
 from megadistill.planning.plan import kept_fraction
 
 QWEN3_8B = {
