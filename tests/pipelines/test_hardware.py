@@ -206,6 +206,7 @@ def test_finished_work_is_not_repeated_on_other_hardware(simulate_recover):
     config = first.workspace.config_file("distill").read_text()
     second, again = simulate_recover()
     assert second.started == []
+    assert any(choice.setting == "General prompts" for choice in again.choices)
     assert first.workspace.config_file("distill").read_text() == config
     assert returned_path(again) == returned_path(findings)
 

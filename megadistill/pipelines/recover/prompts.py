@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from megadistill.config import load
 from megadistill.config.data import FileSource
 from megadistill.config.pipelines import DomainConfig, RecoverConfig
 from megadistill.config.prompts import PromptsConfig
@@ -180,8 +181,13 @@ def _prompts_config(
     )
     stored = workspace.editable(PromptsConfig, name, tree, comment)
     placement: dict[str, Any] = {"cluster": config.cluster if config.slurm else None}
-    if has_moved_since(workspace, name):  # These settings are in no shard's key.
-        placement["device"] = tree["device"]
+    if has_moved_since(workspace, name):
+        # The device is in the shards' keys, so finished prompts keep the one that wrote them.
+        is_finished = prompts_file(stored).exists()
+        last = stored.root / "config.yaml"
+        placement["device"] = load(PromptsConfig, last).device if is_finished else tree["device"]
+        if placement["device"] != tree["device"]:
+            placement["cluster"] = None
         for key, one in stored.models.items():
             placement[key] = one.model_copy(update={"engine": served[0].engine})
     return stored.model_copy(update=placement)
