@@ -23,7 +23,7 @@ from megadistill.weight_sync import broadcast
 from megadistill.weight_sync.checksum import checksum
 from tests.convert.megatron_world import load_everywhere
 from tests.emulator.extension import gemm
-from tests.gpu import collectives
+from tests.gpu import collectives, merges
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
@@ -43,6 +43,7 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases):
     fused = {
         "bf16": lambda: {name: measure(directory, *case) for name, case in bf16_cases.items()},
         "adapters": lambda: compare_adapted(directory, {"tp2 sp": SP})["tp2 sp"],
+        "merges": lambda: merges.on_host_and_gpu(directory / "qwen3_untied"),
         "trajectories": lambda: train_on_trajectories(directory),
         "attention": lambda: torch_attention_heads(directory),
         "blackwell": lambda: wide_heads_on_blackwell(directory),

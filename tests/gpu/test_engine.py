@@ -220,6 +220,11 @@ def test_an_fp8_run_resumes_bit_for_bit(measured):
     assert differences == [{"weights": 0.0, "losses": 0.0, "final": 0.0}]
 
 
+@pytest.mark.needs("merges")
+def test_bf16_adapters_and_averages_are_merged_on_a_gpu_as_on_the_host(measured):
+    assert measured["merges"] == {"adapters": True, "average": True, "devices": ["cpu", "cuda"]}
+
+
 @pytest.mark.needs("dropout resumed")
 def test_dropout_resumes_with_the_same_random_numbers(measured):
     first, resumed = measured["dropout resumed"]
