@@ -16,9 +16,11 @@ from megadistill.config.pipelines import RecoverConfig
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
-from megadistill.pipelines import machine
+from megadistill.pipelines import machine, replanning
+from megadistill.pipelines.budget import TimedPlan
 from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.pruning import is_deleted
+from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
@@ -131,6 +133,26 @@ def test_a_cpu_job_plans_with_the_memory_that_it_requests(recover_settings):
     config = parse(RecoverConfig, recover_settings | settings)
     with mock.patch.object(machine, "measured_cpu", return_value=TWO_CORES):
         assert machine.probe(config, config.base).hardware.memory == 12 * 2**30
+
+
+@pytest.mark.parametrize(("separate_jobs", "holds"), [(False, True), (True, False)])
+def test_a_job_with_one_gpu_has_only_its_share_of_memory_for_two_models(
+    large, separate_jobs, holds
+):
+    request = {"exclusive": False, "memory_per_gpu_gib": 32, "separate_jobs": separate_jobs}
+    config = parse(RecoverConfig, large | with_memory(on(1, 8), **request) | {"output": "unused"})
+    node = machine.Machine.of(config, config.base, machine.probe(config, config.base))
+    assert node.holds_two_models == holds
+
+
+def test_work_of_an_earlier_release_with_a_memory_request_has_not_moved(large, tmp_path):
+    settings = with_memory(on(1, 8), memory_gib=200) | {"output": str(tmp_path)}
+    config = parse(RecoverConfig, large | settings)
+    workspace = Workspace(config)
+    workspace.store("fit-plan", TimedPlan())
+    workspace.store("sites", replanning.Sites(("8 x GPU (80 GB)",)))
+    replanning.current_machine(workspace, config.base, lambda: machine.probe(config, config.base))
+    assert not replanning.needs_plan(workspace)
 
 
 def test_an_assumed_memory_is_stated(simulate_recover, caplog):
