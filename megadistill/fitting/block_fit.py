@@ -22,6 +22,7 @@ from megadistill.fitting.chunks import Chunk
 from megadistill.fitting.experts import RoutedTokens, fit_experts
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.store import load
 from megadistill.fitting.summary import Fallback
 
 OUTPUT_PROJECTIONS = ("o_proj", "out_proj", "down_proj", "output_linear")
@@ -130,32 +131,35 @@ class BlockFit:
                 weights_N = batch.weights_N.to(self.ranks.device)
                 sums.add_errors(batch.select(inputs_BTI), errors_NH, weights_N)
                 if sublayer:
-                    finishing.append((batch, sublayer, inputs_BTI.cpu()))
+                    finishing.append((batch, sublayer, self.student.store.keep(inputs_BTI)))
         self._assign([name], sums)
-        for batch, key, inputs_BTI in finishing:  # This saves running the sublayer again.
-            output_BTH = linear(inputs_BTI.to(self.ranks.device)).cpu()
+        while finishing:  # This saves running the sublayer again.
+            batch, key, inputs = finishing.pop()
+            output = self.student.store.keep(linear(load(inputs, self.ranks.device)))
             is_pair = isinstance(batch.teacher.outputs[key], tuple)
-            batch.student.outputs[key] = (output_BTH, None) if is_pair else output_BTH
+            batch.student.outputs[key] = (output, None) if is_pair else output
 
     def _drift(self, batch: ChunkStates) -> Tensor | None:
         """Return what the next sublayer must add to cancel the error of the residual stream."""
         if self.spec.norms != "before":
             return None
 
-        def difference(teacher: Tensor, student: Tensor) -> Tensor:
-            teacher_NH = batch.select_teacher(teacher.to(self.ranks.device))
-            return teacher_NH.float() - batch.select(student.to(self.ranks.device)).float()
+        def difference(teacher: object, student: object) -> Tensor:
+            teacher_BTH, student_BTH = map(
+                first_tensor, load((teacher, student), self.ranks.device)
+            )
+            return batch.select_teacher(teacher_BTH).float() - batch.select(student_BTH).float()
 
-        drift_NH = difference(batch.teacher.hidden_BTH, batch.student.hidden_BTH)
+        drift_NH = difference(batch.teacher.hidden, batch.student.hidden)
         drift_NH /= self.spec.residual_scale
         for name, output in batch.student.outputs.items():
-            drift_NH += difference(first_tensor(batch.teacher.outputs[name]), first_tensor(output))
+            drift_NH += difference(batch.teacher.outputs[name], output)
         return drift_NH
 
     def _fit_experts(self, name: str, sublayer: str) -> None:
         routed = []
         for teacher, batches in self.teachers:
-            tokens = RoutedTokens(teacher.module.get_submodule(name))
+            tokens = RoutedTokens(teacher.module.get_submodule(name), teacher.store)
             for batch in batches:
                 inputs, chosen, gates = map(
                     batch.select, self.student.inputs_of(name, batch.student)

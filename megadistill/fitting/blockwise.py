@@ -1,4 +1,4 @@
-"""Runs a transformers model one block at a time, with the activations in host memory.
+"""Runs a transformers model one block at a time, with the activations in a `Store`.
 
 The model is built without weights. Its own forward pass runs once per chunk, with blocks that only
 record their arguments. After that, each block is loaded in turn and called with these arguments.
@@ -10,7 +10,6 @@ from collections import UserDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from transformers import AutoConfig, AutoModel
 
 from megadistill.fitting.chunks import Chunk
+from megadistill.fitting.store import Store, Stored, load
 
 SUBLAYERS = ("self_attn", "linear_attn", "mlp", "shared_mlp")
 """The names of the modules of a block that add to the residual stream, in order."""
@@ -34,12 +34,16 @@ Read = Callable[[str], Tensor]
 class Activations:
     """What one model has computed for one chunk so far."""
 
-    hidden_BTH: Tensor
-    """The input of the current block."""
+    hidden: Stored
+    """The `[B, T, H]` input of the current block."""
     calls: list[tuple[tuple[Any, ...], dict[str, Any]]]
     """The other arguments of the current block and of each later one."""
     outputs: dict[str, Any] = field(default_factory=dict)
     """The outputs of the current block's finished sublayers, which are not computed again."""
+
+    @property
+    def hidden_BTH(self) -> Tensor:  # noqa: N802 - a tensor's shape
+        return self.hidden.read()
 
 
 class _Reached(Exception):  # noqa: N818 - it is not an error
@@ -54,6 +58,7 @@ class Block:
     prefix: str
     """The start of the plain names of its tensors."""
     device: torch.device
+    store: Store
 
     @property
     def sublayers(self) -> list[str]:
@@ -80,8 +85,9 @@ class Block:
 
     def advance(self, state: Activations) -> None:
         """Run the whole block, and make its output the input of the next."""
-        state.hidden_BTH = self._run(state).cpu()
+        output_BTH = self._run(state, is_last=True)
         state.outputs.clear()
+        state.hidden = self.store.keep(output_BTH)
         del state.calls[0]
 
     def tensors(self) -> dict[str, Tensor]:
@@ -100,40 +106,61 @@ class Block:
             return reached.args
         raise AssertionError("the block never called the module")
 
-    def _run(self, state: Activations) -> Tensor:
-        args, kwargs = _moved(state.calls[0], self.device, {})
-        # Gemma 4's blocks leave keys and values for later blocks in a dictionary that all share.
-        shared = [value for value in kwargs.values() if isinstance(value, UserDict)]
+    def _run(self, state: Activations, *, is_last: bool = False) -> Tensor:
+        args, kwargs = load(state.calls[0], self.device)
         with ExitStack() as stack:
             for name in self.sublayers:
                 module = self.module.get_submodule(name)
-                stack.enter_context(_forward(module, self._once(name, module.forward, state)))
-            for values in shared:
-                _move_values(values, self.device)
-                stack.callback(_move_values, values, torch.device("cpu"))
-            return first_tensor(self.module(state.hidden_BTH.to(self.device), *args, **kwargs))
+                once = self._once(name, module.forward, state, is_last=is_last)
+                stack.enter_context(_forward(module, once))
+            for value in kwargs.values():
+                if isinstance(value, UserDict):
+                    stack.enter_context(self._shared(value))
+            return first_tensor(self.module(load(state.hidden, self.device), *args, **kwargs))
 
     def _once(
-        self, name: str, forward: Callable[..., Any], state: Activations
+        self, name: str, forward: Callable[..., Any], state: Activations, *, is_last: bool
     ) -> Callable[..., Any]:
         def remembered(*args: Any, **kwargs: Any) -> Any:
             if name in state.outputs:
-                return _moved(state.outputs[name], self.device, {})
+                return load(state.outputs[name], self.device)
             output = forward(*args, **kwargs)
-            state.outputs[name] = _moved(output, torch.device("cpu"), {})
+            if not is_last:
+                state.outputs[name] = self.store.keep(output)
             return output
 
         return remembered
+
+    @contextmanager
+    def _shared(self, values: UserDict[Any, Any]) -> Iterator[None]:
+        """Load the dictionary in which Gemma 4's blocks leave keys and values for later ones."""
+        stored = dict(values)
+        loaded = load(stored, self.device)
+        values.update(loaded)
+        try:
+            yield
+        finally:
+            new = {key: value for key, value in values.items() if value is not loaded.get(key)}
+            values.update(stored | self.store.keep(new))
 
 
 class BlockwiseModel:
     """A text model of which only one part at a time has weights."""
 
     def __init__(
-        self, directory: Path, read: Read, device: torch.device, dtype: torch.dtype
+        self,
+        directory: Path,
+        read: Read,
+        device: torch.device,
+        dtype: torch.dtype,
+        store: Store | None = None,
     ) -> None:
-        """Build the architecture in `directory`, whose weights `read` returns."""
+        """Build the architecture in `directory`, whose weights `read` returns.
+
+        Models whose activations exist at the same time must share a `store`.
+        """
         self.read = read
+        self.store = store or Store.of_rank()
         self._device = device
         config = AutoConfig.from_pretrained(directory).get_text_config()
         # Buffers, such as the rotary frequencies, are not in the files and need their real values.
@@ -158,12 +185,10 @@ class BlockwiseModel:
                     "position_ids": chunk.positions_BT,
                     "attention_mask": chunk.mask_B1TT,
                 }
-                self._model(**_moved(inputs, self._device, {}), use_cache=False)
-                recorded = [recorder.calls.pop() for recorder in self._model.layers]
-                calls = _moved(tuple(recorded), torch.device("cpu"), {})
-                states.append(
-                    Activations(hidden_BTH=calls[0][0], calls=[call[1:] for call in calls])
-                )
+                moved = {k: v.to(self._device) for k, v in inputs.items() if v is not None}
+                self._model(**moved, use_cache=False)
+                calls = self.store.keep(tuple(one.calls.pop() for one in self._model.layers))
+                states.append(Activations(hidden=calls[0][0], calls=[call[1:] for call in calls]))
         return states
 
     @contextmanager
@@ -171,7 +196,7 @@ class BlockwiseModel:
         """Load a block onto the device. `read` replaces the model's own weights."""
         prefix = f"model.layers.{index}."
         with self._loaded(self._blocks[index], prefix, read):
-            yield Block(self._blocks[index], prefix, self._device)
+            yield Block(self._blocks[index], prefix, self._device, self.store)
 
     @contextmanager
     def final_norm(self) -> Iterator[nn.Module]:
@@ -230,24 +255,6 @@ def _plain_names(name: str, tensor: Tensor) -> list[str]:
         return [name]
     stem, _, kind = name.rpartition(".")
     return [f"{stem}.{n}.{part}.weight" for n in range(len(tensor)) for part in STACKED[kind]]
-
-
-def _moved(value: Any, device: torch.device, copies: dict[int, Tensor]) -> Any:
-    """Move the tensors in tuples and dictionaries. One that occurs twice is copied once."""
-    move = partial(_moved, device=device, copies=copies)
-    if isinstance(value, Tensor):
-        if id(value) not in copies:
-            copies[id(value)] = value.to(device)
-        return copies[id(value)]
-    if type(value) is tuple:
-        return tuple(map(move, value))
-    if type(value) is dict:
-        return {key: move(item) for key, item in value.items()}
-    return value
-
-
-def _move_values(values: UserDict[Any, Any], device: torch.device) -> None:
-    values.update(_moved(dict(values), device, {}))
 
 
 @contextmanager

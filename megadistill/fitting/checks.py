@@ -15,6 +15,7 @@ from megadistill.data.readers.files import files_of
 from megadistill.data.tokens.tokenizer_files import MissingTemplateError
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
 from megadistill.fitting.estimate import disk_bytes
+from megadistill.fitting.scratch import activation_limit, usable_memory
 from megadistill.launch.allowed_paths import check_root
 from megadistill.planning.estimate import GIB
 from megadistill.preflight import check_model
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 def check_inputs(config: FitConfig, *, download: bool = True) -> None:
     """Raise `ValueError` unless the files exist, and the models are supported and match."""
+    activation_limit(usable_memory())  # A bad value must not wait until the answers are sampled.
     for key, source in config.sources.items():
         files_of(source.location, key=f"{key}.path")
     directories: list[Path] = []

@@ -19,6 +19,8 @@ from megadistill.fitting.rows import Teacher, shared_lengths
 
 PRIOR_COUNT = 0.25
 """The count that every token starts with, so that a token that nobody reads keeps the average."""
+SOLVED_TOKENS = 4096
+"""The rows that are solved at a time, which bounds the memory used by float64."""
 
 
 def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet, device: torch.device) -> Tensor:
@@ -31,12 +33,14 @@ def fit_embeddings(teachers: Sequence[Teacher], models: ModelSet, device: torch.
     frequencies_MS = counts_MV[:, seen_S] / totals_M1 + PRIOR_COUNT / totals_M1.max()
     weights_MS = frequencies_MS * torch.tensor([[teacher.weight] for teacher in teachers])
     shares_MS = weights_MS / weights_MS.sum(0)
-    start_SH = embeddings_VH[seen_S].double()
-    change_SH = torch.zeros_like(start_SH)  # Equal models give exactly zero.
-    for index, shares_S in enumerate(shares_MS):
-        rows_SH = models.read(index, EMBEDDING)[seen_S]
-        change_SH += shares_S[:, None] * (rows_SH.double() - start_SH)
-    embeddings_VH[seen_S] = (start_SH + change_SH).to(embeddings_VH.dtype)
+    tables = [models.read(index, EMBEDDING) for index in range(len(teachers))]
+    for start in range(0, len(seen_S), SOLVED_TOKENS):
+        some = slice(start, start + SOLVED_TOKENS)
+        start_SH = embeddings_VH[seen_S[some]].double()
+        change_SH = torch.zeros_like(start_SH)  # Equal models give exactly zero.
+        for table_VH, shares_S in zip(tables, shares_MS[:, some], strict=True):
+            change_SH += shares_S[:, None] * (table_VH[seen_S[some]].double() - start_SH)
+        embeddings_VH[seen_S[some]] = (start_SH + change_SH).to(embeddings_VH.dtype)
     return embeddings_VH
 
 

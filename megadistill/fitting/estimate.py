@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from megadistill.config.fit import FitConfig
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import projections
+from megadistill.fitting.scratch import ASSUMED_MEMORY, activation_limit
 from megadistill.planning.estimate import ENGINE_BYTES, GIB, forward_flops
 from megadistill.planning.hardware import CPU_SHARES, Hardware
 
@@ -40,6 +41,12 @@ HOST_LINK = 10e9
 """The assumed bytes per second between pageable host memory and a GPU."""
 MOVED_STATES = 30
 """The number of `[H]` vectors that cross that link for each token and block."""
+SCRATCH_LINK = 2e9
+"""The assumed bytes per second between a node's memory and its scratch disk."""
+ARGUMENT_BYTES = 1024
+"""The assumed bytes per token of one model's attention masks and rotary embeddings."""
+ROW_BYTES = 400
+"""The assumed bytes per token of the rows and their chunks, all of which every rank builds."""
 WEIGHT_TRANSFERS = 6
 """The model sizes that a round reads and writes: both models twice, saved blocks and the result."""
 ENGINE_FRACTION = 0.9
@@ -85,9 +92,7 @@ def fit_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int =
     seconds += float64 / (peak * FLOAT64_SHARE[hardware.name] * SOLVE_SHARE)
     seconds += WEIGHT_TRANSFERS * 2 * spec.num_parameters / hardware.storage
     if not hardware.cores:
-        # The inputs of the last projection wait in host memory until it has been solved.
-        moved = sum(MOVED_STATES * own.hidden_size + 2 * own.ffn_size for own in spec.layer_specs)
-        seconds += 2 * moved * tokens / ranks / HOST_LINK
+        seconds += 2 * _moved_values(spec) * tokens / ranks / HOST_LINK
     if ranks > 1:
         reduced_bytes = sum(4 * (one.size + one.inputs**2) for one in solves)
         seconds += 2 * reduced_bytes * (ranks - 1) / ranks / hardware.network
@@ -103,8 +108,8 @@ def check_seconds(spec: ModelSpec, tokens: float, hardware: Hardware, ranks: int
     """Estimate the seconds of comparing a fitted model with its teachers on `tokens` tokens."""
     seconds = 2 * _pass_seconds(spec, tokens, hardware) / ranks
     seconds += 4 * 2 * spec.num_parameters / hardware.storage
-    if not hardware.cores:  # For both models, a block receives one [H] vector and returns three.
-        seconds += 2 * 8 * spec.num_layers * spec.hidden_size * tokens / ranks / HOST_LINK
+    if not hardware.cores:  # For both models, a block receives and returns one [H] vector.
+        seconds += 2 * 4 * spec.num_layers * spec.hidden_size * tokens / ranks / HOST_LINK
     return seconds
 
 
@@ -134,14 +139,40 @@ def device_bytes(spec: ModelSpec, teachers: int, chunk_tokens: int, *, gpu: bool
     return max(peaks) + (CONTEXT_BYTES if gpu else 0)
 
 
-def host_bytes(spec: ModelSpec, tokens: float, gpus: int) -> float:
-    """Estimate the host memory of all ranks of a node, without the mapped files of the models."""
+def activation_bytes(spec: ModelSpec, tokens: float, *, gpu: bool) -> float:
+    """Estimate the peak size of a round's activations, in memory and scratch space together."""
     # Both models keep a block's input, the outputs of its sublayers, and any per-layer embeddings.
-    values = 2 * (3 * spec.hidden_size + spec.num_layers * spec.layer_input_size)
-    values += max(one.inputs for one in _solves(spec))
-    averaged = 2 * spec.vocab_size * spec.hidden_size
+    values = 3 * spec.hidden_size + spec.num_layers * spec.layer_input_size
+    if spec.shares_keys:  # They are those of one layer of each type.
+        values += 4 * max(own.num_kv_heads * own.head_dim for own in spec.layer_specs)
+    waiting = max(one.inputs for one in _solves(spec))
+    if spec.mixture:  # The experts' inputs in both models, and a sorted copy.
+        waiting = max(waiting, 4 * spec.hidden_size)
+    return ((2 if gpu else 4) * (2 * values + waiting) + 2 * ARGUMENT_BYTES) * tokens
+
+
+def scratch_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
+    """Estimate the scratch space of a node that has `tokens` tokens.
+
+    `limit` is its `activation_limit`. The default is that of a node with the `ASSUMED_MEMORY`.
+    """
+    if limit is None:
+        limit = activation_limit(max(1, gpus) * ASSUMED_MEMORY)
+    return max(0.0, activation_bytes(spec, tokens, gpu=gpus > 0) - limit)
+
+
+def scratch_seconds(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
+    """Estimate the time that the scratch disk adds to a round, if none of its pages are cached."""
+    spilled = scratch_bytes(spec, tokens, gpus, limit) / activation_bytes(spec, 1, gpu=gpus > 0)
+    return (2 if gpus else 4) * _moved_values(spec) * spilled / SCRATCH_LINK
+
+
+def host_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
+    """Estimate the host memory of all ranks of a node, without the mapped files of the models."""
+    kept = activation_bytes(spec, tokens, gpu=gpus > 0) - scratch_bytes(spec, tokens, gpus, limit)
+    averaged = 2 * spec.vocab_size * spec.hidden_size * (1 if spec.tied_embeddings else 2)
     process_bytes = CPU_SHARES["process_bytes"] + averaged + (CONTEXT_BYTES if gpus else 0)
-    return (2 if gpus else 4) * values * tokens + max(1, gpus) * process_bytes
+    return kept + max(1, gpus) * (process_bytes + ROW_BYTES * tokens)
 
 
 def gpu_engine_bytes(spec: ModelSpec, tp: int) -> float:
@@ -169,6 +200,12 @@ def _pass_seconds(spec: ModelSpec, tokens: float, hardware: Hardware) -> float:
     """Estimate one device's forward pass without the LM head. The rows are short."""
     rate = hardware.flops * hardware.pass_share * (hardware.cores or 1)
     return tokens * forward_flops(spec, 1, 0) / rate
+
+
+def _moved_values(spec: ModelSpec) -> int:
+    """Count the values that are stored or loaded for each token of a round."""
+    # The inputs of the last projection wait until it has been solved.
+    return sum(MOVED_STATES * own.hidden_size + 2 * own.ffn_size for own in spec.layer_specs)
 
 
 def _solves(spec: ModelSpec) -> Iterator[_Solve]:

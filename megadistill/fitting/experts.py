@@ -3,9 +3,11 @@
 Each expert is fitted on the tokens that the fitted router sends to it, and aims at what the same
 expert of the teacher makes of the teacher's input.
 
-Shape legend: N tokens, K experts chosen per token, H hidden size, F an expert's intermediate size.
+Shape legend: N tokens, K experts chosen per token, S tokens of one expert, H hidden size, F an
+expert's intermediate size.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,41 +18,60 @@ from torch import Tensor
 
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.store import Store, Stored, load
 from megadistill.fitting.summary import Fallback
 
 EXPERT_TOKENS = 2048
-"""The number of an expert's tokens that are on the device at a time."""
+"""The number of an expert's tokens that are collected before they go to the device."""
+CPU = torch.device("cpu")
 
 
 @dataclass(slots=True)
 class RoutedTokens:
-    """One teacher's experts, and their tokens in host memory."""
+    """One teacher's experts, and their tokens."""
 
     experts: Any
     """transformers' module with the stacked weights of all experts."""
-    _parts: list[tuple[Tensor, ...]] = field(default_factory=list)
+    store: Store
+    _parts: list[tuple[Stored, ...]] = field(default_factory=list)
+    _sorted: dict[int, list[tuple[Stored, ...]]] = field(default_factory=dict)
+    """The `Inputs` of a few experts, in pieces."""
 
     def add(
         self, inputs_NH: Tensor, teacher_NH: Tensor, chosen_NK: Tensor, weights_NK: Tensor
     ) -> None:
         """Add tokens, with the experts that each goes to and its weight for each of them."""
-        self._parts.append((inputs_NH.cpu(), teacher_NH.cpu(), chosen_NK.cpu(), weights_NK.float()))
+        self._parts.append(self.store.keep((inputs_NH, teacher_NH, chosen_NK, weights_NK.float())))
 
     def of(self, expert: int, device: torch.device) -> Iterator[Inputs]:
         """Yield an expert's inputs in the fitted model and in the teacher, and their weights."""
-        if not self._parts:
-            return
-        if len(self._parts) > 1:
-            self._parts = [tuple(map(torch.cat, zip(*self._parts, strict=True)))]
-        inputs_NH, teacher_NH, chosen_NK, weights_NK = self._parts[0]
-        pairs = (chosen_NK == expert).nonzero()
-        for start in range(0, len(pairs), EXPERT_TOKENS):
-            tokens, slots = pairs[start : start + EXPERT_TOKENS].T
-            yield (
-                inputs_NH[tokens].to(device),
-                teacher_NH[tokens].to(device),
-                weights_NK[tokens, slots].to(device),
-            )
+        if self._parts and expert not in self._sorted:
+            self._sort(expert)
+        stored = self._sorted.get(expert, [])
+        pieces: list[Inputs] = []
+        for number, piece in enumerate(stored, 1):
+            pieces.append(load(piece, CPU))
+            if number == len(stored) or sum(len(one[0]) for one in pieces) >= EXPERT_TOKENS:
+                inputs_SH, teacher_SH, weights_S = map(torch.cat, zip(*pieces, strict=True))
+                yield inputs_SH.to(device), teacher_SH.to(device), weights_S.to(device)
+                pieces.clear()
+
+    def _sort(self, first: int) -> None:
+        """Collect the tokens of one in K experts, starting at `first`.
+
+        That reads all tokens K times per layer, and doubles their space. Sorting them for all
+        experts at once would multiply it by K.
+        """
+        self._sorted.clear()
+        for part in self._parts:
+            inputs_NH, teacher_NH, chosen_NK, weights_NK = load(part, CPU)
+            count = math.ceil(len(self.experts.down_proj) / chosen_NK.shape[1])
+            for expert in range(first, first + count):
+                pieces = self._sorted.setdefault(expert, [])
+                tokens_S, slots_S = (chosen_NK == expert).nonzero().T
+                if len(tokens_S):
+                    piece = inputs_NH[tokens_S], teacher_NH[tokens_S], weights_NK[tokens_S, slots_S]
+                    pieces.append(self.store.keep(piece))
 
 
 def fit_experts(

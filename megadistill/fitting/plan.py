@@ -1,7 +1,10 @@
 """`megadistill plan` for a fit: prints its modeled time, memory and disk space."""
 
+import math
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import timedelta
+from typing import Self
 
 from megadistill.config.fit import FitConfig
 from megadistill.convert.computation import computation_problem
@@ -9,12 +12,55 @@ from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting import estimate
 from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
+from megadistill.fitting.scratch import (
+    ASSUMED_MEMORY,
+    LIMIT_VARIABLE,
+    activation_limit,
+    scratch_directory,
+    scratch_problem,
+    usable_memory,
+)
+from megadistill.launch.node_checks import count_gpus
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
 from megadistill.resolve import ADAPTER_CONFIG, local, resolve
 
 WIDTH = 38
 """The width of the column of labels."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Node:
+    """The host memory of the node that a plan is for."""
+
+    is_here: bool
+    memory: float
+    limit: float
+    """The bytes of activations that stay in memory."""
+
+    @classmethod
+    def of(cls, gpus: int) -> Self:
+        """Describe this machine if it has the GPUs, and otherwise an assumed node."""
+        is_here = not gpus or count_gpus() >= gpus
+        memory = usable_memory() if is_here else gpus * ASSUMED_MEMORY
+        has_disk = not is_here or scratch_directory() is not None
+        limit = activation_limit(memory) if has_disk else math.inf
+        return cls(is_here=is_here, memory=memory, limit=limit)
+
+    @property
+    def description(self) -> str:
+        subject = "This machine has" if self.is_here else "The node is assumed to have"
+        memory = f"{subject} {self.memory / GIB:.0f} GiB of memory."
+        if math.isinf(self.limit):
+            return f"{memory} It holds all activations. To limit that, set TMPDIR to a disk."
+        beyond = f"{self.limit / GIB:.1f} GiB ({LIMIT_VARIABLE})"
+        return f"{memory} Activations beyond {beyond} go to scratch space."
+
+    def problem(self, host: float, scratch: float) -> str | None:
+        """Return why this machine lacks these bytes of memory and scratch space, or None."""
+        if self.is_here and host > self.memory:
+            return f"it needs {host / GIB:.1f} of {self.memory / GIB:.1f} GiB of host memory."
+        return scratch_problem(scratch) if self.is_here else None
 
 
 def describe_plan(
@@ -38,7 +84,9 @@ def describe_plan(
         return
     tokens = config.tokens or default_tokens(spec)
     yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
-    seconds = _phases(config, spec, hardware, tokens, gpus)
+    node = _Node.of(gpus)
+    yield node.description
+    seconds = _phases(config, spec, hardware, tokens, gpus, node.limit)
     total_s = sum(seconds.values())
     yield "\nTime"
     for phase, duration_s in (seconds | {"total": total_s}).items():
@@ -47,7 +95,9 @@ def describe_plan(
         yield f"  {'cost':<{WIDTH}}{price * gpus * total_s / 3600:>9.2f}"
     chunk_tokens = CHUNK_TOKENS["cuda" if gpus else "cpu"]
     fitting = estimate.device_bytes(spec, config.num_teachers, chunk_tokens, gpu=gpus > 0)
-    host = estimate.host_bytes(spec, _tokens_of_round(config, tokens, config.rounds), gpus)
+    most_tokens = _tokens_of_round(config, tokens, config.rounds)
+    host = estimate.host_bytes(spec, most_tokens, gpus, node.limit)
+    scratch = estimate.scratch_bytes(spec, most_tokens, gpus, node.limit)
     tp = estimate.engine_gpus(spec, hardware.memory) if gpus else 0
     if gpus:
         sizes = {
@@ -59,12 +109,15 @@ def describe_plan(
         fitting += host
         sizes = {"memory, fitting": fitting, "memory, sampling": estimate.cpu_engine_bytes(spec)}
     yield "\nMemory and disk, in GiB"
-    for part, size in (sizes | {"disk, for 16-bit weights": disk}).items():
+    disks = {"scratch space": scratch, "disk, for 16-bit weights": disk}
+    for part, size in (sizes | disks).items():
         yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
     if tp > gpus:
         yield f"\nDoes not fit: sampling the answers takes {tp} of these GPUs."
     elif (peak := fitting if gpus else max(sizes.values())) > hardware.memory:
         yield f"\nDoes not fit: it needs {peak / GIB:.1f} of {hardware.memory / GIB:.1f} GiB."
+    elif problem := node.problem(host, scratch):
+        yield f"\nDoes not fit: {problem}"
     else:
         yield f"\nIt fits in {hardware.memory / GIB:.1f} GiB{' per GPU' if gpus else ''}."
 
@@ -81,7 +134,7 @@ def _mismatches(config: FitConfig) -> Iterator[str]:
 
 
 def _phases(
-    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, gpus: int
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, gpus: int, limit: float
 ) -> dict[str, float]:
     """Estimate the seconds of each phase, if the domain rows have answers."""
     ranks = max(1, gpus)
@@ -90,6 +143,7 @@ def _phases(
     for number in range(1, config.rounds + 1):
         total = _tokens_of_round(config, tokens, number)
         round_s = estimate.fit_seconds(spec, total, hardware, ranks)
+        round_s += estimate.scratch_seconds(spec, total, gpus, limit)
         if number > 1:
             round_s += estimate.check_seconds(spec, config.num_teachers * tokens, hardware, ranks)
         seconds[f"round {number}"] = round_s

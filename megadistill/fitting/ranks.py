@@ -87,6 +87,13 @@ def is_first_process() -> bool:
     return not _has_launcher() or int(os.environ["RANK"]) == 0
 
 
+def local_ranks() -> int:
+    """Return the number of ranks on this node. A launcher that does not say has only one node."""
+    if not _has_launcher():
+        return 1
+    return int(os.environ.get("LOCAL_WORLD_SIZE", os.environ["WORLD_SIZE"]))
+
+
 @contextmanager
 def outside_launcher() -> Iterator[None]:
     """Hide the launcher's variables from subprocesses. vLLM would take its store for its own."""

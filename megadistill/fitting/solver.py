@@ -13,7 +13,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -30,14 +30,14 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.convert.weight_files import open_weights
+from megadistill.fitting.batches import embed_rows
 from megadistill.fitting.block_fit import BlockFit, ChunkStates
 from megadistill.fitting.blockwise import BlockwiseModel
-from megadistill.fitting.chunks import make_chunks
 from megadistill.fitting.embeddings import fit_embeddings
-from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher
+from megadistill.fitting.store import Store
 from megadistill.fitting.summary import Fallback, fallback_sentences
 from megadistill.support.atomic import atomic_file
 from megadistill.support.hashing import content_hash, fingerprint
@@ -71,10 +71,10 @@ def solve_model(
 
     The result has the config, tokenizer and dtypes of the first teacher. `work` is a directory of
     the caller's, which all ranks share. Clean it up with `drop_saved_blocks` afterward.
-    Raises `ValueError` if the teachers cannot be merged.
+    Raises `ValueError` if the teachers cannot be merged, or if the scratch space is too small.
     """
-    with torch.no_grad(), _fast_matmuls(ranks.device):
-        solver = _Solver(teachers, ranks, work)
+    with torch.no_grad(), fast_matmuls(ranks.device), closing(Store.of_rank()) as store:
+        solver = _Solver(teachers, ranks, work, store)
         solver.fit(on_block if ranks.is_first else None)
         fallbacks = solver.saved.fallbacks()
         # A fit that was killed after writing its model must not be refused for that model.
@@ -146,7 +146,7 @@ class _SavedParts:
 class _Solver:
     """The models and activations of one rank."""
 
-    def __init__(self, teachers: Sequence[Teacher], ranks: Ranks, work: Path) -> None:
+    def __init__(self, teachers: Sequence[Teacher], ranks: Ranks, work: Path, store: Store) -> None:
         self.models = open_compatible(with_common_rows([teacher.path for teacher in teachers]))
         self.readers = self.models.readers
         self.mean = weighted_mean([teacher.weight for teacher in teachers])
@@ -164,13 +164,16 @@ class _Solver:
         self._is_inexact = any(row.teacher_prompt for one in teachers for row in one.rows)
         is_tied = HEAD not in self.models.names
         self._spec = replace(read_spec(self.readers[0].directory), tied_embeddings=is_tied)
-        build = partial(BlockwiseModel, device=ranks.device, dtype=compute_dtype(ranks.device))
+        dtype = compute_dtype(ranks.device)
+        build = partial(BlockwiseModel, device=ranks.device, dtype=dtype, store=store)
         self._student = build(self.readers[0].directory, self._read)
-        self._teachers = []
-        for reader, teacher in zip(self.readers, teachers, strict=True):
-            if teacher.weight > 0:
-                model = build(reader.directory, reader.read)
-                self._teachers.append((model, self._batches(teacher, model)))
+        imitated = [
+            (build(reader.directory, reader.read), teacher)
+            for reader, teacher in zip(self.readers, teachers, strict=True)
+            if teacher.weight > 0
+        ]
+        batches = embed_rows(self._student, imitated, self._spec, ranks)
+        self._teachers = [(model, own) for (model, _), own in zip(imitated, batches, strict=True)]
 
     def fit(self, on_block: Callable[[ShardProgress], None] | None) -> None:
         """Fit and save every part that has not been saved."""
@@ -207,22 +210,6 @@ class _Solver:
         if (fitted := self.fitted(name)) is not None:
             return fitted
         return merge_tensor(self.models, name, self.mean, self._ranks.device)
-
-    def _batches(self, teacher: Teacher, model: BlockwiseModel) -> list[ChunkStates]:
-        chunks = make_chunks(teacher.rows, self._spec, CHUNK_TOKENS[self._ranks.device.type])
-        total = sum(float(chunk.weights_N.sum()) for chunk in chunks)
-        chunks = self._ranks.share(chunks)
-        teacher_states = model.embed([chunk.for_teacher for chunk in chunks])
-        states = zip(chunks, teacher_states, self._student.embed(chunks), strict=True)
-        return [
-            ChunkStates(
-                chunk=chunk,
-                weights_N=chunk.weights_N * (teacher.weight / total),
-                teacher=teacher_state,
-                student=student_state,
-            )
-            for chunk, teacher_state, student_state in states
-        ]
 
     def _run_block(self, index: int, *, is_saved: bool) -> None:
         """Fit a block unless it is saved, and run all models through it."""
@@ -277,7 +264,7 @@ class _Solver:
 
 
 @contextmanager
-def _fast_matmuls(device: torch.device) -> Iterator[None]:
+def fast_matmuls(device: torch.device) -> Iterator[None]:
     """Sum with TF32 on a GPU. That rounds less than the bf16 activations have been rounded."""
     before = torch.get_float32_matmul_precision()
     if device.type == "cuda":

@@ -121,13 +121,14 @@ def test_the_plan_fits_an_8b_model_on_one_24_gb_gpu_with_any_number_of_tokens(
 ):
     config = write_config(chat, tmp_path, base=str(write_model_config(tmp_path / "8b", **QWEN3_8B)))
     plans = []
-    for tokens in (100_000, 1_000_000):
+    for tokens in (10_000, 1_000_000):
         assert run_cli("plan", config, f"tokens={tokens}", "--hardware", "rtx4090") == 0
         plans.append(capsys.readouterr().out)
     assert all("8.19B" in plan and "It fits in 22.4 GiB per GPU" in plan for plan in plans)
     few, many = (dict(re.findall(r"^  (.+?)  +(\S+)$", plan, re.MULTILINE)) for plan in plans)
     assert few["each GPU, fitting"] == many["each GPU, fitting"]
-    assert float(few["host memory"]) < float(many["host memory"])
+    assert float(few["host memory"]) < float(many["host memory"]) <= 32
+    assert float(few["scratch space"]) == 0 < float(many["scratch space"])
     assert few["total"] < many["total"]
     options = ["--tokens", "1000000", "--dry-run", "--hardware", "rtx4090"]
     assert run_cli("convert", "fit", config, *options) == 0

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from megadistill.fitting import solver
 from megadistill.fitting.calibration import Calibration, CalibrationRows
+from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import (
     Ranks,
@@ -34,7 +34,7 @@ def fit_all(directory, name, ranks=None):
     ranks = ranks or Ranks(torch.distributed.get_rank(), 2)
     results = {}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(solver.CHUNK_TOKENS, "cpu", 100)
+        patch.setitem(CHUNK_TOKENS, "cpu", 100)
         for case, count in CASES.items():
             teachers = two_teachers(directory / f"{case}-tuned", directory / case, count)
             target = directory / name / case

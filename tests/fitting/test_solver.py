@@ -13,6 +13,7 @@ from megadistill.convert.merging import merge_linear
 from megadistill.fitting import least_squares, solver
 from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
 from megadistill.fitting.embeddings import PRIOR_COUNT
+from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.least_squares import RIDGE, Sums
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
@@ -53,7 +54,7 @@ def in_context(row, length):
 def test_the_weights_match_a_dense_float64_solve(
     tmp_path, monkeypatch, name, weights, corrects_stream, has_contexts
 ):
-    monkeypatch.setitem(solver.CHUNK_TOKENS, "cpu", 100)
+    monkeypatch.setitem(CHUNK_TOKENS, "cpu", 100)
     monkeypatch.setattr(least_squares, "SOLVED_ROWS", 50)
     base = small_model(name, tmp_path)
     paths = [*(fine_tuned(base, tmp_path / f"s{n}", seed=n) for n in range(len(weights) - 1)), base]

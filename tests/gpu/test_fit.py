@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 
 from megadistill.convert.merging import merge_linear
-from megadistill.fitting import chunks, solver
+from megadistill.fitting import chunks
+from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.mistakes import largest_divergences
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
@@ -53,9 +54,9 @@ def peak_bytes(directory, count, device):
 
 def fit_on_gpus(directory):
     ranks = Ranks(dist.get_rank(), 2, torch.device("cuda", dist.get_rank()))
-    solver.CHUNK_TOKENS["cuda"] = chunks.PACKED_TOKENS = 32
+    CHUNK_TOKENS["cuda"] = chunks.PACKED_TOKENS = 32
     peaks = [peak_bytes(directory, count, ranks.device) for count in (8, 80)]
-    solver.CHUNK_TOKENS["cuda"] = 96
+    CHUNK_TOKENS["cuda"] = 96
     divergences = {}
     for name in FAMILIES:
         specialist, base = teachers_of(directory, name)
