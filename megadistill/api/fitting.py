@@ -46,6 +46,7 @@ def fit(  # noqa: PLR0913 - each is an option of the command
     rounds: int | None = None,
     system_prompts: Sequence[str] = (),
     prompt_format: PathLike | None = None,
+    adapter_rank: int | None = None,
     gpus: int | None = None,
     seed: int | None = None,
     overrides: Overrides = (),
@@ -70,13 +71,14 @@ def fit(  # noqa: PLR0913 - each is an option of the command
             wrong. The default is 2.
         system_prompts: System prompts that the model will be used with.
         prompt_format: The format that the first specialist was trained on, as in `recover`.
+        adapter_rank: Also write a PEFT LoRA adapter of this rank to `target/adapter`.
         gpus: GPUs per node, or 0 for the CPU. The default is all of this machine's.
         seed: The random seed for choosing rows and sampling answers.
         overrides: Other settings, as a dict of dotted keys or a list of `KEY=VALUE` strings and
             YAML files. A key such as `domain.answer` applies to the file of every specialist.
 
     Returns:
-        The model's directory, the rows that it was fitted on, and its fallbacks.
+        The directories of the model and any adapter, the fit's rows, and its fallbacks.
 
     Raises:
         ValueError: An input is invalid, or the answers could not be sampled.
@@ -91,6 +93,7 @@ def fit(  # noqa: PLR0913 - each is an option of the command
         "rounds": rounds,
         "system_prompts": _listed(system_prompts) or None,
         "prompt_format": None if prompt_format is None else os.fspath(prompt_format),
+        "adapter_rank": adapter_rank,
         "gpus": gpus,
         "seed": seed,
     }

@@ -19,7 +19,7 @@ from megadistill.pipelines.preparation.inputs import (
     pipeline_config,
 )
 from megadistill.pipelines.preparation.prompting import Prompting, as_trained
-from megadistill.pipelines.running import run_pipeline
+from megadistill.pipelines.running import adapter_problems, run_pipeline
 
 if TYPE_CHECKING:
     from collections.abc import Generator
@@ -45,6 +45,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     max_domain_drop: float | None = None,
     method: Literal["auto", "fit", "average", "camopd"] | None = None,
     mixed_use: bool = False,
+    adapter_rank: int | None = None,
     seed: int | None = None,
     nodes: int | None = None,
     gpus: int | None = None,
@@ -83,6 +84,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
             only fits, `average` distills from a weight average, and `camopd` is the CaMOPD paper's
             method exactly.
         mixed_use: Also teach the model to use the domain's answers in ordinary tasks.
+        adapter_rank: Also write and test a PEFT LoRA adapter of this rank, in `output/adapter`.
         seed: The random seed of sampling and training.
         nodes: Run under Slurm on this many nodes.
         gpus: GPUs per node. On this machine, the default is all of them.
@@ -111,6 +113,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         "system_prompt": system_prompt,
         "prompt_format": prompt_format,
         "max_domain_drop": max_domain_drop,
+        "adapter_rank": adapter_rank,
         "method": method,
         "mixed_use": {} if mixed_use else None,
         "seed": seed,
@@ -124,6 +127,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         from megadistill.pipelines.documents import with_assumed_questions  # noqa: PLC0415
         from megadistill.pipelines.recover.preview import describe_recovery  # noqa: PLC0415 - as below
 
+        if problems := adapter_problems(config):
+            raise ValueError(problems[0])
         with with_assumed_questions(config) as assumed:
             for line in describe_recovery(as_trained(assumed)):
                 say(line)

@@ -24,6 +24,14 @@ WorkDirectory = Annotated[
 ]
 Wait = Annotated[bool, Option("--wait", help="Wait for the submitted Slurm jobs to end.")]
 Local = Annotated[bool, Option("--local", help="Run on this machine, even if Slurm is available.")]
+AdapterRank = Annotated[
+    int | None,
+    Option(
+        metavar="R",
+        help="Also write a LoRA adapter of this rank, at most 512, that PEFT loads and vLLM serves "
+        "on the base model.",
+    ),
+]
 Seed = Annotated[int | None, Option(metavar="N", help="The random seed. Defaults to 0.")]
 Nodes = Annotated[
     int | None, Option(min=1, metavar="N", help="Run under Slurm on this many nodes.")

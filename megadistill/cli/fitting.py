@@ -9,6 +9,7 @@ from typing import Annotated
 from typer import Argument, Option
 
 from megadistill.cli.application import command, echo
+from megadistill.cli.arguments import AdapterRank
 from megadistill.cli.convert import claimed, convert
 from megadistill.cli.prompt_options import PromptFormat
 from megadistill.config import FitConfig
@@ -84,6 +85,7 @@ def fit(  # noqa: PLR0913 - each is an option
             "wrong. Defaults to 2.",
         ),
     ] = None,
+    adapter_rank: AdapterRank = None,
     gpus: Annotated[
         int | None,
         Option(metavar="N", help="GPUs per node, or 0 for the CPU. Defaults to all of them."),
@@ -118,6 +120,7 @@ def fit(  # noqa: PLR0913 - each is an option
         "rounds": rounds,
         "system_prompts": system_prompt or None,
         "prompt_format": prompt_format,
+        "adapter_rank": adapter_rank,
         "gpus": gpus,
         "seed": seed,
     }
@@ -133,6 +136,8 @@ def fit(  # noqa: PLR0913 - each is an option
 
     if is_first_process():
         print(summary.model)
+        if summary.adapter is not None:
+            print(summary.adapter)
 
 
 def show_plan(config: FitConfig, hardware: HardwareName | None, price: float | None = None) -> None:

@@ -7,6 +7,7 @@ from typer import Argument, Option
 from megadistill.cli.application import app, command
 from megadistill.cli.arguments import (
     FINE_TUNE_HELP,
+    AdapterRank,
     Base,
     Cluster,
     Gpus,
@@ -111,6 +112,7 @@ def recover(  # noqa: PLR0913 - each is an option
         ),
     ] = None,
     mixed_use: MixedUse = False,
+    adapter_rank: AdapterRank = None,
     seed: Seed = None,
     nodes: Nodes = None,
     gpus: Gpus = None,
@@ -147,6 +149,7 @@ def recover(  # noqa: PLR0913 - each is an option
         system_prompt=system_prompt,
         prompt_format=prompt_format,
         max_domain_drop=max_domain_drop,
+        adapter_rank=adapter_rank,
         dry_run=dry_run,
         method=method,
         mixed_use=mixed_use,

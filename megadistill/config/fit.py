@@ -9,6 +9,9 @@ from pydantic import Field
 from megadistill.config.data import Source
 from megadistill.config.fields import Config, Folder, NaturalInt, PositiveInt, added_setting
 
+AdapterRank = Annotated[int, Field(ge=1, le=512)]
+"""The ranks that vLLM's `--max-lora-rank` can admit."""
+
 
 class SpecialistConfig(Config):
     """A fine-tuned model, and prompts on which the fitted model should act like it."""
@@ -55,6 +58,10 @@ class FitConfig(Config):
     """Whether domain and general rows get the same variety of system prompts, earlier turns and
     tools. Turn it off only if the model will answer nothing but single prompts.
     """
+    adapter_rank: AdapterRank | None = added_setting(None)
+    """Also write a PEFT LoRA adapter of this rank to `target/adapter`, with which the base model
+    acts like the fitted one.
+    """
     gpus: NaturalInt = 0
     """Number of GPUs on each node, or 0 to run on the CPU. If it is not given, `convert fit` uses
     all of the machine's.
@@ -91,3 +98,5 @@ class FitConfig(Config):
     def contradictions(self) -> Iterator[str]:
         if self.general is not None and self.general_weight == 0:
             yield "general_weight: found 0, so `general` would not be used. Remove one of them."
+        if self.adapter_rank is not None and self.returns_specialist:
+            yield "adapter_rank: needs a fit, but a general_weight of 0 only copies the specialist."

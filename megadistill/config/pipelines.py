@@ -12,6 +12,7 @@ from megadistill.config.data import Source
 from megadistill.config.diagnose import MIN_ITEMS
 from megadistill.config.domain import DomainConfig as DomainConfig
 from megadistill.config.fields import Config, Folder, PositiveFloat, PositiveInt, added_setting
+from megadistill.config.fit import AdapterRank
 from megadistill.config.mixed_use import MixedUseConfig
 
 Method = Literal["auto", "fit", "average", "camopd"]
@@ -130,6 +131,10 @@ class RecoverConfig(PipelineConfig):
     """Whether to restore thoughts on domain prompts, if the base model thinks and the specialist
     has stopped. Only the method `auto` does that, and by default only if the budget has time.
     """
+    adapter_rank: AdapterRank | None = added_setting(None)
+    """Also write and test a PEFT LoRA adapter of this rank, with which the base model acts like the
+    returned one. Its time is not part of the budget.
+    """
 
     @property
     def asks_for_teaching(self) -> bool:
@@ -156,6 +161,11 @@ class RecoverConfig(PipelineConfig):
             yield (
                 "mixed_use: is taught after a fit, but `start` and the methods average and camopd "
                 "make none. Use method auto. For CaMOPD's schedule, add 'mixed_use.ways=[camopd]'."
+            )
+        if self.adapter_rank is not None and not self.fits_first:
+            yield (
+                "adapter_rank: needs the rows of a fit, but `start` and the methods average and "
+                "camopd make none. Use method auto or fit."
             )
         if self.method == "fit":
             for key in ("start", "steps", "learning_rate", "max_tokens"):

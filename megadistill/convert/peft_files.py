@@ -80,12 +80,16 @@ _SUFFIX = re.compile(
 
 
 def write_adapter(
-    directory: Path, tensors: Iterable[tuple[str, Tensor]], lora: LoraConfig, base: str
+    directory: Path,
+    tensors: Iterable[tuple[str, Tensor]],
+    lora: LoraConfig,
+    base: str,
+    modules: Collection[str] = (),
 ) -> None:
     """Write adapter tensors, keyed by their peft names, into an existing directory.
 
     `base` is named as in a config. It is recorded as a Hub name or an absolute path, so that `peft`
-    can find it.
+    can find it. `modules` replaces the targets of `lora`.
     """
     base_directory = resolve("model", base)
     # An adjusted copy may be deleted from the cache, and transformers also reads the original.
@@ -93,7 +97,7 @@ def write_adapter(
     original = str(base_directory) if is_merged else split_adapter_name(base)[0]
     path = local("model", original)
     name, revision = split_hub_name(original) if path is None else (str(path.absolute()), None)
-    modules = sorted(lora_modules(read_spec(base_directory), lora))
+    modules = sorted(modules or lora_modules(read_spec(base_directory), lora))
     targets: str | list[str] = modules
     if is_wrapper(read_settings(base_directory / "config.json")):
         # The encoders have layers with the same names.

@@ -76,6 +76,7 @@ class BlockFit:
                 f"{name}.{inner}"
                 for inner, module in sublayer.named_modules()
                 if isinstance(module, torch.nn.Linear) or inner == ROUTER
+                if self.is_solved(f"{name}.{inner}")
             ]
             last = [linear for linear in linears if linear.endswith(OUTPUT_PROJECTIONS)]
             self._fit_inputs(name, [linear for linear in linears if linear not in last])
@@ -84,9 +85,13 @@ class BlockFit:
                 self._fit_output(linear, None if has_experts else name)
             if has_experts:
                 self._fit_experts(f"{name}.experts", name)
-        if self.spec.layer_input_size:
+        if self.spec.layer_input_size and all(map(self.is_solved, LAYER_INPUT)):
             self._fit_inputs(LAYER_INPUT[0], LAYER_INPUT[:1])
             self._fit_output(LAYER_INPUT[1], None)
+
+    def is_solved(self, linear: str) -> bool:
+        """Return whether a linear layer is fitted, given its name in the block."""
+        return True
 
     def fitted_tensors(self) -> dict[str, Tensor]:
         """Return the fitted weights by their plain names. All other tensors remain the average."""
@@ -113,7 +118,7 @@ class BlockFit:
             bias_error_O = _bias(teacher, linears) - _bias(self.student, linears)
             weight_OI = torch.cat(_weights(teacher, linears))
             sums.add_teacher(weight_OI, inputs(teacher, batches), bias_error_O)
-        self._assign(linears, sums)
+        self.assign(linears, sums)
 
     def _fit_output(self, name: str, sublayer: str | None) -> None:
         """Fit a projection. `sublayer` names the sublayer whose whole output it computes."""
@@ -132,7 +137,7 @@ class BlockFit:
                 sums.add_errors(batch.select(inputs_BTI), errors_NH, weights_N)
                 if sublayer:
                     finishing.append((batch, sublayer, self.student.store.keep(inputs_BTI)))
-        self._assign([name], sums)
+        self.assign([name], sums)
         while finishing:  # This saves running the sublayer again.
             batch, key, inputs = finishing.pop()
             output = self.student.store.keep(linear(load(inputs, self.ranks.device)))
@@ -173,7 +178,8 @@ class BlockFit:
         )
         self._fitted.append(name)
 
-    def _assign(self, linears: Sequence[str], sums: Sums) -> None:
+    def assign(self, linears: Sequence[str], sums: Sums) -> None:
+        """Solve the stacked weights of these layers, and put them in the student's block."""
         solution = sums.solve(self.ranks, self.stored_dtype, is_inexact=self.is_inexact)
         weights = _weights(self.student, linears)
         parts = torch.split(solution.weight_OI, [len(weight) for weight in weights])

@@ -14,6 +14,7 @@ from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.tokens.tokenizer_files import MissingTemplateError
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens
+from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.fitting.estimate import disk_bytes
 from megadistill.fitting.scratch import activation_limit, usable_memory
 from megadistill.launch.allowed_paths import check_root
@@ -48,6 +49,10 @@ def check_inputs(config: FitConfig, *, download: bool = True) -> None:
     first, *others, base = open_compatible(directories).vocabularies
     for number, other in enumerate(others, 1):
         _check_no_other_tokens(f"specialists[{number}].path", other, first)
+    if config.adapter_rank and (
+        problem := adapter_problem(str(first.directory), str(base.directory))
+    ):
+        raise ValueError(problem)
     if note := describe_added_tokens(first, base):
         log.warning("%s", note)
     specialists = {

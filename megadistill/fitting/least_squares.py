@@ -44,6 +44,8 @@ class Solution:
 
     weight_OI: Tensor
     fallback: Fallback | None
+    factor_II: Tensor | None = None
+    """The float64 Cholesky factor of G + λ diag G, unless the weight is W₀."""
 
 
 class Sums:
@@ -109,14 +111,16 @@ class Sums:
         ridge = INEXACT_RIDGE if is_inexact else RIDGE
         floor = INEXACT_FLOOR if is_inexact else DIAGONAL_FLOOR
         for factor in RETRY_FACTORS:
-            weight_OI = self._solved(factor * ridge * shortage**2, floor, dtype)
-            if weight_OI is not None:
+            if solved := self._solved(factor * ridge * shortage**2, floor, dtype):
+                weight_OI, factor_II = solved
                 if factor > 1:
-                    return Solution(weight_OI, "singular sums")
-                return Solution(weight_OI, "too few tokens" if shortage > 1 else None)
+                    return Solution(weight_OI, "singular sums", factor_II)
+                return Solution(weight_OI, "too few tokens" if shortage > 1 else None, factor_II)
         return Solution(self._start_OI, "singular sums")
 
-    def _solved(self, ridge: float, relative_floor: float, dtype: torch.dtype) -> Tensor | None:
+    def _solved(
+        self, ridge: float, relative_floor: float, dtype: torch.dtype
+    ) -> tuple[Tensor, Tensor] | None:
         gram_II = _symmetric(self._gram_II).double()
         diagonal_I = gram_II.diagonal()
         used_I = diagonal_I[diagonal_I > 0]
@@ -129,7 +133,7 @@ class Sums:
         weight_OI = torch.empty_like(self._start_OI, dtype=dtype)
         for weight, residual, start in _row_groups(weight_OI, self._residual_OI, self._start_OI):
             weight.copy_(start.double() + torch.cholesky_solve(residual.double().T, factor_II).T)
-        return weight_OI if weight_OI.isfinite().all() else None
+        return (weight_OI, factor_II) if weight_OI.isfinite().all() else None
 
 
 def _row_groups(*tensors_OI: Tensor) -> Iterator[tuple[Tensor, ...]]:

@@ -10,6 +10,7 @@ from megadistill.config.fit import FitConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting import estimate
+from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.scratch import (
@@ -87,12 +88,7 @@ def describe_plan(
     node = _Node.of(gpus)
     yield node.description
     seconds = _phases(config, spec, hardware, tokens, gpus, node.limit)
-    total_s = sum(seconds.values())
-    yield "\nTime"
-    for phase, duration_s in (seconds | {"total": total_s}).items():
-        yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
-    if price is not None and gpus:
-        yield f"  {'cost':<{WIDTH}}{price * gpus * total_s / 3600:>9.2f}"
+    yield from _time_lines(seconds, gpus * price if price is not None and gpus else None)
     chunk_tokens = CHUNK_TOKENS["cuda" if gpus else "cpu"]
     fitting = estimate.device_bytes(spec, config.num_teachers, chunk_tokens, gpu=gpus > 0)
     most_tokens = _tokens_of_round(config, tokens, config.rounds)
@@ -122,6 +118,15 @@ def describe_plan(
         yield f"\nIt fits in {hardware.memory / GIB:.1f} GiB{' per GPU' if gpus else ''}."
 
 
+def _time_lines(seconds: dict[str, float], hourly_cost: float | None) -> Iterator[str]:
+    total_s = sum(seconds.values())
+    yield "\nTime"
+    for phase, duration_s in (seconds | {"total": total_s}).items():
+        yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
+    if hourly_cost is not None:
+        yield f"  {'cost':<{WIDTH}}{hourly_cost * total_s / 3600:>9.2f}"
+
+
 def _mismatches(config: FitConfig) -> Iterator[str]:
     """Compare the configs of the local specialists with the base's. Others may not exist yet."""
     for specialist in config.specialists:
@@ -129,7 +134,10 @@ def _mismatches(config: FitConfig) -> Iterator[str]:
         if directory is None or (directory / ADAPTER_CONFIG).exists():
             continue
         has_config = (directory / "config.json").exists()
-        if has_config and (problem := computation_problem(directory, config.base)):
+        problem = computation_problem(directory, config.base) if has_config else None
+        if has_config and config.adapter_rank is not None:
+            problem = problem or adapter_problem(specialist.path, config.base)
+        if problem:
             yield f"Warning: The fit would be rejected. {problem}"
 
 
@@ -144,9 +152,12 @@ def _phases(
         total = _tokens_of_round(config, tokens, number)
         round_s = estimate.fit_seconds(spec, total, hardware, ranks)
         round_s += estimate.scratch_seconds(spec, total, gpus, limit)
+        solve_s = round_s
         if number > 1:
             round_s += estimate.check_seconds(spec, config.num_teachers * tokens, hardware, ranks)
         seconds[f"round {number}"] = round_s
+    if config.adapter_rank is not None:
+        seconds["adapter"] = solve_s  # It reads the last round's rows once more.
     return seconds
 
 

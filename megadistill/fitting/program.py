@@ -1,8 +1,8 @@
-"""Runs a fit from start to end: checks, rows, answers and rounds. Running it again resumes it."""
+"""Runs a fit from start to end: checks, rows, answers, rounds and adapter. A rerun resumes it."""
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -16,6 +16,8 @@ from megadistill.convert.families import read_spec
 from megadistill.convert.merging import weighted_mean, write_merged
 from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
+from megadistill.fitting.adapter import AdapterFit, adapter_rows
+from megadistill.fitting.adapter_checks import ADAPTER_DIR
 from megadistill.fitting.answers import answer_shards, with_answers
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.checks import check_inputs, check_space, check_target
@@ -47,9 +49,10 @@ def run_fit(config: FitConfig) -> FitSummary:
     check_inputs(config)
     if config.returns_specialist:
         return _copy_specialist(config)
+    base = config.base
     config = _with_resized_models(config)
     work = Work.of(config)
-    rounds = _Rounds(work, config.general_weight)
+    rounds = _Rounds(work, config.general_weight, base, config.adapter_rank)
     if not is_first_process():
         summaries: list[FitSummary] = []
         on_all_ranks(lambda ranks: summaries.append(rounds.run(ranks)), config.gpus)
@@ -99,6 +102,9 @@ class _Rounds:
 
     work: Work
     general_weight: float
+    base: str
+    """The base model that an adapter names, which is never a resized copy."""
+    adapter_rank: int | None
 
     def run(self, ranks: Ranks) -> FitSummary:
         work = self.work
@@ -118,6 +124,8 @@ class _Rounds:
             if ranks.is_first:
                 work.record_model(number)
             calibration = calibration_of(work.round(number))
+        if self.adapter_rank is not None:
+            self._fit_adapter(calibration, self.adapter_rank, ranks)
         summary = self.summary()
         ranks.of_first(0)  # Rank 0 deletes the work after this.
         return summary
@@ -125,7 +133,27 @@ class _Rounds:
     def summary(self) -> FitSummary:
         summary = read_summary(self.work.round(self.work.rounds))
         assert summary is not None
-        return summary
+        return replace(summary, adapter=self._adapter) if self.adapter_rank else summary
+
+    @property
+    def _adapter(self) -> Path:
+        return self.work.target / ADAPTER_DIR
+
+    def _fit_adapter(self, calibration: Calibration, rank: int, ranks: Ranks) -> None:
+        model = self.work.target
+        if ranks.is_first:
+            log.info("The model is in %s. Fitting an adapter of rank %d.", model, rank)
+        rows = adapter_rows(calibration, self.general_weight)
+        fit = AdapterFit(
+            model=str(model), base=self.base, rank=rank, rows=rows, target=self._adapter
+        )
+        try:
+            fit.run(ranks)
+        except (ValueError, OSError, torch.OutOfMemoryError) as error:
+            raise ValueError(
+                f"The model in {model} is complete, but its adapter failed: {error}\nRun the "
+                "command again to retry only the adapter."
+            ) from error
 
 
 def _answer(work: Work, engine: EngineConfig, engines: int, *, gpu: bool) -> None:

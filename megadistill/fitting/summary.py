@@ -3,7 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
+
+from pydantic import Field
 
 from megadistill.support.json_files import read_as
 
@@ -49,6 +51,8 @@ class FitSummary:
     """The specialists, and then the base model."""
     fallbacks: dict[Fallback, int]
     """The number of weight matrices that fell back toward the average, by reason."""
+    adapter: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
+    """The PEFT adapter that acts like the model, if one was asked for."""
 
     @property
     def warnings(self) -> list[str]:

@@ -68,7 +68,7 @@ class Work:
             for key, source in config.sources.items()
         ]
         packaged = fingerprint(resolve("data", PACKAGED_PROMPTS))
-        settings = config.model_dump(mode="json", exclude={"target", "gpus"})
+        settings = config.model_dump(mode="json", exclude={"target", "gpus", "adapter_rank"})
         key = content_hash([WORK_VERSION, settings, config.gpus > 0, models, rows, packaged])
         return cls(target=Path(config.target).absolute(), key=key, rounds=config.rounds)
 

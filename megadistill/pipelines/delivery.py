@@ -2,11 +2,13 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from megadistill.convert.adjusted import stopping_at_turn_end
-from megadistill.convert.model_card import TEXT_ONLY, is_multimodal
-from megadistill.pipelines.model_directory import place_model, remove_model
+from megadistill.convert.model_card import CARD_FILE, TEXT_ONLY, is_multimodal
+from megadistill.fitting.adapter_checks import ADAPTER_DIR
+from megadistill.pipelines.model_directory import MANIFEST, place_model, remove_model
 from megadistill.pipelines.outcome import MODEL_DIR, REPORT_FILE, RESULTS_FILE, Example, Outcome
 from megadistill.pipelines.preparation.prompting import PROMPTING, Prompting
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
@@ -26,11 +28,12 @@ NUM_EXAMPLES = 8
 
 
 def deliver(workspace: Workspace, findings: Findings) -> Outcome:
-    """Write `model/` if a model is returned, then `report.html`, and last `results.json`.
+    """Write any `adapter/` and `model/`, then `report.html`, and last `results.json`.
 
     Calling it again refreshes them. Raises `ValueError` if that would delete the user's files.
     """
     root = workspace.root
+    findings = _with_placed_adapter(workspace, findings)
     outcome = _outcome_of(workspace, findings)
     page = results_page(workspace.config, findings, outcome)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -49,6 +52,21 @@ def deliver(workspace: Workspace, findings: Findings) -> Outcome:
     return outcome
 
 
+def _with_placed_adapter(workspace: Workspace, findings: Findings) -> Findings:
+    """Write `adapter/`, or remove that of an earlier result. A failure withholds no model."""
+    target = workspace.root / ADAPTER_DIR
+    try:
+        if findings.adapter is not None:
+            card = (findings.adapter / CARD_FILE).read_text(encoding="utf-8")
+            place_model(findings.adapter, target, card, _prompting(workspace).system_prompt)
+        elif (target / MANIFEST).exists():
+            remove_model(target)
+    except (ValueError, OSError) as error:
+        failures = (*findings.failures, f"stage adapter failed: {error}")
+        return replace(findings, adapter=None, failures=failures)
+    return findings
+
+
 def _prompting(workspace: Workspace) -> Prompting:
     stored = workspace.decision(PROMPTING, Prompting)
     return stored or Prompting(system_prompt=workspace.config.system_prompt)
@@ -61,6 +79,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         headlines = figures.recovery_headlines(series, featured)
         kept = headlines.get("domain_kept")
         warnings = figures.shortfalls(findings, series["domain"].metric, kept)
+        headlines |= figures.adapter_headlines(series, featured)
     else:
         headlines = figures.difference_headlines(series)
         warnings = figures.unconfirmed_gain(series["domain"], findings.returned)
@@ -89,6 +108,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
             *_unfinished(findings),
             *(warnings if findings.split == "test" else ()),
             *figures.regressions(series, findings.returned),
+            *figures.adapter_shortfalls(series, featured),
             *conversation_warnings(conversations, findings.returned or findings.closest),
             *ability_warnings(abilities, role),
         ),
@@ -101,6 +121,7 @@ def _outcome_of(workspace: Workspace, findings: Findings) -> Outcome:
         closest_dir=Path(findings.tested[featured].path) if findings.closest else None,
         split=findings.split,
         failures=findings.failures,
+        adapter_dir=findings.adapter and workspace.root / ADAPTER_DIR,
     )
 
 

@@ -54,6 +54,11 @@ def final_step(context: Context, num_models: int, *, with_benchmarks: bool = Tru
     return TEST.taking(full_s, least_s=least_s)
 
 
+def final_comparison(context: Context) -> Comparison:
+    """Return the comparison on the rows that the finished test has used."""
+    return _comparison(context, context.workspace.decision(DECISION, Extent) or Extent())
+
+
 @dataclass
 class FinalTest:
     """The finalists' results on rows that no choice has seen, or else on the validation rows."""

@@ -4,14 +4,15 @@ import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
+from typing import Annotated, Literal
 
-from pydantic import ConfigDict, TypeAdapter, with_config
+from pydantic import ConfigDict, Field, TypeAdapter, with_config
 
 from megadistill.diagnosis import table
 from megadistill.diagnosis.conversation_table import ConversationTable
 from megadistill.diagnosis.results import AbilityResult, Diagnosis
 from megadistill.evaluate.abilities import PROVENANCE
+from megadistill.fitting.adapter_checks import ADAPTER_DIR
 from megadistill.pipelines.measurement import Answer
 from megadistill.pipelines.report.findings import Candidate, Choice
 from megadistill.support.atomic import write_atomic
@@ -158,6 +159,8 @@ class Outcome:
     headlines: Mapping[str, Headline]
     """`general_kl_regained`, `ifeval_regained`, `gain_kept` and `domain_kept` for `recover`.
 
+    An adapter adds `adapter_domain_kept` and `adapter_general_kl_kept`.
+
     For `specialize`, they are the fit minus SFT (`fit_domain_difference`, ...) and RAFT minus SFT
     (`domain_difference`, `general_kl_difference`, ...).
     """
@@ -179,6 +182,8 @@ class Outcome:
     """The rows of the figures. They are validation rows if the test failed or had no time."""
     failures: tuple[str, ...] = ()
     """The errors of the stages without which the work has continued."""
+    adapter_dir: Annotated[Path | None, Field(exclude_if=lambda path: path is None)] = None
+    """The PEFT adapter that imitates the returned model. Its key in `models` is `adapter`."""
 
     @property
     def is_complete(self) -> bool:
@@ -199,7 +204,13 @@ class Outcome:
         closest = outcome.closest_dir
         if closest is not None and closest.is_relative_to(outcome.report.parent):
             closest = root / closest.relative_to(outcome.report.parent)
-        return replace(outcome, model_dir=model_dir, closest_dir=closest, report=root / REPORT_FILE)
+        return replace(
+            outcome,
+            model_dir=model_dir,
+            closest_dir=closest,
+            adapter_dir=outcome.adapter_dir and root / ADAPTER_DIR,
+            report=root / REPORT_FILE,
+        )
 
     def write(self, output: Path) -> None:
         """Write `results.json`, which marks the pipeline as finished."""
@@ -249,6 +260,8 @@ class Outcome:
 
     def _path_lines(self) -> Iterator[str]:
         yield f"Model:  {self.model_dir or 'none'}"
+        if self.adapter_dir is not None:
+            yield f"Adapter: {self.adapter_dir}"
         if self.closest_dir is not None:
             yield f"Closest model: {self.closest_dir}"
         if self.command == "specialize":  # The user may prefer the other side of the trade-off.

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from megadistill.compat.formats import check_format, write_format
 from megadistill.config import ConfigError, dump, first_day
-from megadistill.config.pipelines import PipelineConfig
+from megadistill.config.pipelines import PipelineConfig, RecoverConfig
+from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.launch.allowed_paths import check_root
 from megadistill.launch.slurm import PERSON_PATIENCE_S, SlurmSilentError, live_jobs
 from megadistill.launch.workflow.allocation.job import queued_allocation
@@ -68,6 +69,13 @@ def run_pipeline(config: PipelineConfig, program: Program, *, wait: bool = False
     _store(config, record, hashes, in_job=in_job)
     outcome = driver.run(_delivered(program, Workspace(config), driver), wait=wait)
     return Outcome.read(root) if outcome is None and driver.is_finished else outcome
+
+
+def adapter_problems(config: PipelineConfig) -> list[str]:
+    """Check that the models allow an adapter, if one is asked for."""
+    if not isinstance(config, RecoverConfig) or config.adapter_rank is None:
+        return []
+    return list(filter(None, [adapter_problem(config.specialist, config.base)]))
 
 
 def _delivered(
@@ -152,6 +160,7 @@ def _checked_hashes(
     hashes: dict[str, str] = {}
     if not problems:
         hashes, problems = input_hashes(config)
+    problems = problems or adapter_problems(config)
     if record is not None:
         _reject_changes(config.root, record.differences(config, hashes))
     if problems:

@@ -9,6 +9,7 @@ runs/             the training runs, evaluations and prompt sampling
 stages/           the state and log of every stage
 phases.json       the phases so far and their working time, for `megadistill status`
 model/            the resulting model, in Hugging Face format
+adapter/          a PEFT adapter that imitates it, if one was asked for
 report.html       the results, which are also in results.json
 """
 

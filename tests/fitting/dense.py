@@ -78,9 +78,30 @@ def fit_embeddings(fitted, teachers, models, prior_count):
     table.copy_(torch.linalg.lstsq(torch.cat(inputs), torch.cat(targets)).solution)
 
 
+def with_frozen_parts(fitted, path):
+    """Give `fitted` a base model's tensors that no adapter changes, and return that model."""
+    base = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float64)
+    for name, parameter in fitted.named_parameters():
+        if not name.endswith("proj.weight"):
+            parameter.copy_(base.get_parameter(name))
+    return base
+
+
+def cut_rank(weight, base, inputs, rank):
+    """Project an update onto the main directions of its outputs, as reduced-rank regression does."""
+    update = weight - base
+    basis = torch.linalg.svd(inputs @ update.T, full_matrices=False).Vh[:rank]
+    weight.copy_(base + basis.T @ basis @ update)
+
+
 @torch.no_grad()
-def dense_fit(teachers, *, ridge, first_token_weight, prior_count, corrects_stream, floor=0.0):
-    """Return the fitted model. `corrects_stream` is false if norms follow the sublayers."""
+def dense_fit(
+    teachers, *, ridge, first_token_weight, prior_count, corrects_stream, floor=0.0, adapter=None
+):
+    """Return the fitted model. `corrects_stream` is false if norms follow the sublayers.
+
+    `adapter` is a base model and a rank, which all differences from that model must then have.
+    """
     models = [AutoModelForCausalLM.from_pretrained(t.path, dtype=torch.float64) for t in teachers]
     fitted = copy.deepcopy(models[0])
     total = sum(teacher.weight for teacher in teachers)
@@ -88,6 +109,7 @@ def dense_fit(teachers, *, ridge, first_token_weight, prior_count, corrects_stre
         parts = [t.weight * m.get_parameter(name) for t, m in zip(teachers, models, strict=True)]
         parameter.copy_(sum(parts) / total)
     fit_embeddings(fitted, teachers, models, prior_count)
+    base = adapter and with_frozen_parts(fitted, adapter[0])
     wanted = [record(model, t.rows, CONTEXT) for t, model in zip(teachers, models, strict=True)]
     weights = torch.cat(
         [t.weight * token_weights(t.rows, first_token_weight).flatten() for t in teachers]
@@ -110,7 +132,12 @@ def dense_fit(teachers, *, ridge, first_token_weight, prior_count, corrects_stre
             penalty = torch.diag(ridge**0.5 * sizes.clamp(min=floor**0.5 * sizes.median()))
             zeros = error.new_zeros(len(penalty), error.shape[1])
             change = torch.linalg.lstsq(torch.cat([x, penalty]), torch.cat([error, zeros])).solution
-            fitted.get_submodule(name).weight += change.T
+            weight = fitted.get_submodule(name).weight
+            weight += change.T
+            if adapter:
+                cut_rank(
+                    weight, base.get_submodule(name).weight, torch.cat([x, penalty]), adapter[1]
+                )
 
     for index in range(fitted.config.num_hidden_layers):
         block = f"model.layers.{index}"
@@ -118,6 +145,6 @@ def dense_fit(teachers, *, ridge, first_token_weight, prior_count, corrects_stre
         for norm, (sublayer, (first, last)) in zip(norms, PROJECTIONS.items(), strict=True):
             solve([f"{block}.{sublayer}.{name}" for name in first])
             solve([f"{block}.{sublayer}.{last}"], f"{block}.{norm}")
-    if not fitted.config.tie_word_embeddings:
+    if not (fitted.config.tie_word_embeddings or adapter):
         solve(["lm_head"])
     return fitted

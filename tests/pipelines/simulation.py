@@ -23,6 +23,7 @@ from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.pipelines import averages, fits, general_kl, measuring
 from megadistill.pipelines.machine import Probe
 from megadistill.pipelines.measurement import Answer, Measurement
+from megadistill.pipelines.recover import adapter
 from megadistill.pipelines.recover import pipeline as recover
 from megadistill.pipelines.recover.pipeline import recover_program
 from megadistill.pipelines.timeline import Timeline
@@ -80,6 +81,7 @@ RESULTS = {
     "trial": (0.7, 0.2),
     "round-1": (0.79, 0.12),
     "round-2": (0.8, 0.08),
+    "merged": (0.6, 0.15),
     "blend-15": (0.77, 0.2),
     "blend-40": (0.79, 0.4),
 }
@@ -280,7 +282,7 @@ class Simulation:
             self._measure(arguments, output)
         elif shard.function is probe_model:
             self._probe_abilities(arguments, output)
-        elif shard.function is fits.fit_round:
+        elif shard.function in (fits.fit_round, adapter.fit_adapter):
             self._fit(arguments, output)
         elif shard.function is fit_answers.answer:
             (output / fit_answers.RESULT).write_text("{}")
@@ -308,6 +310,12 @@ class Simulation:
         write_scores(output, scores)
 
     def _fit(self, arguments, output):
+        if isinstance(arguments, adapter.AdapterArguments):
+            self._write_model(arguments.merged)
+            arguments.adapter.mkdir(exist_ok=True)
+            for name in ("adapter_model.safetensors", "README.md"):
+                (arguments.adapter / name).write_text(f"{arguments.rank} {arguments.model}")
+            return
         self.fitted.append(arguments)
         self._write_model(arguments.target)
         checked = 50 * arguments.adds_mistakes

@@ -33,7 +33,7 @@ from megadistill.support.json_files import read_as, read_json
 Command = Literal["recover", "specialize"]
 CONFIG_FILE = "config.yaml"
 RECORD_FILE = "inputs.json"
-REVISABLE = frozenset(("ifeval", "max_domain_drop", "probes"))
+REVISABLE = frozenset(("adapter_rank", "ifeval", "max_domain_drop", "probes"))
 """The settings whose change makes finished work choose and test its models again."""
 CHANGEABLE = REVISABLE | {"cluster", "slurm"}
 """The settings that may differ when the work is resumed."""

@@ -6,6 +6,7 @@ the finished phases.
 
 import math
 from collections.abc import Generator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -22,6 +23,7 @@ from megadistill.pipelines.recover import fitting as recover_fitting
 from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.recover import training as recover_training
 from megadistill.pipelines.recover.abilities import diagnose
+from megadistill.pipelines.recover.adapter import NO_FIT, with_adapter
 from megadistill.pipelines.recover.legacy_fitting import LegacyFittingRecovery
 from megadistill.pipelines.recover.recovery import Recovery
 from megadistill.pipelines.replanning import PLANS, current_machine, is_legacy_work, needs_plan
@@ -33,6 +35,7 @@ from megadistill.pipelines.workspace import Workspace
 
 def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Findings]:
     """Yield the phases of a recovery, and return what it found."""
+    base = workspace.config.base
     workspace = with_prepared_models(workspace)
     config = workspace.config
     assert isinstance(config, RecoverConfig)
@@ -41,7 +44,12 @@ def recover_program(workspace: Workspace, driver: Driver) -> Generator[Phase, No
     context = yield from diagnose(config, context, unplanned_s(config), spare_s)
     recovery = yield from _start_method(config, context, driver)
     yield from recovery.attempt(recovery.find_candidates())
-    return (yield from recovery.test())
+    findings = yield from recovery.test()
+    if config.adapter_rank is None:
+        return findings
+    if not isinstance(recovery, recover_fitting.FittingRecovery):
+        return replace(findings, caveats=(*findings.caveats, NO_FIT))
+    return (yield from with_adapter(recovery, findings, base))
 
 
 def read_inputs(config: RecoverConfig, workspace: Workspace) -> Generator[Phase, None, Context]:

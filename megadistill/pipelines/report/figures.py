@@ -12,7 +12,7 @@ import numpy as np
 
 from megadistill.evaluate import compare, results
 from megadistill.pipelines.outcome import METHOD_TITLES, Figure, Headline, Metric, Unit, short_title
-from megadistill.pipelines.report.findings import Findings
+from megadistill.pipelines.report.findings import ADAPTER, Findings
 from megadistill.pipelines.scorers import text_agreements
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
@@ -232,6 +232,38 @@ def recovery_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[s
             title=f"Domain score kept{doubt}", figure=_kept(domain, model)
         )
     return headlines
+
+
+def adapter_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[str, Headline]:
+    """Compute the shares of the returned model's gains on both sides that its adapter keeps."""
+    headlines = {}
+    for name, parent in (("domain", "base"), ("general_kl", "specialist")):
+        one = series[name]
+        models = (ADAPTER, model, parent)
+        if parent == model or not one.has(*models):
+            continue
+        value_I, full_I, zero_I = (one.values[key] for key in models)
+        ratio = stats.paired_ratio(value_I, full_I, zero_I, one.weights_of(*models))
+        own, full = (one.metric.figures[key].value_text for key in (ADAPTER, model))
+        note = f"The adapter has {own}, and the full model {full}."
+        if ratio is None:
+            note = f"The full model has no clear gain. {note}"
+        parent_name = "base model" if parent == "base" else parent
+        headlines[f"adapter_{name}_kept"] = Headline(
+            title=f"Its gain over the {parent_name} that the adapter keeps: {one.metric.title}",
+            figure=_figure(ratio, "ratio", len(value_I), note),
+        )
+    return headlines
+
+
+def adapter_shortfalls(series: Mapping[str, MetricSeries], model: str) -> Iterator[str]:
+    """Yield a warning for each side on which the returned model beats its adapter."""
+    for one in (series["domain"], series["general_kl"]):
+        if one.has(ADAPTER, model) and one.winner(ADAPTER, model) == model:
+            yield (
+                f"On {one.metric.title}, the adapter is significantly worse than the returned "
+                f"model: {one.difference(ADAPTER, model)}. A larger --adapter-rank may help."
+            )
 
 
 def _gain_kept(series: MetricSeries, model: str) -> Figure:

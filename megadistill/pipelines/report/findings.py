@@ -11,6 +11,8 @@ from megadistill.pipelines.measurement import Measurement
 CandidateKind = Literal[
     "base", "specialist", "average", "fit", "trial", "checkpoint", "blend", "raft", "sft", "mixed"
 ]
+ADAPTER = "adapter"
+"""The key of the adapter among the tested models."""
 SCORE_FIELDS = ("domain_score", "general_kl", "ended_fraction", "full_fraction")
 """The scores that every candidate has."""
 
@@ -84,7 +86,8 @@ class Findings:
 
     The keys are `base`, `specialist`, `average` and `recovered` for `recover`, and `base`, `sft`,
     `fit`, `raft` and `mixed` for `specialize`. `recovered` is the best fitted or trained model. A
-    key is missing if no such model was made.
+    key is missing if no such model was made. `recover` may add `adapter`, which imitates the
+    returned model.
     """
     returned: str | None
     """The key in `tested` of the model that is handed back, or None if no model qualifies."""
@@ -112,3 +115,5 @@ class Findings:
     split: Literal["validation", "test"] = "test"
     """The rows of the results in `tested`. They are validation rows if there was no test."""
     failures: tuple[str, ...] = ()
+    adapter: Path | None = None
+    """The directory of the PEFT adapter, if one was written."""

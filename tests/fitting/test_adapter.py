@@ -1,0 +1,202 @@
+"""The fitted adapter, judged by PEFT, vLLM and a dense float64 solve."""
+
+import json
+import os
+import subprocess
+import sys
+from dataclasses import replace
+
+import peft
+import pytest
+import torch
+from transformers import AutoTokenizer
+
+from megadistill.fitting import adapter, rounds
+from megadistill.fitting.adapter import AdapterFit
+from megadistill.fitting.adapter_checks import adapter_problem
+from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
+from megadistill.fitting.embeddings import PRIOR_COUNT
+from megadistill.fitting.least_squares import RIDGE
+from megadistill.fitting.low_rank import truncate
+from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rows import Teacher
+from megadistill.rollout.backend.vllm_arguments import vllm_environment
+from megadistill.verify.hugging_face import read_model
+from tests.fitting.chat_models import SINGLE_PROMPTS
+from tests.fitting.dense import dense_fit
+from tests.fitting.models import (
+    DOMAIN_IDS,
+    GENERAL_IDS,
+    fine_tuned,
+    kl,
+    random_rows,
+    small_model,
+    two_teachers,
+)
+from tests.fitting.test_solver import distinct_rows
+from tests.test_cli import run_cli
+from tools.adapter_svd import compare, divergence, write_plain_svd
+
+IDS = torch.tensor([random_rows(DOMAIN_IDS, 1, seed=5)[0].token_ids])
+LAYOUTS = ["phi3_tied", "granite4", "qwen3_5", "gemma4"]
+"""Fused projections, Gated DeltaNet, keys as values, and a multimodal wrapper (Qwen3.5)."""
+SERVE = """
+import json, sys
+from vllm import LLM, SamplingParams
+from vllm.lora.request import LoRARequest
+base, adapter, ids = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
+engine = LLM(base, enable_lora=True, max_lora_rank=8, skip_tokenizer_init=True, dtype="bfloat16",
+             enforce_eager=True, max_model_len=64, max_num_seqs=1, kv_cache_memory_bytes=1 << 26,
+             gpu_memory_utilization=0.01)
+sampling = SamplingParams(max_tokens=1, prompt_logprobs=0, detokenize=False)
+(output,) = engine.generate({"prompt_token_ids": ids}, sampling,
+                            lora_request=LoRARequest("fit", 1, adapter))
+print(json.dumps([row[token].logprob for row, token in zip(output.prompt_logprobs[1:], ids[1:])]))
+"""
+
+
+def fit_adapter(model, base, rank, rows=None):
+    rows = rows or two_teachers(model, base, count=8)
+    target = model.parent / "adapter"
+    fit = AdapterFit(model=str(model), base=str(base), rank=rank, rows=rows, target=target)
+    fit.run(Ranks())
+    return fit
+
+
+def with_peft(base, directory):
+    """Load an adapter. PEFT warns of missing tensors, which fails a test."""
+    return peft.PeftModel.from_pretrained(read_model(base), directory)
+
+
+@torch.no_grad()
+def logprobs(model):
+    return model(input_ids=IDS).logits[0].log_softmax(-1)
+
+
+@pytest.mark.parametrize(("name", "corrects_stream"), [("granite", True), ("olmo2_untied", False)])
+def test_the_adapter_that_peft_loads_matches_a_dense_float64_solve(tmp_path, name, corrects_stream):
+    base = small_model(name, tmp_path)
+    model = fine_tuned(base, tmp_path / "model")
+    rows = [Teacher(path=str(model), rows=distinct_rows(n), weight=1.0 + n) for n in range(2)]
+    found = with_peft(base, fit_adapter(model, base, 4, rows).target).merge_and_unload()
+    expected = dense_fit(
+        rows,
+        ridge=RIDGE,
+        first_token_weight=FIRST_TOKEN_WEIGHT,
+        prior_count=PRIOR_COUNT,
+        corrects_stream=corrects_stream,
+        adapter=(base, 4),
+    )
+    torch.testing.assert_close(
+        found.double().state_dict(), expected.state_dict(), atol=1e-4, rtol=0
+    )
+
+
+@pytest.mark.parametrize("shape", [(3, 9), (9, 3)])
+def test_an_update_of_a_lower_rank_is_kept_exactly(shape):
+    update = torch.randn(shape, dtype=torch.float64)
+    factor = torch.eye(shape[1], dtype=torch.float64).cumsum(0)
+    for one in (update, 0 * update):
+        factors = truncate(one, factor, 5, torch.float64)
+        assert factors.up_OR.shape[1] == len(factors.down_RI) == 5
+        torch.testing.assert_close(factors.up_OR @ factors.down_RI, one)
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_a_model_that_peft_merged_gets_its_adapter_back(tmp_path, name):
+    base = small_model(name, tmp_path)
+    torch.manual_seed(0)
+    # Gemma 4's keys may also be its values, and then get no adapter.
+    targets = r"(?!.*(visual|vision|audio|k_proj)).*(attn|mlp)\.(\w+_proj\w*|\w+_linear)"
+    settings = peft.LoraConfig(r=2, lora_alpha=1, target_modules=targets, init_lora_weights=False)
+    merged = peft.get_peft_model(read_model(base), settings).merge_and_unload()
+    merged.save_pretrained(tmp_path / "model")
+    wanted = logprobs(merged)
+    assert kl(wanted, logprobs(read_model(base))) > 1e-3
+    fit = fit_adapter(tmp_path / "model", base, 3)
+    fit.write_merged(tmp_path / "measured")
+    for model in (with_peft(base, fit.target), read_model(tmp_path / "measured")):
+        torch.testing.assert_close(logprobs(model), wanted, atol=1e-3, rtol=0)
+
+
+def test_the_adapter_is_closer_to_the_model_than_plain_svd_on_unseen_rows(tmp_path):
+    base = small_model("qwen3_untied", tmp_path)
+    model = fine_tuned(base, tmp_path / "model")
+    fitted = fit_adapter(model, base, 8, two_teachers(model, base)).target
+    write_plain_svd(str(model), str(base), 8, tmp_path / "svd")
+    teacher = read_model(model)
+    rows = random_rows(DOMAIN_IDS, 6, seed=1) + random_rows(GENERAL_IDS, 6, seed=1)
+    ours, plain = (
+        divergence(teacher, with_peft(base, one), rows) for one in (fitted, tmp_path / "svd")
+    )
+    assert ours < plain / 2
+
+
+@pytest.mark.usefixtures("asked")
+def test_a_failed_adapter_leaves_the_model_and_a_rerun_fits_only_the_adapter(
+    chat, tmp_path, monkeypatch, capsys
+):
+    target = tmp_path / "out/fit"
+    words = ["convert", "fit", *chat.arguments(target), "--rounds", "1", SINGLE_PROMPTS]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(adapter, "write_adapter", lambda *_: os.write(-1, b""))
+        assert run_cli(*words, "--adapter-rank", "2") == 2
+    assert f"{target} is complete" in capsys.readouterr().err
+    (work,) = target.parent.glob(".fit.fit/*/round-1")
+    results = compare(work, str(target), tmp_path, ranks=[4], count=6)
+    assert all(0 < results["fitted-4"][f"{side}_kept"] < 1 for side in ("domain", "general"))
+    monkeypatch.setattr(rounds, "solve_model", None)
+    assert run_cli(*words, "--adapter-rank", "4") == 0
+    assert capsys.readouterr().out.split()[-2:] == [str(target), str(target / "adapter")]
+    assert list(target.parent.iterdir()) == [target]
+    assert with_peft(chat.base, target / "adapter").peft_config["default"].r == 4
+    tokenizers = map(AutoTokenizer.from_pretrained, (target, target / "adapter"))
+    assert len({tokenizer.chat_template for tokenizer in tokenizers}) == 1
+
+
+@pytest.mark.usefixtures("asked")
+def test_what_vllm_cannot_serve_is_rejected_before_any_work(chat, tmp_path, capsys):
+    mixture = str(small_model("qwen3_moe", tmp_path))
+    assert "mixture of experts" in adapter_problem(mixture, mixture)
+    specialist = fine_tuned(chat.base, tmp_path / "specialist")
+    tokenizer = AutoTokenizer.from_pretrained(specialist)
+    tokenizer.add_tokens(["<diagnosis>"])
+    tokenizer.save_pretrained(specialist)
+    model = read_model(specialist)
+    model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
+    model.save_pretrained(specialist)
+    before = sorted(tmp_path.iterdir())
+    fit = ["convert", "fit", *replace(chat, specialist=specialist).arguments(tmp_path / "out")]
+    recover = ["recover", specialist, "--base", chat.base, "--domain", chat.domain, "ifeval=0"]
+    recover += ["--output", tmp_path / "out", "--gpus", "0"]
+    for words, message in (
+        ([*fit, "--adapter-rank", "8"], "<diagnosis>"),
+        ([*fit, "--adapter-rank", "513"], "513"),
+        ([*fit, "--adapter-rank", "8", "--general-weight", "0"], "general_weight"),
+        ([*recover, "--adapter-rank", "8"], "<diagnosis>"),
+        ([*recover, "--adapter-rank", "8", "--dry-run"], "<diagnosis>"),
+        ([*recover, "--adapter-rank", "8", "--method", "camopd"], "camopd"),
+    ):
+        assert run_cli(*map(str, words)) == 2
+        assert message in capsys.readouterr().err.partition("adapter_rank: ")[2]
+    assert sorted(tmp_path.iterdir()) == before
+
+
+@pytest.mark.vllm
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", ["qwen3_untied", "smollm3_tied", "gemma4_shared", *LAYOUTS])
+def test_vllm_serves_the_adapter_as_peft_computes_it(tmp_path, name):
+    base = small_model(name, tmp_path, num_attention_heads=2, num_key_value_heads=1, head_dim=32)
+    directory = fit_adapter(fine_tuned(base, tmp_path / "model", size=0.5), base, 8).target
+    command = [sys.executable, "-c", SERVE, base, directory, json.dumps(IDS[0].tolist())]
+    environment = os.environ | vllm_environment(1, gpu=False)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    served = torch.tensor(json.loads(done.stdout.splitlines()[-1]))
+    expected, unadapted = (
+        logprobs(model)[:-1].gather(1, IDS[0, 1:, None])[:, 0]
+        for model in (with_peft(base, directory), read_model(base))
+    )
+    print((served - expected).norm(), (unadapted - expected).norm())
+    assert (served - expected).norm() < 0.1 * (unadapted - expected).norm()
