@@ -3,13 +3,13 @@
 In comments, H is the hidden size, and I and O are a linear layer's input and output features.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from megadistill.config.fit import FitConfig
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import projections
-from megadistill.fitting.scratch import ASSUMED_MEMORY, activation_limit
 from megadistill.planning.estimate import ENGINE_BYTES, GIB, forward_flops
 from megadistill.planning.hardware import CPU_SHARES, Hardware
 
@@ -151,23 +151,18 @@ def activation_bytes(spec: ModelSpec, tokens: float, *, gpu: bool) -> float:
     return ((2 if gpu else 4) * (2 * values + waiting) + 2 * ARGUMENT_BYTES) * tokens
 
 
-def scratch_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
-    """Estimate the scratch space of a node that has `tokens` tokens.
-
-    `limit` is its `activation_limit`. The default is that of a node with the `ASSUMED_MEMORY`.
-    """
-    if limit is None:
-        limit = activation_limit(max(1, gpus) * ASSUMED_MEMORY)
+def scratch_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float) -> float:
+    """Estimate the scratch space of a node, given its tokens and its `activation_limit`."""
     return max(0.0, activation_bytes(spec, tokens, gpu=gpus > 0) - limit)
 
 
-def scratch_seconds(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
+def scratch_seconds(spec: ModelSpec, tokens: float, gpus: int, limit: float) -> float:
     """Estimate the time that the scratch disk adds to a round, if none of its pages are cached."""
     spilled = scratch_bytes(spec, tokens, gpus, limit) / activation_bytes(spec, 1, gpu=gpus > 0)
     return (2 if gpus else 4) * _moved_values(spec) * spilled / SCRATCH_LINK
 
 
-def host_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float | None = None) -> float:
+def host_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float = math.inf) -> float:
     """Estimate the host memory of all ranks of a node, without the mapped files of the models."""
     kept = activation_bytes(spec, tokens, gpu=gpus > 0) - scratch_bytes(spec, tokens, gpus, limit)
     averaged = 2 * spec.vocab_size * spec.hidden_size * (1 if spec.tied_embeddings else 2)

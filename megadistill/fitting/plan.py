@@ -14,7 +14,6 @@ from megadistill.fitting.adapter_checks import adapter_problem
 from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.scratch import (
-    ASSUMED_MEMORY,
     LIMIT_VARIABLE,
     activation_limit,
     scratch_directory,
@@ -28,6 +27,8 @@ from megadistill.resolve import ADAPTER_CONFIG, local, resolve
 
 WIDTH = 38
 """The width of the column of labels."""
+ASSUMED_MEMORY = 32 * GIB
+"""The host memory for each GPU that is assumed if the plan is for another machine."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -22,8 +22,6 @@ LIMIT_VARIABLE = "MEGADISTILL_FIT_MEMORY_GIB"
 """The environment variable with the host memory for the activations of a node's ranks."""
 MEMORY_SHARE = 0.5
 """The fraction of a node's memory that they get by default."""
-ASSUMED_MEMORY = 32 * GIB
-"""The host memory for each GPU that an estimate assumes if it cannot know the node."""
 FALLBACK = Path("/var/tmp")
 """The scratch directory if the temporary one is in memory."""
 IN_MEMORY = ("tmpfs", "ramfs", "devtmpfs", "rootfs")

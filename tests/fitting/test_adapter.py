@@ -5,11 +5,12 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from types import SimpleNamespace
 
 import peft
 import pytest
 import torch
-from transformers import AutoTokenizer
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.fitting import adapter, rounds
 from megadistill.fitting.adapter import AdapterFit
@@ -20,8 +21,12 @@ from megadistill.fitting.least_squares import RIDGE
 from megadistill.fitting.low_rank import truncate
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher
+from megadistill.pipelines.recover import adapter as recover_adapter
 from megadistill.rollout.backend.vllm_arguments import vllm_environment
 from megadistill.verify.hugging_face import read_model
+from megadistill.verify.small_run import word_settings
+from tests.e2e.test_families import MODELS as FAMILY_MODELS
+from tests.e2e.test_families import make as make_family
 from tests.fitting.chat_models import SINGLE_PROMPTS
 from tests.fitting.dense import dense_fit
 from tests.fitting.models import (
@@ -41,17 +46,31 @@ IDS = torch.tensor([random_rows(DOMAIN_IDS, 1, seed=5)[0].token_ids])
 LAYOUTS = ["phi3_tied", "granite4", "qwen3_5", "gemma4"]
 """Fused projections, Gated DeltaNet, keys as values, and a multimodal wrapper (Qwen3.5)."""
 SERVE = """
-import json, sys
+import json, multiprocessing, pathlib, sys
+import vllm.v1.engine.core, vllm.v1.worker.cpu_worker
 from vllm import LLM, SamplingParams
 from vllm.lora.request import LoRARequest
-base, adapter, ids = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
-engine = LLM(base, enable_lora=True, max_lora_rank=8, skip_tokenizer_init=True, dtype="bfloat16",
-             enforce_eager=True, max_model_len=64, max_num_seqs=1, kv_cache_memory_bytes=1 << 26,
-             gpu_memory_utilization=0.01)
-sampling = SamplingParams(max_tokens=1, prompt_logprobs=0, detokenize=False)
-(output,) = engine.generate({"prompt_token_ids": ids}, sampling,
-                            lora_request=LoRARequest("fit", 1, adapter))
-print(json.dumps([row[token].logprob for row, token in zip(output.prompt_logprobs[1:], ids[1:])]))
+from megadistill.rollout.backend.vllm_wrappers import register_text_model
+
+def serve(directory, ids):
+    register_text_model(pathlib.Path(directory, "base"))
+    engine = LLM(f"{directory}/base", enable_lora=True, max_lora_rank=8, dtype="bfloat16",
+                 skip_tokenizer_init=True, language_model_only=True, enforce_eager=True,
+                 max_model_len=64, max_num_seqs=1, max_num_batched_tokens=64,
+                 enable_prefix_caching=False, kv_cache_memory_bytes=1 << 26,
+                 gpu_memory_utilization=0.01)
+    sampling = SamplingParams(max_tokens=1, prompt_logprobs=0, detokenize=False)
+    request = LoRARequest("fit", 1, f"{directory}/adapter")
+    (output,) = engine.generate({"prompt_token_ids": ids}, sampling, lora_request=request)
+    found = [row[token].logprob for row, token in zip(output.prompt_logprobs[1:], ids[1:])]
+    pathlib.Path(directory, "served.json").write_text(json.dumps(found))
+
+for directory in sys.argv[2:]:  # Forking saves the imports.
+    arguments = (directory, json.loads(sys.argv[1]))
+    process = multiprocessing.get_context("fork").Process(target=serve, args=arguments)
+    process.start()
+    process.join()
+    assert process.exitcode == 0, directory
 """
 
 
@@ -145,11 +164,22 @@ def test_a_failed_adapter_leaves_the_model_and_a_rerun_fits_only_the_adapter(
     (work,) = target.parent.glob(".fit.fit/*/round-1")
     results = compare(work, str(target), tmp_path, ranks=[4], count=6)
     assert all(0 < results["fitted-4"][f"{side}_kept"] < 1 for side in ("domain", "general"))
+    arguments = SimpleNamespace(
+        model=str(target),
+        base=str(chat.base),
+        rank=4,
+        rows=SimpleNamespace(outputs=[work]),
+        gpus=0,
+        adapter=tmp_path / "of-recover",
+        merged=tmp_path / "merged",
+    )
+    recover_adapter.fit_adapter(tmp_path, arguments)
     monkeypatch.setattr(rounds, "solve_model", None)
     assert run_cli(*words, "--adapter-rank", "4") == 0
     assert capsys.readouterr().out.split()[-2:] == [str(target), str(target / "adapter")]
     assert list(target.parent.iterdir()) == [target]
-    assert with_peft(chat.base, target / "adapter").peft_config["default"].r == 4
+    found = logprobs(with_peft(chat.base, target / "adapter"))
+    torch.testing.assert_close(logprobs(read_model(arguments.merged)), found, atol=1e-4, rtol=0)
     tokenizers = map(AutoTokenizer.from_pretrained, (target, target / "adapter"))
     assert len({tokenizer.chat_template for tokenizer in tokenizers}) == 1
 
@@ -184,19 +214,28 @@ def test_what_vllm_cannot_serve_is_rejected_before_any_work(chat, tmp_path, caps
 
 @pytest.mark.vllm
 @pytest.mark.extended
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", ["qwen3_untied", "smollm3_tied", "gemma4_shared", *LAYOUTS])
-def test_vllm_serves_the_adapter_as_peft_computes_it(tmp_path, name):
-    base = small_model(name, tmp_path, num_attention_heads=2, num_key_value_heads=1, head_dim=32)
-    directory = fit_adapter(fine_tuned(base, tmp_path / "model", size=0.5), base, 8).target
-    command = [sys.executable, "-c", SERVE, base, directory, json.dumps(IDS[0].tolist())]
+@pytest.mark.timeout(1800)
+def test_vllm_serves_the_adapters_as_peft_computes_them(tmp_path):
+    """SmolLM3 runs in vLLM's transformers backend, and the others each have their own layout."""
+    shape = {**word_settings(), "hidden_size": 128, "vocab_size": 320, "pad_token_id": 0}
+    shape |= {"num_hidden_layers": 2, "bos_token_id": 1, "eos_token_id": 2}
+    names = ["qwen3", "smollm3", "phi3", "granite4", "qwen3_5", "gemma4", "gemma4_unified"]
+    for name in names:
+        torch.manual_seed(0)
+        if name in FAMILY_MODELS:
+            model = make_family(name)
+        else:
+            model = AutoModelForCausalLM.from_config(AutoConfig.for_model(name, **shape))
+        model.save_pretrained(base := tmp_path / name / "base")
+        fit_adapter(fine_tuned(base, tmp_path / name / "model", size=0.5), base, 8)
+    command = [sys.executable, "-c", SERVE, json.dumps(IDS[0].tolist()), *names]
     environment = os.environ | vllm_environment(1, gpu=False)
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    served = torch.tensor(json.loads(done.stdout.splitlines()[-1]))
-    expected, unadapted = (
-        logprobs(model)[:-1].gather(1, IDS[0, 1:, None])[:, 0]
-        for model in (with_peft(base, directory), read_model(base))
-    )
-    print((served - expected).norm(), (unadapted - expected).norm())
-    assert (served - expected).norm() < 0.1 * (unadapted - expected).norm()
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True)
+    for name in names:
+        base = tmp_path / name / "base"
+        served = torch.tensor(json.loads((tmp_path / name / "served.json").read_text()))
+        expected, unadapted = (
+            logprobs(model)[:-1].gather(1, IDS[0, 1:, None])[:, 0]
+            for model in (with_peft(base, tmp_path / name / "adapter"), read_model(base))
+        )
+        assert (served - expected).norm() < 0.1 * (unadapted - expected).norm(), name

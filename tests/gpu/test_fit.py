@@ -9,6 +9,7 @@ import torch
 import torch.distributed as dist
 
 from megadistill.convert.merging import merge_linear
+from megadistill.convert.peft_files import merge_adapter
 from megadistill.fitting import chunks
 from megadistill.fitting.estimate import CHUNK_TOKENS
 from megadistill.fitting.mistakes import largest_divergences
@@ -106,13 +107,15 @@ def test_the_command_samples_and_fits_on_all_gpus(tmp_path):
         *chat.arguments(tmp_path / "out/fit"),
         "--rounds",
         "2",
+        "--adapter-rank",
+        "16",
         SINGLE_PROMPTS,
     ]
     with emulated_gpus(tmp_path / "gpus", 2):
         command = [sys.executable, "-m", "megadistill", *words]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert done.stdout == f"{tmp_path / 'out/fit'}\n"
+    assert done.stdout == f"{tmp_path / 'out/fit'}\n{tmp_path / 'out/fit/adapter'}\n"
     assert done.stderr.count("Round 2 of 2, on 2 ranks") == 1
     assert list((tmp_path / "out").iterdir()) == [tmp_path / "out/fit"]
     average = merge_linear([chat.specialist, chat.base], tmp_path / "average")
@@ -121,6 +124,9 @@ def test_the_command_samples_and_fits_on_all_gpus(tmp_path):
         divergence(chat.specialist, m, unseen) for m in (average, tmp_path / "out/fit")
     )
     assert after < before
+    adapted = merge_adapter(tmp_path / "out/fit/adapter", tmp_path / "adapted")
+    errors = [divergence(tmp_path / "out/fit", model, unseen) for model in (adapted, chat.base)]
+    assert errors[0] < errors[1]
     # Only a GPU, which computes in bf16, leaves fp32 weights that are bf16 numbers.
     weight = read_all(tmp_path / "out/fit")["model.layers.0.mlp.up_proj.weight"]
     assert torch.equal(weight, weight.bfloat16().float())
