@@ -105,10 +105,7 @@ def describe_plan(
     else:
         fitting += host
         sizes = {"memory, fitting": fitting, "memory, sampling": estimate.cpu_engine_bytes(spec)}
-    yield "\nMemory and disk, in GiB"
-    disks = {"scratch space": scratch, "disk, for 16-bit weights": disk}
-    for part, size in (sizes | disks).items():
-        yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
+    yield from _size_lines(sizes | {"scratch space": scratch, "disk, for 16-bit weights": disk})
     if tp > gpus:
         yield f"\nDoes not fit: sampling the answers takes {tp} of these GPUs."
     elif (peak := fitting if gpus else max(sizes.values())) > hardware.memory:
@@ -126,6 +123,12 @@ def _time_lines(seconds: dict[str, float], hourly_cost: float | None) -> Iterato
         yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
     if hourly_cost is not None:
         yield f"  {'cost':<{WIDTH}}{hourly_cost * total_s / 3600:>9.2f}"
+
+
+def _size_lines(sizes: dict[str, float]) -> Iterator[str]:
+    yield "\nMemory and disk, in GiB"
+    for part, size in sizes.items():
+        yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
 
 
 def _mismatches(config: FitConfig) -> Iterator[str]:
