@@ -43,7 +43,7 @@ from tests.test_cli import run_cli
 from tools.adapter_svd import compare, divergence, write_plain_svd
 
 IDS = torch.tensor([random_rows(DOMAIN_IDS, 1, seed=5)[0].token_ids])
-LAYOUTS = ["phi3_tied", "granite4", "qwen3_5", "gemma4"]
+LAYOUTS = ["phi3_tied", pytest.param("granite4", marks=pytest.mark.extended), "qwen3_5", "gemma4"]
 """Fused projections, Gated DeltaNet, keys as values, and a multimodal wrapper (Qwen3.5)."""
 SERVE = """
 import json, multiprocessing, pathlib, sys
@@ -92,7 +92,10 @@ def logprobs(model):
     return model(input_ids=IDS).logits[0].log_softmax(-1)
 
 
-@pytest.mark.parametrize(("name", "corrects_stream"), [("granite", True), ("olmo2_untied", False)])
+@pytest.mark.parametrize(
+    ("name", "corrects_stream"),
+    [("granite", True), pytest.param("olmo2_untied", False, marks=pytest.mark.extended)],
+)
 def test_the_adapter_that_peft_loads_matches_a_dense_float64_solve(tmp_path, name, corrects_stream):
     base = small_model(name, tmp_path)
     model = fine_tuned(base, tmp_path / "model")
