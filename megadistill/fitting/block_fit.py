@@ -22,6 +22,7 @@ from megadistill.fitting.chunks import Chunk
 from megadistill.fitting.experts import RoutedTokens, fit_experts
 from megadistill.fitting.least_squares import Inputs, Sums
 from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.store import load
 from megadistill.fitting.summary import Fallback
 
 OUTPUT_PROJECTIONS = ("o_proj", "out_proj", "down_proj", "output_linear")
@@ -75,6 +76,7 @@ class BlockFit:
                 f"{name}.{inner}"
                 for inner, module in sublayer.named_modules()
                 if isinstance(module, torch.nn.Linear) or inner == ROUTER
+                if self.is_solved(f"{name}.{inner}")
             ]
             last = [linear for linear in linears if linear.endswith(OUTPUT_PROJECTIONS)]
             self._fit_inputs(name, [linear for linear in linears if linear not in last])
@@ -83,9 +85,13 @@ class BlockFit:
                 self._fit_output(linear, None if has_experts else name)
             if has_experts:
                 self._fit_experts(f"{name}.experts", name)
-        if self.spec.layer_input_size:
+        if self.spec.layer_input_size and all(map(self.is_solved, LAYER_INPUT)):
             self._fit_inputs(LAYER_INPUT[0], LAYER_INPUT[:1])
             self._fit_output(LAYER_INPUT[1], None)
+
+    def is_solved(self, linear: str) -> bool:
+        """Return whether a linear layer is fitted, given its name in the block."""
+        return True
 
     def fitted_tensors(self) -> dict[str, Tensor]:
         """Return the fitted weights by their plain names. All other tensors remain the average."""
@@ -112,7 +118,7 @@ class BlockFit:
             bias_error_O = _bias(teacher, linears) - _bias(self.student, linears)
             weight_OI = torch.cat(_weights(teacher, linears))
             sums.add_teacher(weight_OI, inputs(teacher, batches), bias_error_O)
-        self._assign(linears, sums)
+        self.assign(linears, sums)
 
     def _fit_output(self, name: str, sublayer: str | None) -> None:
         """Fit a projection. `sublayer` names the sublayer whose whole output it computes."""
@@ -130,32 +136,35 @@ class BlockFit:
                 weights_N = batch.weights_N.to(self.ranks.device)
                 sums.add_errors(batch.select(inputs_BTI), errors_NH, weights_N)
                 if sublayer:
-                    finishing.append((batch, sublayer, inputs_BTI.cpu()))
-        self._assign([name], sums)
-        for batch, key, inputs_BTI in finishing:  # This saves running the sublayer again.
-            output_BTH = linear(inputs_BTI.to(self.ranks.device)).cpu()
+                    finishing.append((batch, sublayer, self.student.store.keep(inputs_BTI)))
+        self.assign([name], sums)
+        while finishing:  # This saves running the sublayer again.
+            batch, key, inputs = finishing.pop()
+            output = self.student.store.keep(linear(load(inputs, self.ranks.device)))
             is_pair = isinstance(batch.teacher.outputs[key], tuple)
-            batch.student.outputs[key] = (output_BTH, None) if is_pair else output_BTH
+            batch.student.outputs[key] = (output, None) if is_pair else output
 
     def _drift(self, batch: ChunkStates) -> Tensor | None:
         """Return what the next sublayer must add to cancel the error of the residual stream."""
         if self.spec.norms != "before":
             return None
 
-        def difference(teacher: Tensor, student: Tensor) -> Tensor:
-            teacher_NH = batch.select_teacher(teacher.to(self.ranks.device))
-            return teacher_NH.float() - batch.select(student.to(self.ranks.device)).float()
+        def difference(teacher: object, student: object) -> Tensor:
+            teacher_BTH, student_BTH = map(
+                first_tensor, load((teacher, student), self.ranks.device)
+            )
+            return batch.select_teacher(teacher_BTH).float() - batch.select(student_BTH).float()
 
-        drift_NH = difference(batch.teacher.hidden_BTH, batch.student.hidden_BTH)
+        drift_NH = difference(batch.teacher.hidden, batch.student.hidden)
         drift_NH /= self.spec.residual_scale
         for name, output in batch.student.outputs.items():
-            drift_NH += difference(first_tensor(batch.teacher.outputs[name]), first_tensor(output))
+            drift_NH += difference(batch.teacher.outputs[name], output)
         return drift_NH
 
     def _fit_experts(self, name: str, sublayer: str) -> None:
         routed = []
         for teacher, batches in self.teachers:
-            tokens = RoutedTokens(teacher.module.get_submodule(name))
+            tokens = RoutedTokens(teacher.module.get_submodule(name), teacher.store)
             for batch in batches:
                 inputs, chosen, gates = map(
                     batch.select, self.student.inputs_of(name, batch.student)
@@ -169,7 +178,8 @@ class BlockFit:
         )
         self._fitted.append(name)
 
-    def _assign(self, linears: Sequence[str], sums: Sums) -> None:
+    def assign(self, linears: Sequence[str], sums: Sums) -> None:
+        """Solve the stacked weights of these layers, and put them in the student's block."""
         solution = sums.solve(self.ranks, self.stored_dtype, is_inexact=self.is_inexact)
         weights = _weights(self.student, linears)
         parts = torch.split(solution.weight_OI, [len(weight) for weight in weights])
