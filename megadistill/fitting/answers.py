@@ -1,19 +1,26 @@
 """The shards in which each model of a fit answers its prompts that have no answer."""
 
 import json
-from collections.abc import Sequence
-from dataclasses import replace
+import statistics
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing
+from dataclasses import astuple, dataclass, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from megadistill.config.inference import EngineConfig, ServedConfig
+from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import GROUP_SPARE_TOKENS, Calibration, CalibrationRows
+from megadistill.fitting.decisions import thought_bounds, with_decisions
 from megadistill.fitting.rows import TokenRow
-from megadistill.inference.engine import start_batch_engine
+from megadistill.fitting.sizes import wordy_tokens
+from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.staging import ShardMaker
+from megadistill.inference.thoughts import OPENING_TOKENS
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -23,6 +30,10 @@ RESULT = "answers.json"
 TEMPERATURE = 0.8
 MIN_PART = 32
 """The fewest prompts for which it pays to start another engine."""
+MAX_WAVES = 4
+"""The most waves in which pools are answered. Each lasts as long as its longest answer."""
+EMPTY_THOUGHT = 8
+"""The most tokens of a thought that has only markers and blanks."""
 
 
 class AnswerArguments(ShardArguments):
@@ -36,6 +47,18 @@ class AnswerArguments(ShardArguments):
     gpu: Runtime[bool]
 
 
+@dataclass(frozen=True, slots=True)
+class ProbedAnswer:
+    """The length of an answer, and of the thought with which it begins."""
+
+    tokens: int
+    thought_tokens: int
+
+    @property
+    def thinks(self) -> bool:
+        return self.thought_tokens > EMPTY_THOUGHT
+
+
 def answer_shards(
     file: Path, engine: EngineConfig, *, engines: int, gpu: bool, bf16: bool | None = None
 ) -> list[Shard[Any]]:
@@ -43,13 +66,33 @@ def answer_shards(
 
     By default, they sample in bf16 on GPUs and in fp32 on CPUs.
     """
+    return _shards(answer, file, engine, engines=engines, gpu=gpu, bf16=bf16)
+
+
+def probe_shards(file: Path, engine: EngineConfig, *, gpu: bool) -> list[Shard[Any]]:
+    """Create one shard for each model of the probes in `file`."""
+    return _shards(probe, file, engine, engines=1, gpu=gpu, bf16=None)
+
+
+def _shards(
+    function: Callable[[Path, AnswerArguments], None],
+    file: Path,
+    engine: EngineConfig,
+    *,
+    engines: int,
+    gpu: bool,
+    bf16: bool | None,
+) -> list[Shard[Any]]:
     calibration = Calibration.read(file)
     known = KnownFile.of(file)
     make = ShardMaker(gpu=gpu, threads=engine.threads)
-    asked = {n: teacher for n, teacher in enumerate(calibration.teachers) if teacher.unanswered}
+    asked = {n: one for n, one in enumerate(calibration.teachers) if one.unanswered or one.pools}
     shards = []
     for number, teacher in asked.items():
-        longest = max(row.for_teacher.prompt_length for row in _prompts(teacher))
+        pooled = [pool.rows[n] for pool in teacher.pools for n in pool.unanswered]
+        longest = max(
+            len(row.teacher_prompt) or row.prompt_length for row in _prompts(teacher) + pooled
+        )
         served = ServedConfig(
             path=teacher.path,
             precision="bf16" if (gpu if bf16 is None else bf16) else "fp32",
@@ -58,12 +101,13 @@ def answer_shards(
         )
         name = "base" if number == len(calibration.teachers) - 1 else f"specialist {number + 1}"
         model = ModelArgument.of(name, served)
-        parts = max(1, min(engines // len(asked), len(teacher.unanswered) // MIN_PART))
+        count = len(teacher.unanswered) + len(pooled)
+        parts = max(1, min(engines // len(asked), count // MIN_PART))
         for part in range(parts):
             arguments = AnswerArguments(
                 calibration=known, teacher=number, part=part, parts=parts, model=model, gpu=gpu
             )
-            shards.append(make(f"answers of {name}", answer, arguments, model.gpus))
+            shards.append(make(f"answers of {name}", function, arguments, model.gpus))
     return shards
 
 
@@ -71,31 +115,51 @@ def answer(directory: Path, arguments: AnswerArguments) -> None:
     """Sample the answers, and store their token IDs (shard function)."""
     calibration = Calibration.read(arguments.calibration.path)
     teacher = calibration.teachers[arguments.teacher]
-    rows = [row.for_teacher for row in _prompts(teacher)]
-    requests = [
-        BatchRequest(key=n, token_ids=rows[n].token_ids, seed=seed_for(calibration.seed, 0, str(n)))
-        for n in range(arguments.part, len(rows), arguments.parts)
-    ]
-    engine = start_batch_engine(EngineSettings.of(arguments.model.served, gpu=arguments.gpu))
-    num_whole = sum(request.key < len(teacher.unanswered) for request in requests)
-    answers = []
-    for some, max_tokens in (
-        (requests[:num_whole], calibration.answer_tokens),
-        (requests[num_whole:], min(GROUP_SPARE_TOKENS, calibration.answer_tokens)),
-    ):
-        if some:
-            sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=max_tokens)
-            answers += [(one.key, list(one.token_ids)) for one in engine.generate(some, sampling)]
-    engine.close()
-    write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "answers": answers}))
+    rows = list(enumerate(_prompts(teacher)))[arguments.part :: arguments.parts]
+    whole = {key: row for key, row in rows if key < len(teacher.unanswered)}
+    spare = dict(rows[len(whole) :])
+    limit, seed = calibration.answer_tokens, calibration.seed
+    with closing(_start_engine(arguments)) as engine:
+        answers = _sample(engine, whole, limit, seed)
+        answers |= _sample(engine, spare, min(GROUP_SPARE_TOKENS, limit), seed)
+        pooled = _answer_pools(engine, calibration, arguments) if teacher.pools else []
+    result = {"teacher": arguments.teacher, "answers": list(answers.items()), "pooled": pooled}
+    write_atomic(directory / RESULT, json.dumps(result))
+
+
+def _answer_pools(
+    engine: BatchEngine, calibration: Calibration, arguments: AnswerArguments
+) -> list[tuple[int, int, Sequence[int], Sequence[int]]]:
+    """Fill a shard's part of the pools. List each answer's pool, row, tokens and decisions."""
+    pools = calibration.teachers[arguments.teacher].pools
+    tokenizer = load_tokenizer(calibration.teachers[0].path)
+    limit = calibration.answer_tokens
+    answered: list[dict[int, TokenRow]] = [{} for _ in pools]
+    results: list[tuple[int, int, Sequence[int], Sequence[int]]] = []
+    for _ in range(MAX_WAVES):
+        wave = {
+            number * len(pools) + index: pool.rows[number]
+            for index, pool in enumerate(pools)
+            for number in pool.next_wave(answered[index], limit, arguments.part, arguments.parts)
+        }
+        for key, token_ids in sorted(_sample(engine, wave, limit, calibration.seed).items()):
+            number, index = divmod(key, len(pools))
+            row = answered[index][number] = with_decisions(tokenizer, wave[key], token_ids)
+            results.append((index, number, token_ids, row.decisions))
+    return results
 
 
 def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibration:
     """Move the unanswered prompts to the rows, given the outputs of the finished shards."""
     answers: dict[tuple[int, int], list[int]] = {}
+    pooled: dict[tuple[int, int], dict[int, TokenRow]] = defaultdict(dict)
     for output in outputs:
-        stored = json.loads((output / RESULT).read_text(encoding="utf-8"))
-        answers |= {(stored["teacher"], key): ids for key, ids in stored["answers"]}
+        stored = _read(output)
+        number = stored["teacher"]
+        answers |= {(number, key): ids for key, ids in stored["answers"]}
+        for index, key, ids, decisions in stored.get("pooled", ()):
+            prompt = calibration.teachers[number].pools[index].rows[key]
+            pooled[number, index][key] = prompt.with_answer(ids, decisions)
     teachers = []
     for number, teacher in enumerate(calibration.teachers):
         prompts = enumerate(_prompts(teacher))
@@ -105,10 +169,74 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
             replace(group, rows=tuple(islice(answered, len(group.rows))))
             for group in teacher.groups
         )
-        teachers.append(replace(teacher, rows=rows, unanswered=(), groups=groups))
+        complete = replace(teacher, rows=rows, unanswered=(), groups=groups, pools=())
+        for index, pool in enumerate(teacher.pools):
+            complete = complete.with_pool(pool, pooled[number, index])
+        teachers.append(complete)
     return replace(calibration, teachers=tuple(teachers))
 
 
+def probe(directory: Path, arguments: AnswerArguments) -> None:
+    """Store the lengths of a few answers, which go on only if they reason (shard function)."""
+    probes = Calibration.read(arguments.calibration.path)
+    teacher = probes.teachers[arguments.teacher]
+    tokenizer = load_tokenizer(probes.teachers[0].path)
+    rows = teacher.unanswered
+    wordy = wordy_limit(teacher)
+    can_be_wordy = 0 < wordy < probes.answer_tokens
+    first_tokens = wordy + 1 if can_be_wordy else min(OPENING_TOKENS, probes.answer_tokens)
+
+    def measured(engine: BatchEngine, keys: Iterable[int], limit: int) -> dict[int, ProbedAnswer]:
+        answers = {}
+        for key, ids in _sample(engine, {n: rows[n] for n in keys}, limit, probes.seed).items():
+            bounds = thought_bounds(tokenizer, rows[key].token_ids, ids)
+            answers[key] = ProbedAnswer(len(ids), (*bounds, len(ids))[1] if bounds else 0)
+        return answers
+
+    with closing(_start_engine(arguments)) as engine:
+        answers = measured(engine, range(len(rows)), first_tokens)
+        truncated = [key for key, one in answers.items() if one.tokens == first_tokens]
+        is_wordy = can_be_wordy and 2 * len(truncated) >= len(rows)
+        reasoning = [key for key in sorted(truncated) if is_wordy or answers[key].thinks]
+        answers |= measured(engine, reasoning, probes.answer_tokens)
+    lengths = [astuple(answers[key]) for key in sorted(answers)]
+    write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "lengths": lengths}))
+
+
+def read_probes(outputs: Sequence[Path]) -> dict[int, list[ProbedAnswer]]:
+    """Return the lengths of each model's answers, by its index, from finished `probe` shards."""
+    stored = map(_read, outputs)
+    return {one["teacher"]: [ProbedAnswer(*pair) for pair in one["lengths"]] for one in stored}
+
+
+def wordy_limit(teacher: CalibrationRows) -> int:
+    """Return the length beyond which answers are unlike a probe's references, or 0 without any."""
+    lengths = [len(row.token_ids) - row.prompt_length + 1 for row in teacher.rows]
+    return wordy_tokens(statistics.fmean(lengths)) if lengths else 0
+
+
+def _start_engine(arguments: AnswerArguments) -> BatchEngine:
+    return start_batch_engine(EngineSettings.of(arguments.model.served, gpu=arguments.gpu))
+
+
+def _sample(
+    engine: BatchEngine, rows: Mapping[int, TokenRow], max_tokens: int, seed: int
+) -> dict[int, list[int]]:
+    """Sample one answer to each row, with a seed that follows from its key."""
+    if not rows:
+        return {}
+    requests = [
+        BatchRequest(key=key, token_ids=row.for_teacher.token_ids, seed=seed_for(seed, 0, str(key)))
+        for key, row in rows.items()
+    ]
+    sampling = SamplingParams(temperature=TEMPERATURE, max_tokens=max_tokens)
+    return {one.key: list(one.token_ids) for one in engine.generate(requests, sampling)}
+
+
+def _read(output: Path) -> Any:
+    return json.loads((output / RESULT).read_text(encoding="utf-8"))
+
+
 def _prompts(teacher: CalibrationRows) -> list[TokenRow]:
-    """List the rows that a model answers, in the order of their keys."""
+    """List the rows outside pools that a model answers, in the order of their keys."""
     return [*teacher.unanswered, *(row for group in teacher.groups for row in group.rows)]

@@ -2,22 +2,28 @@
 
 Coverage decides the result: the fitted model acts like the base model only on the kinds of prompts
 that it was fitted on. Prompts are cheaper than answers, so some general rows are prompts alone.
+
+Short answers on CPUs are budgeted by an expected length. On GPUs, and for models that reason, the
+rows go into pools, which are filled by the lengths of the sampled answers.
 """
 
 import heapq
 import logging
+import math
+import statistics
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial, reduce
 from itertools import chain, cycle, islice, tee, zip_longest
 from pathlib import Path
+from typing import Annotated, Self
 
-from pydantic import TypeAdapter
+from pydantic import Field, TypeAdapter
 
 from megadistill.config.data import DataConfig, FileSource, PoolConfig, Source
 from megadistill.config.fit import FitConfig, SpecialistConfig
-from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.convert.families import read_spec
 from megadistill.data.examples import Settings, TrainingExample, read_examples
 from megadistill.data.records import Record
 from megadistill.data.sources import read_pool
@@ -25,7 +31,21 @@ from megadistill.data.split import stable_hash
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.template import template_of
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.fitting.rows import TokenCounter, TokenRow, num_distinct_tokens, take_tokens
+from megadistill.fitting.decisions import with_decisions
+from megadistill.fitting.estimate import ADDED_SHARE
+from megadistill.fitting.pools import Pool
+from megadistill.fitting.rows import (
+    OMITTED_IF_EMPTY,
+    Packing,
+    TokenCounter,
+    TokenRow,
+    count_tokens,
+    num_distinct_tokens,
+    take_tokens,
+)
+from megadistill.fitting.sizes import ANSWER_TOKENS as ANSWER_TOKENS
+from megadistill.fitting.sizes import WORDY_MARGIN
+from megadistill.fitting.sizes import default_tokens as default_tokens
 from megadistill.inference.call_format import with_written_calls
 from megadistill.prepare.contexts import Contexts, PairedRow
 from megadistill.resolve import resolve
@@ -35,11 +55,17 @@ from megadistill.support.json_files import read_as
 log = logging.getLogger(__name__)
 
 PACKAGED_PROMPTS = "packaged:calibration_prompts"
-TOKENS_PER_INPUT = 10
-MIN_TOKENS = 12_000
-ANSWER_TOKENS = {False: 128, True: 1024}
 PROMPT_TOKENS = {False: 2048, True: 8192}
-"""The length limits of answers and prompts, by whether the fit runs on GPUs."""
+"""The length limit of prompts, by whether the fit runs on GPUs."""
+PROBE_ROWS = {False: 12, True: 32}
+PROBE_TOKENS = {False: 1152, True: 8192}
+"""The number of prompts on which a model's lengths are measured, and the limit of its answers."""
+SHORTEST_FILL = 1 / 16
+"""A pool has enough prompts for answers that use only this fraction of their limit."""
+FREE_REPEATS = 4
+"""The multiple of the budget that chunks may hold without pools. A row repeats its context and any
+short system prompt if it cannot share a sequence, and so small a fit needs those rows.
+"""
 ANSWERED_SHARE = 0.6
 """The part of the general tokens that goes to rows with answers."""
 SAMPLED_FILL = 0.8
@@ -90,6 +116,16 @@ class CalibrationRows:
     """Rows on which a fitted model can be checked, to find those that it gets wrong."""
     groups: tuple[SpareGroup, ...] = ()
     """The spare rows of each `PromptGroup`. They get their answers along with `unanswered`."""
+    pools: Annotated[tuple[Pool, ...], OMITTED_IF_EMPTY] = ()
+    """Prompts that join the rows and the spare rows once the model has answered enough of them."""
+
+    def with_pool(self, pool: Pool, answered: Mapping[int, TokenRow]) -> Self:
+        """Add the rows and the spare rows of a pool, given its answered rows by index."""
+        rows, spare = pool.divide(answered)
+        if pool.is_group:
+            group = SpareGroup(rows=spare, tokens=pool.tokens)
+            return replace(self, rows=self.rows + rows, groups=(*self.groups, group))
+        return replace(self, rows=self.rows + rows, spare=self.spare + spare)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +138,10 @@ class Calibration:
     """The number of tokens that each model's rows were chosen to fill."""
     answer_tokens: int
     seed: int
+    packing: Annotated[Packing | None, OMITTED_IF_EMPTY] = None
+    """How the tokens are counted. Version 0.4 counted every shared prefix once."""
+    checked_share: Annotated[float, Field(exclude_if=lambda share: share == 1)] = 1.0
+    """The spare tokens that a round checks, as a fraction of the first round's."""
 
     def write(self, file: Path) -> None:
         write_atomic(file, TypeAdapter(Calibration).dump_json(self).decode())
@@ -114,46 +154,46 @@ class Calibration:
         return calibration
 
 
-def default_tokens(spec: ModelSpec) -> int:
-    """Return enough tokens per model to determine the layer with the most inputs."""
-    widest = max(max(layer.ffn_size, layer.hidden_size) for layer in spec.layer_specs)
-    if spec.mixture is not None:  # An expert receives only its share of the tokens.
-        widest = max(widest, spec.hidden_size * spec.mixture.num_experts // spec.mixture.top_k)
-    return max(MIN_TOKENS, TOKENS_PER_INPUT * widest)
-
-
 def choose_rows(
-    config: FitConfig, groups: Sequence[PromptGroup] = (), *, keep_thinking: bool = False
+    config: FitConfig,
+    groups: Sequence[PromptGroup] = (),
+    *,
+    keep_thinking: bool = False,
+    in_pools: bool = False,
+    is_legacy: bool = False,
 ) -> Calibration:
     """Read and tokenize the rows of a fit. Raises `ValueError` if a file has no usable row.
 
-    `keep_thinking` says that the specialists were trained with `data.keep_thinking`.
+    `keep_thinking` says that the specialists were trained with `data.keep_thinking`, and
+    `is_legacy` that version 0.4 planned the fit.
     """
-    chooser = _Chooser(config, keep_thinking=keep_thinking)
-    domains = [
-        sample_records(specialist.domain, f"specialists[{number}].domain", config.seed)
-        for number, specialist in enumerate(config.specialists)
-    ]
-    tokenizer = chooser.template.tokenizer
-    domains = [[with_written_calls(one, tokenizer) for one in records] for records in domains]
+    kind = _PoolChooser if in_pools else _FixedChooser
+    chooser = kind(config, keep_thinking=keep_thinking, is_legacy=is_legacy)
+    domains = chooser.domains()
     contexts = Contexts(
         domain=_alternated(*domains),
         ignored=chooser.template.ignored,
         system_prompts=config.system_prompts,
         seed=config.seed,
     )
-    place = contexts.domain_rows if config.contexts else _as_they_are
+
+    def placed(place: _Placement, records: Sequence[Record]) -> _Requests:
+        if not config.contexts:
+            return _Requests(_as_they_are(records))
+        seeds = range(config.seed + 1, config.seed + config.rounds)
+        again = (row for seed in seeds for row in place(replace(contexts, seed=seed), records))
+        return _Requests(place(contexts, records), again)
+
     teachers = [
-        chooser.domain(specialist, place(records))
+        chooser.domain(specialist, placed(Contexts.domain_rows, records))
         for specialist, records in zip(config.specialists, domains, strict=True)
     ]
     if config.general_weight > 0:
         records = general_records(config.general, config.seed)
-        if config.contexts:
-            general = contexts.general_rows(records)
-        else:
-            general = _as_they_are(_with_system_prompts(config, records, chain(*domains)))
-        teachers.append(reduce(chooser.with_group, groups, chooser.general(general)))
+        if not config.contexts:
+            records = _with_system_prompts(config, records, chain(*domains))
+        general = chooser.general(placed(Contexts.general_rows, records))
+        teachers.append(reduce(chooser.with_group, groups, general))
     else:
         teachers.append(CalibrationRows(path=config.base, rows=()))
     return Calibration(
@@ -161,7 +201,46 @@ def choose_rows(
         tokens=chooser.tokens,
         answer_tokens=chooser.answer_tokens,
         seed=config.seed,
+        packing=chooser.packing,
+        checked_share=ADDED_SHARE if in_pools else 1.0,
     )
+
+
+def choose_probes(config: FitConfig) -> Calibration:
+    """Choose a few prompts for each model to answer, and keep their references as its rows.
+
+    There are no prompts if `answer_tokens` is too small to show any reasoning. Raises `ValueError`
+    if a file has no usable row.
+    """
+    gpu = config.gpus > 0
+    limit = config.answer_tokens or PROBE_TOKENS[gpu]
+    chooser = _Chooser(config.model_copy(update={"answer_tokens": limit}))
+    teachers = [
+        chooser.probe(specialist.path, _name(specialist.domain), records, PROBE_ROWS[gpu])
+        for specialist, records in zip(config.specialists, chooser.domains(), strict=True)
+    ]
+    if config.general_weight > 0:
+        records = general_records(config.general, config.seed)
+        base = chooser.probe(config.base, "the general prompts", records, PROBE_ROWS[gpu])
+        teachers.append(replace(base, rows=()))
+    else:
+        teachers.append(CalibrationRows(path=config.base, rows=()))
+    if limit <= WORDY_MARGIN:
+        teachers = [replace(teacher, unanswered=()) for teacher in teachers]
+    return Calibration(
+        teachers=tuple(teachers), tokens=0, answer_tokens=chooser.answer_tokens, seed=config.seed
+    )
+
+
+_Placement = Callable[[Contexts, Iterable[Record]], Iterator[PairedRow]]
+
+
+@dataclass(frozen=True, slots=True)
+class _Requests:
+    """The requests of one model in their contexts, and the same ones in other contexts."""
+
+    first: Iterable[PairedRow]
+    again: Iterable[PairedRow] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,27 +257,42 @@ class _Example:
     def without_answer(self) -> "_Example":
         return replace(self, student=replace(self.student, answered_ids=None))
 
-    def row(self, answer_tokens: int) -> TokenRow:
-        """Return the prompt with the start of its answer."""
+    @property
+    def has_answer(self) -> bool:
+        return self.student.answered_ids is not None
+
+    def parts(self, answer_tokens: int) -> tuple[TokenRow, list[int]]:
+        """Return the prompt, and the start of its answer."""
         own, other = self.student, self.teacher
         if own.answered_ids is None or other.answered_ids is None:
-            return self.prompt
+            return self.prompt, []
         token_ids = own.answered_ids.tolist()
         start = own.spans[0].start
         row = _row(token_ids[:start], other.answered_ids[: other.spans[0].start].tolist())
-        return row.with_answer(token_ids[start : start + answer_tokens])
+        return row, token_ids[start : start + answer_tokens]
+
+    def row(self, answer_tokens: int) -> TokenRow:
+        """Return the prompt with the start of its answer."""
+        prompt, answer = self.parts(answer_tokens)
+        return prompt.with_answer(answer)
 
 
 class _Chooser:
-    """Tokenizes records, and divides them by the token budget."""
+    """Reads and tokenizes records."""
 
-    def __init__(self, config: FitConfig, *, keep_thinking: bool) -> None:
+    free_repeats = 1
+
+    def __init__(
+        self, config: FitConfig, *, keep_thinking: bool = False, is_legacy: bool = False
+    ) -> None:
         first = config.specialists[0].path
         spec = read_spec(resolve("model", first))
         on_gpu = config.gpus > 0
         room = spec.max_positions // 2
-        self.tokens = config.tokens or default_tokens(spec)
+        self._needed_tokens = default_tokens(spec)
+        self.tokens = config.tokens or self._needed_tokens
         self.answer_tokens = min(config.answer_tokens or ANSWER_TOKENS[on_gpu], room - 1)
+        self.packing = None if is_legacy else Packing.of(spec, self.free_repeats)
         self._config = config
         self.template = template_of(load_tokenizer(first))
         data = DataConfig(
@@ -210,11 +304,183 @@ class _Chooser:
         )
         self._settings = Settings(data=data, turns="last", needs_answers=False, max_answered=2**20)
 
-    def domain(self, specialist: SpecialistConfig, records: Iterator[PairedRow]) -> CalibrationRows:
-        """Fill the budget with rows of a domain."""
-        path, source = specialist.path, specialist.domain
+    def domains(self) -> list[list[Record]]:
+        """Read a sample of each specialist's records."""
+        config = self._config
+        domains = [
+            sample_records(specialist.domain, f"specialists[{number}].domain", config.seed)
+            for number, specialist in enumerate(config.specialists)
+        ]
+        tokenizer = self.template.tokenizer
+        return [[with_written_calls(one, tokenizer) for one in records] for records in domains]
+
+    def probe(self, path: str, name: str, records: Sequence[Record], count: int) -> CalibrationRows:
+        """Take the first `count` prompts, and their references."""
         dropped: Counter[str] = Counter()
-        examples = self._examples(records, dropped)
+        examples = list(islice(self._examples(_as_they_are(records), dropped, count), count))
+        if not examples:
+            _report_dropped(name, dropped, has_rows=False)
+        return CalibrationRows(
+            path=path,
+            rows=tuple(one.row(self.answer_tokens) for one in examples if one.has_answer),
+            unanswered=tuple(one.prompt for one in examples),
+        )
+
+    def _examples(
+        self, rows: Iterable[PairedRow], dropped: Counter[str], batch: int = TOKENIZED_RECORDS
+    ) -> Iterator[_Example]:
+        read = partial(read_examples, template=self.template, settings=self._settings)
+        remaining = iter(rows)
+        while some := list(islice(remaining, batch)):
+            students = list(read(row.student for row in some))
+            teachers = list(read(row.teacher for row in some))
+            for student, teacher in zip(students, teachers, strict=True):
+                dropped.update(teacher.dropped)
+                # A row that is unusable only in its context, such as a long one, goes without it.
+                yield from map(_Example, student.examples or teacher.examples, teacher.examples)
+
+    def _check_domain(
+        self, name: str, rows: Sequence[TokenRow], sampled_tokens: float, wanted: int
+    ) -> None:
+        """Warn if a domain's rows, with their `sampled_tokens`, have few of the `wanted` tokens."""
+        counter = count_tokens(rows, self.packing)
+        tokens = counter.distinct + sampled_tokens
+        # The solver sees no shortage, because it counts the general tokens too.
+        is_full = counter.total + sampled_tokens >= self.tokens
+        if is_full and tokens < min(wanted, counter.total / 2):
+            log.warning(
+                "%s: this model computes the prefix that the rows share, such as a system prompt, "
+                "again for each row. Only about %d of the %d calibration tokens are new, so the "
+                "fit may lose the domain. Shorten the prefix, or raise `tokens`.",
+                name,
+                tokens,
+                self.tokens,
+            )
+        elif tokens < SCANT_SHARE * wanted:
+            log.warning(
+                "%s: its %d usable row(s) fill only about %d of the %d calibration tokens, so the "
+                "fit may lose the domain on other prompts. Add rows, with or without answers.",
+                name,
+                len(rows),
+                tokens,
+                wanted,
+            )
+
+
+class _PoolChooser(_Chooser):
+    """Puts more rows into pools than the budget needs, unless their answers are short."""
+
+    def domain(self, specialist: SpecialistConfig, requests: _Requests) -> CalibrationRows:
+        """Make the pools of a domain, and divide those that need no answers."""
+        name = _name(specialist.domain)
+        first, again = self._candidates(
+            name, requests, self.tokens, samples=specialist.sample_answers
+        )
+        # The specialist answers these with thinking on, so that the fit covers both modes.
+        thinking = [
+            one.without_answer()
+            for one in first
+            if self._settings.data.keep_thinking and DIRECT in one.student.record.answer_fields
+        ]
+        thinking_tokens = sum(len(one.student.prompt_ids) + self.answer_tokens for one in thinking)
+        thinking_tokens = min(thinking_tokens, self.tokens // 2)
+        pools = [self._pool(first, again, self.tokens - thinking_tokens)]
+        if thinking:
+            pools.append(self._pool(thinking, [], thinking_tokens))
+        sampled = len(thinking) + sum(not one.has_answer for one in first)
+        rows = pools[0].rows[: pools[0].num_first]
+        wanted = min(self.tokens, self._needed_tokens)
+        self._check_domain(name, rows, sampled * self.answer_tokens / 4, wanted)
+        return reduce(_with_pool, pools, CalibrationRows(path=specialist.path, rows=()))
+
+    def general(self, requests: _Requests) -> CalibrationRows:
+        """Make the pool of the ordinary general rows."""
+        first, again = self._candidates("the general prompts", requests, self.tokens)
+        pool = self._pool(first, again, self.tokens, 1 - ANSWERED_SHARE)
+        return _with_pool(CalibrationRows(path=self._config.base, rows=()), pool)
+
+    def with_group(self, general: CalibrationRows, group: PromptGroup) -> CalibrationRows:
+        """Add a group's pool to the general ones."""
+        requests = _Requests(_as_they_are(read_pool(PoolConfig(sources=[group.source]), "general")))
+        name = "the added general prompts"
+        first, _ = self._candidates(name, requests, group.tokens, samples=True, may_be_empty=True)
+        if not first:
+            return general
+        # Leaving out the answer saves little after a long prompt, such as one with tools.
+        is_long = (
+            statistics.fmean(len(one.student.prompt_ids) for one in first) > self.answer_tokens
+        )
+        pool = self._pool(first, [], group.tokens, 0 if is_long else 1 - ANSWERED_SHARE)
+        return _with_pool(general, replace(pool, is_group=True))
+
+    @property
+    def _spare_share(self) -> float:
+        return (self._config.rounds - 1) * ADDED_SHARE
+
+    def _candidates(
+        self,
+        name: str,
+        requests: _Requests,
+        tokens: int,
+        *,
+        samples: bool = False,
+        may_be_empty: bool = False,
+    ) -> tuple[list[_Example], list[_Example]]:
+        """Take enough rows for all rounds. If they run out, spare ones get other contexts."""
+        dropped: Counter[str] = Counter()
+        counter = TokenCounter(self.packing)
+        first: list[_Example] = []
+        again: list[_Example] = []
+        sampled_tokens = 0.0
+        for example in self._examples(requests.first, dropped):
+            first.append(example.without_answer() if samples else example)
+            counter.add(first[-1].row(self.answer_tokens))
+            if not first[-1].has_answer:
+                sampled_tokens += SHORTEST_FILL * self.answer_tokens
+            is_full = counter.total + sampled_tokens >= (1 + self._spare_share) * tokens
+            if is_full and counter.total >= (1 - ANSWERED_SHARE) * tokens:  # For prompts alone.
+                break
+        else:
+            used = {one.student.prompt_ids.tobytes() for one in first}
+            others = self._examples(requests.again, Counter())
+            new = (one for one in others if one.student.prompt_ids.tobytes() not in used)
+            again = list(islice(new, math.ceil(self._spare_share * len(first))))
+        _report_dropped(name, dropped, has_rows=bool(first) or may_be_empty)
+        return first, [one.without_answer() if samples else one for one in again]
+
+    def _pool(
+        self,
+        first: Sequence[_Example],
+        again: Sequence[_Example],
+        tokens: int,
+        prompt_share: float = 0.0,
+    ) -> Pool:
+        assert self.packing is not None
+        examples = [*first, *again]
+        parts = (example.parts(self.answer_tokens) for example in examples)
+        tokenizer = self.template.tokenizer
+        rows = [with_decisions(tokenizer, row, answer) if answer else row for row, answer in parts]
+        return Pool(
+            rows=tuple(rows),
+            unanswered=tuple(n for n, one in enumerate(examples) if not one.has_answer),
+            shared=tuple(map(TokenCounter().add, rows)),
+            num_first=len(first),
+            tokens=tokens,
+            prompt_tokens=round(prompt_share * tokens),
+            spare_tokens=round(self._spare_share * tokens),
+            packing=self.packing,
+        )
+
+
+class _FixedChooser(_Chooser):
+    """Divides rows by the token budget, with an expected length for each missing answer."""
+
+    free_repeats = FREE_REPEATS
+
+    def domain(self, specialist: SpecialistConfig, requests: _Requests) -> CalibrationRows:
+        """Fill the budget with rows of a domain."""
+        dropped: Counter[str] = Counter()
+        examples = self._examples(requests.first, dropped)
         if specialist.sample_answers:
             examples = (one.without_answer() for one in examples)
         examples, ahead = tee(examples)
@@ -224,32 +490,22 @@ class _Chooser:
         expected = self.answer_tokens // (2 if specialist.sample_answers else 4)
         rows, unanswered = self._with_answers(examples, self.tokens - thinking_tokens, expected)
         unanswered += thinking
-        name = source.location.name if source.location else f"the {source.kind} source"
+        name = _name(specialist.domain)
         _report_dropped(name, dropped, has_rows=bool(rows or unanswered))
-        tokens = num_distinct_tokens(rows + unanswered) + expected * len(unanswered)
-        if tokens < SCANT_SHARE * self.tokens:
-            # The solver sees no shortage, because it counts the general tokens too.
-            log.warning(
-                "%s: its %d usable row(s) fill only about %d of the %d calibration tokens, so the "
-                "fit may lose the domain on other prompts. Add rows, with or without answers.",
-                name,
-                len(rows + unanswered),
-                tokens,
-                self.tokens,
-            )
+        self._check_domain(name, rows + unanswered, expected * len(unanswered), self.tokens)
         return CalibrationRows(
-            path=path, rows=rows, unanswered=unanswered, spare=self._spare(examples)
+            path=specialist.path, rows=rows, unanswered=unanswered, spare=self._spare(examples)
         )
 
-    def general(self, records: Iterator[PairedRow]) -> CalibrationRows:
+    def general(self, requests: _Requests) -> CalibrationRows:
         """Fill the budget with general rows: some with answers, and more without."""
         dropped: Counter[str] = Counter()
-        examples = self._examples(records, dropped)
+        examples = self._examples(requests.first, dropped)
         answered_tokens = round(ANSWERED_SHARE * self.tokens)
         expected = round(SAMPLED_FILL * self.answer_tokens)
         rows, unanswered = self._with_answers(examples, answered_tokens, expected)
         prompts = (example.prompt for example in examples)
-        rows += take_tokens(prompts, self.tokens - answered_tokens)
+        rows += take_tokens(prompts, self.tokens - answered_tokens, packing=self.packing)
         spare = self._spare(examples)
         _report_dropped("the general prompts", dropped, has_rows=bool(rows or unanswered))
         return CalibrationRows(
@@ -264,14 +520,16 @@ class _Chooser:
         expected = round(GROUP_FILL * self.answer_tokens)
         rows: list[TokenRow] = []
         unanswered: list[TokenRow] = []
-        counter = TokenCounter()
+        counter = TokenCounter(self.packing)
         tokens = 0
         while tokens < group.tokens and (row := next(prompts, None)) is not None:
             # Leaving out the answer saves little after a long prompt, such as one with tools.
             is_long = row.prompt_length > self.answer_tokens
             (unanswered if is_long or tokens < ANSWERED_SHARE * group.tokens else rows).append(row)
-            tokens = counter.add(row) + expected * len(unanswered)
-        spare = take_tokens(prompts, (self._config.rounds - 1) * group.tokens, GROUP_SPARE_TOKENS)
+            counter.add(row)
+            tokens = counter.total + expected * len(unanswered)
+        spare_tokens = (self._config.rounds - 1) * group.tokens
+        spare = take_tokens(prompts, spare_tokens, GROUP_SPARE_TOKENS, self.packing)
         _report_dropped("the added general prompts", dropped, has_rows=True)
         return replace(
             general,
@@ -300,27 +558,28 @@ class _Chooser:
         """Take rows up to `budget`. Return those with an answer, and those that need one."""
         rows: list[TokenRow] = []
         unanswered: list[TokenRow] = []
-        counter = TokenCounter()
+        counter = TokenCounter(self.packing)
         for example in examples:
             row = example.row(self.answer_tokens)
-            (unanswered if example.student.answered_ids is None else rows).append(row)
-            if counter.add(row) + sampled_tokens * len(unanswered) >= budget:
+            (rows if example.has_answer else unanswered).append(row)
+            counter.add(row)
+            if counter.total + sampled_tokens * len(unanswered) >= budget:
                 break
         return tuple(rows), tuple(unanswered)
 
     def _spare(self, examples: Iterator[_Example]) -> tuple[TokenRow, ...]:
         rows = (example.row(SPARE_ANSWER_TOKENS) for example in examples)
-        return take_tokens(rows, (self._config.rounds - 1) * self.tokens)
+        return take_tokens(rows, (self._config.rounds - 1) * self.tokens, packing=self.packing)
 
-    def _examples(self, rows: Iterator[PairedRow], dropped: Counter[str]) -> Iterator[_Example]:
-        read = partial(read_examples, template=self.template, settings=self._settings)
-        while some := list(islice(rows, TOKENIZED_RECORDS)):
-            students = list(read(row.student for row in some))
-            teachers = list(read(row.teacher for row in some))
-            for student, teacher in zip(students, teachers, strict=True):
-                dropped.update(teacher.dropped)
-                # A row that is unusable only in its context, such as a long one, goes without it.
-                yield from map(_Example, student.examples or teacher.examples, teacher.examples)
+
+def _with_pool(teacher: CalibrationRows, pool: Pool) -> CalibrationRows:
+    if pool.unanswered:
+        return replace(teacher, pools=(*teacher.pools, pool))
+    return teacher.with_pool(pool, {})
+
+
+def _name(source: Source) -> str:
+    return source.location.name if source.location else f"the {source.kind} source"
 
 
 def _as_they_are(records: Iterable[Record]) -> Iterator[PairedRow]:

@@ -10,14 +10,14 @@ import torch
 from torch import Tensor
 
 from megadistill.convert.model_spec import ModelSpec
-from megadistill.fitting.rows import TokenRow, shared_lengths
+from megadistill.fitting.rows import PACKED_TOKENS, PREFIX_FACTOR, Packing, TokenRow, shared_lengths
 
 FIRST_TOKEN_WEIGHT = 10.0
-"""The weight of the position that predicts an answer's first token, where a model decides what kind
-of answer to give. Every other token has the weight 1.
+"""The weight of the positions that predict an answer's first token and its other decisions, where a
+model chooses what kind of answer to give. Every other token has the weight 1.
 """
-PACKED_TOKENS = 256
-"""The length up to which a sequence takes more rows. Attention makes longer ones slower."""
+CHECKED_TOKENS = 32
+"""The tokens from each of those on which a fit is checked. Any long answer has some outlier."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class Chunk:
     """The tokens that count, as indices into the flattened sequences."""
     weights_N: Tensor
     answers: dict[int, list[int]]
-    """A row's index -> the tokens that predict its answer, as indices like `indices_N`."""
+    """A row's index -> the tokens on which its answer is checked, as indices like `indices_N`."""
     teacher: "Chunk | None" = None
     """The same rows with the teacher's prompts, if any differs. Its N tokens match these."""
 
@@ -50,7 +50,7 @@ class _Sequence:
     paths: list[list[int]] = field(default_factory=list)
     """For each row, the indices of its tokens."""
     answers: dict[int, list[int]] = field(default_factory=dict)
-    """A row's index -> the tokens that predict its answer, in the order of `paths`."""
+    """A row's index -> the tokens on which its answer is checked, in the order of `paths`."""
 
     def add(self, number: int, row: TokenRow, shared: int) -> None:
         """Append a row whose first `shared` tokens have been counted with the row before it."""
@@ -60,9 +60,13 @@ class _Sequence:
         self.token_ids += row.token_ids[new.start :]
         matched = row.teacher_positions()
         self.weights += [float(index >= shared and matched[index] is not None) for index in new]
-        self.weights[path[row.prompt_length - 1]] = FIRST_TOKEN_WEIGHT
         self.paths.append(path)
-        self.answers[number] = path[row.prompt_length - 1 :]
+        answer = path[row.prompt_length - 1 :]
+        checked: set[int] = set()
+        for offset in (0, *row.decisions):
+            self.weights[answer[offset]] = FIRST_TOKEN_WEIGHT
+            checked.update(answer[offset : offset + CHECKED_TOKENS])
+        self.answers[number] = sorted(checked)
 
 
 def make_chunks(rows: Sequence[TokenRow], spec: ModelSpec, chunk_tokens: int) -> list[Chunk]:
@@ -112,10 +116,7 @@ def _is_tree(sequence: _Sequence) -> bool:
 
 
 def _sequences(rows: Sequence[TokenRow], spec: ModelSpec) -> Iterator[_Sequence]:
-    # A tree's mask replaces the model's own, which would apply sliding windows. A recurrent layer
-    # takes no mask at all.
-    windows = [layer.window for layer in spec.attention if layer.window]
-    longest = 0 if spec.delta_net else min([spec.max_positions, *windows])
+    longest = Packing.of(spec).longest
     order = sorted(range(len(rows)), key=rows.__getitem__)
     fits = [max(len(row.token_ids), len(row.for_teacher.token_ids)) <= longest for row in rows]
     sequence = _Sequence()
@@ -123,7 +124,8 @@ def _sequences(rows: Sequence[TokenRow], spec: ModelSpec) -> Iterator[_Sequence]
         length = len(rows[number].token_ids)
         if sequence.paths and (
             not (fits[number] and fits[next(iter(sequence.answers))])
-            or len(sequence.token_ids) + length - shared > max(PACKED_TOKENS, 3 * shared)
+            or len(sequence.token_ids) + length - shared
+            > max(PACKED_TOKENS, PREFIX_FACTOR * shared)
         ):
             yield sequence
             sequence = _Sequence()

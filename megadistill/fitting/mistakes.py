@@ -7,6 +7,7 @@ Shape legend: R rows, N answer tokens, H hidden size, V vocabulary.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.shapes import EMBEDDING, HEAD
 from megadistill.convert.text_model import TextModelReader
 from megadistill.fitting.blockwise import BlockwiseModel
-from megadistill.fitting.calibration import CalibrationRows, SpareGroup
+from megadistill.fitting.calibration import Calibration, CalibrationRows, SpareGroup
 from megadistill.fitting.chunks import Chunk, make_chunks
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
@@ -30,15 +31,16 @@ HEAD_TOKENS = 256
 
 
 def with_wrong_rows(
-    teacher: CalibrationRows, model: Path, tokens: int, ranks: Ranks
+    teacher: CalibrationRows, model: Path, calibration: Calibration, ranks: Ranks
 ) -> tuple[CalibrationRows, int, int]:
-    """Check `model` on about `tokens` tokens of spare rows, and add the worst of these rows.
+    """Check `model` on one round's share of the spare rows, and add the worst of these rows.
 
     The same is done for each group, within its own budget. Also returns the number of rows that
     were checked, and of those that were wrong.
     """
-    groups = [SpareGroup(rows=teacher.spare, tokens=tokens), *teacher.groups]
-    samples = [take_tokens(iter(group.rows), group.tokens) for group in groups]
+    take = partial(take_tokens, packing=calibration.packing)
+    groups = [SpareGroup(rows=teacher.spare, tokens=calibration.tokens), *teacher.groups]
+    samples = [take(iter(one.rows), calibration.checked_share * one.tokens) for one in groups]
     checked = [row for sample in samples for row in sample]
     if not checked:
         return teacher, 0, 0
@@ -49,7 +51,7 @@ def with_wrong_rows(
     for group, sample in zip(groups, samples, strict=True):
         ranked = sorted(zip(islice(divergences, len(sample)), sample, strict=True), reverse=True)
         wrong = [row for divergence, row in ranked if divergence > WRONG_KL]
-        rows += take_tokens(iter(wrong), ADDED_SHARE * group.tokens)
+        rows += take(iter(wrong), ADDED_SHARE * group.tokens)
         num_wrong += len(wrong)
         left.append(replace(group, rows=group.rows[len(sample) :]))
     grown = replace(teacher, rows=rows, spare=left[0].rows, groups=tuple(left[1:]))
@@ -60,7 +62,7 @@ def with_wrong_rows(
 def largest_divergences(
     teacher: str, model: Path, rows: Sequence[TokenRow], ranks: Ranks
 ) -> list[float]:
-    """Return the largest KL(teacher || model) among the answer tokens of each row."""
+    """Return the largest KL(teacher || model) among the checked answer tokens of each row."""
     readers = [TextModelReader(teacher), TextModelReader(model)]
     spec = read_spec(model)
     chunks = ranks.share(make_chunks(rows, spec, CHUNK_TOKENS[ranks.device.type]))

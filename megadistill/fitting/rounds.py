@@ -1,19 +1,28 @@
 """One round of a fit: add the rows that the last round's model gets wrong, and solve the model."""
 
+import filecmp
 import logging
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from megadistill.convert.merging import weighted_mean, write_merged
 from megadistill.convert.model_card import Origin
+from megadistill.convert.model_set import ModelSet
 from megadistill.fitting.calibration import Calibration
 from megadistill.fitting.mistakes import with_wrong_rows
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, num_distinct_tokens
 from megadistill.fitting.solver import drop_saved_blocks, solve_model
-from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
+from megadistill.fitting.summary import (
+    SUMMARY_FILE,
+    Fallback,
+    FitSummary,
+    TeacherSummary,
+    fallback_sentences,
+)
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.support.progress import ShardProgress
@@ -53,6 +62,9 @@ class Round:
     """The rows so far, all with their answers."""
     previous: Path | None
     """The model whose mistakes are added to the rows first, if there is one."""
+    previous_fallbacks: Mapping[Fallback, int] = field(default_factory=dict)
+    copies_previous: bool = True
+    """Whether a round that adds no row copies that model to `target`, or only names it."""
     general_weight: float
     target: Path
     work: Path
@@ -86,9 +98,17 @@ class Round:
             relation="merge",
             tables={"Calibration": [("Model", "Rows", "Tokens"), *table]},
         )
-        fallbacks = solve_model(teachers, self.target, origin, ranks, self.work, self.on_block)
+        model, fallbacks = self.target, self.previous_fallbacks
+        if self.previous is None or any(one.wrong for one in rows.teachers):
+            fallbacks = solve_model(teachers, model, origin, ranks, self.work, self.on_block)
+        elif ranks.is_first:
+            log.info("No row is added, so the model of the last round is kept.")
+            if self.copies_previous:
+                _copy_model(self.previous, model, origin, fallbacks)
+            else:
+                model = self.previous
         if ranks.is_first:
-            summary = FitSummary(model=self.target, teachers=rows.teachers, fallbacks=fallbacks)
+            summary = FitSummary(model=model, teachers=rows.teachers, fallbacks=dict(fallbacks))
             text = TypeAdapter(FitSummary).dump_json(summary).decode()
             write_atomic(self.work / SUMMARY_FILE, text)
 
@@ -103,8 +123,9 @@ class Round:
         for teacher in self.calibration.teachers:
             checked = wrong = 0
             if self.previous is not None:
-                tokens = self.calibration.tokens
-                teacher, checked, wrong = with_wrong_rows(teacher, self.previous, tokens, ranks)
+                teacher, checked, wrong = with_wrong_rows(
+                    teacher, self.previous, self.calibration, ranks
+                )
             if checked and ranks.is_first:
                 log.info(
                     "%s: the last fit differs on %d of %d new rows.", teacher.path, wrong, checked
@@ -125,3 +146,14 @@ class Round:
             self.work.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_atomic(file, TypeAdapter(RoundRows).dump_json(rows).decode())
         return rows
+
+
+def _copy_model(
+    model: Path, target: Path, origin: Origin, fallbacks: Mapping[Fallback, int]
+) -> None:
+    """Write a model again with another card, unless a fit that was killed has done so."""
+    names = [file.name for file in model.glob("*.safetensors")]
+    equal, _, _ = filecmp.cmpfiles(model, target, names, shallow=False)
+    if equal != names:
+        notes = {"Fallbacks": fallback_sentences(fallbacks)} if fallbacks else {}
+        write_merged(ModelSet([model]), target, replace(origin, notes=notes), weighted_mean([1.0]))

@@ -68,14 +68,22 @@ class FitSearch:
     def second_round(
         self, *, only_for_domain: bool = False
     ) -> Generator[Phase, None, dict[str, Model]]:
-        """Add the rows that the first fit gets wrong and fit again, if there is time."""
+        """Add the rows that the first fit gets wrong and fit again, if there is time.
+
+        There is no new model if no row is wrong.
+        """
         stage = self.fits.round_stage("fit-2", self.stages["fit-1"], adds_mistakes=True)
         step = SECOND_FIT.taking(self.fits.round_s(2))
         is_needless = only_for_domain and not self._is_wanted(stage)
         if is_needless or not self._is_due(step, stage):
             return {}
         self._latest = stage.name if only_for_domain else ""
-        return (yield from self._fit(step, stage, "round 2"))
+        models = yield from self._fit(step, stage, "round 2")
+        if summary_of(stage).model == summary_of(self.stages["fit-1"]).model:
+            del self.stages[stage.name]
+            self._latest = ""
+            return {}
+        return models
 
     def lower_weight(self, validation: Step) -> Generator[Phase, None, None]:
         """Trade general ability for the domain and validate, until a fit keeps enough of it."""

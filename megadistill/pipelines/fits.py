@@ -1,6 +1,7 @@
 """The stages in which a pipeline fits a specialist and its base model."""
 
 import math
+import statistics
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -12,13 +13,11 @@ from megadistill.convert.families import read_spec
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.fitting.answers import answer_shards, with_answers
 from megadistill.fitting.calibration import (
-    ANSWER_TOKENS,
     ANSWERED_SHARE,
     GROUP_FILL,
     SAMPLED_FILL,
     Calibration,
     choose_rows,
-    default_tokens,
 )
 from megadistill.fitting.estimate import (
     ADDED_SHARE,
@@ -27,6 +26,15 @@ from megadistill.fitting.estimate import (
     device_bytes,
     fit_seconds,
     host_bytes,
+)
+from megadistill.fitting.rows import count_tokens
+from megadistill.fitting.sizes import (
+    ANSWER_TOKENS,
+    USUAL_ANSWER,
+    USUAL_PROMPT,
+    default_tokens,
+    gpu_tokens,
+    thought_factor,
 )
 from megadistill.fitting.summary import FitSummary, read_summary
 from megadistill.inference.model_argument import model_hash
@@ -39,24 +47,29 @@ from megadistill.pipelines.comparison_sizes import NO_LENGTHS
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
-from megadistill.planning.estimate import Lengths
+from megadistill.planning.estimate import GIB, Lengths
 from megadistill.resolve import resolve
 from megadistill.support.hashing import content_hash
 from megadistill.support.progress import ShardProgress
 
 START_S = 20.0
 """The time to start a fit's process, and to read and write the models."""
-SECOND_ROUND_COST = 1.8
-"""The cost of a round that first finds and adds wrong rows, relative to the first round's."""
+CHECK_COST = 0.4
+"""The cost of checking a token for wrong rows, relative to fitting it."""
+GENERAL_ROWS = 3
+"""The general rows for each given prompt, since requests are also written for the contexts."""
+PACKAGED_ROWS = 916
+CONTEXT_TOKENS = 32
+"""The assumed tokens that a context adds to a domain row."""
+WAVES = 2
+"""The usual number of waves in which a pool is answered."""
 TOKEN_FACTORS = (0.5, 4.0)
 """The range of the factor by which a time budget scales the default number of tokens."""
 DEFAULT_ANSWER_SHARE = 0.5
 MIN_ANSWER_SHARE = 0.25
 """The part of the usual answer that a fit of the default size reads, and the least for any fit."""
-MAX_THOUGHT_FACTOR = 2.5
-"""The largest factor by which thoughts raise it."""
 HOST_SHARE = 0.7
-"""The fraction of a node's memory beyond which neither raises it."""
+"""The fraction of a node's memory beyond which no more tokens are added."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +106,15 @@ def fit_round(directory: Path, arguments: FitArguments) -> None:
     if arguments.previous is None:
         unanswered = Calibration.read(arguments.calibration.path)
         calibration = with_answers(unanswered, arguments.answers.outputs)
-        model = None
+        previous = None
     else:
         calibration = calibration_of(arguments.previous.outputs[0])
-        model = _summary(arguments.previous.outputs[0]).model
+        previous = _summary(arguments.previous.outputs[0])
     work = Round(
         calibration=calibration,
-        previous=model if arguments.adds_mistakes else None,
+        previous=previous.model if previous and arguments.adds_mistakes else None,
+        previous_fallbacks=previous.fallbacks if previous else {},
+        copies_previous=False,
         general_weight=arguments.general_weight,
         target=arguments.target,
         work=directory,
@@ -122,14 +137,19 @@ def fit_tokens(
     The tokens of `abilities` are additional, unless time or memory is short. The effort is
     raised to `least_effort` as far as the memory allows.
     """
-    growth = _answer_tokens(machine, lengths) / ANSWER_TOKENS[machine.on_gpu]
-    for_thoughts = min(max(math.sqrt(growth), 1), MAX_THOUGHT_FACTOR)
+    for_thoughts = thought_factor(_answer_tokens(machine, lengths), gpu=machine.on_gpu)
     # The check of the memory allows for this.
     checked = min(max(math.sqrt(effort) * for_thoughts, TOKEN_FACTORS[0]), 1)
-    factor = math.sqrt(max(effort, least_effort)) * for_thoughts
+    effort = max(effort, least_effort)
+    factor = math.sqrt(effort) * for_thoughts
     added = size_factor(abilities)
     factor = max(added * min(factor, TOKEN_FACTORS[1]), TOKEN_FACTORS[0])
     default = default_tokens(machine.student)
+    if machine.on_gpu:
+        # The square lets the lowest efforts reach the few tokens that the solver needs.
+        scale = min(effort**2, math.sqrt(effort), TOKEN_FACTORS[1])
+        response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
+        factor = max(factor, added * scale * gpu_tokens(response) / default)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
     while factor > checked and fit_host_bytes(machine, factor * default) > limit:
         factor = max(checked, 0.9 * factor)
@@ -152,7 +172,7 @@ def fit_host_bytes(machine: Machine, tokens: float) -> float:
 
 def _answer_tokens(machine: Machine, lengths: SampledLengths) -> int:
     """Return the part of an answer that is read. It reaches beyond most thoughts."""
-    return min(ANSWER_TOKENS[machine.on_gpu] + lengths.usual_thought, machine.max_context // 2)
+    return min(ANSWER_TOKENS[machine.on_gpu] + lengths.reasoning_room, machine.max_context // 2)
 
 
 def summary_of(stage: ShardedStage) -> FitSummary:
@@ -164,6 +184,23 @@ def _summary(directory: Path) -> FitSummary:
     summary = read_summary(directory)
     assert summary is not None
     return summary
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Expected:
+    """The rows that one kind of pool is expected to give the first round."""
+
+    count: float
+    lengths: Lengths
+    sampled: float = 1.0
+    """The fraction of them that need an answer."""
+
+    @property
+    def tokens(self) -> float:
+        return self.count * (self.lengths.prompt + self.lengths.response)
+
+    def within(self, budget: float) -> "_Expected":
+        return replace(self, count=self.count * min(1, budget / max(1, self.tokens)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -217,6 +254,8 @@ class Fits:
 
     def answers_s(self) -> float:
         """Estimate the duration of `answers_stage`."""
+        if self._in_pools:
+            return self._pools_s()
         machine = self.context.machine
         domain = self.context.domain
         limit = self._answer_tokens
@@ -224,8 +263,6 @@ class Fits:
         lengths = Lengths(prompt=prompt, response=SAMPLED_FILL * limit, longest=limit)
         unanswered = 1 if self._samples_answers else domain.num_unanswered / domain.train.count
         share = ANSWERED_SHARE + unanswered
-        if self._keeps_thinking and self.context.lengths.response_mean:
-            share += 0.5  # Half of the domain's tokens are the specialist's own answers.
         count = math.ceil(share * self.tokens / lengths.response / machine.workers)
         return machine.shards_s(1, machine.generation_s(count, lengths) + self._abilities_s(limit))
 
@@ -234,8 +271,70 @@ class Fits:
         machine = self.context.machine
         ranks = max(1, machine.config.cluster.gpus_per_node)
         tokens = 2 * self.tokens * size_factor(self.context.abilities)
+        checked = 1.0
+        if self._in_pools:
+            tokens = sum(one.tokens for one in self._expected)
+            checked = ADDED_SHARE
         seconds = fit_seconds(machine.student, tokens, machine.hardware, ranks)
-        return START_S + seconds * (1.0 if number == 1 else SECOND_ROUND_COST)
+        return START_S + seconds * (1.0 if number == 1 else 1 + ADDED_SHARE + CHECK_COST * checked)
+
+    def _pools_s(self) -> float:
+        """Estimate the duration of `answers_stage`, in which the two models share the engines."""
+        machine = self.context.machine
+        domain, *general = self._expected
+        sides = [general, [domain]] if domain.sampled else [general]
+        with_spare = 1 + (self.rounds - 1) * ADDED_SHARE
+        seconds = []
+        for pools in sides:
+            counts = [with_spare * one.sampled * one.count for one in pools]
+            share = WAVES * max(1, machine.workers // len(sides))
+            weights = [count / sum(counts) for count in counts]
+            lengths = Lengths(
+                prompt=statistics.fmean([one.lengths.prompt for one in pools], weights),
+                response=statistics.fmean([one.lengths.response for one in pools], weights),
+                longest=self._answer_tokens,
+            )
+            wave_s = machine.generation_s(math.ceil(sum(counts) / share), lengths)
+            seconds.append(machine.shards_s(1, WAVES * wave_s))
+        return max(seconds) if machine.workers >= len(sides) else sum(seconds)
+
+    @property
+    def _expected(self) -> tuple[_Expected, _Expected, _Expected]:
+        """The domain's rows, the general ones and the abilities'. Any may run out of prompts."""
+        context = self.context
+        domain, abilities = context.domain, context.abilities
+        limit = self._answer_tokens
+
+        def lengths(prompt: float, response: float) -> Lengths:
+            return Lengths(prompt=prompt, response=max(1, min(response, limit)), longest=limit)
+
+        sampled = 1.0 if self._samples_answers else domain.num_unanswered / domain.train.count
+        if self._keeps_thinking and context.lengths.response_mean:
+            sampled = max(sampled, 0.5)  # Half of the tokens are the specialist's own answers.
+        prompt = domain.prompt_tokens.mean + CONTEXT_TOKENS
+        own = _Expected(
+            count=domain.train.count,
+            lengths=lengths(prompt, context.response_tokens),
+            sampled=sampled,
+        )
+        response = context.lengths.general.mean + USUAL_ANSWER
+        general = _Expected(
+            count=GENERAL_ROWS * (PACKAGED_ROWS + context.general.train.count),
+            lengths=lengths(USUAL_PROMPT, response),
+        ).within(self.tokens)
+        added = _Expected(count=abilities.count, lengths=lengths(abilities.mean_tokens, response))
+        return (
+            own.within(self.tokens),
+            general,
+            added.within(abilities.token_share * general.tokens),
+        )
+
+    @property
+    def _in_pools(self) -> bool:
+        """Whether the rows are budgeted by the lengths of their sampled answers."""
+        context = self.context
+        reasons = context.lengths.reasoning_room > 0
+        return (context.machine.on_gpu or reasons) and not context.is_legacy
 
     def _abilities_s(self, limit: int) -> float:
         """Estimate one engine's time for the answers to the abilities' rows and spare rows."""
@@ -254,7 +353,7 @@ class Fits:
         """
         context = self.context
         usual = _answer_tokens(context.machine, context.lengths)
-        if context.is_legacy or context.lengths.usual_thought:
+        if context.is_legacy or context.lengths.reasoning_room:
             return usual
         share = self.tokens / default_tokens(context.machine.student)
         share *= 1 if context.abilities.files else DEFAULT_ANSWER_SHARE
@@ -269,7 +368,7 @@ class Fits:
 
     @property
     def _samples_answers(self) -> bool:
-        """Whether the specialist thinks, and so writes other texts than the references."""
+        """Whether the specialist reasons, and so writes other texts than the references."""
         is_given = isinstance(self.context.workspace.config, RecoverConfig)
         return is_given and self.context.lengths.response_mean > 0
 
@@ -312,6 +411,28 @@ class Fits:
                 enable_thinking=config.enable_thinking,
                 date=config.date,
             )
-            groups = context.abilities.groups(self.tokens)
-            choose_rows(settings, groups, keep_thinking=self._keeps_thinking).write(file)
+            general_tokens = round(self._expected[1].tokens) if self._in_pools else self.tokens
+            calibration = choose_rows(
+                settings,
+                context.abilities.groups(general_tokens),
+                keep_thinking=self._keeps_thinking,
+                in_pools=self._in_pools,
+                is_legacy=context.is_legacy,
+            )
+            _check_repeats(context.machine, calibration)
+            calibration.write(file)
         return file
+
+
+def _check_repeats(machine: Machine, calibration: Calibration) -> None:
+    """Raise `ValueError` if repeated prefixes exceed the budget, and with it the host's memory."""
+    packing, memory = calibration.packing, machine.host_memory
+    if packing is None or packing.free_repeats == 1 or memory is None:
+        return
+    held = [count_tokens(one.rows + one.unanswered, packing).held for one in calibration.teachers]
+    if (needed := fit_host_bytes(machine, statistics.fmean(held))) > memory:
+        raise ValueError(
+            f"The fit needs {needed / GIB:.0f} GiB of host memory, but there are "
+            f"{memory / GIB:.0f} GiB, because this model computes the prefix that rows share again "
+            "for each row. Use more memory, or a shorter system prompt."
+        )

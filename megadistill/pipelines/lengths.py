@@ -14,6 +14,7 @@ from megadistill.config.data import FileSource
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import source_records
 from megadistill.data.tokens.tokenizer import load_tokenizer
+from megadistill.fitting.sizes import wordy_tokens
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.runtime.processes import say
@@ -81,9 +82,13 @@ class SampledLengths:
     answer_limit: int = 0
     """The room that the models' domain answers need after their thoughts."""
     response_mean: float = 0.0
-    """The mean length of a domain response with its thought, if the model in question thinks.
+    """The mean length of a domain response with its thought, if the model in question reasons.
 
     That model is the specialist in `recover`, and the base model in `specialize`.
+    """
+    is_wordy: bool = False
+    """Whether the specialist reasons without marking it, as far longer answers than the references
+    show.
     """
     caveats: tuple[str, ...] = ()
 
@@ -91,6 +96,11 @@ class SampledLengths:
     def usual_thought(self) -> int:
         """The room for the thought in a response that is fitted or trained on."""
         return max(self.domain.usual, self.general.usual, self.reasoning.usual)
+
+    @property
+    def reasoning_room(self) -> int:
+        """The same, or the room for the reasoning of a wordy specialist if that is more."""
+        return max(self.usual_thought, round(THOUGHT_FACTOR * self.response_mean) * self.is_wordy)
 
 
 def stored_lengths(workspace: Workspace) -> SampledLengths:
@@ -169,6 +179,7 @@ class _Probe:
         # Token F1 can rank models by the start of their answers. The other metrics need the end.
         kind = domain.metric.kind if domain.has_answers and domain.metric else "token_f1"
         self._whole = {"specialist": kind != "token_f1", "base": kind in EXTRACTING_METRICS}
+        self._wordy_tokens = wordy_tokens(domain.answer_tokens.mean)
         files = {"domain": domain.validation.path}
         others = {"general": general.validation.path}
         if reasoning is not None:
@@ -198,6 +209,9 @@ class _Probe:
         caveat = self._cut_off("base", "domain", on_domain["base"])
         thinks = 2 * sum(one.thought_tokens > END_TOKENS for one in on_domain[main])
         mean = statistics.fmean(len(one.token_ids) for one in on_domain[main])
+        median = statistics.median(len(one.token_ids) for one in on_domain[main])
+        is_thinker = thinks > len(on_domain[main])
+        is_wordy = self._can_be_wordy(main) and median > self._wordy_tokens and not is_thinker
         return SampledLengths(
             domain=self._with_references(self._thoughts(list(on_domain.values()))),
             general=self._thoughts([on_general]),
@@ -206,7 +220,8 @@ class _Probe:
                 self._answer_limit(answers) * self._whole[role]
                 for role, answers in on_domain.items()
             ),
-            response_mean=mean if thinks > len(on_domain[main]) else 0.0,
+            response_mean=mean if is_thinker or is_wordy else 0.0,
+            is_wordy=is_wordy,
             caveats=(f"{caveat} Its domain score is too low.",) if caveat else (),
         )
 
@@ -228,10 +243,15 @@ class _Probe:
             date=self._config.date,
             gpu=self._machine.on_gpu,
             prompts=prompts,
-            whole=("domain",) if self._whole[role] else (),
+            whole=("domain",) if self._whole[role] or self._can_be_wordy(role) else (),
         )
         make = shard_maker(self._machine)
         return make(f"answers of {role}", measuring.probe, arguments, model.gpus)
+
+    def _can_be_wordy(self, role: str) -> bool:
+        """Return whether a model's answers have room to be much longer than the references."""
+        has_room = self._wordy_tokens < self._answer_cap
+        return role == "specialist" and self._domain.has_answers and has_room
 
     def _is_cut(self, response: SampledResponse) -> bool:
         return response.is_thinking or response.thought_tokens > self._thought_cap

@@ -1,9 +1,11 @@
 """`megadistill.fit` from start to end, with a stand-in for the engine that samples answers."""
 
 import logging
+import math
 import re
 import shutil
 from types import SimpleNamespace
+from unittest import mock
 
 import peft
 import pytest
@@ -135,6 +137,18 @@ def test_a_later_round_adds_the_rows_that_are_wrong(chat, tmp_path, monkeypatch)
         assert before.checked == 0
         assert after.wrong == after.checked > 0
         assert after.rows > before.rows
+
+
+def test_a_round_that_adds_no_row_solves_nothing(chat, tmp_path, monkeypatch):
+    monkeypatch.setattr(mistakes, "WRONG_KL", math.inf)
+    first = fit(chat, tmp_path / "one", rounds=1)
+    solve = mock.Mock(wraps=solver.solve_model)
+    monkeypatch.setattr(rounds, "solve_model", solve)
+    fit_until(chat, tmp_path / "two", rounds, "FitSummary", 2)
+    second = fit(chat, tmp_path / "two")
+    assert solve.call_count == 1
+    assert_same(read_all(second.model), read_all(first.model))
+    assert all(one.checked and not one.wrong for one in second.teachers)
 
 
 def test_fallbacks_are_in_the_log_the_summary_and_the_card(chat, tmp_path, caplog):

@@ -193,6 +193,8 @@ class Simulation:
     agreements: dict = field(default_factory=dict)
     """A key of `RESULTS` -> the model's agreement with the specialist. The default is its score."""
     fallbacks: dict = field(default_factory=dict)
+    has_wrong_rows: bool = True
+    """Whether the second round of the fit finds any."""
     thoughts: dict = field(default_factory=dict)
     abilities: dict = field(default_factory=dict)
     """An ability -> the scores of the base model, the specialist and any other. The default is 1."""
@@ -309,6 +311,9 @@ class Simulation:
 
     def _fit(self, arguments, output):
         self.fitted.append(arguments)
+        if arguments.adds_mistakes and not self.has_wrong_rows:
+            shutil.copy(arguments.previous.outputs[0] / SUMMARY_FILE, output)
+            return
         self._write_model(arguments.target)
         checked = 50 * arguments.adds_mistakes
         teacher = TeacherSummary(path="", rows=90, tokens=900, checked=checked, wrong=checked // 5)

@@ -117,7 +117,7 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     assert {one.model.served.precision for one in simulation.measured} == {precision}
     assert simulation.started[0] == ("lengths" if precision == "bf16" else "distill")
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
-    assert calibration.answer_tokens == (512 if precision == "bf16" else 64)
+    assert calibration.answer_tokens == (1024 if precision == "bf16" else 64)
 
 
 def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(

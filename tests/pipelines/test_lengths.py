@@ -44,8 +44,28 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert calibration.tokens > 1.9 * 10 * 1536  # Ten per input of the widest layer, without them.
     # The references have no thoughts, so they are not what the specialist would write.
     specialist, _ = calibration.teachers
-    assert specialist.unanswered
+    assert specialist.pools
     assert not specialist.rows
+
+
+@pytest.mark.parametrize("metric", ["exact_match", "token_f1"])
+def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
+    simulate_recover, recover_settings, metric
+):
+    probes = []
+
+    def on_stage(stage):
+        if stage.name == "lengths":
+            probes.extend(shard.arguments for shard in stage.shards)
+
+    domain = recover_settings["domain"] | {"metric": {"kind": metric}}
+    settings = {"domain": domain, "method": "fit"}
+    simulation, _ = simulate_recover(settings, answer_tokens=200, on_stage=on_stage)
+    assert {one.model.name: one.whole for one in probes}["specialist"] == ("domain",)
+    calibration = Calibration.read(simulation.fitted[0].calibration.path)
+    assert calibration.answer_tokens >= 2 * 200
+    (pool,) = calibration.teachers[0].pools
+    assert len(pool.unanswered) == len(pool.rows)
 
 
 def test_a_specialist_that_stopped_thinking_leaves_room_for_candidates_that_think(simulate_recover):

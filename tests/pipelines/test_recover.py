@@ -58,6 +58,13 @@ def test_the_work_ends_after_the_short_run_if_nothing_is_left_to_gain(simulate):
     assert returned_path(findings).endswith("conversations/export")
 
 
+def test_a_second_round_that_adds_no_row_is_no_candidate(simulate):
+    simulation, findings = simulate({"method": "fit"}, has_wrong_rows=False)
+    assert "fit-2" in simulation.started
+    assert "validate-fit-2" not in simulation.started
+    assert [one.name for one in findings.candidates if one.kind == "fit"] == ["fit-1"]
+
+
 @pytest.mark.all_rows
 def test_no_held_out_row_is_fitted_or_trained_on(simulate, recover_settings):
     simulation, _ = simulate()

@@ -1,0 +1,62 @@
+"""Sizes a fit by a few answers of each model, since its files do not show whether it reasons."""
+
+import logging
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+
+from megadistill.config.fit import FitConfig
+from megadistill.convert.families import read_spec
+from megadistill.fitting.answers import read_probes, wordy_limit
+from megadistill.fitting.calibration import Calibration, choose_rows
+from megadistill.fitting.sizes import ANSWER_TOKENS, wanted_tokens
+from megadistill.resolve import resolve
+
+log = logging.getLogger(__name__)
+
+ROOM_FACTOR = 2
+"""The room that reasoning gets in an answer, as a multiple of its mean length."""
+
+
+def choose_sized_rows(
+    config: FitConfig, probes: Calibration, outputs: Sequence[Path]
+) -> Calibration:
+    """Choose the rows of a fit, given the outputs of the shards that have answered `probes`."""
+    gpu = config.gpus > 0
+    specialists = list(config.specialists)
+    reasoning_tokens = response_tokens = 0.0
+    for number, answers in read_probes(outputs).items():
+        teacher = probes.teachers[number]
+        lengths = [one.tokens for one in answers]
+        if 2 * sum(one.thinks for one in answers) > len(answers):
+            reasoning = statistics.fmean(one.thought_tokens for one in answers)
+        elif (limit := wordy_limit(teacher)) and statistics.median(lengths) > limit:
+            reasoning = statistics.fmean(lengths)
+        else:
+            continue
+        log.info(
+            "%s reasons for about %d tokens, so its answers are read.", teacher.path, reasoning
+        )
+        if 2 * sum(one.thought_tokens >= probes.answer_tokens for one in answers) > len(answers):
+            log.warning(
+                "%s: most of its thoughts have more than %d tokens, so the fit may not read their "
+                "ends or the answers. Pass a larger --answer-tokens.",
+                teacher.path,
+                probes.answer_tokens,
+            )
+        reasoning_tokens = max(reasoning_tokens, reasoning)
+        if number < len(specialists):
+            specialists[number] = specialists[number].model_copy(update={"sample_answers": True})
+        response_tokens = max(response_tokens, statistics.fmean(lengths))
+    room = round(ROOM_FACTOR * reasoning_tokens)
+    spec = read_spec(resolve("model", specialists[0].path))
+    wanted = wanted_tokens(spec, gpu=gpu, thought_room=room, response_tokens=response_tokens)
+    sizes = {
+        "specialists": specialists,
+        "tokens": config.tokens or wanted,
+        "answer_tokens": config.answer_tokens
+        or min(ANSWER_TOKENS[gpu] + room, probes.answer_tokens),
+    }
+    rows = choose_rows(config.model_copy(update=sizes), in_pools=gpu or room > 0)
+    log.info("Reading up to %s tokens per model.", f"{rows.tokens:,}")
+    return rows

@@ -1,0 +1,53 @@
+"""The default size of a fit, which follows from the hardware and the lengths of the answers."""
+
+import math
+
+from megadistill.convert.model_spec import ModelSpec
+
+GPU_PROMPTS = 2048
+"""The answered prompts per model that a fit on GPUs has tokens for. This is an assumption, not a
+measured optimum. With 0, GPUs get the rule of CPUs.
+"""
+USUAL_PROMPT = 128
+USUAL_ANSWER = 384
+"""The assumed tokens of a prompt in its context, and of an answer without its thought."""
+ANSWER_TOKENS = {False: 128, True: 1024}
+"""The length limit of an answer without its thought, by whether the fit runs on GPUs."""
+TOKENS_PER_INPUT = 10
+MIN_TOKENS = 12_000
+MAX_THOUGHT_FACTOR = 2.5
+"""The largest factor by which thoughts raise the tokens that the solver needs."""
+WORDY_FACTOR = 2
+WORDY_MARGIN = 32
+"""An answer is much longer than the references beyond this multiple of them, plus these tokens."""
+
+
+def default_tokens(spec: ModelSpec) -> int:
+    """Return enough tokens per model to determine the layer with the most inputs."""
+    widest = max(max(layer.ffn_size, layer.hidden_size) for layer in spec.layer_specs)
+    if spec.mixture is not None:  # An expert receives only its share of the tokens.
+        widest = max(widest, spec.hidden_size * spec.mixture.num_experts // spec.mixture.top_k)
+    return max(MIN_TOKENS, TOKENS_PER_INPUT * widest)
+
+
+def gpu_tokens(response_tokens: float = 0.0) -> int:
+    """Return the tokens per model for `GPU_PROMPTS` rows, given the mean response if it is long."""
+    return round(GPU_PROMPTS * (USUAL_PROMPT + max(USUAL_ANSWER, response_tokens)))
+
+
+def thought_factor(answer_tokens: int, *, gpu: bool) -> float:
+    """Return the factor on `default_tokens` at which longer answers still cover enough prompts."""
+    return min(max(math.sqrt(answer_tokens / ANSWER_TOKENS[gpu]), 1), MAX_THOUGHT_FACTOR)
+
+
+def wanted_tokens(
+    spec: ModelSpec, *, gpu: bool, thought_room: int = 0, response_tokens: float = 0.0
+) -> int:
+    """Return the tokens per model of a fit that has no time budget."""
+    factor = thought_factor(ANSWER_TOKENS[gpu] + thought_room, gpu=gpu)
+    return max(round(factor * default_tokens(spec)), gpu_tokens(response_tokens) if gpu else 0)
+
+
+def wordy_tokens(reference_tokens: float) -> int:
+    """Return the length beyond which a specialist's answers are unlike references of this mean."""
+    return round(WORDY_FACTOR * reference_tokens) + WORDY_MARGIN
