@@ -219,13 +219,14 @@ def choose_probes(config: FitConfig) -> Calibration:
         chooser.probe(specialist.path, _name(specialist.domain), records, PROBE_ROWS[gpu])
         for specialist, records in zip(config.specialists, chooser.domains(), strict=True)
     ]
-    if config.general_weight > 0:
+    can_reason = limit > WORDY_MARGIN
+    if config.general_weight > 0 and (can_reason or config.general):
         records = general_records(config.general, config.seed)
         base = chooser.probe(config.base, "the general prompts", records, PROBE_ROWS[gpu])
         teachers.append(replace(base, rows=()))
     else:
         teachers.append(CalibrationRows(path=config.base, rows=()))
-    if limit <= WORDY_MARGIN:
+    if not can_reason:
         teachers = [replace(teacher, unanswered=()) for teacher in teachers]
     return Calibration(
         teachers=tuple(teachers), tokens=0, answer_tokens=chooser.answer_tokens, seed=config.seed

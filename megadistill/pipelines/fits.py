@@ -59,7 +59,7 @@ CHECK_COST = 0.4
 GENERAL_ROWS = 3
 """The general rows for each given prompt, since requests are also written for the contexts."""
 PACKAGED_ROWS = 916
-CONTEXT_TOKENS = 32
+CONTEXT_TOKENS = 64
 """The assumed tokens that a context adds to a domain row."""
 WAVES = 2
 """The usual number of waves in which a pool is answered."""

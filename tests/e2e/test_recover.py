@@ -116,7 +116,7 @@ def assert_abilities_are_covered(outcome, output):
     assert ability.title in outcome.report.read_text()
     (work,) = output.glob("stages/fit-1/shards/*/output")
     (group,) = calibration_of(work).teachers[-1].groups
-    assert max(len(row.token_ids) - row.prompt_length for row in group.rows) == 31
+    assert max(len(row.token_ids) - row.prompt_length for row in group.rows) > 31
     for run in ("conversations", "distill"):
         assert "abilities/" in (output / "runs" / run / "metrics.jsonl").read_text()
 

@@ -82,7 +82,11 @@ def test_a_specialist_that_kept_thinking_is_fitted_in_both_modes(chat, family, m
     if family == "llama3":
         assert domain == choose_rows(config).teachers[0]
         return
-    for rows, end in ((domain.rows, "</think>\n\n"), (domain.unanswered, "assistant\n")):
+    pooled, _ = choose_rows(config, keep_thinking=True, in_pools=True).teachers
+    (pool,) = pooled.pools
+    assert pool.tokens == 500
+    direct, thinking = domain.rows + pooled.rows, domain.unanswered + pool.rows
+    for rows, end in ((direct, "</think>\n\n"), (thinking, "assistant\n")):
         assert len(rows) > 1
         assert all(tokenizer.decode(r.token_ids[: r.prompt_length]).endswith(end) for r in rows)
 

@@ -10,7 +10,9 @@ from megadistill.fitting import mistakes
 from megadistill.fitting.calibration import Calibration, CalibrationRows, SpareGroup
 from megadistill.fitting.mistakes import largest_divergences, with_wrong_rows
 from megadistill.fitting.ranks import Ranks
+from megadistill.fitting.rounds import Round
 from megadistill.fitting.rows import TokenRow, num_distinct_tokens
+from megadistill.fitting.summary import read_summary
 from megadistill.verify.hugging_face import read_model
 from tests.fitting.models import DOMAIN_IDS, PREFIX, fine_tuned, random_rows, small_model
 
@@ -54,6 +56,23 @@ def test_a_long_answer_is_checked_at_its_start_and_after_its_thought(tmp_path, m
     found = largest_divergences(str(base), changed, rows, Ranks())
     assert found == pytest.approx(expected, rel=1e-3, abs=1e-6)
     assert found != pytest.approx(largest_by_transformers(base, changed, rows), rel=1e-2)
+
+
+def test_a_round_without_wrong_rows_can_name_the_last_model_instead_of_copying_it(tmp_path):
+    base = small_model("qwen3_untied", tmp_path)
+    teacher = CalibrationRows(path=str(base), rows=(), spare=random_rows(DOMAIN_IDS, 2))
+    Round(
+        calibration=Calibration(teachers=(teacher, teacher), tokens=99, answer_tokens=8, seed=0),
+        previous=base,
+        previous_fallbacks={"no tokens": 3},
+        copies_previous=False,
+        general_weight=1,
+        target=tmp_path / "fit",
+        work=tmp_path / "work",
+    ).run(Ranks())
+    summary = read_summary(tmp_path / "work")
+    assert (summary.model, summary.fallbacks) == (base, {"no tokens": 3})
+    assert not (tmp_path / "fit").exists()
 
 
 def test_the_worst_wrong_rows_are_added_up_to_the_budget(tmp_path, monkeypatch):

@@ -141,13 +141,14 @@ def test_a_later_round_adds_the_rows_that_are_wrong(chat, tmp_path, monkeypatch)
 
 def test_a_round_that_adds_no_row_solves_nothing(chat, tmp_path, monkeypatch):
     monkeypatch.setattr(mistakes, "WRONG_KL", math.inf)
-    first = fit(chat, tmp_path / "one", rounds=1)
     solve = mock.Mock(wraps=solver.solve_model)
     monkeypatch.setattr(rounds, "solve_model", solve)
-    fit_until(chat, tmp_path / "two", rounds, "FitSummary", 2)
-    second = fit(chat, tmp_path / "two")
+    fit_until(chat, tmp_path / "fit", rounds, "FitSummary", 2, overrides=[SINGLE_PROMPTS])
+    (first,) = map(read_all, tmp_path.glob(".fit.fit/*/model-1"))
+    first = {name: tensor.clone() for name, tensor in first.items()}
+    second = fit(chat, tmp_path / "fit", overrides=[SINGLE_PROMPTS])
     assert solve.call_count == 1
-    assert_same(read_all(second.model), read_all(first.model))
+    assert_same(read_all(second.model), first)
     assert all(one.checked and not one.wrong for one in second.teachers)
 
 

@@ -6,6 +6,7 @@ import re
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
+from itertools import islice
 from logging.handlers import BufferingHandler
 from pathlib import Path
 
@@ -44,7 +45,7 @@ def reuse_inputs(patch):
 
 
 def write_few_rows(patch):
-    """Shorten the files of rows in conversations, which no simulated trainer reads."""
+    """Shorten the files of rows in conversations and the fit's general pool, which nothing reads."""
     run = conversation_run.ConversationRun
     stored = run._sizes.func
 
@@ -56,6 +57,12 @@ def write_few_rows(patch):
     few.__set_name__(run, "_sizes")
     patch.setattr(run, "_sizes", few)
     patch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
+    general = calibration._PoolChooser.general
+
+    def few_general(chooser, requests):
+        return general(chooser, calibration._Requests(islice(requests.first, FEW_ROWS)))
+
+    patch.setattr(calibration._PoolChooser, "general", few_general)
 
 
 def _once(function, describe=None):

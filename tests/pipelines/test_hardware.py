@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -13,11 +14,13 @@ from megadistill import preflight
 from megadistill.fitting.calibration import Calibration
 from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
+from megadistill.pipelines.fits import PACKAGED_ROWS, Fits
 from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.pruning import is_deleted
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
+from tests.fitting.chat_models import packaged_rows
 from tests.pipelines.simulation import LARGE, SMALL, StoppedError, make_inputs, on, returned_path
 from tests.specialists import edit_json
 
@@ -355,3 +358,29 @@ def test_a_dry_run_plans_no_fit_if_the_rotary_settings_differ(large, tmp_path, c
     assert run_cli(command) == 0
     assert re.search(r"only distills.*rope_theta: found 77", capsys.readouterr().out)
     assert run_cli(f"{command} --method fit") == 2
+
+
+def test_a_fit_on_gpus_has_tokens_for_thousands_of_thoughts_unless_time_is_short(
+    simulate_recover, large, tmp_path, monkeypatch
+):
+    planned = []
+
+    def stop(fits):
+        planned.append(fits)
+        raise StoppedError
+
+    monkeypatch.setattr(Fits, "answers_stage", stop)
+    settings = large | on(1, 8) | {"method": "fit"}
+    for name, budget in (("whole", {}), ("short", {"minutes": 30})):
+        output = {"output": str(tmp_path / name / "out")}
+        interrupt(
+            simulate_recover, settings | budget | output, None, thoughts={"specialist": [1500]}
+        )
+    whole, short = planned
+    assert whole.tokens > 2000 * 1500
+    assert short.tokens < whole.tokens / 2
+    # The file's rows run out, and the estimate follows them rather than the budget.
+    assert (
+        whole.round_s(1) == replace(whole, tokens=10 * whole.tokens).round_s(1) > short.round_s(1)
+    )
+    assert len(packaged_rows()) == PACKAGED_ROWS

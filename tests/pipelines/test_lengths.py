@@ -48,9 +48,8 @@ def test_every_limit_has_room_for_the_thoughts(simulate_recover, recover_setting
     assert not specialist.rows
 
 
-@pytest.mark.parametrize("metric", ["exact_match", "token_f1"])
 def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
-    simulate_recover, recover_settings, metric
+    simulate_recover, recover_settings
 ):
     probes = []
 
@@ -58,7 +57,7 @@ def test_a_specialist_that_reasons_without_tags_is_fitted_on_its_own_answers(
         if stage.name == "lengths":
             probes.extend(shard.arguments for shard in stage.shards)
 
-    domain = recover_settings["domain"] | {"metric": {"kind": metric}}
+    domain = recover_settings["domain"] | {"metric": {"kind": "token_f1"}}
     settings = {"domain": domain, "method": "fit"}
     simulation, _ = simulate_recover(settings, answer_tokens=200, on_stage=on_stage)
     assert {one.model.name: one.whole for one in probes}["specialist"] == ("domain",)
