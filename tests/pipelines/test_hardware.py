@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -18,6 +19,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines import machine, replanning
 from megadistill.pipelines.budget import TimedPlan
+from megadistill.pipelines.fits import PACKAGED_ROWS, Fits
 from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.pruning import is_deleted
 from megadistill.pipelines.workspace import Workspace
@@ -25,6 +27,7 @@ from megadistill.planning.host import node_memory
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems
 from tests.compat.support import run_cli
+from tests.fitting.chat_models import packaged_rows
 from tests.pipelines.simulation import (
     LARGE,
     SMALL,
@@ -197,7 +200,7 @@ def test_work_that_began_on_cpus_trains_as_on_gpus(simulate_recover, stop, preci
     assert {one.model.served.precision for one in simulation.measured} == {precision}
     assert simulation.started[0] == ("lengths" if precision == "bf16" else "distill")
     calibration = Calibration.read(simulation.fitted[0].calibration.path)
-    assert calibration.answer_tokens == (512 if precision == "bf16" else 64)
+    assert calibration.answer_tokens == (1024 if precision == "bf16" else 64)
 
 
 def test_a_begun_run_continues_in_a_new_layout_with_the_users_edits(
@@ -441,3 +444,29 @@ def test_a_dry_run_plans_no_fit_if_the_rotary_settings_differ(large, tmp_path, c
     assert run_cli(command) == 0
     assert re.search(r"only distills.*rope_theta: found 77", capsys.readouterr().out)
     assert run_cli(f"{command} --method fit") == 2
+
+
+def test_a_fit_on_gpus_has_tokens_for_thousands_of_thoughts_unless_time_is_short(
+    simulate_recover, large, tmp_path, monkeypatch
+):
+    planned = []
+
+    def stop(fits):
+        planned.append(fits)
+        raise StoppedError
+
+    monkeypatch.setattr(Fits, "answers_stage", stop)
+    settings = large | on(1, 8) | {"method": "fit"}
+    for name, budget in (("whole", {}), ("short", {"minutes": 30})):
+        output = {"output": str(tmp_path / name / "out")}
+        interrupt(
+            simulate_recover, settings | budget | output, None, thoughts={"specialist": [1500]}
+        )
+    whole, short = planned
+    assert whole.tokens > 2000 * 1500
+    assert short.tokens < whole.tokens / 2
+    # The file's rows run out, and the estimate follows them rather than the budget.
+    assert (
+        whole.round_s(1) == replace(whole, tokens=10 * whole.tokens).round_s(1) > short.round_s(1)
+    )
+    assert len(packaged_rows()) == PACKAGED_ROWS
