@@ -21,7 +21,7 @@ class SpecialistConfig(Config):
     domain: Source
     """Rows from its domain. Those without an answer get the specialist's."""
     sample_answers: bool = False
-    """Let the specialist answer all rows. Set this if it thinks and the rows have no thoughts."""
+    """Let the specialist answer all rows. That happens anyway if it is found to reason."""
 
 
 class FitConfig(Config):
@@ -41,10 +41,12 @@ class FitConfig(Config):
     """
     tokens: PositiveInt | None = None
     """Calibration tokens per model in the first round. By default, ten for each input of the widest
-    layer, and at least 12,000.
+    layer, and at least 12,000. Reasoning raises that, and GPUs get enough for 2,048 answers.
     """
     answer_tokens: PositiveInt | None = None
-    """Tokens that are read of each answer. The default is 128 on CPUs and 1,024 on GPUs."""
+    """Tokens that are read of each answer. The default is 128 on CPUs and 1,024 on GPUs, plus room
+    for any reasoning.
+    """
     rounds: PositiveInt = 2
     """Number of fits. Each after the first adds the prompts that the last one gets wrong."""
     system_prompts: list[str] = Field(default_factory=list)

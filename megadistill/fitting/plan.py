@@ -7,11 +7,12 @@ from datetime import timedelta
 from typing import Self
 
 from megadistill.config.fit import FitConfig
+from megadistill.config.inference import EngineConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.fitting import estimate
 from megadistill.fitting.adapter_checks import adapter_problem
-from megadistill.fitting.calibration import ANSWER_TOKENS, ANSWERED_SHARE, default_tokens
+from megadistill.fitting.calibration import ANSWERED_SHARE
 from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.scratch import (
     LIMIT_VARIABLE,
@@ -20,6 +21,7 @@ from megadistill.fitting.scratch import (
     scratch_problem,
     usable_memory,
 )
+from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, wanted_tokens
 from megadistill.launch.node_checks import count_gpus
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
@@ -84,7 +86,9 @@ def describe_plan(
     if config.returns_specialist:
         yield f"The general weight is 0, so it only copies the specialist ({disk / GIB:.1f} GiB)."
         return
-    tokens = config.tokens or default_tokens(spec)
+    tokens = config.tokens or wanted_tokens(spec, gpu=gpus > 0)
+    if config.tokens is None:
+        yield "A model that reasons gets more tokens than they assume, unless `tokens` is set."
     yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
     node = _Node.of(gpus)
     yield node.description
@@ -150,19 +154,35 @@ def _phases(
 ) -> dict[str, float]:
     """Estimate the seconds of each phase, if the domain rows have answers."""
     ranks = max(1, gpus)
-    length = config.answer_tokens or ANSWER_TOKENS[gpus > 0]
-    seconds = {"answers": estimate.answer_seconds(spec, ANSWERED_SHARE * tokens, length, hardware)}
+    seconds = {"answers": _answer_seconds(config, spec, hardware, tokens, gpus)}
     for number in range(1, config.rounds + 1):
         total = _tokens_of_round(config, tokens, number)
         round_s = estimate.fit_seconds(spec, total, hardware, ranks)
         round_s += estimate.scratch_seconds(spec, total, gpus, limit)
         solve_s = round_s
         if number > 1:
-            round_s += estimate.check_seconds(spec, config.num_teachers * tokens, hardware, ranks)
+            checked = config.num_teachers * tokens * (ADDED_SHARE if gpus else 1)
+            round_s += estimate.check_seconds(spec, checked, hardware, ranks)
         seconds[f"round {number}"] = round_s
     if config.adapter_rank is not None:
         seconds["adapter"] = solve_s  # It reads the last round's rows once more.
     return seconds
+
+
+def _answer_seconds(
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, gpus: int
+) -> float:
+    """Estimate the seconds of measuring the answers' lengths, and of the base model's answers."""
+    length = config.answer_tokens or ANSWER_TOKENS[gpus > 0]
+    probe_s = 0.0
+    if length > WORDY_MARGIN:
+        probe_s = estimate.answer_seconds(spec, 0, WORDY_MARGIN, hardware)
+    if not gpus:
+        return probe_s + estimate.answer_seconds(spec, ANSWERED_SHARE * tokens, length, hardware)
+    engines = max(1, gpus // estimate.engine_gpus(spec, hardware.memory))
+    sampled = tokens * (1 + ADDED_SHARE * (config.rounds - 1)) / engines
+    steps = length + round(sampled / EngineConfig().max_num_seqs)
+    return probe_s + estimate.answer_seconds(spec, sampled, steps, hardware)
 
 
 def _tokens_of_round(config: FitConfig, tokens: int, number: int) -> float:

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import psutil
 import torch
@@ -18,10 +19,11 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
 from megadistill.fitting.adapter import AdapterFit, adapter_rows
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
-from megadistill.fitting.answers import answer_shards, with_answers
-from megadistill.fitting.calibration import Calibration, choose_rows
+from megadistill.fitting.answers import answer_shards, probe_shards, with_answers
+from megadistill.fitting.calibration import Calibration, choose_probes
 from megadistill.fitting.checks import check_inputs, check_space, check_target
 from megadistill.fitting.estimate import ENGINE_FRACTION, cpu_engine_bytes, engine_gpus
+from megadistill.fitting.lengths import choose_sized_rows
 from megadistill.fitting.ranks import (
     Ranks,
     all_ranks,
@@ -32,6 +34,7 @@ from megadistill.fitting.ranks import (
 from megadistill.fitting.rounds import Round, calibration_of
 from megadistill.fitting.summary import FitSummary, TeacherSummary, read_summary
 from megadistill.fitting.work import Work
+from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.resolve import resolve
 
@@ -60,15 +63,18 @@ def run_fit(config: FitConfig) -> FitSummary:
     if not work.round(config.rounds).exists():  # Otherwise, a killed fit may have written it.
         check_target(work.target)
     engine, engines = _engines(config)
-    prompts = None
+    probes = None
     if not work.prompts.exists():
         check_space(config)
-        prompts = choose_rows(config)
+        probes = choose_probes(config)
     with work.locked(), all_ranks(config.gpus) as run_on_ranks:
-        if prompts is not None:
-            prompts.write(work.prompts)
-        verb = "Resuming the work" if prompts is None else "Keeping unfinished work"
+        verb = "Resuming the work" if probes is None else "Keeping unfinished work"
         log.info("%s in %s.", verb, work.root)
+        if probes is not None:
+            probes.write(work.probes)
+            shards = probe_shards(work.probes, engine, gpu=config.gpus > 0)
+            outputs = _run_shards(work.lengths, shards, engines)
+            choose_sized_rows(config, probes, outputs).write(work.prompts)
         if not work.calibration.exists():
             _answer(work, engine, engines, gpu=config.gpus > 0)
         for number in range(1, config.rounds + 1):
@@ -111,12 +117,14 @@ class _Rounds:
         ranks.of_first(0)  # Rank 0 arrives once it has written the rows.
         calibration = Calibration.read(work.calibration)
         for number in range(1, work.rounds + 1):
+            last = read_summary(work.round(number - 1))
             if ranks.is_first:
                 place = f", on {ranks.size} ranks" if ranks.size > 1 else ""
                 log.info("Round %d of %d%s.", number, work.rounds, place)
             Round(
                 calibration=calibration,
                 previous=work.model(number - 1) if number > 1 else None,
+                previous_fallbacks=last.fallbacks if last else {},
                 general_weight=self.general_weight,
                 target=work.model(number),
                 work=work.round(number),
@@ -158,15 +166,21 @@ class _Rounds:
 
 def _answer(work: Work, engine: EngineConfig, engines: int, *, gpu: bool) -> None:
     """Let each model answer its prompts, and write the complete rows."""
-    outputs: Sequence[Path] = ()
-    if shards := answer_shards(work.prompts, engine, engines=engines, gpu=gpu):
-        limits = LimitsConfig(concurrency=engines, tries=TRIES)
-        stage = ShardedStage(name="answers", root=work.answers, shards=shards, limits=limits)
-        with outside_launcher():
-            stage.run_here(say=log.info)
-        stage.check()
-        outputs = stage.outputs
+    shards = answer_shards(work.prompts, engine, engines=engines, gpu=gpu)
+    outputs = _run_shards(work.answers, shards, engines)
     with_answers(Calibration.read(work.prompts), outputs).write(work.calibration)
+
+
+def _run_shards(root: Path, shards: Sequence[Shard[Any]], engines: int) -> Sequence[Path]:
+    """Run the shards that are not done, and return the outputs of all."""
+    if not shards:
+        return ()
+    limits = LimitsConfig(concurrency=engines, tries=TRIES)
+    stage = ShardedStage(name=root.name, root=root, shards=shards, limits=limits)
+    with outside_launcher():
+        stage.run_here(say=log.info)
+    stage.check()
+    return stage.outputs
 
 
 def _engines(config: FitConfig) -> tuple[EngineConfig, int]:

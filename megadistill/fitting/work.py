@@ -4,6 +4,8 @@
     .TARGET.fit/KEY/calibration.json    the rows, with their answers
     .TARGET.fit/KEY/prompts.json        the rows before they were answered
     .TARGET.fit/KEY/answers/            the shards that sample the answers
+    .TARGET.fit/KEY/probes.json         the prompts on which the answers' lengths are measured
+    .TARGET.fit/KEY/lengths/            the shards that measure them
     .TARGET.fit/KEY/round-N/            a round's rows, finished blocks and summary
     .TARGET.fit/KEY/model-N/            the model of each round but the last
 
@@ -40,10 +42,10 @@ STAMPS = "files.json"
 _KEY = re.compile(r"[0-9a-f]{16}")
 _OWN_FILE = re.compile(
     r"""
-    (calibration|prompts)\.json
-    | answers/earlier\.json
-    | answers/shards/\w+/((shard|done|output/answers)\.json|failures\.jsonl|running|lock)
-    | answers/shards/\w+/try-\d+\.log
+    (calibration|prompts|probes)\.json
+    | (answers|lengths)/earlier\.json
+    | (answers|lengths)/shards/\w+/((shard|done|output/answers)\.json|failures\.jsonl|running|lock)
+    | (answers|lengths)/shards/\w+/try-\d+\.log
     | round-\d+/(rows|summary|files)\.json
     | (.+/)?\.[^/]+\.[0-9a-f]{8}\.tmp(/.+)?  # What a killed writer has left.
     """,
@@ -83,6 +85,14 @@ class Work:
     @property
     def prompts(self) -> Path:
         return self.directory / "prompts.json"
+
+    @property
+    def probes(self) -> Path:
+        return self.directory / "probes.json"
+
+    @property
+    def lengths(self) -> Path:
+        return self.directory / "lengths"
 
     @property
     def answers(self) -> Path:

@@ -16,6 +16,7 @@ import megadistill
 from megadistill.api.fitting import fit_config, with_inputs
 from megadistill.convert.merging import merge_linear
 from megadistill.fitting import mistakes, program, rounds, solver, work
+from megadistill.fitting.calibration import Calibration
 from megadistill.verify.small_run import WORDS
 from tests.convert.conftest import assert_same, read_all
 from tests.fitting.chat_models import (
@@ -137,6 +138,21 @@ def test_a_later_round_adds_the_rows_that_are_wrong(chat, tmp_path, monkeypatch)
         assert before.checked == 0
         assert after.wrong == after.checked > 0
         assert after.rows > before.rows
+
+
+def test_a_specialist_with_far_longer_answers_than_the_references_answers_its_rows(
+    chat, tmp_path, asked
+):
+    """The stand-in's answers are as long as their prompts."""
+    rows = [row | {"prompt": row["prompt"] + " word1" * 60} for row in questions(16)]
+    domain = write_rows(tmp_path / "domain.jsonl", rows)
+    fit_until(chat, tmp_path / "fit", solver._Solver, "fit", domain=domain, answer_tokens=None)
+    (file,) = tmp_path.glob(".fit.fit/*/calibration.json")
+    for row in Calibration.read(file).teachers[0].rows:
+        assert len(row.token_ids) - row.prompt_length > 60
+    fit(chat, tmp_path / "fit", domain=domain, answer_tokens=None)
+    assert asked == ["specialist", "base"] * 2
+    assert not (tmp_path / ".fit.fit").exists()
 
 
 def test_a_round_that_adds_no_row_solves_nothing(chat, tmp_path, monkeypatch):
