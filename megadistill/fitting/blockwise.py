@@ -41,10 +41,6 @@ class Activations:
     outputs: dict[str, Any] = field(default_factory=dict)
     """The outputs of the current block's finished sublayers, which are not computed again."""
 
-    @property
-    def hidden_BTH(self) -> Tensor:  # noqa: N802 - a tensor's shape
-        return self.hidden.read()
-
 
 class _Reached(Exception):  # noqa: N818 - it is not an error
     """Ends a forward pass early. Its arguments are the values that were wanted."""

@@ -6,6 +6,7 @@ Shape legend: R rows, N answer tokens, H hidden size, V vocabulary.
 """
 
 from collections.abc import Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -24,6 +25,7 @@ from megadistill.fitting.estimate import ADDED_SHARE, CHUNK_TOKENS
 from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import TokenRow, take_tokens
 from megadistill.fitting.solver import compute_dtype
+from megadistill.fitting.store import Store, Stored, load
 
 WRONG_KL = 0.05
 """The KL(teacher || model) at one token, in nats, above which the model gets a row wrong."""
@@ -67,33 +69,38 @@ def largest_divergences(
     spec = read_spec(model)
     chunks = ranks.share(make_chunks(rows, spec, CHUNK_TOKENS[ranks.device.type]))
     largest_R = torch.zeros(len(rows), device=ranks.device)
-    if chunks:
-        hidden = [
-            _final_states(readers[0], spec, [chunk.for_teacher for chunk in chunks], ranks.device),
-            _final_states(readers[1], spec, chunks, ranks.device),
-        ]
+    with closing(Store.of_rank()) as store:
+        final_states = partial(_final_states, spec=spec, device=ranks.device, store=store)
+        wanted = final_states(readers[0], [chunk.for_teacher for chunk in chunks])
+        found = final_states(readers[1], chunks)
         name = EMBEDDING if spec.tied_embeddings else HEAD
-        heads = [reader.read(name).to(ranks.device, hidden[0].dtype) for reader in readers]
-        owners_N = torch.tensor(
-            [row for chunk in chunks for row, indices in chunk.answers.items() for _ in indices]
-        )
-        for start in range(0, len(owners_N), HEAD_TOKENS):
-            some = slice(start, start + HEAD_TOKENS)
-            wanted_NV, found_NV = (
-                _logprobs(hidden_NH[some].to(ranks.device), head_VH, spec)
-                for hidden_NH, head_VH in zip(hidden, heads, strict=True)
-            )
-            kl_N = (wanted_NV.exp() * (wanted_NV - found_NV)).sum(-1).nan_to_num(0.0, 0.0)
-            largest_R.scatter_reduce_(0, owners_N[some].to(ranks.device), kl_N, "amax")
+        dtype = compute_dtype(ranks.device)
+        heads = [reader.read(name).to(ranks.device, dtype) for reader in readers]
+        for chunk, *stored in zip(chunks, wanted, found, strict=True):
+            hidden = load(tuple(stored), ranks.device)
+            owners = [row for row, indices in chunk.answers.items() for _ in indices]
+            owners_N = torch.tensor(owners).to(ranks.device)
+            for start in range(0, len(owners_N), HEAD_TOKENS):
+                some = slice(start, start + HEAD_TOKENS)
+                wanted_NV, found_NV = (
+                    _logprobs(hidden_NH[some], head_VH, spec)
+                    for hidden_NH, head_VH in zip(hidden, heads, strict=True)
+                )
+                kl_N = (wanted_NV.exp() * (wanted_NV - found_NV)).sum(-1).nan_to_num(0.0, 0.0)
+                largest_R.scatter_reduce_(0, owners_N[some], kl_N, "amax")
     ranks.sum_(largest_R)
     return [float(value) for value in largest_R.tolist()]
 
 
 def _final_states(
-    reader: TextModelReader, spec: ModelSpec, chunks: Sequence[Chunk], device: torch.device
-) -> Tensor:
-    """Compute the `[N, H]` inputs of the LM head at the tokens that predict answers."""
-    model = BlockwiseModel(reader.directory, reader.read, device, compute_dtype(device))
+    reader: TextModelReader,
+    chunks: Sequence[Chunk],
+    spec: ModelSpec,
+    device: torch.device,
+    store: Store,
+) -> list[Stored]:
+    """Compute each chunk's `[N, H]` inputs of the LM head, at the tokens that predict answers."""
+    model = BlockwiseModel(reader.directory, reader.read, device, compute_dtype(device), store)
     states = model.embed(chunks)
     for index in range(spec.num_layers):
         with model.block(index) as block:
@@ -103,8 +110,8 @@ def _final_states(
     with model.final_norm() as norm:
         for chunk, state in zip(chunks, states, strict=True):
             indices = [index for indices in chunk.answers.values() for index in indices]
-            parts.append(norm(state.hidden_BTH.flatten(0, 1)[indices].to(device)).cpu())
-    return torch.cat(parts)
+            parts.append(store.keep(norm(state.hidden.read().flatten(0, 1)[indices].to(device))))
+    return parts
 
 
 def _logprobs(hidden_NH: Tensor, head_VH: Tensor, spec: ModelSpec) -> Tensor:

@@ -242,8 +242,8 @@ class _Solver:
             with self._student.final_norm() as norm, model.final_norm() as teacher_norm:
                 for batch in batches:
                     yield (
-                        norm(batch.select(batch.student.hidden_BTH).to(device)),
-                        teacher_norm(batch.select_teacher(batch.teacher.hidden_BTH).to(device)),
+                        norm(batch.select(batch.student.hidden.read()).to(device)),
+                        teacher_norm(batch.select_teacher(batch.teacher.hidden.read()).to(device)),
                         batch.weights_N.to(device),
                     )
 

@@ -1,6 +1,7 @@
 """The stages in which a pipeline fits a specialist and its base model."""
 
 import math
+import os
 import statistics
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -26,8 +27,11 @@ from megadistill.fitting.estimate import (
     device_bytes,
     fit_seconds,
     host_bytes,
+    scratch_bytes,
+    scratch_seconds,
 )
 from megadistill.fitting.rows import count_tokens
+from megadistill.fitting.scratch import activation_limit, scratch_directory, scratch_problem
 from megadistill.fitting.sizes import (
     ANSWER_TOKENS,
     USUAL_ANSWER,
@@ -151,7 +155,10 @@ def fit_tokens(
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
         factor = max(factor, added * scale * gpu_tokens(response) / default)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
-    while factor > checked and fit_host_bytes(machine, factor * default) > limit:
+    while factor > checked and (
+        fit_host_bytes(machine, factor * default) > limit
+        or fit_scratch_problem(machine, factor * default)
+    ):
         factor = max(checked, 0.9 * factor)
     return round(factor * default / added)
 
@@ -167,7 +174,29 @@ def fit_host_bytes(machine: Machine, tokens: float) -> float:
     spec = machine.student
     more_ranks = 0 if machine.on_gpu else cpu_ranks(spec) - 1
     rank_bytes = host_bytes(spec, 0, 0) + device_bytes(spec, 2, CHUNK_TOKENS["cpu"], gpu=False)
-    return host_bytes(spec, total, machine.config.cluster.gpus_per_node) + more_ranks * rank_bytes
+    gpus = machine.config.cluster.gpus_per_node
+    return host_bytes(spec, total, gpus, _activation_limit(machine)) + more_ranks * rank_bytes
+
+
+def fit_scratch_bytes(machine: Machine, tokens: float) -> float:
+    """Estimate the scratch space of that round."""
+    total = 2 * tokens * (1 + ADDED_SHARE)
+    gpus = machine.config.cluster.gpus_per_node
+    return scratch_bytes(machine.student, total, gpus, _activation_limit(machine))
+
+
+def fit_scratch_problem(machine: Machine, tokens: float) -> str | None:
+    """Return why this machine lacks that space, or None. A Slurm node checks its own."""
+    return None if machine.config.slurm else scratch_problem(fit_scratch_bytes(machine, tokens))
+
+
+def _activation_limit(machine: Machine) -> float:
+    """Return the memory for activations. A node whose memory is unknown is assumed to hold all."""
+    config = machine.config
+    memory = machine.host_memory or math.inf
+    if config.slurm:
+        return activation_limit(memory, os.environ | config.cluster.environment)
+    return activation_limit(memory) if scratch_directory() else math.inf
 
 
 def _answer_tokens(machine: Machine, lengths: SampledLengths) -> int:
@@ -276,6 +305,8 @@ class Fits:
             tokens = sum(one.tokens for one in self._expected)
             checked = ADDED_SHARE
         seconds = fit_seconds(machine.student, tokens, machine.hardware, ranks)
+        gpus = machine.config.cluster.gpus_per_node
+        seconds += scratch_seconds(machine.student, tokens, gpus, _activation_limit(machine))
         return START_S + seconds * (1.0 if number == 1 else 1 + ADDED_SHARE + CHECK_COST * checked)
 
     def _pools_s(self) -> float:

@@ -10,9 +10,10 @@ from megadistill.config.lora import LoraConfig
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.calibration import default_tokens
+from megadistill.fitting.scratch import scratch_problem
 from megadistill.pipelines.context import Context, assumed_context
 from megadistill.pipelines.defaults import BLEND_SHARES, LOWER_WEIGHTS
-from megadistill.pipelines.fits import fit_host_bytes, fit_tokens
+from megadistill.pipelines.fits import fit_host_bytes, fit_scratch_bytes, fit_tokens
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.recover import fit_plan as recover_fit_plan
@@ -41,6 +42,7 @@ class Needs:
     fit_device: float = 0.0
     fit_host: float = 0.0
     """The memory of the closed-form fit on a GPU or CPU, and beside that on its node."""
+    fit_scratch: float = 0.0
     disk_without_training: float | None = None
     """The disk space with `--method fit`, if that is less."""
 
@@ -75,6 +77,8 @@ def fitting_needs(
     """Estimate the needs of the default method of `recover`, whose runs have these layouts."""
     model = _model_bytes(machine)
     models = (1 + MAX_FITS) * model  # The weight average and the fits.
+    if isinstance(machine.config, RecoverConfig) and machine.config.adapter_rank:
+        models += model  # The adapter is merged into one for its test.
     untrained = models + len(BLEND_SHARES) * model
     if not runs:
         return _with_fit(machine, Needs(disk=untrained), tokens)
@@ -159,6 +163,8 @@ def check_resources(machine: Machine, needs: Needs) -> None:
         log.warning("%s", assumption)
     if problem := memory_problem(machine, needs):
         raise ValueError(problem)
+    if not config.slurm and (problem := scratch_problem(needs.fit_scratch)):
+        raise ValueError(problem)
     if problem := disk_problem(config.root, needs):
         raise ValueError(problem)
 
@@ -213,6 +219,7 @@ def _with_fit(machine: Machine, needs: Needs, tokens: int | None = None) -> Need
         needs,
         fit_device=estimate.device_bytes(spec, 2, chunk_tokens, gpu=machine.on_gpu),
         fit_host=fit_host_bytes(machine, tokens or default_tokens(spec)),
+        fit_scratch=fit_scratch_bytes(machine, tokens or default_tokens(spec)),
     )
 
 

@@ -55,7 +55,7 @@ def test_packed_rows_that_run_block_by_block_get_the_hidden_states_of_transforme
             for number, indices in chunk.answers.items():
                 row = rows[number]
                 expected = whole(input_ids=torch.tensor([row.token_ids])).last_hidden_state[0]
-                found = norm(state.hidden_BTH.flatten(0, 1)[indices])
+                found = norm(state.hidden.read().flatten(0, 1)[indices])
                 torch.testing.assert_close(
                     found, expected[row.prompt_length - 1 :], atol=1e-4, rtol=0
                 )

@@ -367,10 +367,21 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
 def test_the_advice_on_too_little_host_memory_works(simulate_recover, large):
     settings = large | on(1, 1, 24)
     settings["cluster"]["memory_gib"] = 24
+    settings["cluster"]["environment"] = {"MEGADISTILL_FIT_MEMORY_GIB": "24"}
     with pytest.raises(ValueError, match=r"host memory.*--minutes"):
         simulate_recover(settings)
     _, findings = simulate_recover(settings | {"minutes": 5})
     assert findings.returned == "recovered"
+
+
+def test_a_fit_that_exceeds_the_host_memory_is_planned_with_scratch_space(large, tmp_path, capsys):
+    command = f"recover {large['specialist']} --base {large['base']} --output {tmp_path / 'out'}"
+    command += f" --domain {large['domain']['source']['path']} --method fit --adapter-rank 64"
+    assert run_cli(f"{command} --nodes 1 --gpus 1 cluster.memory_gib=32 probes=0 --dry-run") == 0
+    figures = dict(re.findall(r"^  (.+?)  +(\S+)$", capsys.readouterr().out, re.MULTILINE))
+    assert 16 < float(figures["host memory, fitting"]) <= 32
+    assert float(figures["scratch space, fitting"]) > 0
+    assert "adapter" in figures
 
 
 def test_a_limit_in_percent_gets_the_fraction_as_advice(recover_settings, capsys):

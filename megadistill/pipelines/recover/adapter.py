@@ -10,8 +10,10 @@ from megadistill.inference.staging import ShardMaker
 from megadistill.launch.workflow.phases import Phase, StageFailedError
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.comparison import measurements
+from megadistill.pipelines.comparison import Comparison, measurements
+from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.final_test import final_comparison
+from megadistill.pipelines.fits import Fits
 from megadistill.pipelines.recover.fitting import FittingRecovery
 from megadistill.pipelines.report.findings import ADAPTER, Findings, Tested
 from megadistill.pipelines.search import as_part_of_stage
@@ -54,6 +56,12 @@ def fit_adapter(directory: Path, arguments: AdapterArguments) -> None:
     on_all_ranks(fit.run, arguments.gpus)
     if is_first_process() and not arguments.merged.exists():
         fit.write_merged(arguments.merged)
+
+
+def adapter_s(fits: Fits, sizes: ComparisonSizes) -> float:
+    """Estimate the duration of both phases."""
+    context = replace(fits.context, sizes=sizes)
+    return fits.round_s(1) + context.machine.merge_s + Comparison(context).measure_s(1, "test")
 
 
 def with_adapter(

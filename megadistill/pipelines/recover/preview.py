@@ -25,6 +25,7 @@ from megadistill.pipelines.recover import fit_plan as recover_fit_plan
 from megadistill.pipelines.recover import training_plan as recover_plan
 from megadistill.pipelines.recover.abilities import prompted, titles
 from megadistill.pipelines.recover.ability_files import write_ability_rows
+from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.pipeline import spare_for_probes_s
 from megadistill.pipelines.recover.probing import Probes
 from megadistill.pipelines.replanning import site_of
@@ -74,7 +75,11 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             layout = (plan.layout if plan.steps else None) or plan.short_layout
             tokens = round(plan.tokens * size_factor(context.abilities))
             needs = fitting_needs(machine, plan.layouts, tokens)
-            seconds = plan.seconds
+            seconds = dict(plan.seconds)
+            if config.adapter_rank is not None:
+                seconds["adapter"] = adapter_s(
+                    recover_fit_plan.fits_of(config, context, plan), plan.sizes
+                )
             sizes = plan.sizes
             too_short = overrun(config, plan, diagnosis_s)
             choice = _training(config, layout or plan.layout, has_time=layout is not None)
@@ -236,9 +241,13 @@ def _sizes(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Ite
         f"{place}, training": layout.trainer_bytes if layout else 0,
         "host memory, fitting": needs.fit_host if machine.on_gpu else 0,
         "host memory, training": layout.host_bytes if layout else 0,
+        "scratch space, fitting": needs.fit_scratch,
         "disk, at most": needs.disk,
     }
     yield "\nMemory and disk, in GiB"
     for part, size in sizes.items():
         if size:
             yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
+    if needs.fit_host and machine.host_memory is None:
+        yield "With less than twice the fit's host memory, it uses scratch space, which is slower."
+        yield "Set cluster.memory_gib to model that."
