@@ -156,6 +156,16 @@ def scratch_bytes(spec: ModelSpec, tokens: float, gpus: int, limit: float) -> fl
     return max(0.0, activation_bytes(spec, tokens, gpu=gpus > 0) - limit)
 
 
+def tokens_in_memory(config: FitConfig, spec: ModelSpec, limit: float) -> float:
+    """Return the most tokens per model at which no round on GPUs needs scratch space."""
+    return limit / activation_bytes(spec, tokens_of_round(config, 1, config.rounds), gpu=True)
+
+
+def tokens_of_round(config: FitConfig, tokens: int, number: int) -> float:
+    """Count a round's tokens over all teachers, if each round adds as many as it may."""
+    return config.num_teachers * tokens * (1 + ADDED_SHARE * (number - 1))
+
+
 def scratch_seconds(spec: ModelSpec, tokens: float, gpus: int, limit: float) -> float:
     """Estimate the time that the scratch disk adds to a round, if none of its pages are cached."""
     spilled = scratch_bytes(spec, tokens, gpus, limit) / activation_bytes(spec, 1, gpu=gpus > 0)

@@ -9,6 +9,8 @@ from megadistill.config.fit import FitConfig
 from megadistill.convert.families import read_spec
 from megadistill.fitting.answers import read_probes, wordy_limit
 from megadistill.fitting.calibration import Calibration, choose_rows
+from megadistill.fitting.estimate import tokens_in_memory
+from megadistill.fitting.scratch import activation_limit, usable_memory
 from megadistill.fitting.sizes import ANSWER_TOKENS, wanted_tokens
 from megadistill.resolve import resolve
 
@@ -50,7 +52,10 @@ def choose_sized_rows(
         response_tokens = max(response_tokens, statistics.fmean(lengths))
     room = round(ROOM_FACTOR * reasoning_tokens)
     spec = read_spec(resolve("model", specialists[0].path))
-    wanted = wanted_tokens(spec, gpu=gpu, thought_room=room, response_tokens=response_tokens)
+    in_memory = tokens_in_memory(config, spec, activation_limit(usable_memory()))
+    wanted = wanted_tokens(
+        spec, gpu=gpu, thought_room=room, response_tokens=response_tokens, in_memory=in_memory
+    )
     sizes = {
         "specialists": specialists,
         "tokens": config.tokens or wanted,

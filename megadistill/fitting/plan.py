@@ -35,8 +35,9 @@ ASSUMED_MEMORY = 32 * GIB
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Node:
-    """The host memory of the node that a plan is for."""
+    """The GPUs and the host memory of the node that a plan is for."""
 
+    gpus: int
     is_here: bool
     memory: float
     limit: float
@@ -49,7 +50,7 @@ class _Node:
         memory = usable_memory() if is_here else gpus * ASSUMED_MEMORY
         has_disk = not is_here or scratch_directory() is not None
         limit = activation_limit(memory) if has_disk else math.inf
-        return cls(is_here=is_here, memory=memory, limit=limit)
+        return cls(gpus=gpus, is_here=is_here, memory=memory, limit=limit)
 
     @property
     def description(self) -> str:
@@ -82,21 +83,31 @@ def describe_plan(
     place = f"{gpus} x {name}" if gpus else f"{hardware.cores} CPU core(s)"
     billions = spec.num_parameters / 1e9
     yield f"A fit of {billions:.2f}B parameters on {place}. All figures are modeled."
-    disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
     if config.returns_specialist:
+        disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
         yield f"The general weight is 0, so it only copies the specialist ({disk / GIB:.1f} GiB)."
         return
-    tokens = config.tokens or wanted_tokens(spec, gpu=gpus > 0)
-    if config.tokens is None:
-        yield "A model that reasons gets more tokens than they assume, unless `tokens` is set."
-    yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
     node = _Node.of(gpus)
+    in_memory = estimate.tokens_in_memory(config, spec, node.limit)
+    tokens = config.tokens or wanted_tokens(spec, gpu=gpus > 0, in_memory=in_memory)
+    if config.tokens is None:
+        yield "Unless `tokens` is set, a model that reasons may get more tokens than shown here."
+    yield f"It reads {tokens:,} tokens for each of {config.num_teachers} models in the first round."
     yield node.description
     seconds = _phases(config, spec, hardware, tokens, gpus, node.limit)
     yield from _time_lines(seconds, gpus * price if price is not None and gpus else None)
+    yield from _memory_lines(config, spec, hardware, tokens, node)
+
+
+def _memory_lines(
+    config: FitConfig, spec: ModelSpec, hardware: Hardware, tokens: int, node: _Node
+) -> Iterator[str]:
+    """Yield the memory and disk space of the last round, and whether it fits."""
+    gpus = node.gpus
+    disk = estimate.disk_bytes(config, 2 * spec.num_parameters)
     chunk_tokens = CHUNK_TOKENS["cuda" if gpus else "cpu"]
     fitting = estimate.device_bytes(spec, config.num_teachers, chunk_tokens, gpu=gpus > 0)
-    most_tokens = _tokens_of_round(config, tokens, config.rounds)
+    most_tokens = estimate.tokens_of_round(config, tokens, config.rounds)
     host = estimate.host_bytes(spec, most_tokens, gpus, node.limit)
     scratch = estimate.scratch_bytes(spec, most_tokens, gpus, node.limit)
     tp = estimate.engine_gpus(spec, hardware.memory) if gpus else 0
@@ -156,7 +167,7 @@ def _phases(
     ranks = max(1, gpus)
     seconds = {"answers": _answer_seconds(config, spec, hardware, tokens, gpus)}
     for number in range(1, config.rounds + 1):
-        total = _tokens_of_round(config, tokens, number)
+        total = estimate.tokens_of_round(config, tokens, number)
         round_s = estimate.fit_seconds(spec, total, hardware, ranks)
         round_s += estimate.scratch_seconds(spec, total, gpus, limit)
         solve_s = round_s
@@ -183,8 +194,3 @@ def _answer_seconds(
     sampled = tokens * (1 + ADDED_SHARE * (config.rounds - 1)) / engines
     steps = length + round(sampled / EngineConfig().max_num_seqs)
     return probe_s + estimate.answer_seconds(spec, sampled, steps, hardware)
-
-
-def _tokens_of_round(config: FitConfig, tokens: int, number: int) -> float:
-    """Count a round's tokens over all teachers, if each round adds as many as it may."""
-    return config.num_teachers * tokens * (1 + ADDED_SHARE * (number - 1))

@@ -41,11 +41,20 @@ def thought_factor(answer_tokens: int, *, gpu: bool) -> float:
 
 
 def wanted_tokens(
-    spec: ModelSpec, *, gpu: bool, thought_room: int = 0, response_tokens: float = 0.0
+    spec: ModelSpec,
+    *,
+    gpu: bool,
+    thought_room: int = 0,
+    response_tokens: float = 0.0,
+    in_memory: float = math.inf,
 ) -> int:
-    """Return the tokens per model of a fit that has no time budget."""
+    """Return the tokens per model of a fit that has no time budget.
+
+    Scratch space is slow, so GPUs raise the number only up to the `in_memory` that need none.
+    """
     factor = thought_factor(ANSWER_TOKENS[gpu] + thought_room, gpu=gpu)
-    return max(round(factor * default_tokens(spec)), gpu_tokens(response_tokens) if gpu else 0)
+    raised = min(gpu_tokens(response_tokens), in_memory) if gpu else 0
+    return int(max(round(factor * default_tokens(spec)), raised))
 
 
 def wordy_tokens(reference_tokens: float) -> int:

@@ -31,7 +31,7 @@ from megadistill.fitting.estimate import (
     scratch_seconds,
 )
 from megadistill.fitting.rows import count_tokens
-from megadistill.fitting.scratch import activation_limit, scratch_directory, scratch_problem
+from megadistill.fitting.scratch import activation_limit, scratch_directory
 from megadistill.fitting.sizes import (
     ANSWER_TOKENS,
     USUAL_ANSWER,
@@ -155,9 +155,10 @@ def fit_tokens(
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
         factor = max(factor, added * scale * gpu_tokens(response) / default)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
+    # Scratch space is too slow for tokens that the solver does not need.
     while factor > checked and (
         fit_host_bytes(machine, factor * default) > limit
-        or fit_scratch_problem(machine, factor * default)
+        or fit_scratch_bytes(machine, factor * default) > 0
     ):
         factor = max(checked, 0.9 * factor)
     return round(factor * default / added)
@@ -183,11 +184,6 @@ def fit_scratch_bytes(machine: Machine, tokens: float) -> float:
     total = 2 * tokens * (1 + ADDED_SHARE)
     gpus = machine.config.cluster.gpus_per_node
     return scratch_bytes(machine.student, total, gpus, _activation_limit(machine))
-
-
-def fit_scratch_problem(machine: Machine, tokens: float) -> str | None:
-    """Return why this machine lacks that space, or None. A Slurm node checks its own."""
-    return None if machine.config.slurm else scratch_problem(fit_scratch_bytes(machine, tokens))
 
 
 def _activation_limit(machine: Machine) -> float:

@@ -136,6 +136,23 @@ def test_the_plan_fits_an_8b_model_on_one_24_gb_gpu_with_any_number_of_tokens(
     assert not (tmp_path / "fit").exists()
 
 
+def test_the_default_tokens_on_gpus_grow_only_while_they_need_no_scratch_space(
+    chat, tmp_path, capsys, monkeypatch
+):
+    base = str(write_model_config(tmp_path / "8b", **QWEN3_8B))
+    config = write_config(chat, tmp_path, base=base, tokens=None)
+    plans = {}
+    for gib in (1, 64, 1024):
+        monkeypatch.setenv("MEGADISTILL_FIT_MEMORY_GIB", str(gib))
+        assert run_cli("plan", config, "--hardware", "h100") == 0
+        text = capsys.readouterr().out
+        tokens = int(re.search(r"reads ([\d,]+) tokens", text)[1].replace(",", ""))
+        plans[gib] = (tokens, float(re.search(r"scratch space +(\S+)", text)[1]) > 0)
+    assert plans[1] == (10 * QWEN3_8B["intermediate_size"], True)
+    assert plans[1][0] < plans[64][0] < plans[1024][0] == 2048 * 512
+    assert not plans[64][1]
+
+
 def test_the_plan_says_when_a_model_is_too_large(chat, tmp_path, capsys):
     large = write_model_config(tmp_path / "large", **QWEN3_8B | {"num_hidden_layers": 72})
     config = write_config(chat, tmp_path, base=str(large))
