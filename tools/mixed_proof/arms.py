@@ -77,7 +77,7 @@ def replay_config(config: RecoverConfig, steps: int) -> Path:
 
 def _answered(base: str, pairs: list[PairedRow]) -> list[Record]:
     with respondent(base) as model:
-        questions = [(Item.of(pair.teacher), REPLAY_TOKENS) for pair in pairs]
+        questions = [(Item.of(pair.teacher, reference=""), REPLAY_TOKENS) for pair in pairs]
         replies = model.replies(questions, REPLAY_TOKENS)
     texts = (one.text if one.ended else complete_part(one.text) for one in replies)
     return [
