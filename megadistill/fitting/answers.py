@@ -20,7 +20,7 @@ from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.staging import ShardMaker
-from megadistill.inference.thoughts import OPENING_TOKENS
+from megadistill.inference.thoughts import OPENING_TOKENS, response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, Shard, ShardArguments
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
@@ -32,8 +32,6 @@ MIN_PART = 32
 """The fewest prompts for which it pays to start another engine."""
 MAX_WAVES = 4
 """The most waves in which pools are answered. Each lasts as long as its longest answer."""
-EMPTY_THOUGHT = 8
-"""The most tokens of a thought that has only markers and blanks."""
 
 
 class AnswerArguments(ShardArguments):
@@ -49,14 +47,14 @@ class AnswerArguments(ShardArguments):
 
 @dataclass(frozen=True, slots=True)
 class ProbedAnswer:
-    """The length of an answer, and of the thought with which it begins."""
+    """The length of an answer, and of the thought with which it begins, unless that is empty."""
 
     tokens: int
     thought_tokens: int
 
     @property
     def thinks(self) -> bool:
-        return self.thought_tokens > EMPTY_THOUGHT
+        return self.thought_tokens > 0
 
 
 def answer_shards(
@@ -190,7 +188,9 @@ def probe(directory: Path, arguments: AnswerArguments) -> None:
         answers = {}
         for key, ids in _sample(engine, {n: rows[n] for n in keys}, limit, probes.seed).items():
             bounds = thought_bounds(tokenizer, rows[key].token_ids, ids)
-            answers[key] = ProbedAnswer(len(ids), (*bounds, len(ids))[1] if bounds else 0)
+            end = bounds[1] if len(bounds) > 1 else len(ids)
+            parts = split_thought(response_text(tokenizer, rows[key].token_ids, ids))
+            answers[key] = ProbedAnswer(len(ids), end if parts.is_thinking else 0)
         return answers
 
     with closing(_start_engine(arguments)) as engine:

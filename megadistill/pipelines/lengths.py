@@ -207,7 +207,7 @@ class _Probe:
             if (problem := self._cut_off(role, kind, responses[role][kind])) is not None:
                 raise ValueError(f"{problem} {self._advice()}")
         caveat = self._cut_off("base", "domain", on_domain["base"])
-        thinks = 2 * sum(one.thought_tokens > END_TOKENS for one in on_domain[main])
+        thinks = 2 * sum(_thought_length(one) > END_TOKENS for one in on_domain[main])
         mean = statistics.fmean(len(one.token_ids) for one in on_domain[main])
         median = statistics.median(len(one.token_ids) for one in on_domain[main])
         is_thinker = thinks > len(on_domain[main])
@@ -262,7 +262,7 @@ class _Probe:
         mean = limit = 0.0
         for responses in thinking:
             lengths = [one.thought_tokens for one in responses if not self._is_cut(one)]
-            mean = max(mean, statistics.fmean(one.thought_tokens for one in responses))
+            mean = max(mean, statistics.fmean(map(_thought_length, responses)))
             limit = max(limit, _limit(lengths, len(responses), THOUGHT_FACTOR, self._thought_cap))
         return Thoughts(mean, self._thought_cap if self._config.thought_tokens else int(limit))
 
@@ -309,6 +309,13 @@ class _Probe:
             f"Its answers cannot be scored. {more}, or add enable_thinking=false if its chat "
             "template can turn thinking off."
         )
+
+
+def _thought_length(response: SampledResponse) -> int:
+    """Count a thought's tokens. An empty one is short, however many tokens its markers take."""
+    parts = split_thought(response.text)
+    is_empty = parts.thought is not None and not parts.is_thinking
+    return min(response.thought_tokens, END_TOKENS) if is_empty else response.thought_tokens
 
 
 def _limit(lengths: Sequence[int], total: int, factor: float, cap: int) -> int:
