@@ -114,6 +114,10 @@ def returned_path(findings):
     return findings.tested[findings.returned].path
 
 
+class EmptyThought(int):
+    """The length of a thought that has only its markers."""
+
+
 def write_probe(arguments, output, thoughts=(), answer_tokens=2):
     """Write a probe's answers. `thoughts` maps a model or a set of prompts to thought lengths."""
     thoughts = dict(thoughts)
@@ -124,7 +128,7 @@ def write_probe(arguments, output, thoughts=(), answer_tokens=2):
         responses[name] = [
             {
                 "token_ids": [7] * min(length + answer_tokens, limit),
-                "text": "label_1",
+                "text": isinstance(length, EmptyThought) * "<think>\n\n</think>\n\n" + "label_1",
                 "ended": length + answer_tokens <= limit,
                 "thought_tokens": min(length, limit),
             }

@@ -12,7 +12,7 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines import measuring
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
-from tests.pipelines.simulation import Simulation, make_inputs, returned_path
+from tests.pipelines.simulation import EmptyThought, Simulation, make_inputs, returned_path
 
 FACTS = [
     {"id": f"f{n}", "prompt": f"What is the code of depot {n}?", "answer": f"Code {7000 + n}"}
@@ -100,7 +100,9 @@ def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers
     inputs = make_inputs(tmp_path, chat_tokenizer(family))
     short_budget = {"minutes": 1, "domain_thinking": True} if family == "qwen3" else {}
     settings = settings_of(inputs, tmp_path, **short_budget)
-    simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts={"base": [40]})
+    # Markers that are not special tokens make an empty thought this long.
+    thoughts = {"base": [40], "specialist": [EmptyThought(10)]}
+    simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts=thoughts)
     assert "mixed-fixed" in returned_path(simulation.run())
     run = simulation.runs["mixed-fixed"]
     assert "mixed" not in run.algorithm.branches
