@@ -44,7 +44,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
     prompt_format: PathLike | None = None,
     max_domain_drop: float | None = None,
     method: Literal["auto", "fit", "average", "camopd"] | None = None,
-    mixed_use: bool = False,
+    mixed_use: bool | None = None,
     adapter_rank: int | None = None,
     seed: int | None = None,
     nodes: int | None = None,
@@ -83,7 +83,8 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         method: `auto`, the default, fits the two models and then distills if there is time. `fit`
             only fits, `average` distills from a weight average, and `camopd` is the CaMOPD paper's
             method exactly.
-        mixed_use: Also teach the model to use the domain's answers in ordinary tasks.
+        mixed_use: Also teach the model to use the domain's answers in ordinary tasks. By default,
+            that is done if the rows are facts, no model thinks and there is no time budget.
         adapter_rank: Also write and test a PEFT LoRA adapter of this rank, in `output/adapter`.
         seed: The random seed of sampling and training.
         nodes: Run under Slurm on this many nodes.
@@ -115,7 +116,7 @@ def recover(  # noqa: PLR0913 - each is an option of the command
         "max_domain_drop": max_domain_drop,
         "adapter_rank": adapter_rank,
         "method": method,
-        "mixed_use": {} if mixed_use else None,
+        "mixed_use.enabled": mixed_use,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)
@@ -183,7 +184,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
         "minutes": minutes,
         "output": output,
         "method": method,
-        "mixed_use": {} if mixed_use else None,
+        "mixed_use.enabled": mixed_use or None,
         "seed": seed,
     }
     placement = ClusterOptions(nodes=nodes, gpus=gpus, profile=cluster, local=local)

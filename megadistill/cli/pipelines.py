@@ -42,14 +42,11 @@ Test = Annotated[
     str | None,
     Option(metavar="FILE", help="Separate rows for the final test. By default, some are held out."),
 ]
-MixedUse = Annotated[
-    bool,
-    Option(
-        "--mixed-use",
-        help="Also teach the model to use the domain's answers in ordinary tasks, such as a "
-        "letter, a JSON object or a tool call.",
-    ),
-]
+MIXED_USE_HELP = (
+    "Also teach the model to use the domain's answers in ordinary tasks, such as a letter, a JSON "
+    "object or a tool call."
+)
+MixedUse = Annotated[bool, Option("--mixed-use", help=MIXED_USE_HELP)]
 General = Annotated[
     str | None,
     Option(metavar="FILE", help="Your own general prompts. By default, none are needed."),
@@ -111,7 +108,14 @@ def recover(  # noqa: PLR0913 - each is an option
             "method exactly."
         ),
     ] = None,
-    mixed_use: MixedUse = False,
+    mixed_use: Annotated[
+        bool | None,
+        Option(
+            "--mixed-use/--no-mixed-use",
+            help=f"{MIXED_USE_HELP} By default, this is done if the rows are facts, no model "
+            "thinks and there is no time budget.",
+        ),
+    ] = None,
     adapter_rank: AdapterRank = None,
     seed: Seed = None,
     nodes: Nodes = None,

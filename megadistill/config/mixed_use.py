@@ -13,6 +13,8 @@ Way = Literal["fixed", "on_policy", "camopd"]
 class MixedUseConfig(Config):
     """A further run on mixed prompts, whose teacher is the base model with the answer as a hint."""
 
+    enabled: bool = True
+    """Whether the run takes place. `--no-mixed-use` sets this to false."""
     ways: list[Way] = Field(default=["fixed"], min_length=1)
     """How the mixed prompts are trained. Each way makes one candidate from the same model. `fixed`
     uses the teacher's checked answers, `on_policy` the student's own, and `camopd` alternates the

@@ -71,7 +71,8 @@ class PipelineConfig(Config):
     """
     mixed_use: MixedUseConfig | None = added_setting(None)
     """Also teach the model to use the domain's answers in ordinary tasks, such as a letter, a JSON
-    object or a tool call. `--mixed-use`, `{}` or any of its settings turns it on.
+    object or a tool call. `--mixed-use`, `{}` or any of its settings turns it on. By default,
+    `recover` teaches it if the rows are facts, no model thinks and there is no time budget.
     """
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode."""
@@ -89,6 +90,10 @@ class PipelineConfig(Config):
     @property
     def on_gpu(self) -> bool:
         return self.cluster.gpus_per_node > 0
+
+    @property
+    def asks_for_mixed_use(self) -> bool:
+        return self.mixed_use is not None and self.mixed_use.enabled
 
     def contradictions(self) -> Iterator[str]:
         if self.cluster.nodes > 1 and not self.slurm:
@@ -139,7 +144,7 @@ class RecoverConfig(PipelineConfig):
     @property
     def asks_for_teaching(self) -> bool:
         """Whether the run for mixed use or thinking takes place even if time is short."""
-        return self.mixed_use is not None or self.domain_thinking is True
+        return self.asks_for_mixed_use or self.domain_thinking is True
 
     @property
     def fits_first(self) -> bool:
@@ -157,7 +162,7 @@ class RecoverConfig(PipelineConfig):
             )
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
-        if self.mixed_use is not None and not self.fits_first:
+        if self.asks_for_mixed_use and not self.fits_first:
             yield (
                 "mixed_use: is taught after a fit, but `start` and the methods average and camopd "
                 "make none. Use method auto. For CaMOPD's schedule, add 'mixed_use.ways=[camopd]'."

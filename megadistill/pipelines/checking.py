@@ -26,7 +26,7 @@ from megadistill.evaluate.mixed_use.sizes import (
 )
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.measuring import CheckArguments
-from megadistill.pipelines.mixed.scope import restores_thinking
+from megadistill.pipelines.mixed.scope import restores_thinking, wants_tasks
 from megadistill.planning.estimate import Lengths
 
 ROW_SHARE = 0.2
@@ -74,7 +74,7 @@ class Checks:
         """The size of the mixed-use tasks. Unless they are taught, only the test has a few."""
         context = self.context
         rows = context.sizes.general_rows[self.split]
-        if context.workspace.config.mixed_use is not None or restores_thinking(context):
+        if wants_tasks(context) or restores_thinking(context):
             rows = max(MIN_ITEMS, rows if self.split == "test" else rows // 2)
         elif self.split == "test":
             rows = max(MIN_MIXED_ROWS, min(rows // 4, self.sizes.domain_rows))

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from megadistill.config.lora import LoraConfig
+from megadistill.config.mixed_use import MixedUseConfig
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.fitting import estimate
 from megadistill.fitting.calibration import default_tokens
@@ -83,7 +84,8 @@ def fitting_needs(
     if not runs:
         return _with_fit(machine, Needs(disk=untrained), tokens)
     exports = len(runs) + (recover_fit_plan.SHORT_RUN_NAME in runs)  # It may be repeated once.
-    exports += len(machine.config.mixed_use.ways) if machine.config.mixed_use else 0
+    # The rows and the first answers decide whether mixed use or thinking is taught by default.
+    exports += len((machine.config.mixed_use or MixedUseConfig()).ways)
     largest = max(_run_bytes(machine, layout) for layout in runs.values())
     disk = max(models + (exports - 1) * model + largest, untrained + exports * model)
     return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained), tokens)
@@ -123,7 +125,7 @@ def specialization_needs(context: Context) -> Needs:
             continue
         finalists = 2 if method == "raft" and "sft" in plan.layouts else 0
         peaks.append((finalists + plan.checkpoints - 1) * model + _run_bytes(machine, layout))
-    if config.mixed_use is not None:
+    if config.mixed_use is not None and config.mixed_use.enabled:
         kept = len(plan.layouts) + bool(plan.fit_rounds) + len(config.mixed_use.ways) - 1
         peaks += [kept * model + _run_bytes(machine, layout) for layout in plan.layouts.values()]
     needs = Needs(disk=max(peaks, default=0.0))

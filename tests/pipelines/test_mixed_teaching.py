@@ -84,6 +84,24 @@ def test_each_way_is_a_candidate_and_no_asked_fact_is_taught(
     assert taught.isdisjoint(asked)
 
 
+@pytest.mark.parametrize(
+    ("changes", "thoughts", "is_taught"),
+    [
+        ({}, {}, True),
+        ({"mixed_use": {"enabled": False}}, {}, False),
+        ({"minutes": 600}, {}, False),
+        ({"domain_thinking": False}, {"base": [40]}, False),
+    ],
+)
+def test_facts_get_mixed_use_by_default_without_a_budget_or_thoughts(
+    recover_settings, tmp_path, changes, thoughts, is_taught
+):
+    settings = settings_of(recover_settings, tmp_path, **changes)
+    simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts=thoughts)
+    assert ("mixed-fixed" in returned_path(simulation.run())) == is_taught
+    assert ("mixed-hints" in simulation.started) == is_taught
+
+
 @pytest.mark.extended
 def test_a_teacher_that_fails_costs_only_the_branch(recover_settings, tmp_path):
     simulation = Simulation(settings_of(recover_settings, tmp_path, mixed_use={"prompts": 48}))

@@ -1,7 +1,8 @@
-# The RAFT baseline, with the rows, batch size and learning rate of specialist.yaml. As in `specialize`, a model this
-# small does not refine the answers.
+# The RAFT baseline, with the rows, batch size and learning rate of specialist.yaml. It has fewer steps, since each
+# costs about three times as much. As in `specialize`, a model this small does not refine the answers.
 include: specialist.yaml
 name: raft
+steps: 64
 runs_dir: ./runs/mixed_proof/tofu/runs
 teachers:
   original: {path: HuggingFaceTB/SmolLM2-135M-Instruct@12fd25f77366fa6b3b4b768ec3050bf629380bac}

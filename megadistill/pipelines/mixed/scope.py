@@ -5,23 +5,41 @@ from megadistill.pipelines.context import Context
 from megadistill.pipelines.lengths import END_TOKENS
 
 
+def wants_tasks(context: Context) -> bool:
+    """Return whether mixed use was asked for, or is the default for this work.
+
+    It is the default only where it has been shown to win: on facts, and without thoughts.
+    """
+    config = context.workspace.config
+    if config.mixed_use is not None:
+        return config.mixed_use.enabled
+    is_proven = context.domain.knowledge is not None and not context.lengths.reasoning_room
+    return is_proven and config.minutes is None and _may_teach_by_default(context)
+
+
 def teaches_tasks(context: Context) -> bool:
     """Return whether the pipeline trains on mixed prompts."""
     config = context.workspace.config
     only_fits = isinstance(config, RecoverConfig) and config.method == "fit"
-    return config.mixed_use is not None and not only_fits
+    return wants_tasks(context) and not only_fits
 
 
 def restores_thinking(context: Context) -> bool:
     """Return whether the base model thinks, and the specialist has stopped on domain prompts."""
     config = context.workspace.config
-    if not isinstance(config, RecoverConfig) or context.is_legacy:
-        return False
-    # Work whose training was given up later must still measure its models as it did.
-    if config.method == "fit" and not context.workspace.has_decided("conversation-rows"):
+    if not (isinstance(config, RecoverConfig) and _may_teach_by_default(context)):
         return False
     is_wanted = False not in (config.domain_thinking, config.enable_thinking)
     # A template that thinks only on request shows no thoughts in the sampled lengths.
     is_lost = any(file.name == "thinking" for file in context.abilities.files)
     base_thinks = context.lengths.domain.mean > END_TOKENS or is_lost
-    return is_wanted and config.fits_first and base_thinks and not context.lengths.response_mean
+    return is_wanted and base_thinks and not context.lengths.response_mean
+
+
+def _may_teach_by_default(context: Context) -> bool:
+    """Return whether this is a new recovery that trains after its fit."""
+    config = context.workspace.config
+    if not isinstance(config, RecoverConfig) or context.is_legacy or not config.fits_first:
+        return False
+    # Work whose training was given up later must still measure its models as it did.
+    return config.method != "fit" or context.workspace.has_decided("conversation-rows")

@@ -95,7 +95,7 @@ class TrainingRecovery(Recovery[TrainingRanking]):
         )
 
     def find_candidates(self) -> Generator[Phase, None, None]:
-        self.caveats += [mixed_texts.NOT_TRAINED] if self.config.mixed_use else []
+        self.caveats += [mixed_texts.NOT_TRAINED] if self.config.asks_for_mixed_use else []
         yield from self.measure_averages()
         if self.ranking.obstacle() is None:
             prompts = yield from self.general_prompts()

@@ -153,7 +153,7 @@ class Specialization(Search[SpecializationRanking]):
             yield from self.attempt(self.fit())
         if "raft" in plan.layouts:
             yield from self.attempt(self.raft())
-        if self.config.mixed_use is not None and not self.failures:
+        if self.config.asks_for_mixed_use and not self.failures:
             yield from self.attempt(self.teach_mixed_use())
 
     def teach_mixed_use(self) -> Generator[Phase, None, None]:
