@@ -241,7 +241,7 @@ class FittingRecovery(Recovery[HighestMerit]):
         ]
 
     def teach_mixed_use(self) -> Generator[Phase, None, None]:
-        """Teach the best model mixed use if that was asked for, and restore its domain thoughts."""
+        """Teach the best model mixed use if that is planned, and restore its domain thoughts."""
         if TRAIN_MIXED.key not in self.plan.seconds or self.config.method == "fit":
             self.caveats += [mixed_texts.NOT_TRAINED] if self.config.asks_for_mixed_use else []
             return
