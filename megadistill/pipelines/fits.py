@@ -23,6 +23,7 @@ from megadistill.fitting.calibration import (
 from megadistill.fitting.estimate import (
     ADDED_SHARE,
     CHUNK_TOKENS,
+    activation_bytes,
     cpu_ranks,
     device_bytes,
     fit_seconds,
@@ -153,7 +154,8 @@ def fit_tokens(
         # The square lets the lowest efforts reach the few tokens that the solver needs.
         scale = min(effort**2, math.sqrt(effort), TOKEN_FACTORS[1])
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
-        factor = max(factor, added * scale * gpu_tokens(response) / default)
+        raised = min(added * scale * gpu_tokens(response), _tokens_in_memory(machine))
+        factor = max(factor, raised / default)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
     # Scratch space is too slow for tokens that the solver does not need.
     while factor > checked and (
@@ -186,10 +188,20 @@ def fit_scratch_bytes(machine: Machine, tokens: float) -> float:
     return scratch_bytes(machine.student, total, gpus, _activation_limit(machine))
 
 
-def _activation_limit(machine: Machine) -> float:
-    """Return the memory for activations. A node whose memory is unknown is assumed to hold all."""
+def _tokens_in_memory(machine: Machine) -> float:
+    """Return the most tokens per model that need no scratch space on a node with GPUs.
+
+    If Slurm decides the node's memory, it is assumed to equal that of its GPUs.
+    """
+    assumed = machine.config.cluster.gpus_per_node * machine.hardware.memory
+    per_token = activation_bytes(machine.student, 2 * (1 + ADDED_SHARE), gpu=True)
+    return _activation_limit(machine, assumed) / per_token
+
+
+def _activation_limit(machine: Machine, assumed: float = math.inf) -> float:
+    """Return the memory for activations. A node whose memory is unknown has `assumed` bytes."""
     config = machine.config
-    memory = machine.host_memory or math.inf
+    memory = machine.host_memory or assumed
     if config.slurm:
         return activation_limit(memory, os.environ | config.cluster.environment)
     return activation_limit(memory) if scratch_directory() else math.inf

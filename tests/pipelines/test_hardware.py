@@ -467,13 +467,14 @@ def test_a_fit_on_gpus_has_tokens_for_thousands_of_thoughts_unless_time_is_short
         raise StoppedError
 
     monkeypatch.setattr(Fits, "answers_stage", stop)
-    settings = large | on(1, 8) | {"method": "fit"}
-    for name, budget in (("whole", {}), ("short", {"minutes": 30})):
+    settings = large | with_memory(on(1, 8), memory_gib=2048) | {"method": "fit"}
+    for name, budget in (("whole", {}), ("short", {"minutes": 30}), ("unknown", on(1, 8))):
         output = {"output": str(tmp_path / name / "out")}
         interrupt(
             simulate_recover, settings | budget | output, None, thoughts={"specialist": [1500]}
         )
-    whole, short = planned
+    whole, short, unknown = planned
+    assert 2048 * 512 < unknown.tokens < whole.tokens / 2  # Its node may have little memory.
     assert whole.tokens > 2000 * 1500
     assert short.tokens < whole.tokens / 2
     # The file's rows run out, and the estimate follows them rather than the budget.
