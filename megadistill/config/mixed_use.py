@@ -35,5 +35,8 @@ class MixedUseConfig(Config):
     """Peak learning rate of these runs. By default, it follows from the model's size."""
 
     def contradictions(self) -> Iterator[str]:
+        if not self.enabled:
+            for key in sorted(self.model_dump(exclude_defaults=True).keys() - {"enabled"}):
+                yield f"{key}: found {getattr(self, key)!r}, but mixed use is off. Remove either."
         if len(set(self.ways)) < len(self.ways):
             yield f"ways: found {self.ways}, expected each way at most once"

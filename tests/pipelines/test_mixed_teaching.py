@@ -6,10 +6,13 @@ from dataclasses import asdict
 
 import pytest
 
+from megadistill.config import parse
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.pools import make_pools
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.pipelines import measuring
+from megadistill.pipelines.recover.preview import describe_recovery
 from tests.chat_templates import chat_tokenizer
 from tests.fitting.chat_models import write_rows
 from tests.pipelines.simulation import EmptyThought, Simulation, make_inputs, returned_path
@@ -100,6 +103,13 @@ def test_facts_get_mixed_use_by_default_without_a_budget_or_thoughts(
     simulation = Taught(settings, {"mixed": (0.8, 0.01)}, thoughts=thoughts)
     assert ("mixed-fixed" in returned_path(simulation.run())) == is_taught
     assert ("mixed-hints" in simulation.started) == is_taught
+
+
+def test_a_dry_run_says_how_to_teach_mixed_use_under_a_budget(recover_settings, tmp_path):
+    settings = settings_of(recover_settings, tmp_path, minutes=1)
+    assert "add --mixed-use" in " ".join(describe_recovery(parse(RecoverConfig, settings)))
+    with pytest.raises(ValueError, match=r"mixed_use\.steps: found 10"):
+        parse(RecoverConfig, settings | {"mixed_use": {"enabled": False, "steps": 10}})
 
 
 @pytest.mark.extended

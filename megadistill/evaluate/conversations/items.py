@@ -17,6 +17,7 @@ from pydantic import TypeAdapter
 
 from megadistill.config.data import FileSource
 from megadistill.config.rows import Message, Tool
+from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.sources import source_records
 from megadistill.evaluate.conversations import FIRST_TURN, Split
 from megadistill.evaluate.protocol import Item
@@ -65,7 +66,8 @@ def read_set(split: Split) -> ItemSet:
 
 def read_rows(path: Path, count: int | None = None) -> list[Item]:
     """Read the first rows of a held-out file of chats, with their last turns as references."""
-    records = islice(source_records(FileSource(path=str(path)), str(path)), count)
+    source = FileSource(path=str(path), ignore=(PASSAGE,))  # Only teachers see a row's passage.
+    records = islice(source_records(source, str(path)), count)
     return [
         Item.of(one, reference=one.accepted_answers or turn_text(one.answer_turn or {}))
         for one in records

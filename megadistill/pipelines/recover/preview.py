@@ -18,6 +18,7 @@ from megadistill.pipelines.fits import size_factor
 from megadistill.pipelines.lengths import assumed_lengths
 from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of, probe
 from megadistill.pipelines.metric_doubts import ADVICE, blindness
+from megadistill.pipelines.mixed.scope import teaches_tasks
 from megadistill.pipelines.preparation.domain import FEW_ROWS, Domain, prepare_domain
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
@@ -102,6 +103,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         *_ability_lines(probes, context),
         choice,
         *([f"The base model writes {prompts:,} general prompts for it."] if prompts else []),
+        *_mixed_use_lines(config, context, obstacle),
         _measured(config, sizes),
         *rows,
         *_times({"diagnose": diagnosis_s, **seconds}),
@@ -198,6 +200,18 @@ def _training(config: RecoverConfig, layout: TrainingLayout | None, *, has_time:
     if layout is None or not has_time:
         return f"Nothing is trained, for lack of {'memory' if layout is None else 'time'}."
     return f"Training changes {'LoRA adapters' if layout.has_adapters else 'all weights'}."
+
+
+def _mixed_use_lines(
+    config: RecoverConfig, context: Context, obstacle: str | None
+) -> Iterator[str]:
+    """Say whether mixed use is taught, if it was asked for or the rows are facts."""
+    if obstacle is None and teaches_tasks(context):
+        yield "Mixed use is taught, so that the model can use the answers in ordinary tasks."
+    elif config.mixed_use is not None or context.domain.knowledge is not None:
+        is_open = config.mixed_use is None and config.fits_first and config.method != "fit"
+        advice = " To teach it, add --mixed-use." if is_open and obstacle is None else ""
+        yield f"Mixed use is not taught.{advice}"
 
 
 def _measured(config: RecoverConfig, sizes: ComparisonSizes) -> str:
