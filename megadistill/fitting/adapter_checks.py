@@ -1,4 +1,4 @@
-"""What an adapter can hold if vLLM is to serve it. This module does not import torch."""
+"""Checks that vLLM can serve an adapter of these models. This module does not import torch."""
 
 from pathlib import Path
 
