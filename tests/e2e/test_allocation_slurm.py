@@ -98,7 +98,7 @@ def test_two_nodes_in_containers_share_the_work_and_requeue_at_the_time_limit(
     cluster.wait_for_state(job, "PENDING")
     queued = time.time()
     saved = run.read_progress().step
-    play(root, f"work {saved + 2}")
+    play(root, f"work {saved + 2} engine-0")  # Or it may finish before the other node starts.
     state = status.WorkflowState.of(root)
     assert state.is_queued
     assert not list(state.errors())
