@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from pathlib import Path
-from typing import Any, Literal, Self, TypeVar
+from types import UnionType
+from typing import Annotated, Any, Literal, Self, TypeVar, Union, get_args, get_origin
 
 import yaml
 from pydantic import ValidationError
@@ -84,7 +85,7 @@ def parse(
                 f"{source}: found {', '.join(foreign_keys[:4])}, which belong to another kind of "
                 f"file; expected keys such as {', '.join(kind.model_fields)}"
             ) from None
-        problems = [line for problem in error.errors() for line in _describe(problem, tree)]
+        problems = [line for problem in error.errors() for line in _describe(problem, tree, kind)]
         raise ConfigError.listing(source, [_mention_alias(line) for line in problems]) from None
 
 
@@ -267,7 +268,7 @@ def _split_key(key: str, section: Mapping[str, Any]) -> tuple[str, str]:
     return name, key[len(name) + 1 :]
 
 
-def _describe(problem: Any, tree: Any) -> list[str]:
+def _describe(problem: Any, tree: Any, root: type[Config]) -> list[str]:
     """Describe a pydantic error with the dotted key, the value found and what is expected."""
     keys = _keys(problem, tree)
     key = ".".join(map(str, keys))
@@ -284,7 +285,7 @@ def _describe(problem: Any, tree: Any) -> list[str]:
     if kind == "literal_error":
         message += closest_hint(found, _quoted_words(problem["ctx"]["expected"]))
     if kind == "extra_forbidden":
-        message = f"but there is no such setting{_suggestion(keys, tree)}"
+        message = f"but there is no such setting{_suggestion(keys, tree, root)}"
     if kind == "missing" and isinstance(keys[-1], int):
         message = "expected another value"
     if kind in ("model_type", "model_attributes_type", "dict_type"):
@@ -312,19 +313,34 @@ def _mention_alias(problem: str) -> str:
     return problem
 
 
-def _suggestion(keys: Sequence[str | int], tree: Any) -> str:
-    """Suggest a similar key from the config class that best matches the section's other keys."""
+def _suggestion(keys: Sequence[str | int], tree: Any, root: type[Config]) -> str:
+    """Suggest a similar key from the section's class. In a union, its `kind` chooses the class."""
     for key in keys[:-1]:
         tree = tree[key]
-    classes = [Config]
-    names: set[str] = set()
-    while classes:
-        kind = classes.pop()
-        classes += kind.__subclasses__()
-        names = max(names, {*kind.model_fields}, key=lambda fields: len(fields & tree.keys()))
+    options = [getattr(one, "model_fields", {}) for one in _types_at(root, keys[:-1])]
+    chosen = [
+        fields
+        for fields in options
+        if "kind" in fields and tree.get("kind") in get_args(fields["kind"].annotation)
+    ]
+    names = {name for fields in chosen or options for name in fields}
     names |= {alias.name for alias in ALIASES if alias.applies_in(keys[:-1])}
     similar = get_close_matches(str(keys[-1]), names - {str(keys[-1])}, 1)
     return f"; did you mean {similar[0]}?" if similar else ""
+
+
+def _types_at(annotation: Any, keys: Sequence[str | int]) -> list[Any]:
+    """List the types that the value under `keys` may have, in a value with this annotation."""
+    origin, arguments = get_origin(annotation), get_args(annotation)
+    if origin is Annotated:
+        return _types_at(arguments[0], keys)
+    if origin in (Union, UnionType):
+        return [one for member in arguments for one in _types_at(member, keys)]
+    if not keys:
+        return [annotation]
+    if field := getattr(annotation, "model_fields", {}).get(keys[0]):
+        return _types_at(field.annotation, keys[1:])
+    return [one for item in arguments for one in _types_at(item, keys[1:])]
 
 
 def _keys(problem: Any, tree: Any) -> list[str | int]:

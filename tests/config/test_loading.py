@@ -30,6 +30,8 @@ from megadistill.config import (
 )
 from megadistill.config.algorithm import CamopdConfig, MopdConfig
 from megadistill.config.data import FileSource, PackagedSource
+from megadistill.config.loading import apply_overrides
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.config.schema import scores_student
 from tests.messages import assert_messages
 from tests.study.made import study_tree
@@ -188,6 +190,20 @@ def test_a_rewards_unknown_kind_gets_a_suggestion_if_one_is_close(found, meant):
     (line,) = error_lines(camopd_tree(algorithm={"kind": "mopd", "branches": branches}))
     assert re.search(rf"task\.rewards\.r: .*{found}.*'numeric'.*'custom'", line)
     assert re.findall(r"did you mean (\w+)", line) == ([meant] if meant else [])
+
+
+@pytest.mark.parametrize(
+    ("override", "meant"),
+    [
+        ("mixed_use.step=3", "steps"),
+        ("cluster.container.imag=a.sif", "image"),
+        ("domain.documents.writter=large", "writer"),
+        ("domain.source={kind: file, pth: a.csv}", "path"),
+    ],
+)
+def test_a_mistyped_key_gets_a_suggestion_even_if_it_is_alone_in_its_section(override, meant):
+    with pytest.raises(ConfigError, match=rf"did you mean {meant}\?"):
+        parse(RecoverConfig, apply_overrides({"specialist": "a", "base": "b"}, [override]))
 
 
 def test_on_policy_runs_need_rollout_engines() -> None:
