@@ -13,6 +13,7 @@ from typing import Any, Self, TypeVar
 
 from megadistill.config.data import FileSource, Source
 from megadistill.config.documents import DocumentsConfig, QuestionsConfig
+from megadistill.config.domain import DomainConfig
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.inference.thought_limits import THINKING_CONTEXT
@@ -44,6 +45,8 @@ SHARD_QUESTIONS = 128
 """The fewest questions that are worth starting an engine for."""
 MIN_ROWS = 8
 """The fewest rows that can be divided into validation and test questions."""
+FEW_SENTENCES = 50
+"""The sentences below which validation has about ten facts, too few to tell models apart."""
 BYTES_PER_TOKEN = 4
 REPLY = Lengths(prompt=48, response=24, longest=64)
 """The assumed tokens of a question or an answer, and of its prompt after the cached passage."""
@@ -71,6 +74,7 @@ class _Writing:
         settings = domain.documents or DocumentsConfig()
         model = settings.writer or models_of(config).get("rewriter", config.base)
         corpus = Corpus.read(domain.source, settings, KEY)
+        _check_size(corpus, domain)
         writing = cls(machine_for(machine, model), model, domain.source, settings, corpus)
         if writing.machine.base.num_parameters < MIN_REWRITER_PARAMETERS:
             log.warning(
@@ -170,16 +174,18 @@ def with_assumed_questions(config: RecoverConfig) -> Iterator[RecoverConfig]:
     say(f"{corpus.describe()} The first passage: {corpus.passages[0].text!r:.400}")
     say(
         f"{writing.model} writes and answers them in about {timedelta(seconds=round(seconds))}, in "
-        "addition to the times below. This plan assumes that half are kept, and uses placeholders "
-        "for them, so the metric may differ."
+        "addition to the times below. This plan assumes that half are kept, and that their answers "
+        "resemble the documents' sentences, so the metric may differ."
     )
+    tasks = sorted(corpus.tasks, key=lambda task: task.attempt)  # Different facts come first.
+    kept = tasks[: max(MIN_ROWS, math.ceil(len(tasks) / 2))]
     rows = (
         {
             "prompt": f"What is the answer to question {number} about the documents?",
             "answer": corpus.passages[task.passage].sentences[task.sentence],
             PASSAGE: corpus.passages[task.passage].text,
         }
-        for number, task in enumerate(corpus.tasks[::2], start=1)
+        for number, task in enumerate(kept, start=1)
     )
     if config.minutes is not None:
         remaining = max(config.minutes - seconds / 60, BUDGET_SHARE * config.minutes)
@@ -187,6 +193,18 @@ def with_assumed_questions(config: RecoverConfig) -> Iterator[RecoverConfig]:
     with tempfile.TemporaryDirectory() as folder:
         write_lines(Path(folder) / QUESTIONS, rows)
         yield _with_rows(config, Path(folder) / QUESTIONS)
+
+
+def _check_size(corpus: Corpus, domain: DomainConfig) -> None:
+    """Reject documents that cannot give enough facts to validate on, and warn if they give few."""
+    count = len({(task.passage, task.sentence) for task in corpus.tasks})
+    if count >= FEW_SENTENCES or domain.test is not None:
+        return
+    found = f"The questions cover only {count} sentence(s)"
+    advice = f"Raise {KEY}max_questions." if count < corpus.num_sentences else "Add documents."
+    if count < MIN_ROWS:
+        raise ValueError(f"{found}, and validation and the test need {MIN_ROWS}. {advice}")
+    log.warning("%s, so the scores will be noisy. %s", found, advice)
 
 
 def _with_rows(config: Kind, file: Path) -> Kind:

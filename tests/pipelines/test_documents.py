@@ -147,7 +147,18 @@ def test_a_dry_run_shows_the_questions_that_the_budget_allows(engine, recover_se
     text = "".join(capsys.readouterr())
     assert "128 of 600 questions" in text
     assert "64 training" in text
+    assert "What is the answer" not in text
     assert not Path("runs").exists()
+
+
+def test_too_few_sentences_are_reported_before_any_work(engine, recover_settings, caplog):
+    settings = {key: recover_settings[key] for key in ("specialist", "base")}
+    Path("docs/a.md").write_text(facts(8))
+    megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
+    assert "only 8 sentence" in caplog.text
+    Path("docs/a.md").write_text(facts(7))
+    with pytest.raises(ValueError, match="only 7 sentence"):
+        megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
 
 
 def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine, tmp_path):

@@ -574,6 +574,15 @@ class _FactSplit(_Split):
     def _default_fraction(self) -> float:
         return 0
 
+    def _check_sizes(self, num_train: int, sets: dict[str, list[Record]]) -> None:
+        if self._test is None and len(self._asked) < 2 * MIN_ROWS:
+            raise ValueError(
+                f"{self._source.name}: too few rows. Its {num_train} rows state {len(self._asked)} "
+                f"different facts, and validation and the test need {MIN_ROWS} each. Add facts; a "
+                "few hundred give useful results."
+            )
+        super()._check_sizes(num_train, sets)
+
     def _sets(self, train: Rows, name: str) -> tuple[Rows, dict[str, list[Record]]]:
         rows = [one.row for one in self._asked]
         for row in rows:

@@ -66,7 +66,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         ).as_configured()
         context = _with_abilities(probes)
         diagnosis_s = probes.seconds(2)
-        rows = list(_rows(context.domain))
+        rows = list(_rows(config, context.domain))
         blind = blindness(context.domain)
         machine = context.machine
         layout: TrainingLayout | None
@@ -222,7 +222,7 @@ def _measured(config: RecoverConfig, sizes: ComparisonSizes) -> str:
     )
 
 
-def _rows(domain: Domain) -> Iterator[str]:
+def _rows(config: RecoverConfig, domain: Domain) -> Iterator[str]:
     """Describe the split and the metric, and show one row as it was read."""
     yield (
         f"\nThe domain has {domain.train.count:,} training, {domain.validation.count:,} validation "
@@ -230,6 +230,8 @@ def _rows(domain: Domain) -> Iterator[str]:
     )
     if domain.has_answers and domain.metric is not None:
         yield f"Metric: {metric_title(domain.metric)}."
+    if config.domain and config.domain.documents:  # Their rows are placeholders so far.
+        return
     yield "One validation row:"
     with domain.validation.path.open("rb") as stream:
         messages = json.loads(stream.readline())["messages"]
