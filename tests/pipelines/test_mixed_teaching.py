@@ -134,6 +134,7 @@ def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers
     assert "mixed-fixed" in returned_path(simulation.run())
     run = simulation.runs["mixed-fixed"]
     assert "mixed" not in run.algorithm.branches
+    assert "mixed-fixed-again" not in simulation.runs
     for one in records(run, "thinking"):
         assert one.answer_fields["reasoning_content"] == THOUGHT
         assert re.fullmatch(r"Code 7\d{3}", one.answer)
@@ -149,3 +150,17 @@ def test_a_specialist_that_stopped_thinking_gets_thoughts_before_its_own_answers
         ]
     else:  # Nothing could tell the model when to answer directly.
         assert "domain" not in run.algorithm.branches
+
+
+def test_the_specialist_is_taught_to_think_if_the_first_model_lacks_its_facts(tmp_path):
+    settings = settings_of(make_inputs(tmp_path, chat_tokenizer("qwen3")), tmp_path)
+    results = {"mixed": (0.6, 0.01), "mixed-fixed-again": (0.8, 0.02)}
+    thoughts = {"base": [40], "specialist": [EmptyThought(10)]}
+    simulation = Taught(settings, results, thoughts=thoughts)
+    assert "mixed-fixed-again" in returned_path(simulation.run())
+    first, second = simulation.runs["mixed-fixed"], simulation.runs["mixed-fixed-again"]
+    assert first.student.path != second.student.path == settings["specialist"]
+    assert (first.data, first.algorithm) == (second.data, second.algorithm)
+    rerun = Taught(settings | {"max_domain_drop": 0.5}, results, thoughts=thoughts)
+    assert "mixed-fixed-again" in returned_path(rerun.run())
+    assert not rerun.started

@@ -30,10 +30,11 @@ class MixedRun:
     conversations: ConversationRun
     rows: Mapping[str, BranchRows]
     way: Way
+    is_from_specialist: bool = False
 
     @property
     def name(self) -> str:
-        return f"mixed-{self.way.replace('_', '-')}"
+        return f"mixed-{self.way.replace('_', '-')}" + "-again" * self.is_from_specialist
 
     def layout(self) -> TrainingLayout | None:
         """Find the run's layout, or return None if none fits in memory."""

@@ -1,11 +1,13 @@
 """The phases that teach mixed use: collect the rows, train in each way, and validate the models."""
 
 import logging
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from megadistill.config.mixed_use import Way
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.pipelines.candidates import Model
@@ -45,6 +47,8 @@ class Teaching:
     kind: CandidateKind
     has_answers: bool = False
     """Whether an earlier phase has sampled the answers of `conversations`."""
+    keeps_domain: Callable[[Candidate], bool] = lambda _: True
+    """The test that a model which thinks again must pass, or the specialist is taught as well."""
 
     def teach(self, best: Candidate) -> Generator[Phase, None, None]:
         """Train the best model so far in each way, and validate the results."""
@@ -69,9 +73,31 @@ class Teaching:
         models: dict[str, Model] = {}
         for number, way in enumerate(ways):
             run = MixedRun(self._plan, conversations, rows, way)
-            yield from search.attempt(self._train(run, start, len(ways) - number, models))
-        if models:
-            yield from search.candidates.validate(VALIDATE_MIXED, models)
+            choose_steps = partial(self._steps, run, runs_left=len(ways) - number)
+            yield from search.attempt(self._train(run, start, choose_steps, models))
+        if not models:
+            return
+        taught = yield from search.candidates.validate(VALIDATE_MIXED, models)
+        again = MixedRun(self._plan, conversations, rows, "fixed", is_from_specialist=True)
+        is_needed = THINKING in rows and not any(map(self.keeps_domain, taught))
+        if is_needed or search.workspace.has_finished(again.name):
+            first = search.workspace.decision(next(iter(models)), RunShape)
+            assert first is not None
+            yield from self._teach_specialist(again, first)
+
+    def _teach_specialist(self, run: MixedRun, first: RunShape) -> Generator[Phase, None, None]:
+        """Start from the model that has the whole domain. A blend with it would stop thinking."""
+        search, config = self.search, self.search.workspace.config
+        is_asked = isinstance(config, RecoverConfig) and config.domain_thinking is True
+        needed_s = search.context.machine.run_s(first.layout, first.steps)
+        needed_s += search.timeline.planned_s(VALIDATE_MIXED)
+        if not (is_asked or search.has_time(f"{run.name}-time", needed_s)):
+            return
+        model: dict[str, Model] = {}
+        start = Model("Specialist", "specialist", self.conversations.specialist)
+        yield from self._train(run, start, lambda _: first.steps, model)
+        if model:
+            yield from search.candidates.validate_one(VALIDATE_MIXED, model)
 
     def _rows(self) -> Generator[Phase, None, Mapping[str, BranchRows]]:
         search = self.search
@@ -90,7 +116,11 @@ class Teaching:
         return rows.usable
 
     def _train(
-        self, run: MixedRun, start: Model, runs_left: int, models: dict[str, Model]
+        self,
+        run: MixedRun,
+        start: Model,
+        choose_steps: Callable[[TrainingLayout], int],
+        models: dict[str, Model],
     ) -> Generator[Phase, None, None]:
         """Carry out one run, and add its model to `models`."""
         search = self.search
@@ -103,7 +133,7 @@ class Teaching:
                 self._warn(f'"{label}" is left out, because its run does not fit in memory.')
                 return
             if shape is None:
-                shape = RunShape(self._steps(run, layout, runs_left), layout)
+                shape = RunShape(choose_steps(layout), layout)
                 workspace.store(run.name, shape)
             tree = run.tree(start.path, shape.steps, layout)
         stage = training_stage(workspace, tree, layout, f"{label}. It starts from: {start.label}.")

@@ -20,7 +20,8 @@ NO_START = "Mixed use was not taught, because no model has learned the domain."
 
 def model_label(run: MixedRun) -> str:
     """Name the model of a run."""
-    return f"{SUBJECTS[MIXED]}, {WAYS[run.way]}" if MIXED in run.rows else SUBJECTS[THINKING]
+    label = f"{SUBJECTS[MIXED]}, {WAYS[run.way]}" if MIXED in run.rows else SUBJECTS[THINKING]
+    return f"{label}, from the specialist" if run.is_from_specialist else label
 
 
 def rows_choice(name: str, rows: BranchRows) -> Choice:

@@ -249,7 +249,9 @@ class FittingRecovery(Recovery[HighestMerit]):
         if not (self.config.asks_for_teaching or self.has_time("domain-thinking", least_s)):
             self.caveats.append(mixed_texts.NO_TIME)
             return
-        teaching = Teaching(self, self.conversations, "checkpoint", has_answers=True)
+        teaching = Teaching(
+            self, self.conversations, "checkpoint", has_answers=True, keeps_domain=self._has_skill
+        )
         yield from teaching.teach(self._best_start())
 
     def blend_if_needed(self) -> Generator[Phase, None, None]:
