@@ -32,7 +32,7 @@ from megadistill.launch.workflow.allocation.job import (
     queued_allocation,
     submit_allocation,
 )
-from megadistill.launch.workflow.allocation.scheduler import Scheduler
+from megadistill.launch.workflow.allocation.spanning import SpanningScheduler
 from megadistill.launch.workflow.continuation import Continuation
 from megadistill.launch.workflow.driver import WorkflowDriver
 from megadistill.launch.workflow.local import LocalStages, stage_log, uses_gpus
@@ -309,10 +309,10 @@ class Driver(WorkflowDriver):
         return runner
 
     @cached_property
-    def _scheduler(self) -> Scheduler:
+    def _scheduler(self) -> SpanningScheduler:
         shard = caller_shard()
         assert shard is not None
-        return Scheduler.of_this_job(shard.path, self.allocation.cluster.gpus_per_node)
+        return SpanningScheduler.of_this_job(shard.path, self.allocation.cluster.gpus_per_node)
 
     @cached_property
     def _printer(self) -> ProgressPrinter:
