@@ -16,7 +16,7 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.diagnosis.models import max_positions, plan_engines, weights_hash
 from megadistill.diagnosis.suite import CUSTOM_MAX_TOKENS, ITEMS, THOUGHT_TOKENS
 from megadistill.evaluate.conversations import rules, sizes
-from megadistill.evaluate.conversations.answering import Respondent, run_checks
+from megadistill.evaluate.conversations.answering import run_checks
 from megadistill.evaluate.conversations.items import reference_of
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.conversations.sizes import CheckSizes
@@ -25,6 +25,7 @@ from megadistill.evaluate.metric_check import blind_spot
 from megadistill.evaluate.mixed_use.answering import run_mixed_use
 from megadistill.evaluate.mixed_use.sizes import PLAIN_TASKS, WORDING_TOKENS, MixedSizes
 from megadistill.evaluate.protocol import Item
+from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.staging import ShardMaker
 from megadistill.inference.thoughts import may_think

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from megadistill.config.evaluate import BenchmarkKind
+from megadistill.config.fields import added_setting
 from megadistill.config.inference import ServedConfig
 from megadistill.data.tokens.template import SYSTEM, TOOLS, template_of
 from megadistill.data.tokens.tokenizer import UnreadableTextError, load_tokenizer
@@ -23,12 +24,13 @@ from megadistill.evaluate import generating
 from megadistill.evaluate.benchmarks import get_benchmark, read_items
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions, Tools
+from megadistill.evaluate.respondent import Question, Respondent
 from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
 from megadistill.inference.engine import start_batch_engine
-from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.parts import WHOLE, Part
+from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import FORMAT
-from megadistill.inference.thought_limits import generate_with_thoughts
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
 from megadistill.refine.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
@@ -86,6 +88,7 @@ class ProbeArguments(ShardArguments):
     enable_thinking: bool | None
     date: datetime.date | None
     gpu: Runtime[bool]
+    part: Part = added_setting(WHOLE)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,6 +131,7 @@ def probe_model(directory: Path, arguments: ProbeArguments) -> None:
     tokenizer = load_tokenizer(arguments.model.path)
     questions = {one.name: list(_questions(one, tokenizer, arguments)) for one in arguments.probes}
     obstacles = {name: _main_obstacle(group) for name, group in questions.items()}
+    questions = {name: arguments.part.of(group) for name, group in questions.items()}
     asked = [
         question
         for name, group in questions.items()
@@ -214,23 +218,23 @@ def _answer(
     settings = EngineSettings.of(arguments.model, gpu=arguments.gpu, max_model_len=context)
     engine = start_batch_engine(settings.with_prefix_cache())
     log.info("the engine has started, and has %d prompts to answer", len(missing))
-    requests = (
-        BatchRequest(
-            key=position,
-            token_ids=questions[position].token_ids,
-            seed=questions[position].seed,
-            sampling=questions[position].probe.sampling,
-        )
-        for position in missing
+    model = Respondent(
+        engine=engine,
+        tokenizer=tokenizer,
+        context=context,
+        enable_thinking=arguments.enable_thinking,
+        date=arguments.date,
     )
-    responses = generate_with_thoughts(
-        engine, tokenizer, requests, SamplingParams(), arguments.thought_tokens
+    unanswered = [questions[position] for position in missing]
+    responses = model.stream(
+        (Question(one.item, one.probe.sampling, one.seed) for one in unanswered),
+        arguments.thought_tokens,
     )
     reported = time.monotonic()
     for done, (prompt, response) in enumerate(responses, start=num_saved + 1):
-        question = questions[response.key]
+        question = unanswered[response.key]
         row = generating.response_row(question.item, prompt, response, tokenizer, question.parse)
-        blocks.add(response.key, row)
+        blocks.add(missing[response.key], row)
         if time.monotonic() - reported >= PROGRESS_S:
             reported = time.monotonic()
             ShardProgress(done, len(questions), "answers").write(blocks.directory)

@@ -16,6 +16,7 @@ from megadistill.inference.staging import uses_gpu
 from megadistill.launch.workflow.records import write_plan
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.config_edits import generated, revise
+from megadistill.pipelines.division import stored_parts
 from megadistill.pipelines.workspace import Workspace
 from megadistill.support.user_files import move, unused_path
 
@@ -38,7 +39,7 @@ class _Evaluation(Evaluation):
             log.warning("configs/%s.yaml: %s", NAME, error)
 
 
-def ifeval_stages(
+def ifeval_stages(  # noqa: PLR0913
     workspace: Workspace,
     systems: Mapping[str, ServedConfig],
     *,
@@ -46,11 +47,13 @@ def ifeval_stages(
     max_tokens: int,
     concurrency: int,
     thinking_max_tokens: int | None = None,
+    parts: int = 1,
 ) -> tuple[list[ShardedStage], Callable[[], Path]]:
     """Plan the evaluation in `configs/benchmarks.yaml`, which starts with `limit` IF-Eval prompts.
 
     Returns its stages, and a function that writes the results once they are done and returns the
-    results directory. `concurrency` is the number of shards that may run at once.
+    results directory. `concurrency` is the number of shards that may run at once, and `parts` is
+    the number that is planned for each system.
     """
     settings = workspace.config
     tree: dict[str, Any] = {
@@ -63,6 +66,9 @@ def ifeval_stages(
         "device": "cuda" if settings.on_gpu else "cpu",
         "shards": {"concurrency": concurrency},
     }
+    generation = workspace.runs / NAME / "stages" / "generate"
+    if (count := stored_parts(workspace, NAME, parts, generation)) > 1:
+        tree["shards"]["count"] = count
     if thinking_max_tokens is not None:
         tree["thinking_max_tokens"] = thinking_max_tokens
     if settings.date is not None:

@@ -52,6 +52,8 @@ class Checks:
 
     context: Context
     split: Split
+    engines: int = 1
+    """The number of engines among which one model's items are divided."""
 
     @property
     def sizes(self) -> CheckSizes:
@@ -152,7 +154,7 @@ class Checks:
             response=responses / count,
             longest=max(longest, context.sizes.answer_tokens),
         )
-        return context.machine.generation_s(count, lengths)
+        return context.machine.generation_s(count, lengths, self.engines)
 
     def _mixed_s(self) -> float:
         if (sizes := self.mixed) is None:
@@ -169,7 +171,7 @@ class Checks:
         if thought:
             limit = sizes.opening_tokens
             openings = Lengths(prompt=prompt, response=limit, longest=limit)
-            seconds = context.machine.generation_s(2 * sizes.rows, openings)
+            seconds = context.machine.generation_s(2 * sizes.rows, openings, self.engines)
         if domain.metric is not None and domain.metric.kind in UNCHECKABLE:
             return seconds
         tasks = PLAIN_TASKS + bool(thought)
@@ -180,7 +182,7 @@ class Checks:
             longest=sizes.max_tokens + thought,
         )
         count = round(REFERENCE_COST * tasks * sizes.rows)
-        return seconds + context.machine.generation_s(count, lengths)
+        return seconds + context.machine.generation_s(count, lengths, self.engines)
 
     def _abilities_s(self) -> float:
         counts = self.abilities
@@ -197,4 +199,4 @@ class Checks:
             response=(answers + thinking * thought) / count,
             longest=limit + thought,
         )
-        return self.context.machine.generation_s(count, lengths)
+        return self.context.machine.generation_s(count, lengths, self.engines)

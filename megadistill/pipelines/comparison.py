@@ -1,5 +1,6 @@
 """The stages that compare a pipeline's models on the same held-out rows."""
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -15,6 +16,7 @@ from megadistill.pipelines.benchmarking import ifeval_stages
 from megadistill.pipelines.checking import Checks
 from megadistill.pipelines.comparison_sizes import IFEVAL_PROMPTS, SPLITS
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.measuring import SHORT_SHARE, Prompts
@@ -25,6 +27,8 @@ from megadistill.planning.estimate import Lengths
 IFEVAL_PROMPT_TOKENS = 80
 SAMPLES = 6
 """The number of general prompts whose answers the report shows."""
+MIN_SAMPLED_PROMPTS = 128
+"""The fewest prompts in a part of `answers_stage`, beside which other stages need engines."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +36,8 @@ class Comparison:
     """The stages that measure models on the held-out rows, and their modeled durations."""
 
     context: Context
+    busy_engines: int = 0
+    """The engines that other stages use while models are measured."""
 
     @property
     def ifeval_prompts(self) -> int:
@@ -63,15 +69,12 @@ class Comparison:
 
     def answers_stage(self) -> ShardedStage:
         """Create the stage that samples the answers which every measurement needs."""
-        shards = [self._answers(self.context.workspace.config.base, "base", self._general)]
-        if self.context.reference_model is not None:
-            shards.append(self._answers(self.context.reference_model, "references", self._domain))
-        return self._stage("answers", shards)
+        return self._stage("answers", [shard for parts in self._answer_shards() for shard in parts])
 
     def measure_stage(self, name: str, models: Mapping[str, str], split: Split) -> ShardedStage:
         """Create the stage that measures `models`, which maps names to paths."""
         answers = self.answers_stage()
-        base_answers, *references = (answers.upstream([shard]) for shard in answers.shards)
+        base_answers, *references = map(answers.upstream, self._answer_shards())
         estimators = self._estimators
         if estimators != self.context.workspace.decision(
             general_kl.ESTIMATORS, general_kl.KlEstimators
@@ -79,12 +82,14 @@ class Comparison:
             self.context.workspace.store(general_kl.ESTIMATORS, estimators)
         measured = [self._model(model, path) for model, path in models.items()]
         shards = [self._measure(model, split, base_answers, *references) for model in measured]
-        if not estimators.full_vocabulary:
-            return self._stage(name, shards)
-        base = self._model("base", self.context.workspace.config.base)
-        others = [model for model in measured if model.identity != base.identity]
-        kl_shards = [self._general_kl(model, base, split, base_answers) for model in others]
-        return self._stage(name, shards, kl_shards)
+        kl_shards = []
+        if estimators.full_vocabulary:
+            base = self._model("base", self.context.workspace.config.base)
+            others = [model for model in measured if model.identity != base.identity]
+            kl_shards = [self._general_kl(model, base, split, base_answers) for model in others]
+        planned = self._measure_parts(len(shards), len(kl_shards), split)
+        parts = stored_parts(self.context.workspace, name, planned)
+        return self._stage(name, divided(shards, parts), kl_shards)
 
     def measurable(self, name: str, models: Mapping[str, str]) -> dict[str, str]:
         """Leave out the deleted models for which the validation stage `name` has no result."""
@@ -113,30 +118,35 @@ class Comparison:
             max_tokens=max_tokens,
             concurrency=self.context.machine.workers,
             thinking_max_tokens=max_tokens + extra if extra else None,
+            parts=self._benchmark_parts(len(models)),
         )
 
     def answers_s(self) -> float:
         """Estimate the duration of `answers_stage`."""
         machine = self.context.machine
         work_s = machine.generation_s(
-            sum(self.context.sizes.general_rows.values()), self._general_lengths
+            sum(self.context.sizes.general_rows.values()), self._general_lengths, self._answer_parts
         )
         if self.context.reference_model is not None:
             rows = sum(self.context.sizes.domain_rows.values())
-            work_s = max(work_s, machine.generation_s(rows, self._domain_lengths))
+            work_s = max(
+                work_s, machine.generation_s(rows, self._domain_lengths, self._answer_parts)
+            )
         return machine.shards_s(1, work_s)
 
     def measure_s(self, num_models: int, split: Split, *, with_base: bool = False) -> float:
         """Estimate the duration of `measure_stage`. A test always includes the base model."""
         machine = self.context.machine
         general = self._general_lengths
-        work_s = machine.generation_s(self.context.sizes.domain_rows[split], self._domain_lengths)
         estimators = self._estimators
+        num_kls = num_models - (with_base or split == "test")
+        parts = self._measure_parts(num_models, num_kls * estimators.full_vocabulary, split)
+        domain_rows = self.context.sizes.domain_rows[split]
+        work_s = machine.generation_s(domain_rows, self._domain_lengths, parts)
         reading_s = machine.reading_s(
             self.context.sizes.general_rows[split], general.prompt + general.response
         )
-        work_s += reading_s if estimators.sampled else 0.0
-        num_kls = num_models - (with_base or split == "test")
+        work_s += reading_s / parts if estimators.sampled else 0.0
         kl_s = machine.group_s(num_kls, 2 * reading_s) if estimators.full_vocabulary else 0.0
         room = self.context.sizes.general_thought_tokens
         opening = SHORT_SHARE * (general.longest - room)
@@ -145,9 +155,9 @@ class Comparison:
             response=min(self.context.lengths.general.mean + opening, room + opening),
             longest=room + opening,
         )
-        work_s += machine.generation_s(self.context.sizes.general_rows[split], openings)
-        work_s += machine.generation_s(SAMPLES if split == "test" else 0, general)
-        work_s += 0.0 if self.context.is_legacy else Checks(self.context, split).seconds()
+        work_s += machine.generation_s(self.context.sizes.general_rows[split], openings, parts)
+        work_s += machine.generation_s(SAMPLES if split == "test" else 0, general, parts)
+        work_s += 0.0 if self.context.is_legacy else Checks(self.context, split, parts).seconds()
         answering_s = machine.group_s(num_models, work_s)
         is_parallel = num_models + num_kls <= machine.workers
         return max(answering_s, kl_s) if is_parallel else answering_s + kl_s
@@ -159,11 +169,31 @@ class Comparison:
         limit = self.context.sizes.ifeval_tokens
         response = min(0.7 * limit, self.context.lengths.general.mean + 400)
         lengths = Lengths(prompt=IFEVAL_PROMPT_TOKENS, response=response, longest=limit)
-        work_s = self.context.machine.generation_s(self.ifeval_prompts, lengths)
+        parts = self._benchmark_parts(num_models)
+        work_s = self.context.machine.generation_s(self.ifeval_prompts, lengths, parts)
         return (
             self.context.machine.shards_s(num_models, work_s)
             + self.context.machine.shards_s(num_models, 0) / 2
         )
+
+    @property
+    def _answer_parts(self) -> int:
+        machine, sizes = self.context.machine, self.context.sizes
+        prompts = [sum(sizes.general_rows.values())]
+        if self.context.reference_model is not None:
+            prompts.append(sum(sizes.domain_rows.values()))
+        engines = machine.workers // len(prompts)
+        return planned_parts(machine, engines, max(prompts), MIN_SAMPLED_PROMPTS)
+
+    def _measure_parts(self, num_models: int, num_kls: int, split: Split) -> int:
+        """Plan each model's parts, so that they and the KLs all start at once."""
+        machine, sizes = self.context.machine, self.context.sizes
+        engines = (machine.workers - self.busy_engines - num_kls) // max(1, num_models)
+        return planned_parts(machine, engines, sizes.domain_rows[split] + sizes.general_rows[split])
+
+    def _benchmark_parts(self, num_models: int) -> int:
+        machine = self.context.machine
+        return planned_parts(machine, side_engines(machine) // num_models, self.ifeval_prompts)
 
     @property
     def _estimators(self) -> general_kl.KlEstimators:
@@ -206,6 +236,15 @@ class Comparison:
             max_tokens=self.context.sizes.answer_tokens,
             thought_tokens=self.context.sizes.domain_thought_tokens,
         )
+
+    def _answer_shards(self) -> list[list[Shard[Any]]]:
+        """List the parts of the base model's answers, and those of any sampled references."""
+        workspace = self.context.workspace
+        shards = [self._answers(workspace.config.base, "base", self._general)]
+        if self.context.reference_model is not None:
+            shards.append(self._answers(self.context.reference_model, "references", self._domain))
+        parts = stored_parts(workspace, "answers", self._answer_parts)
+        return [divided([shard], parts) for shard in shards]
 
     def _answers(self, path: str, name: str, prompts: Callable[[Split], Prompts]) -> Shard[Any]:
         sets: dict[str, Prompts] = {split: prompts(split) for split in SPLITS}
@@ -276,11 +315,14 @@ def _sample_shard(
 
 def measurements(stage: ShardedStage, models: Mapping[str, str]) -> dict[str, Measurement]:
     """Read the results of a finished `Comparison.measure_stage`, by model name."""
-    results = {}
+    parts = defaultdict(list)
     kls = {}
     for shard, output in zip(stage.shards, stage.outputs, strict=True):
         if shard.function is general_kl.measure_kl:
             kls[shard.arguments.model.name] = general_kl.read_kls(output)
         else:
-            results[shard.arguments.model.name] = measuring.read_measurement(output)
-    return {name: replace(results[name], forward_kl=kls.get(name, ())) for name in models}
+            parts[shard.arguments.model.name].append(measuring.read_measurement(output))
+    return {
+        name: replace(Measurement.joined(parts[name]), forward_kl=kls.get(name, ()))
+        for name in models
+    }

@@ -14,6 +14,7 @@ from megadistill.pipelines.budget import GRACE, PROMISE, Step
 from megadistill.pipelines.candidates import Candidates
 from megadistill.pipelines.comparison import Comparison, measurements
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.division import side_engines
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.outcome import RESULTS_FILE
 from megadistill.pipelines.report.findings import AbilityScores
@@ -56,7 +57,8 @@ def final_step(context: Context, num_models: int, *, with_benchmarks: bool = Tru
 
 def final_comparison(context: Context) -> Comparison:
     """Return the comparison on the rows that the finished test has used."""
-    return _comparison(context, context.workspace.decision(DECISION, Extent) or Extent())
+    extent = context.workspace.decision(DECISION, Extent) or Extent()
+    return Comparison(_comparison(context, extent).context)
 
 
 @dataclass
@@ -164,15 +166,26 @@ def _as_configured(context: Context, extent: Extent) -> Extent:
 def _comparison(context: Context, extent: Extent) -> Comparison:
     rows = context.sizes.domain_rows.copy()
     rows["test"] = min(rows["test"], max(MIN_ROWS, round(extent.row_share * rows["test"])))
-    return Comparison(replace(context, sizes=replace(context.sizes, domain_rows=rows)))
+    comparison = Comparison(replace(context, sizes=replace(context.sizes, domain_rows=rows)))
+    if not context.machine.has_gpu_allocation:
+        return comparison
+    has_benchmarks = extent.benchmarks and comparison.ifeval_prompts > 0
+    has_probes = extent.probes and context.probes_s > 0
+    busy_engines = (has_benchmarks + has_probes) * side_engines(context.machine)
+    return replace(comparison, busy_engines=busy_engines)
 
 
 def _seconds(context: Context, num_models: int, extent: Extent) -> float:
     extent = _as_configured(context, extent)
     comparison = _comparison(context, extent)
-    seconds = comparison.measure_s(num_models, "test")
-    seconds += comparison.benchmarks_s(num_models) if extent.benchmarks else 0.0
-    return seconds + extent.probes * context.probes_s
+    measure_s = comparison.measure_s(num_models, "test")
+    benchmarks_s = comparison.benchmarks_s(num_models) if extent.benchmarks else 0.0
+    probes_s = extent.probes * context.probes_s
+    if not context.machine.has_gpu_allocation or side_engines(context.machine) < num_models:
+        return measure_s + benchmarks_s + probes_s
+    if context.workspace.config.ifeval is not None:  # The plan adds its time to the budget.
+        return max(measure_s, probes_s) + benchmarks_s
+    return max(measure_s, benchmarks_s, probes_s)
 
 
 def _cuts(context: Context, extent: Extent) -> Iterator[str]:

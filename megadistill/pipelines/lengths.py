@@ -21,6 +21,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.shards import KnownFile, Shard
 from megadistill.pipelines import measuring
+from megadistill.pipelines.division import divided, planned_parts, stored_parts
 from megadistill.pipelines.machine import Machine, shard_maker
 from megadistill.pipelines.measuring import Prompts, SampledResponse
 from megadistill.pipelines.preparation.domain import Domain
@@ -124,13 +125,13 @@ def sample_lengths(
     if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
         yield Phase(TITLE, [], probe.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
-        shards = grouped(
-            list(probe.shards.values()), workers=machine.workers, can_reload=machine.can_reload
-        )
+        parts = stored_parts(workspace, LENGTHS, probe.parts)
+        shards = divided(probe.shards.values(), parts)
+        shards = grouped(shards, workers=machine.workers, can_reload=machine.can_reload)
         stage = workspace.stage(LENGTHS, shards, concurrency=machine.workers)
         yield Phase(TITLE, [stage], probe.seconds, later_s)
         responses = {
-            role: measuring.read_responses(stage.upstream([shard]))
+            role: measuring.read_responses(stage.upstream(divided([shard], parts)))
             for role, shard in probe.shards.items()
         }
         lengths = probe.lengths(responses)
@@ -187,13 +188,17 @@ class _Probe:
         self.shards = {"base": self._shard("base", config.base, files | others)}
         if isinstance(config, RecoverConfig):
             self.shards["specialist"] = self._shard("specialist", config.specialist, files)
+        prompts = len(files | others) * machine.defaults.length_rows
+        self.parts = planned_parts(machine, machine.workers // len(self.shards), prompts)
 
     @property
     def seconds(self) -> float:
         """The modeled duration, if no model thinks."""
         limit = self._answer_cap if self._whole["base"] else 2 * measuring.OPENING_TOKENS
         lengths = Lengths(prompt=self._domain.prompt_tokens.mean, response=limit, longest=limit)
-        work_s = self._machine.generation_s(2 * self._machine.defaults.length_rows, lengths)
+        work_s = self._machine.generation_s(
+            2 * self._machine.defaults.length_rows, lengths, self.parts
+        )
         return self._machine.group_s(len(self.shards), work_s)
 
     def lengths(

@@ -5,13 +5,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Self
 
-import psutil
-
 from megadistill.config import RunConfig, parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.loading import apply_overrides
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.convert.families import ModelSpec, read_spec
+from megadistill.fitting.scratch import usable_memory
 from megadistill.inference.staging import ShardMaker
 from megadistill.launch.layout import Layout, NodePlan
 from megadistill.pipelines.defaults import CPU_DEFAULTS, GPU_DEFAULTS, Defaults
@@ -133,6 +132,11 @@ class Machine:
         return self.config.on_gpu
 
     @property
+    def has_gpu_allocation(self) -> bool:
+        """Whether one Slurm job holds all GPUs. The stages of a phase then run side by side."""
+        return self.on_gpu and self.config.slurm and not self.config.cluster.separate_jobs
+
+    @property
     def defaults(self) -> Defaults:
         return GPU_DEFAULTS if self.on_gpu else CPU_DEFAULTS
 
@@ -163,7 +167,7 @@ class Machine:
         """The memory that the work may use on a node, or None if Slurm decides it."""
         if self.config.slurm:
             return requested_memory(self.config.cluster)
-        return HostLimit(psutil.virtual_memory().total / GIB)
+        return HostLimit(usable_memory() / GIB)
 
     @property
     def host_memory(self) -> float | None:
@@ -258,8 +262,8 @@ class Machine:
             extra_body={} if thinking is None else variables,
         )
 
-    def generation_s(self, count: int, lengths: Lengths) -> float:
-        """Estimate the time in which one engine answers `count` prompts."""
+    def generation_s(self, count: int, lengths: Lengths, engines: int = 1) -> float:
+        """Estimate the time in which `engines` engines answer `count` prompts between them."""
         if not count:
             return 0.0
         tree = {
@@ -271,7 +275,7 @@ class Machine:
             "algorithm": {"kind": "mopd", "branches": {"all": {"pool": "all", "teacher": "model"}}},
             "data": {"pools": {"all": {"sources": []}}},
             "batch": {"size": count},
-            "rollout": self.engine.model_dump(),
+            "rollout": self.engine.model_dump() | {"engines": min(engines, count)},
         }
         job = self._job(parse(RunConfig, tree), lengths, self.hardware)
         return step_seconds(job)["rollout"]

@@ -23,7 +23,7 @@ from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities.validation import validate_abilities
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.conversations import Split
-from megadistill.evaluate.conversations.answering import Reply, Respondent, run_checks
+from megadistill.evaluate.conversations.answering import run_checks
 from megadistill.evaluate.conversations.items import read_rows
 from megadistill.evaluate.conversations.sizes import CheckSizes
 from megadistill.evaluate.local_models import prompt_ids
@@ -31,9 +31,10 @@ from megadistill.evaluate.matching import Reference, reference_text, score_answe
 from megadistill.evaluate.mixed_use.answering import run_mixed_use
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item
-from megadistill.inference.engine import BatchEngine
+from megadistill.evaluate.respondent import Question, Reply, Respondent
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.inference.requests import BatchRequest, SamplingParams
+from megadistill.inference.parts import WHOLE, Part, join_groups
+from megadistill.inference.requests import SamplingParams
 from megadistill.inference.shared_engine import SharedEngine
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
@@ -111,6 +112,11 @@ class SampleArguments(ModelArguments):
     """Arguments of the shard that samples the answers against which other models are measured."""
 
     prompts: dict[str, Prompts]
+    part: Part = added_setting(WHOLE)
+
+    def read_part(self) -> dict[str, list[Item]]:
+        """Read this shard's part of each set of prompts."""
+        return self.part.across({name: prompts.items() for name, prompts in self.prompts.items()})
 
 
 class LengthProbeArguments(SampleArguments):
@@ -148,6 +154,7 @@ class MeasureArguments(ModelArguments):
     with_nll: bool = added_setting(True)
     """Whether to compute `Measurement.general_nll`."""
     checks: CheckArguments | None = added_setting(None)
+    part: Part = added_setting(WHOLE)
 
     @property
     def engine_settings(self) -> EngineSettings:
@@ -179,53 +186,22 @@ class PromptEncoder:
         return sequences
 
 
-class _Model:
-    """A model in vLLM."""
-
-    def __init__(self, arguments: ModelArguments, engine: BatchEngine) -> None:
-        self._encoder = PromptEncoder(arguments.model.served, arguments.date)
-        self._engine = engine
-        self.respondent = Respondent(
-            engine=engine,
-            tokenizer=self._encoder.tokenizer,
-            context=arguments.model.served.max_model_len,
-            enable_thinking=arguments.model.served.thinking,
-            date=arguments.date,
-        )
-
-    def respond(
-        self, items: Sequence[Item], max_tokens: int, temperature: float
-    ) -> list[SampledResponse]:
-        if not items:
-            return []
-        prompts = [self._encoder.prompt(item, max_tokens) for item in items]
-        requests = [
-            BatchRequest(key=key, token_ids=prompt, seed=seed_for(0, 0, item.id))
-            for key, (item, prompt) in enumerate(zip(items, prompts, strict=True))
-        ]
-        sampling = SamplingParams(temperature=temperature, max_tokens=max_tokens)
-        responses = {}
-        for response in self._engine.generate(requests, sampling):
-            responses[response.key] = as_response(
-                self._encoder.tokenizer,
-                prompts[response.key],
-                response.token_ids,
-                ended=response.finish_reason == "stop",
-            )
-        return [responses[key] for key in range(len(items))]
-
-    def mean_nll(self, items: Sequence[Item], responses: Sequence[SampledResponse]) -> list[float]:
-        return self._engine.mean_nll(self._encoder.with_responses(items, responses))
-
-
 def _run_on_engine(
-    directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, _Model], None]
+    directory: Path, arguments: Arguments, work: Callable[[Path, Arguments, Respondent], None]
 ) -> None:
     """Start an engine, and do the work of this shard and of waiting ones that it can serve."""
     engine = SharedEngine(arguments.engine_settings, reloadable=may_continue())
 
     def run(output: Path, current: Arguments) -> None:
-        work(output, current, _Model(current, engine.serve(current.engine_settings)))
+        served = current.model.served
+        model = Respondent(
+            engine=engine.serve(current.engine_settings),
+            tokenizer=load_tokenizer(served.path),
+            context=served.max_model_len,
+            enable_thinking=served.thinking,
+            date=current.date,
+        )
+        work(output, current, model)
 
     with closing(engine):
         run_group(directory, arguments, run, lambda other: engine.can_serve(other.engine_settings))
@@ -250,14 +226,29 @@ def as_response(
     )
 
 
-def _greedy_responses(
-    model: _Model, items: Sequence[Item], max_tokens: int, thinking_max_tokens: int
+def _respond(
+    model: Respondent, items: Sequence[Item], max_tokens: int, temperature: float = 0.0
 ) -> list[SampledResponse]:
-    """Answer each item, and again with the longer limit if a response that thinks is truncated."""
-    answers = model.respond(items, max_tokens, temperature=0.0)
+    sampling = SamplingParams(temperature=temperature, max_tokens=max_tokens)
+    room = model.context - max_tokens - 1
+    questions = (Question(item, sampling, seed_for(0, 0, item.id), room) for item in items)
+    return [
+        as_response(model.tokenizer, prompt, one.token_ids, ended=one.finish_reason == "stop")
+        for prompt, one in model.sample(questions)
+    ]
+
+
+def _greedy_responses(
+    model: Respondent, items: Sequence[Item], max_tokens: int, thinking_max_tokens: int
+) -> list[SampledResponse]:
+    """Answer each item, and again with the longer limit if a response that thinks is truncated.
+
+    Unlike with the sampler's `thinking_tokens`, an empty thought counts, and the prompt makes room.
+    """
+    answers = _respond(model, items, max_tokens)
     if thinking_max_tokens > max_tokens:
         thinking = [n for n, one in enumerate(answers) if one.thought_tokens and not one.ended]
-        longer = model.respond([items[n] for n in thinking], thinking_max_tokens, temperature=0.0)
+        longer = _respond(model, [items[n] for n in thinking], thinking_max_tokens)
         for number, response in zip(thinking, longer, strict=True):
             answers[number] = response
     return answers
@@ -268,10 +259,10 @@ def probe(directory: Path, arguments: LengthProbeArguments) -> None:
     _run_on_engine(directory, arguments, _probe)
 
 
-def _probe(directory: Path, arguments: LengthProbeArguments, model: _Model) -> None:
+def _probe(directory: Path, arguments: LengthProbeArguments, model: Respondent) -> None:
     responses = {}
-    for name, prompts in arguments.prompts.items():
-        items = prompts.items()
+    for name, items in arguments.read_part().items():
+        prompts = arguments.prompts[name]
         answer_tokens = prompts.max_tokens - prompts.thought_tokens
         first_tokens = answer_tokens if name in arguments.whole else OPENING_TOKENS
         first_tokens = min(first_tokens, prompts.max_tokens)
@@ -284,10 +275,10 @@ def sample(directory: Path, arguments: SampleArguments) -> None:
     _run_on_engine(directory, arguments, _sample)
 
 
-def _sample(directory: Path, arguments: SampleArguments, model: _Model) -> None:
+def _sample(directory: Path, arguments: SampleArguments, model: Respondent) -> None:
     responses = {
-        name: model.respond(prompts.items(), prompts.max_tokens, temperature=1.0)
-        for name, prompts in arguments.prompts.items()
+        name: _respond(model, items, arguments.prompts[name].max_tokens, temperature=1.0)
+        for name, items in arguments.read_part().items()
     }
     write_atomic(directory / RESULT, TypeAdapter(Responses).dump_json(responses).decode())
 
@@ -297,28 +288,34 @@ def measure(directory: Path, arguments: MeasureArguments) -> None:
     _run_on_engine(directory, arguments, _measure)
 
 
-def _measure(directory: Path, arguments: MeasureArguments, model: _Model) -> None:
-    domain = arguments.domain.items()
-    general = arguments.general.items()
-    references = [item.reference for item in domain]
+def _measure(directory: Path, arguments: MeasureArguments, model: Respondent) -> None:
+    part = arguments.part
+    rows = arguments.domain.items()
     if arguments.references is not None:
-        references = [one.text for one in read_responses(arguments.references)[arguments.split]]
-    answers = model.respond(domain, arguments.domain.max_tokens, temperature=0.0)
-    base_answers = read_responses(arguments.base_answers)[arguments.split]
-    nlls = model.mean_nll(general, base_answers) if arguments.with_nll else []
+        sampled = read_responses(arguments.references)[arguments.split]
+        rows = [replace(row, reference=one.text) for row, one in zip(rows, sampled, strict=True)]
+    domain = part.of(rows)
+    all_general = arguments.general.items()
+    general = part.of(all_general)
+    answers = _respond(model, domain, arguments.domain.max_tokens)
+    base_answers = part.of(read_responses(arguments.base_answers)[arguments.split])
+    nlls = []
+    if arguments.with_nll:
+        encoder = PromptEncoder(arguments.model.served, arguments.date)
+        nlls = model.engine.mean_nll(encoder.with_responses(general, base_answers))
     room = arguments.general.thought_tokens
     answer_tokens = arguments.general.max_tokens - room
     opening_tokens = math.ceil(SHORT_SHARE * answer_tokens)
     # A model may have learned longer thoughts from the domain than the base model has.
     longest = arguments.domain.max_tokens if arguments.domain.thought_tokens > room else 0
     openings = _greedy_responses(model, general, room + opening_tokens, longest)
-    shown = general[: arguments.samples]
+    shown = part.of(all_general[: arguments.samples])
     samples = _greedy_responses(model, shown, arguments.general.max_tokens, longest)
     score = partial(score_answer, arguments.metric)
     measurement = Measurement(
         domain=tuple(
-            _answer(item, answer, reference, score(answer.text, reference, item.text))
-            for item, answer, reference in zip(domain, answers, references, strict=True)
+            _answer(item, answer, item.reference, score(answer.text, item.reference, item.text))
+            for item, answer in zip(domain, answers, strict=True)
         ),
         general_nll=tuple(nlls),
         general_full=tuple(
@@ -328,8 +325,7 @@ def _measure(directory: Path, arguments: MeasureArguments, model: _Model) -> Non
         samples=tuple(map(_answer, shown, samples)),
     )
     if (checks := arguments.checks) is not None:
-        rows = [replace(row, reference=one) for row, one in zip(domain, references, strict=True)]
-        measurement = _with_checks(measurement, model.respondent, rows, arguments.metric, checks)
+        measurement = _with_checks(measurement, model, rows, arguments.metric, checks, part)
     # pydantic would write a diverged model's NaN as null, which it then cannot read.
     write_atomic(directory / RESULT, json.dumps(asdict(measurement)))
 
@@ -340,16 +336,19 @@ def _with_checks(
     rows: Sequence[Item],
     metric: MatchConfig,
     checks: CheckArguments,
+    part: Part,
 ) -> Measurement:
     known = [Reply(answer.text, answer.ended) for answer in measurement.domain]
-    conversations = run_checks(model, rows, metric, checks.split, checks.sizes, first_turn=known)
+    conversations = run_checks(
+        model, rows, metric, checks.split, checks.sizes, first_turn=known, part=part
+    )
     if checks.mixed:
-        mixed = run_mixed_use(model, rows, checks.split, checks.mixed)
+        mixed = run_mixed_use(model, rows, checks.split, checks.mixed, part)
         conversations = replace(conversations, mixed_use=mixed)
     # As in the probes, a model thinks only where an item or the user asks for it.
     probed = replace(model, enable_thinking=bool(model.enable_thinking))
     abilities = validate_abilities(
-        probed, checks.abilities, checks.ability_tokens, checks.sizes.thinking_tokens
+        probed, checks.abilities, checks.ability_tokens, checks.sizes.thinking_tokens, part
     )
     return replace(measurement, conversations=conversations, abilities=abilities)
 
@@ -377,11 +376,14 @@ def _answer(
     )
 
 
-def read_responses(shard: Upstream) -> Mapping[str, Sequence[SampledResponse]]:
-    """Read the output of a finished `sample` shard."""
-    responses = read_as(Responses, shard.outputs[0] / RESULT)
-    assert responses is not None
-    return responses
+def read_responses(shards: Upstream) -> Mapping[str, Sequence[SampledResponse]]:
+    """Read the output of a finished `sample` shard, or of all its parts."""
+    parts = []
+    for output in shards.outputs:
+        responses = read_as(Responses, output / RESULT)
+        assert responses is not None
+        parts.append(responses)
+    return join_groups(parts)
 
 
 def read_measurement(directory: Path) -> Measurement:

@@ -15,7 +15,7 @@ from megadistill.diagnosis.conversation_table import compare_conversations
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
 from megadistill.evaluate.benchmarks import get_benchmark
 from megadistill.evaluate.conversations import CHECKS
-from megadistill.evaluate.conversations.answering import FREE_PROSE, Reply, Respondent, run_checks
+from megadistill.evaluate.conversations.answering import FREE_PROSE, run_checks
 from megadistill.evaluate.conversations.items import build_items, read_rows, read_set, written_like
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.evaluate.conversations.rules import judge
@@ -24,6 +24,7 @@ from megadistill.evaluate.conversations.sizes import CheckSizes
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Item, ItemOptions
+from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.prepare.ability_prompts import ability_prompts
 from megadistill.prepare.leaks import find_leaks
 from megadistill.resolve import resolve

@@ -10,7 +10,6 @@ import pytest
 from megadistill.config.matching import MatchConfig
 from megadistill.diagnosis.mixed_table import compare_mixed_use
 from megadistill.evaluate.abilities.degenerate import words_of
-from megadistill.evaluate.conversations.answering import Respondent
 from megadistill.evaluate.conversations.results import ConversationScores
 from megadistill.evaluate.mixed_use.answer_key import AnswerKey
 from megadistill.evaluate.mixed_use.answering import run_mixed_use
@@ -18,6 +17,7 @@ from megadistill.evaluate.mixed_use.items import build_items, read_wordings
 from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.mixed_use.sizes import MixedSizes
 from megadistill.evaluate.protocol import Item, user
+from megadistill.evaluate.respondent import Respondent
 from megadistill.pipelines.measurement import Measurement
 from megadistill.pipelines.ranking import Parents
 from megadistill.pipelines.scorers import DomainThinking, MixedUse

@@ -53,3 +53,5 @@ def large_machine(monkeypatch):
     memory = psutil.virtual_memory()._replace(total=2**40)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     monkeypatch.setattr(psutil, "virtual_memory", lambda: memory)
+    monkeypatch.setattr("megadistill.fitting.scratch._cgroup_limits", list)
+    monkeypatch.delenv("SLURM_MEM_PER_NODE", raising=False)

@@ -135,7 +135,7 @@ def write_probe(arguments, output, thoughts=(), answer_tokens=2):
             for length in islice(cycle(lengths), prompts.count)
         ]
     output.mkdir(parents=True, exist_ok=True)
-    (output / measuring.RESULT).write_text(json.dumps(responses))
+    (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(responses)))
 
 
 def with_checks(measurement, checks, scores):
@@ -283,7 +283,7 @@ class Simulation:
         elif shard.function is measuring.sample:
             answer = {"token_ids": [7, 8], "text": "label_1", "ended": True}
             sampled = {name: [answer] * one.count for name, one in arguments.prompts.items()}
-            (output / measuring.RESULT).write_text(json.dumps(sampled))
+            (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(sampled)))
         elif shard.function is measuring.probe:
             write_probe(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function in (measuring.measure, general_kl.measure_kl):
@@ -312,7 +312,7 @@ class Simulation:
             right = round(probe.limit * self.abilities.get(probe.name, (1, 1, 1))[column])
             answers = tuple(
                 ScoredAnswer(item=str(n), prompt="q", text="a", value=float(n < right))
-                for n in range(probe.limit)
+                for n in arguments.part.of(range(probe.limit))
             )
             scores[probe.name] = ProbeScores(title=probe.title, floor=probe.floor, answers=answers)
         write_scores(output, scores)
@@ -364,6 +364,8 @@ class Simulation:
         )
         if self.checks:
             measurement = with_checks(measurement, arguments.checks, self.checks.get(key, {}))
+        if arguments.part.index:  # The first part has all of the dictated results.
+            measurement = Measurement(domain=(), general_nll=())
         (output / measuring.RESULT).write_bytes(TypeAdapter(Measurement).dump_json(measurement))
 
     def _write_prompts(self, root, count):

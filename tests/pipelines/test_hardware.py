@@ -19,7 +19,7 @@ from megadistill.launch.layout import layout
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines import machine, replanning
 from megadistill.pipelines.budget import TimedPlan
-from megadistill.pipelines.fits import PACKAGED_ROWS, Fits
+from megadistill.pipelines.fits import PACKAGED_ROWS, Fits, fit_host_bytes, fit_tokens
 from megadistill.pipelines.machine import spec_of
 from megadistill.pipelines.pruning import is_deleted
 from megadistill.pipelines.workspace import Workspace
@@ -128,6 +128,15 @@ def test_a_local_run_is_left_out_if_the_host_has_no_memory_for_it(
     simulation, findings = simulate_recover(large | {"cluster": {"gpus_per_node": 1}})
     assert "distill" not in simulation.runs
     assert any("host memory" in choice.reason for choice in findings.choices)
+
+
+def test_a_local_fit_stays_within_the_memory_of_its_cgroup(large, monkeypatch):
+    config = parse(RecoverConfig, large | {"cluster": {"gpus_per_node": 1}, "output": "unused"})
+    node = machine.Machine.of(config, config.base, machine.probe(config, config.base))
+    limit = 96 * 2**30
+    assert fit_host_bytes(node, fit_tokens(node, effort=1.0)) > limit
+    monkeypatch.setattr("megadistill.fitting.scratch._cgroup_limits", lambda: [limit])
+    assert fit_host_bytes(node, fit_tokens(node, effort=1.0)) < limit
 
 
 def test_a_cpu_job_plans_with_the_memory_that_it_requests(recover_settings):

@@ -1,7 +1,6 @@
 """The length limits of `recover` leave room for the thoughts and answers that the models write."""
 
 import json
-from types import SimpleNamespace
 
 import pytest
 
@@ -181,7 +180,7 @@ def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(
         planned.update(settings, context=systems["specialist"].max_model_len)
         return [], lambda: None
 
-    def respond(items, max_tokens, temperature):
+    def respond(model, items, max_tokens):
         response = SampledResponse(
             token_ids=(7,) * min(350, max_tokens),
             text="",
@@ -195,7 +194,8 @@ def test_a_specialist_that_learned_to_think_has_room_on_general_prompts(
     arguments = simulation.measured[-1]
     assert arguments.checks.sizes.thinking_tokens > 2 * 300
     single_prompts = arguments.model_copy(update={"checks": None})
-    measuring._measure(tmp_path, single_prompts, SimpleNamespace(respond=respond))
+    monkeypatch.setattr(measuring, "_respond", respond)
+    measuring._measure(tmp_path, single_prompts, None)
     measurement = measuring.read_measurement(tmp_path)
     assert measurement.full_fraction == 1
     assert {one.ended for one in measurement.samples} == {True}

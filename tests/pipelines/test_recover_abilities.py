@@ -260,7 +260,7 @@ def test_a_move_to_gpus_keeps_the_probes_once_models_have_been_measured(
     with pytest.raises(StoppedError):
         simulate_recover(settings, stop=stop)
     simulation, _ = simulate_recover(settings | on(1, 8))
-    assert [one.probes[0].limit for one in simulation.probed] == items
+    assert [one.probes[0].limit for one in simulation.probed if not one.part.index] == items
     assert all(one.gpu for one in simulation.probed)
     assert simulate_recover(settings)[0].started == []
 

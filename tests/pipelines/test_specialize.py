@@ -120,15 +120,19 @@ class Bench:
                 with shards_in_process([]):
                     stage.run_here()
             elif stage.name in ("lengths", "fixed-answers", "mixed-hints", "mixed-answers"):
-                write = write_answers if "mixed" in stage.name else write_probe
-                write(stage.shards[0].arguments, stage.outputs[0], self.thoughts)
+                self._answer(stage)
             elif stage.shards[0].function is fits.fit_round:
                 self._fit(stage)
-            elif stage.name.startswith("validate"):
+            elif stage.name.startswith(("answers", "validate")):
                 for folder in stage.folders.values():
                     folder.output.mkdir(parents=True, exist_ok=True)
                     folder.done_file.write_text("{}")
         return []
+
+    def _answer(self, stage):
+        write = write_answers if "mixed" in stage.name else write_probe
+        for shard, output in zip(stage.shards, stage.outputs, strict=True):
+            write(shard.arguments, output, self.thoughts)
 
     def _write_model(self, path):
         if not path.exists():

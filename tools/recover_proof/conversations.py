@@ -19,7 +19,7 @@ import numpy as np
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN
-from megadistill.evaluate.conversations.answering import STYLE_ROWS, Respondent, run_checks
+from megadistill.evaluate.conversations.answering import STYLE_ROWS, run_checks
 from megadistill.evaluate.conversations.items import read_rows, reference_of
 from megadistill.evaluate.conversations.results import CheckedAnswer
 from megadistill.evaluate.conversations.rules import judge
@@ -27,6 +27,7 @@ from megadistill.evaluate.conversations.sizes import ANSWER_LIMITS, CheckSizes
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.evaluate.matching import choose_metric, score_answer
 from megadistill.evaluate.protocol import Item, user
+from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.engine import start_batch_engine
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from tools.recover_proof.arms import DATA, DOMAINS

@@ -9,11 +9,12 @@ from megadistill.evaluate.abilities import ABILITIES
 from megadistill.evaluate.abilities.tasks import Sampler, Task, balanced_tasks
 from megadistill.evaluate.abilities.template_files import Slots, read_templates
 from megadistill.evaluate.benchmarks.probes import PROBES, task_item
-from megadistill.evaluate.conversations.answering import Respondent
 from megadistill.evaluate.generating import response_row
 from megadistill.evaluate.protocol import Item, Tools, user
+from megadistill.evaluate.respondent import Respondent
 from megadistill.evaluate.scoring import rule_score
 from megadistill.inference.call_format import call_parser
+from megadistill.inference.parts import WHOLE, Part
 
 MAX_ITEMS = 24
 LEDGER_TOKENS = 160
@@ -39,7 +40,11 @@ def validation_items(ability: str, count: int) -> list[Item]:
 
 
 def validate_abilities(
-    model: Respondent, counts: Mapping[str, int], max_tokens: int, thinking_tokens: int
+    model: Respondent,
+    counts: Mapping[str, int],
+    max_tokens: int,
+    thinking_tokens: int,
+    part: Part = WHOLE,
 ) -> dict[str, tuple[float, ...]]:
     """Score a model on `counts` items of each ability. Items that it cannot be asked score 0."""
     parse = None
@@ -51,7 +56,7 @@ def validate_abilities(
         (ABILITIES[name], item)
         for name, group in items.items()
         if model.can_read(group) and (parse or not ABILITIES[name].needs_tools)
-        for item in group
+        for item in part.of(group)
     ]
     responses = model.responses([(item, max_tokens) for _, item in asked], thinking_tokens)
     unused = Tools(checkout=Path(), sandbox="bubblewrap")  # No probe runs code.
@@ -59,7 +64,10 @@ def validate_abilities(
     for (ability, item), (prompt, response) in zip(asked, responses, strict=True):
         row = response_row(item, prompt, response, model.tokenizer, parse if item.tools else None)
         values[item.id] = rule_score(PROBES[ability.benchmark], item, row, unused).value
-    return {name: tuple(values.get(one.id, 0.0) for one in group) for name, group in items.items()}
+    return {
+        name: tuple(values.get(one.id, 0.0) for one in part.of(group))
+        for name, group in items.items()
+    }
 
 
 def _ledger_tasks(sampler: Sampler, count: int) -> Iterator[tuple[str, Task]]:

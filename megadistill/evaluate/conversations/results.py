@@ -1,10 +1,12 @@
 """One model's judged answers in the conversation checks, as plain data."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, Self
 
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, Kind
 from megadistill.evaluate.mixed_use.results import MixedScores
+from megadistill.inference.parts import join_groups
 
 Fault = Literal["domain style", "repeat", "empty", "garbled", "unfinished thought", "wrong"]
 
@@ -33,6 +35,16 @@ class ConversationScores:
     notes: tuple[str, ...] = ()
     """Sentences about what the checks cannot show. They quote no row."""
     mixed_use: MixedScores | None = None
+
+    @classmethod
+    def joined(cls, parts: Sequence[Self]) -> Self:
+        """Join the results of all parts of the items."""
+        mixed = [one.mixed_use for one in parts if one.mixed_use]
+        return cls(
+            answers=join_groups(one.answers for one in parts),
+            notes=tuple(dict.fromkeys(note for one in parts for note in one.notes)),
+            mixed_use=MixedScores.joined(mixed) if mixed else None,
+        )
 
     def values(self, check: str) -> list[float]:
         """Return the score of each item of a check."""

@@ -7,11 +7,12 @@ from typing import Self
 
 from megadistill.config.diagnose import ProbesConfig
 from megadistill.config.pipelines import RecoverConfig
-from megadistill.diagnosis.results import ModelScores, read_scores
+from megadistill.diagnosis.results import ModelScores, join_scores, read_scores
 from megadistill.diagnosis.suite import ITEMS, ProbeSuite
 from megadistill.evaluate.abilities import ABILITIES
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.context import Context
+from megadistill.pipelines.division import divided, planned_parts, side_engines, stored_parts
 from megadistill.planning.estimate import Lengths
 
 BUDGET_SHARE = 0.25
@@ -86,7 +87,8 @@ class Probes:
             response=answer + thought,
             longest=4 * answer + thoughts.usual_thought,
         )
-        return machine.shards_s(num_models, machine.generation_s(suite.num_answers, lengths))
+        work_s = machine.generation_s(suite.num_answers, lengths, self._parts(num_models))
+        return machine.shards_s(num_models, work_s)
 
     def inputs_stage(self) -> ShardedStage:
         """Create the stage that probes the base model and the specialist."""
@@ -101,7 +103,15 @@ class Probes:
         shards = [
             suite.shard(model, machine.served(path, length)) for model, path in models.items()
         ]
-        return self.context.workspace.stage(name, shards, concurrency=machine.workers)
+        workspace = self.context.workspace
+        parts = stored_parts(workspace, name, self._parts(len(models)))
+        return workspace.stage(name, divided(shards, parts), concurrency=machine.workers)
+
+    def _parts(self, num_models: int) -> int:
+        """Plan each model's parts. A single model is the returned one, beside the final test."""
+        machine = self.context.machine
+        engines = side_engines(machine) if num_models == 1 else machine.workers // num_models
+        return planned_parts(machine, min(engines, self.items), self._suite.num_answers)
 
     @cached_property
     def _suite(self) -> ProbeSuite:
@@ -124,4 +134,6 @@ class Probes:
 
 def scores_of(stage: ShardedStage) -> list[ModelScores]:
     """Read each model's results from a finished `Probes.stage`."""
-    return [read_scores(output) for output in stage.outputs]
+    scores = [read_scores(output) for output in stage.outputs]
+    parts = stage.shards[0].arguments.part.count
+    return [join_scores(scores[first : first + parts]) for first in range(0, len(scores), parts)]

@@ -1,0 +1,103 @@
+"""The chat-level sampler, which turns conversations into an offline engine's requests."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from megadistill.data.tokens.controls import UnreadableTextError
+from megadistill.evaluate.answers.calls import text_with_calls
+from megadistill.evaluate.local_models import prompt_ids
+from megadistill.evaluate.protocol import Item
+from megadistill.inference.engine import BatchEngine
+from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
+from megadistill.inference.thought_limits import generate_with_thoughts
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+Exchange = tuple[Sequence[int], BatchResponse]
+"""The tokens of a prompt, and the response whose `key` is the position of its question."""
+
+
+@dataclass(frozen=True, slots=True)
+class Question:
+    """A conversation to continue. Its request does not depend on the others in its batch."""
+
+    item: Item
+    sampling: SamplingParams
+    seed: int = 0
+    prompt_tokens: int | None = None
+    """The length beyond which the prompt loses its start, so that every model has every item."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """A response with its thought, and whether it ended before the length limit."""
+
+    text: str
+    ended: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Respondent:
+    """A model in an engine, with its own tokenizer and chat template."""
+
+    engine: BatchEngine
+    tokenizer: PreTrainedTokenizerBase
+    context: int
+    enable_thinking: bool | None = None
+    date: datetime.date | None = None
+
+    def can_read(self, items: Sequence[Item]) -> bool:
+        """Return whether the chat template and the tokenizer accept all of these items."""
+        try:
+            for item in items:
+                prompt_ids(item, self.tokenizer, self.enable_thinking, self.date)
+        except UnreadableTextError:
+            return False
+        return True
+
+    def stream(self, questions: Iterable[Question], thinking_tokens: int = 0) -> Iterator[Exchange]:
+        """Yield responses as they finish. One that thinks may have up to `thinking_tokens`."""
+        requests = (self._request(key, question) for key, question in enumerate(questions))
+        return generate_with_thoughts(
+            self.engine, self.tokenizer, requests, SamplingParams(), thinking_tokens
+        )
+
+    def sample(self, questions: Iterable[Question], thinking_tokens: int = 0) -> list[Exchange]:
+        """Return the results of `stream` in the order of the questions."""
+        return sorted(self.stream(questions, thinking_tokens), key=lambda pair: pair[1].key)
+
+    def responses(
+        self, questions: Sequence[tuple[Item, int]], thinking_tokens: int
+    ) -> list[Exchange]:
+        """Return each item's prompt and greedy response. Its limit holds unless it thinks."""
+        greedy = (
+            Question(
+                item,
+                SamplingParams(max_tokens=max_tokens),
+                prompt_tokens=max(self.context - max_tokens - 1, self.context // 2),
+            )
+            for item, max_tokens in questions
+        )
+        return self.sample(greedy, thinking_tokens)
+
+    def replies(self, questions: Sequence[tuple[Item, int]], thinking_tokens: int) -> list[Reply]:
+        """Return the decoded `responses`."""
+        return [
+            Reply(
+                text_with_calls(self.tokenizer, prompt, one.token_ids), one.finish_reason == "stop"
+            )
+            for prompt, one in self.responses(questions, thinking_tokens)
+        ]
+
+    def _request(self, key: int, question: Question) -> BatchRequest:
+        token_ids = prompt_ids(question.item, self.tokenizer, self.enable_thinking, self.date)
+        if question.prompt_tokens is not None:
+            token_ids = token_ids[-question.prompt_tokens :]
+        return BatchRequest(
+            key=key, token_ids=token_ids, seed=question.seed, sampling=question.sampling
+        )

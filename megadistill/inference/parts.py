@@ -1,0 +1,42 @@
+"""One engine's share of a model's prompts, and the joining of all engines' results."""
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Slice `index` of `count` contiguous ones, which keeps prompts with one prefix together."""
+
+    index: int
+    count: int
+
+    def span(self, length: int) -> slice:
+        """Return its positions in a sequence. The first part is empty only if the sequence is."""
+        start, stop = (math.ceil(length * n / self.count) for n in (self.index, self.index + 1))
+        return slice(start, stop)
+
+    def of(self, items: Sequence[T]) -> list[T]:
+        """Return its share of a sequence."""
+        return list(items[self.span(len(items))])
+
+    def across(self, groups: Mapping[str, Sequence[T]]) -> dict[str, list[T]]:
+        """Divide the concatenation of `groups`, so that a part has items of only a few of them."""
+        pairs = self.of([(name, item) for name, group in groups.items() for item in group])
+        return {name: [item for group, item in pairs if group == name] for name in groups}
+
+
+WHOLE = Part(0, 1)
+
+
+def join_groups(parts: Iterable[Mapping[str, Sequence[T]]]) -> dict[str, tuple[T, ...]]:
+    """Concatenate the results of each named group, given all parts in order."""
+    groups: dict[str, tuple[T, ...]] = {}
+    for part in parts:
+        for name, results in part.items():
+            groups[name] = (*groups.get(name, ()), *results)
+    return groups
