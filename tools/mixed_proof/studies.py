@@ -8,7 +8,7 @@ from megadistill.config import parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.evaluate.conversations.answering import Respondent
+from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.engine import start_batch_engine
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.preparation.inputs_record import read_record
