@@ -1,7 +1,8 @@
 """The processes that divide the rows of a fit among them, each with one device.
 
-On one machine, a fit spawns its own. Across nodes, a launcher starts them and sets `RANK`,
-`WORLD_SIZE` and the other variables of torch.distributed: `slurm/fit.sh` or `torchrun`.
+On one machine, and on each node of a pipeline's job, a fit spawns its own. Otherwise, a launcher
+starts them and sets `RANK`, `WORLD_SIZE` and the other variables of torch.distributed:
+`slurm/fit.sh` or `torchrun`.
 """
 
 import atexit
@@ -26,6 +27,7 @@ from torch import Tensor
 from torch.multiprocessing.spawn import ProcessException
 
 from megadistill.launch.runtime.node_context import LOCALHOST, free_port
+from megadistill.launch.runtime.node_group import NODE_GROUP, NodeGroup
 from megadistill.launch.runtime.roles import threads_per_process
 from megadistill.support.rendezvous import open_store
 
@@ -83,7 +85,9 @@ RankWork = Callable[[Ranks], object]
 
 
 def is_first_process() -> bool:
-    """Return whether this process is a launcher's rank 0, or was not started by a launcher."""
+    """Return whether this process is rank 0, or the one that spawns it."""
+    if group := NODE_GROUP.get():
+        return group.node == 0
     return not _has_launcher() or int(os.environ["RANK"]) == 0
 
 
@@ -118,7 +122,7 @@ def on_all_ranks(work: RankWork, gpus: int, cpu_ranks: int = 1) -> None:
 def all_ranks(gpus: int, cpu_ranks: int = 1) -> Iterator[Callable[[RankWork], object]]:
     """Yield a function like `on_all_ranks`. A launcher's ranks meet now, as that has a timeout."""
     size = gpus or min(cpu_ranks, torch.get_num_threads())
-    if size == 1 or _has_launcher():
+    if (size == 1 and NODE_GROUP.get() is None) or _has_launcher():
         with _joined(gpu=gpus > 0) as ranks:
             yield lambda work: work(ranks)
     else:
@@ -132,8 +136,14 @@ def _has_launcher() -> bool:
 def _spawn(work: RankWork, size: int, *, gpu: bool) -> None:
     errors: SimpleQueue[Exception] = multiprocessing.get_context("spawn").SimpleQueue()
     level = logging.getLogger(__package__).getEffectiveLevel()
-    variables = dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), str(size))
-    variables |= {"MASTER_ADDR": LOCALHOST, "MASTER_PORT": str(free_port())}
+    group = NODE_GROUP.get() or NodeGroup(node=0, size=1, address=LOCALHOST, port=free_port())
+    variables = {
+        "GROUP_RANK": str(group.node),
+        "WORLD_SIZE": str(group.size * size),
+        "LOCAL_WORLD_SIZE": str(size),
+        "MASTER_ADDR": group.address,
+        "MASTER_PORT": str(group.port),
+    }
     # Sending the objects themselves would make each rank wait for the previous one's imports.
     arguments = (pickle.dumps(work), variables, level, errors)
     run = partial(_run_rank, gpu=gpu)
@@ -146,7 +156,7 @@ def _spawn(work: RankWork, size: int, *, gpu: bool) -> None:
 
 
 def _run_rank(
-    rank: int,
+    local_rank: int,
     work: bytes,
     variables: dict[str, str],
     level: int,
@@ -155,10 +165,12 @@ def _run_rank(
     gpu: bool,
 ) -> None:
     """Run one rank. Bad input or a full disk goes to `errors`, to be reported like one rank's."""
-    os.environ |= variables | dict.fromkeys(("RANK", "LOCAL_RANK"), str(rank))
+    local_size = int(variables["LOCAL_WORLD_SIZE"])
+    rank = int(variables["GROUP_RANK"]) * local_size + local_rank
+    os.environ |= variables | {"RANK": str(rank), "LOCAL_RANK": str(local_rank)}
     logging.basicConfig(format="%(message)s")
     logging.getLogger(__package__).setLevel(level)
-    torch.set_num_threads(_rank_threads(int(variables["WORLD_SIZE"]), gpu=gpu))
+    torch.set_num_threads(_rank_threads(local_size, gpu=gpu))
     with _joined(gpu=gpu) as ranks:
         try:
             pickle.loads(work)(ranks)

@@ -44,6 +44,7 @@ from megadistill.fitting.sizes import (
 from megadistill.fitting.summary import FitSummary, read_summary
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines.ability_rows import NO_ABILITIES, AbilityRows
@@ -287,7 +288,7 @@ class Fits:
         shard = make(name, fit_round, arguments, gpus)
         target = workspace.models / f"{name}-{shard.key[:8]}"
         shard = replace(shard, arguments=arguments.model_copy(update={"target": target}))
-        return workspace.stage(name, [shard], concurrency=1)
+        return SpanningStage.of(workspace.stage(name, [shard], concurrency=1))
 
     def answers_s(self) -> float:
         """Estimate the duration of `answers_stage`."""
@@ -306,15 +307,17 @@ class Fits:
     def round_s(self, number: int) -> float:
         """Estimate the duration of the round with this number, starting from 1."""
         machine = self.context.machine
-        ranks = max(1, machine.config.cluster.gpus_per_node)
+        gpus = machine.config.cluster.gpus_per_node
+        nodes = machine.config.cluster.nodes if machine.has_gpu_allocation else 1
         tokens = 2 * self.tokens * size_factor(self.context.abilities)
         checked = 1.0
         if self._in_pools:
             tokens = sum(one.tokens for one in self._expected)
             checked = ADDED_SHARE
-        seconds = fit_seconds(machine.student, tokens, machine.hardware, ranks)
-        gpus = machine.config.cluster.gpus_per_node
-        seconds += scratch_seconds(machine.student, tokens, gpus, _activation_limit(machine))
+        seconds = fit_seconds(machine.student, tokens, machine.hardware, max(1, nodes * gpus))
+        seconds += scratch_seconds(
+            machine.student, tokens / nodes, gpus, _activation_limit(machine)
+        )
         return START_S + seconds * (1.0 if number == 1 else 1 + ADDED_SHARE + CHECK_COST * checked)
 
     def _pools_s(self) -> float:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from megadistill.inference.model_argument import model_hash
 from megadistill.inference.staging import ShardMaker
+from megadistill.launch.workflow.allocation.spanning import SpanningStage
 from megadistill.launch.workflow.phases import Phase, StageFailedError
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
@@ -121,4 +122,4 @@ def _stage(recovery: FittingRecovery, model: str, base: str) -> ShardedStage:
     name = f"{ADAPTER}-{shard.key[:8]}"
     paths = {"adapter": workspace.models / name, "merged": workspace.models / f"{name}-merged"}
     shard = replace(shard, arguments=arguments.model_copy(update=paths))
-    return workspace.stage(ADAPTER, [shard], concurrency=1)
+    return SpanningStage.of(workspace.stage(ADAPTER, [shard], concurrency=1))
