@@ -11,8 +11,8 @@ from megadistill.config import parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.evaluate.conversations.answering import Reply, Respondent
 from megadistill.evaluate.protocol import Item
+from megadistill.evaluate.respondent import Reply, Respondent
 from megadistill.inference.engine import start_batch_engine
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.preparation.inputs_record import read_record
