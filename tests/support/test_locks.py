@@ -58,7 +58,7 @@ def test_a_temporary_directory_under_a_plain_flock_is_not_removed(tmp_path):
     assert not temporary.exists()
 
 
-@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])
+@pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, 524])
 def test_a_file_system_without_locks_never_blocks(tmp_path, monkeypatch, code):
     fail_flock(monkeypatch, code)
     with held_lock(tmp_path / "lock", 0.0):
