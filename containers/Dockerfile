@@ -18,10 +18,11 @@ ARG MAX_JOBS=4
 ENV DEBIAN_FRONTEND=noninteractive PIP_NO_CACHE_DIR=1 PATH=/opt/megadistill/.venv/bin:${PATH}
 
 # The system packages get a layer of their own because they rarely change. Triton needs the compiler
-# and Python's headers at run time, too.
+# and Python's headers at run time, too. Without the InfiniBand libraries, NCCL falls back to TCP.
 # hadolint ignore=DL3008
 RUN apt-get update \
     && apt-get install -y --no-install-recommends bubblewrap g++ git libc6-dev python3-dev python3-venv \
+        ibverbs-providers libibverbs1 librdmacm1 \
     && rm -rf /var/lib/apt/lists/*
 
 WORKDIR /opt/megadistill

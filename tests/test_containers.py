@@ -38,9 +38,11 @@ def test_docker_and_apptainer_use_the_same_base_image_and_locked_packages() -> N
     assert base is not None
     assert f"From: {base[1]}\n" in DEFINITION
     packages = [
-        re.findall(r"recommends (.*?)(?: \\)?\n", text) for text in (DOCKERFILE, DEFINITION)
+        re.search(r"recommends ([^&\n]*)", text.replace("\\\n", ""))[1].split()
+        for text in (DOCKERFILE, DEFINITION)
     ]
-    assert packages[0] == packages[1] != []
+    assert packages[0] == packages[1]
+    assert {"ibverbs-providers", "libibverbs1", "librdmacm1"} <= set(packages[0])
     assert "tools/setup_env.sh --gpu" in section("post")
     assert "megadistill verify --quick" in section("test")
     # The checkout's own environment, runs and data stay out of both.
