@@ -131,7 +131,7 @@ class ClusterConfig(Config):
     time_minutes: PositiveInt = 720
     """Time limit of one job, in minutes. A run that needs longer is requeued and resumes."""
     cpus_per_node: PositiveInt | None = None
-    """CPU cores to request on each node."""
+    """CPU cores to request on each node. On a shared node, the default is four per GPU."""
     memory_gib: PositiveInt | None = None
     """Memory to request on each node, in GiB. By default, a job takes all the memory of an
     `exclusive` node. On a shared node it uses `memory_per_gpu_gib`, then `memory_per_cpu_gib`, then

@@ -34,6 +34,9 @@ START = (
     "node",
 )
 
+CPUS_PER_GPU = 4
+"""The default on shared nodes, where Slurm would allocate one CPU for all of a job's GPUs."""
+
 MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
 
 SCRATCH = "megadistill-"
@@ -81,7 +84,7 @@ def sbatch_parameters(
         **({} if has_memory_option(cluster) else memory_parameters(cluster)),
         "nodes": cluster.nodes,
         "ntasks_per_node": 1,
-        "cpus_per_task": cluster.cpus_per_node,
+        "cpus_per_task": requested_cpus(cluster),
         "exclusive": cluster.exclusive or None,
         "time": cluster.time_minutes,
         "dependency": dependency or None,
@@ -117,6 +120,17 @@ def gres_parameters(
     if gpus and use_gres:
         entries.insert(0, f"gpu:{gpus}")
     return {"gpus_per_node": None if use_gres else gpus, "gres": ",".join(entries) or None}
+
+
+def requested_cpus(cluster: ClusterConfig) -> int | None:
+    """Return the CPUs to request on each node; None leaves them to Slurm or an sbatch option."""
+    has_option = any(
+        option == "--exclusive" or option.startswith(("--cpus-per-gpu=", "--mincpus="))
+        for option in placement_of(cluster).sbatch_options
+    )
+    if cluster.cpus_per_node or cluster.exclusive or has_option:
+        return cluster.cpus_per_node
+    return CPUS_PER_GPU * cluster.gpus_per_node or None
 
 
 def has_memory_option(cluster: ClusterConfig) -> bool:

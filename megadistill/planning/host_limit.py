@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.sbatch_options import has_memory_option, memory_parameters
+from megadistill.launch.sbatch_options import has_memory_option, memory_parameters, requested_cpus
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +32,6 @@ def requested_memory(cluster: ClusterConfig) -> HostLimit | None:
     if (size := parameters["mem"]) and size != "0":
         key = "memory_gib" if cluster.memory_gib else "memory_per_gpu_gib"
         return HostLimit(int(size.removesuffix("G")), key)
-    if (size := parameters.get("mem_per_cpu")) and cluster.cpus_per_node:
-        return HostLimit(int(size.removesuffix("G")) * cluster.cpus_per_node, "memory_per_cpu_gib")
+    if (size := parameters.get("mem_per_cpu")) and (cpus := requested_cpus(cluster)):
+        return HostLimit(int(size.removesuffix("G")) * cpus, "memory_per_cpu_gib")
     return None

@@ -98,6 +98,21 @@ def test_a_job_makes_one_memory_request(settings: dict[str, Any], memory: dict[s
     assert {k: v for k, v in options(**site | settings).items() if k.startswith("mem")} == memory
 
 
+@pytest.mark.parametrize(
+    ("settings", "cpus"),
+    [
+        ({}, "32"),
+        ({"cpus_per_node": 6}, "6"),
+        ({"gpus_per_node": 0}, None),
+        ({"exclusive": True}, None),
+        ({"sbatch_options": ["--cpus-per-gpu=9"]}, None),
+    ],
+)
+def test_a_job_on_a_shared_node_requests_cpus_for_its_gpus(settings, cpus):
+    site = {"exclusive": False, "gpus_per_node": 8}
+    assert options(**site | settings).get("cpus-per-task") == cpus
+
+
 def test_the_result_job_of_exclusive_jobs_does_not_rely_on_the_default_memory() -> None:
     found = options(ClusterConfig(gpus_per_node=8).report_job())
     assert found["mem"] == "4G"
