@@ -17,7 +17,7 @@ from megadistill.launch.slurm import batch_executor, delete_if_rejected, submit_
 from megadistill.rundir import RunDir
 
 
-def node_task(run_dir: Path) -> int:
+def node_task(run_dir: str | Path) -> int:
     """Run this node's part of the run. Every task of the job calls this."""
     return leave_unless_done(run_node(run_dir, context=slurm_context()))
 
@@ -41,7 +41,7 @@ def submit_gang(
     executor = batch_executor(name or config.name, config.cluster, run.path, dependency)
     with delete_if_rejected(run.path, is_new=not run.path.exists()):
         create_run(run, config)
-        return submit_task(executor, node_task, run.path)
+        return submit_task(executor, node_task, str(run.path))
 
 
 def leave_unless_done(code: int) -> int:

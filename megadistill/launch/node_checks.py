@@ -80,9 +80,9 @@ class NodeProbe:
     """The last line of the bandwidth test: its result on node 0, or its error."""
 
 
-def probe_task(folder: Path) -> int:
+def probe_task(folder: str | Path) -> int:
     """Run the checks in one task of the job. submitit calls this on every node."""
-    probe_node(folder, slurm_context())
+    probe_node(Path(folder), slurm_context())
     return 0
 
 
@@ -272,4 +272,4 @@ def probe_all_reduce(folder: Path, context: NodeContext, probe: NodeProbe) -> No
 
 
 if __name__ == "__main__":
-    probe_task(Path(sys.argv[1]))
+    probe_task(sys.argv[1])

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import contextmanager, redirect_stderr
 from pathlib import Path
-from typing import Any
 
 import submitit
 from submitit.core.utils import FailedJobError
@@ -121,9 +120,13 @@ def batch_executor(
 
 
 def submit_task(
-    executor: GangExecutor, function: Callable[..., int], *arguments: Any
+    executor: GangExecutor, function: Callable[..., int], *arguments: str | float
 ) -> "submitit.Job[int]":
-    """Submit a job that calls `function` once on every node. The arguments are pickled."""
+    """Submit a job that calls `function` once on every node.
+
+    The arguments are pickled, and the job may have another version of Python. They must therefore
+    be plain values: a `Path` from Python 3.13 does not load in 3.12.
+    """
     with submission():
         return executor.submit(function, *arguments)
 

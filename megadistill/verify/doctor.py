@@ -234,7 +234,7 @@ def check_job(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
     with tempfile.TemporaryDirectory(dir=shared, prefix=".doctor-") as name:
         folder = Path(name)
         try:
-            wait_for(submit_task(batch_executor("doctor", tiny, folder), probe_task, folder))
+            wait_for(submit_task(batch_executor("doctor", tiny, folder), probe_task, name))
         except Exception as error:  # noqa: BLE001 - any failure is reported as a finding
             advice = "try a small job with sbatch; check the partition, account, QOS and limits"
             yield judge("tiny job", False, " ".join(str(error).split())[:300], advice)

@@ -34,7 +34,7 @@ def findings(context: StageContext) -> Iterator[Finding]:
         return
     start = time.monotonic()
     executor = batch_executor("verify", requeue_job(context), context.folder)
-    job = submit_task(executor, start_twice, context.folder)
+    job = submit_task(executor, start_twice, str(context.folder))
     while live_jobs().get(job.job_id) == "PENDING" and not (context.folder / "refusal").exists():
         if time.monotonic() - start > QUEUE_S:
             complaint_of("scancel", job.job_id)
@@ -67,8 +67,9 @@ def requeued(folder: Path) -> Finding:
     return judge("requeue", False, refusal or "Slurm did not start the job again", ADVICE)
 
 
-def start_twice(folder: Path) -> int:
+def start_twice(folder: str | Path) -> int:
     """Request a requeue on the job's first start, and record the second start."""
+    folder = Path(folder)
     context = slurm_context()
     if context.restarts:
         (folder / "again").touch()

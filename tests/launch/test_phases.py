@@ -7,6 +7,7 @@ import signal
 import threading
 import time
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -290,7 +291,7 @@ def queue(monkeypatch):
 
     def submit_task(executor, function, root, shard, *_):
         job = str(next(numbers))
-        jobs[job] = [shard]
+        jobs[job] = [Path(shard)]
         return SimpleNamespace(job_id=job)
 
     def live_jobs(*_):

@@ -285,13 +285,13 @@ class FakeArray:
     """An executor that keeps what it is to do."""
 
     def __init__(self) -> None:
-        self.shares: list[list[ShardFolder]] = []
+        self.shares: list[list[str]] = []
         self.parameters: dict[str, Any] = {}
 
     def update_parameters(self, **_: int) -> None: ...
 
     def map_array(
-        self, _: Any, shares: list[list[ShardFolder]], tries: list[int], graces: list[float]
+        self, _: Any, shares: list[list[str]], tries: list[int], graces: list[float]
     ) -> list[Any]:
         assert tries == [3] * len(shares)
         assert graces == [720] * len(shares)  # to save, of the 900 s between warning and end
@@ -311,5 +311,5 @@ def test_shards_beyond_the_array_size_limit_share_tasks(
     array = FakeArray()
     assert stages.submit_array(array, some, folders) == "7"  # type: ignore[arg-type]
     assert [len(share) for share in array.shares] == sizes
-    assert {folder for share in array.shares for folder in share} == set(folders)
+    assert {ShardFolder(Path(path)) for share in array.shares for path in share} == set(folders)
     assert read_jobs(some.root) == {"7": list(some.folders)}

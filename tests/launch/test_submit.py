@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 
 from megadistill.config import RunConfig, load
+from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import gang, slurm, submit
 from megadistill.launch.sbatch_options import sbatch_parameters
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config, write_config
+from tests.launch.fake_pipeline import items_stage, slurm_driver, two_phases
 
 ROOT = Path(__file__).parents[2]
 
@@ -265,3 +267,16 @@ def test_an_unresponsive_squeue_is_logged_once_and_retried(
     assert slurm.live_jobs() == {"41": "PENDING"}
     (message,) = caplog.messages
     assert re.search("squeue.*600 s", message)
+
+
+@pytest.mark.integration
+def test_no_job_pickles_a_path_because_its_module_depends_on_the_python_version(refusing):
+    make_command(refusing / "bin", "sbatch", "echo Submitted batch job 7")
+    for name in ("scontrol", "sacctmgr"):
+        make_command(refusing / "bin", name, "exit 1")
+    submit(write_config(refusing), check=False)
+    items_stage(refusing, 0).submit({})
+    root = refusing / "pipeline"
+    slurm_driver(root, ClusterConfig()).run(two_phases(root))
+    pickles = [file.read_bytes() for file in refusing.rglob("*_submitted.pkl")]
+    assert [b"pathlib" in pickled for pickled in pickles] == [False] * 3

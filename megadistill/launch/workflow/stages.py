@@ -332,22 +332,26 @@ def status_of(found: Status, jobs: Sequence[str], live: Mapping[str, str] | None
     return "stopped" if found == "not submitted" and jobs else found
 
 
-def run_array_task(folders: Sequence[ShardFolder], tries: int, grace_s: float = GRACE_S) -> int:
+def run_array_task(
+    folders: Sequence[str | ShardFolder], tries: int, grace_s: float = GRACE_S
+) -> int:
     """Run the shards of one array task.
 
     The task requeues itself on Slurm's time limit warning, or when its shards wait for other jobs.
     """
+    # Jobs of earlier releases pass objects, which not every version of Python can unpickle.
+    shards = [ShardFolder(Path(one)) if isinstance(one, str) else one for one in folders]
     with stop_requests() as stop:
         try:
-            Worker(slots=1, tries=tries, may_wait=True, stop=stop, grace_s=grace_s).work(folders)
+            Worker(slots=1, tries=tries, may_wait=True, stop=stop, grace_s=grace_s).work(shards)
         finally:
             clear_scratch()
         if stop.reason is not None:
             requeue_and_exit(f"asked to stop ({stop.reason})")
-        unfinished = [folder for folder in folders if folder.has_work(tries)]
+        unfinished = [folder for folder in shards if folder.has_work(tries)]
         if waits := [job for folder in unfinished for job in folder.waits()[0]]:
             requeue_and_exit("waiting for other jobs", behind=waits)
-    failed = [folder.path.name for folder in folders if not folder.done_file.exists()]
+    failed = [folder.path.name for folder in shards if not folder.done_file.exists()]
     if failed:
         raise RuntimeError(f"shards failed {tries} times: {', '.join(failed)}")
     # Slurm would fail the job despite the successful retry, and cancel its dependents.
@@ -373,7 +377,8 @@ def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[Shar
     parameters = executor.parameters
     placement = {key: parameters[key] for key in ("partition", "account") if parameters.get(key)}
     num_tasks = min(len(folders), array_room(parameters.get("qos"), **placement))
-    shares = [folders[first::num_tasks] for first in range(num_tasks)]
+    paths = [str(folder.path) for folder in folders]
+    shares = [paths[first::num_tasks] for first in range(num_tasks)]
     executor.update_parameters(array_parallelism=limits.concurrency)
     with submission():
         jobs = executor.map_array(

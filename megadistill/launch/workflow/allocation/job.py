@@ -53,17 +53,17 @@ def submit_allocation(command: Continuation, store: Callable[[StageRecord], None
     if not cluster.gpus_per_node:
         warn_if_gpus_are_required(ALLOCATION, cluster)
     executor = slurm.batch_executor(command.job_prefix, cluster, stage.root)
-    # These are pickled, and plain values still load after an upgrade.
     limits = (cluster.gpus_per_node, cluster.saving_s, cluster.max_attempts)
-    job = slurm.submit_task(executor, allocation_task, command.root, shard.path, *limits)
+    job = slurm.submit_task(executor, allocation_task, str(command.root), str(shard.path), *limits)
     add_job(stage.root, job.job_id, list(stage.folders))
     return str(job.job_id)
 
 
 def allocation_task(
-    root: Path, shard: Path, gpus_per_node: int, saving_s: float, max_attempts: int
+    root: str | Path, shard: str | Path, gpus_per_node: int, saving_s: float, max_attempts: int
 ) -> int:
     """Work for the pipeline until its command has ended. Every task of the job calls this."""
+    shard = Path(shard)
     with stop_requests() as stop:
         context = slurm_context()
         if context.restarts > max_attempts:  # Slurm also requeues the job, as when a node fails.
@@ -71,7 +71,7 @@ def allocation_task(
         launch = launch_directory(shard, context)
         inbox = Inbox.of(launch, context.node)
         node = AllocatedNode(
-            root=root,
+            root=Path(root),
             context=context,
             heartbeats=Heartbeats(directory=launch, node=context.node),
             worker=NodeWorker(inbox=inbox, gpus_per_node=gpus_per_node, saving_s=saving_s),
