@@ -9,6 +9,7 @@ A name is a path, `cache:NAME`, `packaged:NAME`, `package:PACKAGE/PATH`, or a Hu
 import hashlib
 import importlib.util
 import logging
+import os
 import re
 import subprocess
 import sys
@@ -378,8 +379,9 @@ def _snapshot(
     where: str,
 ) -> Path:
     """Return the repository's directory in the Hugging Face cache. Errors start with `where`."""
-    from huggingface_hub import snapshot_download  # noqa: PLC0415 - slow, rarely needed
+    from huggingface_hub import get_cached_repo_tree, snapshot_download  # noqa: PLC0415 - slow
     from huggingface_hub.errors import (  # noqa: PLC0415
+        CachedRepoTreeNotFoundError,
         GatedRepoError,
         HfHubHTTPError,
         IncompleteSnapshotError,
@@ -387,17 +389,29 @@ def _snapshot(
         RevisionNotFoundError,
     )
 
-    try:
+    repo_type = "dataset" if kind == "dataset" else "model"
+
+    def fetch(*, online: bool) -> Path:
         return Path(
             snapshot_download(
                 repository,
-                repo_type="dataset" if kind == "dataset" else "model",
+                repo_type=repo_type,
                 revision=revision,
                 allow_patterns=files or _HUB_PATTERNS[kind],
-                local_files_only=not download,
+                local_files_only=not online,
                 tqdm_class=_delayed_progress_bar(),
             )
         )
+
+    # Many compute nodes are offline, and each request then takes minutes to time out.
+    if download and "SLURM_JOB_ID" in os.environ:
+        with suppress(OSError, CachedRepoTreeNotFoundError):
+            cached = fetch(online=False)
+            # Without the listing, the Hub client takes a partial snapshot for a complete one.
+            get_cached_repo_tree(repository, repo_type=repo_type, revision=cached.name)
+            return cached
+    try:
+        return fetch(online=download)
     except GatedRepoError:
         raise ValueError(
             f"{where}, which is gated. Accept its terms on https://huggingface.co, run "

@@ -1,5 +1,7 @@
 """Names of models on the hub: their revisions, and what the cache has."""
 
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -77,3 +79,24 @@ def test_only_the_tokenizer_of_a_checkpoints_base_is_downloaded(tmp_path, files)
         model = resolve("model", f"{tmp_path}::{MODEL.name}", files=files)
     assert (model / "tokenizer.json").is_file()
     assert (MODEL.name, "model.safetensors") not in hub.downloads
+
+
+def test_a_job_uses_the_cached_snapshot_without_asking_the_hub(tmp_path, monkeypatch):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    with mock_hub.serve([MODEL], tmp_path) as hub:
+        submitted = resolve("model", MODEL.name)
+        hub.repositories[MODEL.name] = replace(MODEL, commit=SECOND)
+        monkeypatch.setenv("SLURM_JOB_ID", "7")
+        assert resolve("model", MODEL.name) == submitted
+        monkeypatch.delenv("SLURM_JOB_ID")
+        assert resolve("model", MODEL.name).name == SECOND
+
+
+@pytest.mark.parametrize("has_listing", [True, False])
+def test_a_job_downloads_what_the_cache_lacks(tmp_path, monkeypatch, has_listing):
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    with mock_hub.serve([MODEL], tmp_path):
+        resolve("model", MODEL.name, files=["config.json"])
+        if not has_listing:
+            shutil.rmtree(tmp_path / "models--org--model" / "trees")
+        assert (resolve("model", MODEL.name) / "model.safetensors").is_file()
