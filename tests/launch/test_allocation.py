@@ -1,5 +1,6 @@
 """The nodes of a pipeline's job, as threads of the test's process."""
 
+import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -9,7 +10,7 @@ import pytest
 from megadistill.config.work import LimitsConfig
 from megadistill.launch.runtime.heartbeats import Heartbeats
 from megadistill.launch.runtime.node_context import NodeContext
-from megadistill.launch.runtime.stopping import StopRequest
+from megadistill.launch.runtime.stopping import StopRequest, stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.launch.workflow.allocation import job, scheduler
 from megadistill.launch.workflow.allocation.assignments import Inbox, ShardWork, read_work
@@ -29,6 +30,17 @@ def nodes(tmp_path, monkeypatch):
     monkeypatch.setattr(job, "POLL_S", 0.005)
     inboxes = [Inbox.of(tmp_path, node) for node in range(2)]
     return scheduler.Scheduler(context=CONTEXT, gpus_per_node=4, inboxes=inboxes)
+
+
+def allocated_node(root, node, restarts=0):
+    return job.AllocatedNode(
+        root=root,
+        context=replace(CONTEXT, node=node, restarts=restarts),
+        heartbeats=Heartbeats(directory=root, node=node),
+        worker=NodeWorker(inbox=Inbox.of(root, node), gpus_per_node=4, saving_s=1),
+        max_attempts=3,
+        started_at=time.monotonic(),
+    )
 
 
 def stage_with(root, *gpus):
@@ -100,15 +112,40 @@ def test_a_silent_node_requeues_the_job_up_to_the_limit(
     monkeypatch.setattr(Worker, "work", work)
     other = Heartbeats(directory=tmp_path, node=1 - node)
     other.post(other.heartbeat, every_s=0)
-    survivor = job.AllocatedNode(
-        root=tmp_path,
-        context=replace(CONTEXT, node=node, restarts=restarts),
-        heartbeats=Heartbeats(directory=tmp_path, node=node),
-        worker=NodeWorker(inbox=nodes.inboxes[node], gpus_per_node=4, saving_s=1),
-        max_attempts=3,
-        started_at=time.monotonic(),
-    )
+    survivor = allocated_node(tmp_path, node, restarts)
     outcome = survivor.follow() if node else survivor.lead(command, StopRequest())
     survivor.worker.close()
     assert f"node {1 - node} " in outcome.message
     assert (outcome.status, requeued) == ("stopped", expected)
+
+
+def test_only_a_second_sigint_interrupts_a_command_that_is_already_stopping():
+    interrupted = []
+    with stop_requests() as stop:
+        stop.reason = "megadistill cancel"
+        for number in (1, 2):
+            try:
+                signal.raise_signal(signal.SIGINT)
+            except KeyboardInterrupt:
+                interrupted.append(number)
+    assert interrupted == [2]
+
+
+def test_node_0_keeps_the_other_nodes_until_its_own_work_is_saved(tmp_path, monkeypatch):
+    def save(worker, folders):
+        if folders != [command]:
+            wait_until(lambda: worker.stop.reason)
+            beat = leader.heartbeats.heartbeat.beat
+            wait_until(lambda: leader.heartbeats.heartbeat.beat > beat)
+            outcomes.append(leader.heartbeats.read_outcome())
+
+    outcomes = []
+    command = ShardFolder(tmp_path)
+    monkeypatch.setattr(job, "TIMEOUTS", Timeouts(heartbeat_s=0))
+    monkeypatch.setattr(Worker, "work", save)
+    leader = allocated_node(tmp_path, 0)
+    leader.worker.inbox.assign(0, ShardWork(folder=tmp_path / "saving", tries=1, gpus=()))
+    leader.worker.poll()
+    leader.lead(command, StopRequest())
+    leader.worker.close()
+    assert outcomes == [None]

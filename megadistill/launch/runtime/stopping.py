@@ -1,5 +1,6 @@
 """Stop requests to a job's processes, and the exit codes that report how they ended."""
 
+import itertools
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -31,9 +32,10 @@ class StopRequest:
 def stop_requests() -> Iterator[StopRequest]:
     """Record stop signals instead of exiting on them. A second Ctrl-C interrupts immediately."""
     request = StopRequest()
+    interrupts = itertools.count()
 
     def handle_signal(number: int, _frame: FrameType | None) -> None:
-        if number == signal.SIGINT and request.reason is not None:
+        if number == signal.SIGINT and next(interrupts) > 0:
             raise KeyboardInterrupt
         request.reason = request.reason or STOP_SIGNALS[signal.Signals(number)]
 

@@ -103,6 +103,8 @@ class AllocatedNode:
         outcome = AttemptOutcome(status="failed", message="the pipeline has failed")
         try:
             self._run_command(command, stop)
+            # If the command was killed, a run may still be saving, which needs its other nodes.
+            self.worker.close(self._send_heartbeat)
             if command.done_file.exists():
                 outcome = AttemptOutcome(status="done", message="the pipeline has finished")
             elif stop.reason is not None:
@@ -137,8 +139,11 @@ class AllocatedNode:
                 raise
         running.result()
 
-    def _poll(self) -> None:
+    def _send_heartbeat(self) -> None:
         self.heartbeats.post(self.heartbeats.heartbeat, TIMEOUTS.heartbeat_s)
+
+    def _poll(self) -> None:
+        self._send_heartbeat()
         self.worker.poll()
         time.sleep(POLL_S)
 

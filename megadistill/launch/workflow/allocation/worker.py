@@ -2,7 +2,8 @@
 
 import os
 import sys
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -49,10 +50,12 @@ class NodeWorker:
             error = self._running.pop(number).exception()
             self.inbox.report_end(number, "" if error is None else str(error) or repr(error))
 
-    def close(self) -> None:
-        """Stop whatever is still running, and wait for it."""
+    def close(self, while_waiting: Callable[[], None] = lambda: None) -> None:
+        """Stop whatever is still running, and call `while_waiting` until it has ended."""
         for stop in self._stops.values():
             stop.reason = "the job is ending"
+        while wait(self._running.values(), POLL_S).not_done:
+            while_waiting()
         self._threads.shutdown()
 
     def _run(self, number: int) -> None:
