@@ -1,13 +1,17 @@
 """The nodes of a pipeline's job, as threads of the test's process."""
 
+import errno
+import os
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from megadistill.config.work import LimitsConfig
+from megadistill.launch.runtime import heartbeats
 from megadistill.launch.runtime.heartbeats import Heartbeats
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.runtime.stopping import StopRequest, stop_requests
@@ -149,3 +153,18 @@ def test_node_0_keeps_the_other_nodes_until_its_own_work_is_saved(tmp_path, monk
     leader.lead(command, StopRequest())
     leader.worker.close()
     assert outcomes == [None]
+
+
+@pytest.mark.parametrize(("node", "code"), [(0, errno.EDQUOT), (1, errno.ENOSPC)])
+def test_a_node_that_cannot_write_its_heartbeat_fails_instead_of_requeuing(
+    tmp_path, monkeypatch, node, code
+):
+    requeued = []
+    monkeypatch.setattr(heartbeats, "write_atomic", Mock(side_effect=OSError(code, "full")))
+    monkeypatch.setattr(job, "requeue", requeued.append)
+    monkeypatch.setattr(job, "TIMEOUTS", Timeouts(start_s=0))
+    monkeypatch.setattr(Worker, "work", lambda worker, _: wait_until(lambda: worker.stop.reason))
+    own = allocated_node(tmp_path, node)
+    outcome = own.follow() if node else own.lead(ShardFolder(tmp_path), StopRequest())
+    assert (outcome.status, requeued) == ("failed", [])
+    assert os.strerror(code) in outcome.message

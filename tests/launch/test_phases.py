@@ -1,5 +1,6 @@
 """Pipelines of toy shards, which run in the test's process. Slurm's queue is a dictionary here."""
 
+import errno
 import json
 import os
 import shutil
@@ -493,3 +494,12 @@ def test_a_canceled_pipeline_does_not_continue_after_its_stopped_stage(tmp_path,
     with pytest.raises(KeyboardInterrupt):
         driver(tmp_path).run(tolerant_phases(tmp_path, gang(tmp_path, "a")))
     assert [phase.failure for phase in PipelineRecord.read(tmp_path).phases] == [""]
+
+
+def test_status_names_a_full_disk(tmp_path, queue, monkeypatch):
+    driver(tmp_path, ONE_JOB).run(two_phases(tmp_path))
+    queue.clear()
+    assert not list(status.WorkflowState.of(tmp_path).errors())
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
+    (error,) = status.WorkflowState.of(tmp_path).errors()
+    assert os.strerror(errno.ENOSPC) in error

@@ -11,6 +11,7 @@ file stops changing.
 
 import errno
 import json
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -100,6 +101,8 @@ class Heartbeats:
     directory: Path
     node: int
     heartbeat: Heartbeat = field(default_factory=Heartbeat)
+    write_error: str = ""
+    """Why the latest write failed: a full disk or an exceeded quota. Empty if it succeeded."""
     _written: float = 0.0
     _seen: dict[int, HeartbeatObservation] = field(default_factory=dict)
 
@@ -152,7 +155,9 @@ class Heartbeats:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
+            self.write_error = os.strerror(error.errno)
             return False
+        self.write_error = ""
         return True
 
     @property

@@ -1,6 +1,8 @@
 """Shows, follows and cancels any workflow."""
 
+import io
 import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,6 +16,7 @@ from rich.table import Table
 
 from megadistill.compat.formats import check_format
 from megadistill.launch import slurm
+from megadistill.launch.runtime.heartbeats import NO_SPACE
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow import submit
 from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
@@ -172,6 +175,8 @@ class WorkflowState:
             if record.error or record.is_finished:
                 return
             stages = [*(s for phase in record.entered[-1:] for s in phase.stages), *record.commands]
+        if not (self.is_active or self.is_finished) and (problem := _lack_of_space(self.root)):
+            yield problem
         for stage in stages:
             state = stage.state(self.live)
             if state.detail and state.status != "done":
@@ -273,6 +278,17 @@ def cancel(root: Path, read: ReadPlan = read_plan) -> tuple[list[str], bool]:
             pass
         jobs += [job for job in cancel_jobs() if job not in jobs]
     return jobs, had_driver
+
+
+def _lack_of_space(root: Path) -> str:
+    """Report a full disk or an exceeded quota, on which a job cannot even record its error."""
+    try:
+        with tempfile.TemporaryFile(dir=root) as probe:
+            probe.write(bytes(io.DEFAULT_BUFFER_SIZE))
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            return f"{root}: {error.strerror}. Free some space before you resume."
+    return ""
 
 
 def _has_driver(root: Path) -> bool:

@@ -166,6 +166,9 @@ class AllocatedNode:
 
     def _requeue(self, reason: str) -> AttemptOutcome:
         assert self.context.job_id is not None
+        # A full disk silences every node, and would do so again after a requeue.
+        if error := self.heartbeats.write_error:
+            return AttemptOutcome(status="failed", message=f"{self.root}: {error}; not requeued")
         problem: str | None
         if (self.root / CANCELLED).exists():
             problem = "it was canceled"
