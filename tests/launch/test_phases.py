@@ -503,3 +503,17 @@ def test_status_names_a_full_disk(tmp_path, queue, monkeypatch):
     monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
     (error,) = status.WorkflowState.of(tmp_path).errors()
     assert os.strerror(errno.ENOSPC) in error
+
+
+@pytest.mark.parametrize("cluster", [ONE_JOB, SHARED])
+def test_a_rerun_does_not_take_a_canceled_job_for_queued_work(tmp_path, queue, cluster):
+    driver(tmp_path, cluster).run(two_phases(tmp_path))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(slurm, "settled_jobs", lambda *_: {"1": "COMPLETING"})
+        assert driver(tmp_path, cluster).run(two_phases(tmp_path)) is None  # It may be requeuing.
+        status.cancel(tmp_path)
+        with pytest.raises(ValueError, match="Job 1 "):
+            driver(tmp_path, cluster).run(two_phases(tmp_path))
+    assert not queue
+    driver(tmp_path, cluster).run(two_phases(tmp_path))
+    assert queue

@@ -10,7 +10,7 @@ from megadistill.launch import slurm
 from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.shards import caller_shard
 from megadistill.launch.workflow.stages import ShardedStage, StageRecord, read_jobs
-from megadistill.launch.workflow.submit import submitting
+from megadistill.launch.workflow.submit import check_cancelled_jobs, submitting
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +60,8 @@ class Continuation:
         """
         with submitting(self.folder.parent):
             live = slurm.live_jobs()
+            if not self.is_chained:  # A chain gets a new link instead.
+                check_cancelled_jobs([self.folder], live)
             stage = self.stage(self._link(live) if self.is_chained else None)
             store(stage.record)
             (shard,) = stage.folders.values()

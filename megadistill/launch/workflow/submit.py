@@ -3,7 +3,7 @@
 import os
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from megadistill.launch import slurm
@@ -51,6 +51,7 @@ def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[s
             f"others ({names}) requires Slurm: {error}. To run a campaign or a study on this "
             "machine, pass --local."
         ) from None
+    check_cancelled_jobs(job_folders([stage.record for stage in unfinished]), live)
     jobs: dict[str, list[str]] = {}
     lanes: dict[str, list[str]] = defaultdict(list)
     for stage in unfinished:
@@ -102,7 +103,26 @@ def cancel(folders: Sequence[Path]) -> list[str]:
     queued = [job for job in jobs if job in live]
     if queued and (problem := complaint_of("scancel", *queued)):
         raise ValueError(problem)
+    for folder in folders:
+        for job in read_jobs(folder).keys() & queued:
+            with suppress(OSError):  # Canceling must also work on a full disk.
+                cancellation_file(folder, job).touch(mode=0o600)
     return queued
+
+
+def cancellation_file(folder: Path, job: str) -> Path:
+    """Return the file that marks a job as canceled, which squeue hides while it is COMPLETING."""
+    return folder / f"cancelled-{job}"
+
+
+def check_cancelled_jobs(folders: Sequence[Path], live: Mapping[str, str]) -> None:
+    """Raise `ValueError` if a canceled job is still ending, since it would pass for queued work."""
+    for job, state in live.items():
+        if state == "COMPLETING" and any(cancellation_file(f, job).exists() for f in folders):
+            raise ValueError(
+                f"Job {job} was canceled, but Slurm is still ending it. Run the command again "
+                "once it has left the queue."
+            )
 
 
 def job_folders(stages: Sequence[StageRecord]) -> list[Path]:
@@ -115,6 +135,7 @@ def queued_jobs(stages: Sequence[StageRecord]) -> list[str]:
     """Return the stages' pending and running jobs. Slurm is queried only if they have had any."""
     known = dict.fromkeys(job for folder in job_folders(stages) for job in read_jobs(folder))
     live = slurm.settled_jobs(known.keys(), _patience_s()) if known else {}
+    check_cancelled_jobs(job_folders(stages), live)
     return [job for job in known if job in live]
 
 
