@@ -175,6 +175,7 @@ run_nodes() {
   [[ -d $config ]] || in_container || keep_config
   MEGADISTILL_LAUNCH=$(date +%s%N) # Unique for each start of the job.
   export MEGADISTILL_LAUNCH
+  export SLURM_OOM_KILL_STEP=0 # The node processes must survive a role's OOM, to report it.
   # Start with USR1 ignored, so that a warning during Python's startup does not kill it.
   local start=(bash -c 'trap "" USR1; exec "$@"' node)
   # In a heterogeneous job, the first component trains and the second hosts the engines.

@@ -132,7 +132,7 @@ def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_pat
     script = tmp_path / "mine/slurm/camopd_medical.sh"
     for name, text in (
         ("scontrol", f'echo "   Command={script} batch.size=8"'),  # as for a job that was submitted
-        ("srun", 'echo "$@"'),
+        ("srun", 'echo "OOM_KILL_STEP=$SLURM_OOM_KILL_STEP $*"'),
         ("megadistill", ""),
         ("python", ""),
     ):
@@ -154,6 +154,7 @@ def test_a_copied_job_script_starts_the_nodes_with_its_own_configuration(tmp_pat
     config = tmp_path / "mine/configs/camopd/medical.yaml"
     words = f"{tmp_path}/bin/python -u -m megadistill node {config} batch.size=8"
     assert done.stdout.strip().endswith(words)
+    assert "OOM_KILL_STEP=0 " in done.stdout
 
 
 @pytest.mark.integration

@@ -45,6 +45,8 @@ SCRATCH = "megadistill-"
 JOB_SETUP = (
     'export MEGADISTILL_LAUNCH="$(date +%s%N)"',  # Unique for each start of the job.
     "export SUBMITIT_PREEMPT_SIGNAL=USR1",  # Applies until the node process installs its handlers.
+    # One shard's OOM must not kill every node's task. Before 24.11, srun would reject the option.
+    "export SLURM_OOM_KILL_STEP=0",
 )
 
 

@@ -11,6 +11,7 @@ import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import submitit
@@ -71,6 +72,9 @@ JOBS = "jobs.json"
 USUAL_ARRAY_SIZE = 1001
 """Slurm's default MaxArraySize."""
 WAIT_POLL_S = 5.0
+MAX_POLL_S = 60.0
+POLL_GROWTH = 1.02
+"""The growth of the interval with each poll, which prolongs a wait by at most 2%."""
 SQUEUE_PATIENCE_S = 600.0
 """How long to retry squeue before giving up, since the controller may be restarting."""
 PERSON_PATIENCE_S = 20.0
@@ -190,10 +194,22 @@ def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
         os.environ.update(removed)
 
 
+@dataclass(slots=True)
+class QueueWait:
+    """The pauses of one wait for jobs. They grow, because every squeue burdens the controller."""
+
+    interval_s: float = field(default_factory=lambda: WAIT_POLL_S)
+
+    def pause(self) -> None:
+        time.sleep(self.interval_s)
+        self.interval_s = min(POLL_GROWTH * self.interval_s, MAX_POLL_S)
+
+
 def wait_for(job: "submitit.Job[int]") -> None:
     """Wait until the job has left the queue. Raises `RuntimeError` unless it completed."""
+    waiting = QueueWait()
     while job.job_id in live_jobs():
-        time.sleep(WAIT_POLL_S)
+        waiting.pause()
     # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
     state = command_output(command).partition("\n")[0].strip()

@@ -3,6 +3,7 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -55,6 +56,7 @@ def test_a_dry_run_shows_script_and_layout_without_slurm(
         "#SBATCH --time=90",
         "module load cuda",
         "export SUBMITIT_PREEMPT_SIGNAL=USR1",
+        "export SLURM_OOM_KILL_STEP=0",
     ):
         assert line in lines
     assert not any("qos" in line or "wckey" in line for line in lines)
@@ -280,3 +282,12 @@ def test_no_job_pickles_a_path_because_its_module_depends_on_the_python_version(
     slurm_driver(root, ClusterConfig()).run(two_phases(root))
     pickles = [file.read_bytes() for file in refusing.rglob("*_submitted.pkl")]
     assert [b"pathlib" in pickled for pickled in pickles] == [False] * 3
+
+
+def test_a_long_wait_queries_the_queue_once_a_minute(monkeypatch):
+    pauses = []
+    monkeypatch.setattr(slurm, "time", SimpleNamespace(sleep=pauses.append))
+    waiting = slurm.QueueWait()
+    while sum(pauses) < 3600:
+        waiting.pause()
+    assert (pauses[0], pauses[-1]) == (5, 60)

@@ -12,7 +12,6 @@ Once jobs are submitted, one of three processes continues the workflow:
 
 import os
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
@@ -115,10 +114,11 @@ class WorkflowDriver:
 
     def _wait_for(self, jobs: Sequence[str]) -> None:
         say(f"waiting for job {', '.join(jobs)}")
+        waiting = slurm.QueueWait()
         try:
             while states := [state for job, state in slurm.live_jobs().items() if job in jobs]:
                 self._show_progress(is_queued="RUNNING" not in states)
-                time.sleep(slurm.WAIT_POLL_S)
+                waiting.pause()
         except KeyboardInterrupt:
             if caller_shard() is None:
                 self.continuation.submit(jobs, self._store_continuation)

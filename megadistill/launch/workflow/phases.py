@@ -345,8 +345,9 @@ class Driver(WorkflowDriver):
             state = follow(
                 lambda: WorkflowState.of(self.root, slurm.SQUEUE_PATIENCE_S), self._printer
             )
+            waiting = slurm.QueueWait()
             while job in slurm.live_jobs():  # A rerun would take it for a job with work to do.
-                time.sleep(slurm.WAIT_POLL_S)
+                waiting.pause()
         except KeyboardInterrupt:
             self._say_how_to_cancel()
             raise

@@ -236,8 +236,9 @@ def follow(look: Callable[[], WorkflowState], printer: ProgressPrinter) -> Workf
     """Print the progress until the workflow has ended, and return its last state."""
     state = look()
     shown = state.milestones()
+    waiting = slurm.QueueWait()
     while state.is_active and not state.is_finished:
-        time.sleep(slurm.WAIT_POLL_S)
+        waiting.pause()
         state = look()
         milestones = state.milestones()
         for key in sorted(milestones.keys() - shown.keys()):
