@@ -4,12 +4,13 @@ import getpass
 import io
 import logging
 import os
+import re
 import secrets
 import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,6 +26,7 @@ from megadistill.launch.runtime.node_context import (
     command_output,
     run_slurm_command,
 )
+from megadistill.launch.runtime.processes import say
 from megadistill.launch.sbatch_options import python_words, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy
@@ -81,6 +83,14 @@ PERSON_PATIENCE_S = 20.0
 """The shorter retry limit for interactive commands."""
 SETTLING_S = 60.0
 """How long to wait for jobs to leave the COMPLETING state. Some never do."""
+ORDINARY_REASONS = ("None", "Priority", "Resources", "Dependency", "BeginTime", "JobArrayTaskLimit")
+"""Slurm's reasons for a pending job that only waits for its turn."""
+PENDING_ADVICE = {
+    "PartitionTimeLimit|.*MaxWallDurationPerJob": "Cancel it, and lower cluster.time_minutes.",
+    "PartitionNodeLimit|.*MaxNodePerJob": "Cancel it, and change cluster.nodes.",
+    "JobHeld": "It starts only after `scontrol release`.",
+}
+"""What to do about a job that will not start by itself, by the pattern of Slurm's reason."""
 
 
 class SubmissionError(ValueError):
@@ -199,8 +209,15 @@ class QueueWait:
     """The pauses of one wait for jobs. They grow, because every squeue burdens the controller."""
 
     interval_s: float = field(default_factory=lambda: WAIT_POLL_S)
+    _printed: set[str] = field(default_factory=set)
 
-    def pause(self) -> None:
+    def pause(self, jobs: Mapping[str, str]) -> None:
+        """Sleep until the next query. If all `jobs` are pending, first print any new reasons."""
+        if set(jobs.values()) == {"PENDING"}:
+            for line in describe_pending(jobs):
+                if line not in self._printed:
+                    self._printed.add(line)
+                    say(line)
         time.sleep(self.interval_s)
         self.interval_s = min(POLL_GROWTH * self.interval_s, MAX_POLL_S)
 
@@ -208,8 +225,8 @@ class QueueWait:
 def wait_for(job: "submitit.Job[int]") -> None:
     """Wait until the job has left the queue. Raises `RuntimeError` unless it completed."""
     waiting = QueueWait()
-    while job.job_id in live_jobs():
-        waiting.pause()
+    while state := live_jobs().get(job.job_id):
+        waiting.pause({job.job_id: state})
     # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
     state = command_output(command).partition("\n")[0].strip()
@@ -259,6 +276,21 @@ def live_jobs(patience_s: float = SQUEUE_PATIENCE_S) -> dict[str, str]:
         running = state == "RUNNING" or states.get(array) == "RUNNING"
         states |= {job: state, array: "RUNNING" if running else state}
     return states
+
+
+def describe_pending(jobs: Mapping[str, str]) -> list[str]:
+    """Say why jobs are pending, given their states, unless they only wait for their turn."""
+    pending = [job for job, state in jobs.items() if state == "PENDING"]
+    if not pending:
+        return []
+    command = ["squeue", "--noheader", "--all", f"--jobs={','.join(pending)}", "--format=%F %r"]
+    lines = []
+    for row in dict.fromkeys(command_output(command, PERSON_PATIENCE_S).splitlines()):
+        job, _, reason = row.partition(" ")
+        if reason not in ORDINARY_REASONS:
+            advice = (text for pattern, text in PENDING_ADVICE.items() if re.match(pattern, reason))
+            lines.append(" ".join([f"Job {job} is pending ({reason}).", *advice]))
+    return lines
 
 
 def settled_jobs(own: Set[str], patience_s: float) -> dict[str, str]:

@@ -11,12 +11,15 @@ import pytest
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import slurm
 from megadistill.launch.runtime.node import open_run
+from megadistill.launch.workflow.stages import read_jobs
 from megadistill.verify import doctor
 from megadistill.verify.findings import StageContext
 from megadistill.verify.slurm import requeue_job
 from tests.e2e.local_slurm import Cluster, local_cluster, used_here, wait_until
 from tests.launch.configs import write_config
 from tests.launch.fake_node import fake_task
+from tests.launch.fake_pipeline import slurm_driver, two_phases
+from tests.launch.test_phases import cli
 from tests.launch.test_submit import make_command
 
 pytestmark = pytest.mark.slurm
@@ -25,6 +28,7 @@ SITE = """
 SlurmctldParameters=idle_on_node_suspend
 PartitionName=gpu Nodes=node1 Hidden=YES GraceTime=600
 PartitionName=cpu Nodes=node2
+EnforcePartLimits=NO
 """
 """The first line only replaces the local cluster's `preempt_send_user_signal`."""
 
@@ -129,3 +133,21 @@ def test_verify_requests_a_gpu_for_its_requeue_job_only_if_it_must(
     assert (job.partition, job.gpus_per_node) == ("gpu", 0)
     monkeypatch.setenv("MEGADISTILL_CPU_PARTITION", "absent")
     assert requeue_job(context).gpus_per_node == 1
+
+
+def test_status_explains_a_job_that_cannot_start_and_one_that_crashes_at_once(
+    cluster, tmp_path, capsys
+):
+    root = tmp_path / "out"
+    site = ClusterConfig(partition="cpu", time_minutes=2000, setup=["echo no such module; exit 1"])
+    slurm_driver(root, site).run(two_phases(root))
+    (job,) = read_jobs(root / "stages" / "allocation")
+    wait_until(lambda: "PartitionTimeLimit" in cli(capsys, "status", root)[1], every_s=0.5)
+    waiting = slurm.QueueWait(interval_s=0)
+    for _ in range(2):
+        waiting.pause({job: "PENDING"})
+    assert capsys.readouterr().out.count("cluster.time_minutes") == 1
+
+    cluster.call("scontrol", "update", f"JobId={job}", "TimeLimit=60")
+    cluster.wait_for_state(job, "FAILED")
+    assert "no such module" in cli(capsys, "status", root)[1]

@@ -60,6 +60,15 @@ def test_a_submitted_run_is_queued(run: RunDir, monkeypatch: pytest.MonkeyPatch)
     assert run_state(run) == ("queued", "job 7 is PENDING (Resources)")
 
 
+def test_a_job_that_crashed_before_the_first_attempt_points_to_its_log(run, monkeypatch):
+    monkeypatch.setattr(attempts, "queue_state", lambda _: "")
+    log = run.path / "jobs" / "20260101-000000-abc" / "12_0_log.out"
+    log.parent.mkdir(parents=True)
+    log.write_text("apptainer: not found")
+    log.with_name("12_submitted.pkl").touch()
+    assert str(log) in run_state(run)[1]
+
+
 def test_the_newest_job_is_queried(run: RunDir) -> None:
     folder = run.path / "jobs" / "20260101-000000-abc"
     folder.mkdir(parents=True)

@@ -306,6 +306,7 @@ def queue(monkeypatch):
     monkeypatch.setattr(stages, "warn_if_gpus_are_required", lambda *_: None)
     monkeypatch.setattr(slurm, "submit_task", submit_task)
     monkeypatch.setattr(slurm, "live_jobs", live_jobs)
+    monkeypatch.setattr(slurm, "describe_pending", lambda _: [])
     monkeypatch.setattr(submit, "complaint_of", scancel)
     return jobs
 

@@ -111,6 +111,7 @@ class FakeSlurm:
         patch.setattr(stages, "submit_array", self.submit)
         patch.setattr("megadistill.launch.slurm.live_jobs", lambda *_: self.live)
         patch.setattr("megadistill.launch.slurm.settled_jobs", lambda *_: self.live)
+        patch.setattr("megadistill.launch.slurm.describe_pending", lambda _: [])
 
     def executor(self, name: str, cluster: ClusterConfig, root: Path, dependency: str) -> Any:
         return name, dependency, cluster

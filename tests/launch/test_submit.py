@@ -289,5 +289,5 @@ def test_a_long_wait_queries_the_queue_once_a_minute(monkeypatch):
     monkeypatch.setattr(slurm, "time", SimpleNamespace(sleep=pauses.append))
     waiting = slurm.QueueWait()
     while sum(pauses) < 3600:
-        waiting.pause()
+        waiting.pause({})
     assert (pauses[0], pauses[-1]) == (5, 60)

@@ -23,6 +23,7 @@ from megadistill.launch.runtime.heartbeats import (
     attempt_directory,
     launch_file,
 )
+from megadistill.launch.runtime.job_logs import unfinished_log
 from megadistill.launch.runtime.node_context import command_output
 from megadistill.launch.runtime.roles import Launch
 from megadistill.metrics import recent_metrics
@@ -84,10 +85,7 @@ def run_state(run: RunDir) -> tuple[State, str]:
         return "done", ""
     attempt = _latest_attempt(run)
     if attempt is None:
-        queue_status = queue_state(run)
-        return (
-            "queued" if queue_status and "RUNNING" not in queue_status else "not started"
-        ), queue_status
+        return _state_before_first_attempt(run)
     end = _outcome(run, attempt)
     if end:
         state: State = "failed" if end.status == "failed" else "stopped"
@@ -105,6 +103,14 @@ def run_state(run: RunDir) -> tuple[State, str]:
     if quiet > _silence_limit_s(run, has_begun):
         return "silent", f"its nodes are alive, but its trainers wrote nothing for {quiet:.0f} s"
     return ("running" if has_begun else "starting"), f"attempt {attempt}"
+
+
+def _state_before_first_attempt(run: RunDir) -> tuple[State, str]:
+    if queue_status := queue_state(run):
+        return ("not started" if "RUNNING" in queue_status else "queued"), queue_status
+    job, _ = _newest_job(run)
+    log = unfinished_log(run.path, str(job))
+    return "not started", f"job {job} did not start the run; see {log}" if log else ""
 
 
 def last_activity_time(run: RunDir) -> float:

@@ -116,9 +116,9 @@ class WorkflowDriver:
         say(f"waiting for job {', '.join(jobs)}")
         waiting = slurm.QueueWait()
         try:
-            while states := [state for job, state in slurm.live_jobs().items() if job in jobs]:
-                self._show_progress(is_queued="RUNNING" not in states)
-                waiting.pause()
+            while live := {job: state for job, state in slurm.live_jobs().items() if job in jobs}:
+                self._show_progress(is_queued="RUNNING" not in live.values())
+                waiting.pause(live)
         except KeyboardInterrupt:
             if caller_shard() is None:
                 self.continuation.submit(jobs, self._store_continuation)

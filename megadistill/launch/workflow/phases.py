@@ -347,7 +347,7 @@ class Driver(WorkflowDriver):
             )
             waiting = slurm.QueueWait()
             while job in slurm.live_jobs():  # A rerun would take it for a job with work to do.
-                waiting.pause()
+                waiting.pause({})
         except KeyboardInterrupt:
             self._say_how_to_cancel()
             raise

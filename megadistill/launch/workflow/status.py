@@ -17,7 +17,8 @@ from rich.table import Table
 from megadistill.compat.formats import check_format
 from megadistill.launch import slurm
 from megadistill.launch.runtime.heartbeats import NO_SPACE
-from megadistill.launch.runtime.processes import say
+from megadistill.launch.runtime.job_logs import unfinished_log
+from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
 from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
@@ -181,6 +182,8 @@ class WorkflowState:
             state = stage.state(self.live)
             if state.detail and state.status != "done":
                 yield f"{state.name}: {state.detail}"
+            elif state.status == "stopped" and not self.is_active:
+                yield from _end_of_log(stage, state.job)
 
     def conclusion(self) -> str:
         """Say what the table does not: a pipeline's ETA, its report, or how to resume it."""
@@ -206,7 +209,8 @@ class WorkflowState:
             console.print(table)
         for phase in self.record.entered if self.record else ():
             ProgressPrinter(read_alarms).warn(phase.stages)
-        for line in filter(None, [*self.errors(), self.conclusion()]):
+        pending = slurm.describe_pending(self.live or {})
+        for line in filter(None, [*self.errors(), *pending, self.conclusion()]):
             console.print(plain_text(line), soft_wrap=True)
 
     def milestones(self) -> dict[tuple[int, str], str]:
@@ -238,7 +242,7 @@ def follow(look: Callable[[], WorkflowState], printer: ProgressPrinter) -> Workf
     shown = state.milestones()
     waiting = slurm.QueueWait()
     while state.is_active and not state.is_finished:
-        waiting.pause()
+        waiting.pause(state.live or {})
         state = look()
         milestones = state.milestones()
         for key in sorted(milestones.keys() - shown.keys()):
@@ -279,6 +283,14 @@ def cancel(root: Path, read: ReadPlan = read_plan) -> tuple[list[str], bool]:
             pass
         jobs += [job for job in cancel_jobs() if job not in jobs]
     return jobs, had_driver
+
+
+def _end_of_log(stage: StageRecord, job: str) -> Iterator[str]:
+    """Yield the last lines of a job that has recorded no error and was not canceled."""
+    log = unfinished_log(stage.run or stage.root, job)
+    if log is not None and not submit.cancellation_file(stage.root, job).exists():
+        tail = "\n".join(last_lines(log))
+        yield f"{stage.name}: job {job} ended before its work was done; the end of {log}:\n{tail}"
 
 
 def _lack_of_space(root: Path) -> str:
