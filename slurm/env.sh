@@ -11,6 +11,8 @@
 #   MEGADISTILL_CPU_PARTITION, MEGADISTILL_CPU_ACCOUNT, MEGADISTILL_CPU_QOS
 #                             Placement of the CPU-only jobs that a job submits.
 #   GLOO_SOCKET_IFNAME        The interface between the nodes, if the automatic choice is wrong.
+#   MASTER_ADDR               For fit.sh, the first node's name or address. Default: its address on
+#                             that interface, else Slurm's NodeAddr.
 #
 # sbatch itself reads SBATCH_PARTITION, SBATCH_ACCOUNT, SBATCH_QOS and so on from your shell.
 
@@ -22,7 +24,7 @@ if [[ -f $project/slurm/site.sh ]]; then
   set -eu
 fi
 
-in_container() { [[ ${MEGADISTILL_SRUN_OPTIONS:-} == *--container* ]]; }
+in_container() { [[ ${MEGADISTILL_SRUN_OPTIONS:-} =~ --container|--environment ]]; }
 
 # This runs inside the container. Its arguments are a fallback Python and Python's arguments. The
 # image's Python is preferred unless MEGADISTILL_PYTHON is set.
@@ -134,13 +136,24 @@ for ((rank = 0; rank < ranks; rank++)); do
 done
 for ((rank = 0; rank < ranks; rank++)); do wait -n || exit; done'
 
+# Print the address of the job's first node, on which this script runs.
+first_node_address() {
+  local interface interfaces=${GLOO_SOCKET_IFNAME:-} address='' first
+  for interface in ${interfaces//,/ }; do
+    [[ -z $address && $interface != lo ]] || continue
+    address=$(PATH=$PATH:/usr/sbin:/sbin ip -o -4 address show dev "$interface" 2>/dev/null |
+      sed -n '1s/.* inet \([0-9.]*\).*/\1/p') || true
+  done
+  first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+  [[ -n $address ]] || address=$(scontrol show node "$first" | sed -n 's/^ *NodeAddr=\([^ ]*\).*/\1/p') || true
+  echo "${address:-$first}"
+}
+
 # Run `megadistill convert fit` with the given arguments on all GPUs of all nodes.
 run_fit() {
-  local options=() interpreter=() first
+  local options=() interpreter=()
   prepare_tasks
-  first=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
-  MASTER_ADDR=$(scontrol show node "$first" | sed -n 's/^ *NodeAddr=\([^ ]*\).*/\1/p') || true
-  export MASTER_ADDR=${MASTER_ADDR:-$first} MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
+  export MASTER_ADDR=${MASTER_ADDR:-$(first_node_address)} MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
   exec srun --ntasks-per-node=1 --kill-on-bad-exit=1 --wait=0 --cpu-bind=none --input=none \
     --export=ALL ${options[@]+"${options[@]}"} bash -c "$start_ranks" ranks "${interpreter[@]}" -u \
     -m megadistill convert fit "$@"

@@ -190,3 +190,30 @@ def test_jobs_that_share_a_log_resume_with_their_own_configs(tmp_path: Path) -> 
     assert [kept("1", "a.yaml", "0"), kept("2", "b.yaml", "0")] == ["a.yaml\n", "b.yaml\n"]
     assert kept("1", "changed.yaml", "1") == "a.yaml\n"
     assert {path.name for path in log.parent.iterdir()} == {"train", "a-b-1.yaml", "a-b-2.yaml"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, "at 192.0.2.1 "),
+        ({"GLOO_SOCKET_IFNAME": "absent,ib0"}, "at 192.0.2.9 "),
+        ({"GLOO_SOCKET_IFNAME": "ib0", "MASTER_ADDR": "node1i"}, "at node1i "),
+        ({"MEGADISTILL_SRUN_OPTIONS": "--environment=mine"}, "/opt/megadistill/.venv/bin/python"),
+    ],
+)
+def test_the_fit_script_follows_the_sites_network_and_container(tmp_path, variables, expected):
+    make_command(tmp_path, "scontrol", 'echo "   NodeAddr=192.0.2.1 NodeHostName=node1"')
+    make_command(
+        tmp_path, "ip", '[[ $* == *ib0 ]] && echo "4: ib0    inet 192.0.2.9/24 scope global"'
+    )
+    make_command(tmp_path, "srun", 'echo "at $MASTER_ADDR $*"')
+    job = {
+        "PATH": f"{tmp_path}:/usr/bin:/bin",
+        "SLURM_JOB_ID": "7",
+        "SLURM_JOB_NODELIST": "node1",
+        "MEGADISTILL_PROJECT": str(ROOT),
+        "MEGADISTILL_PYTHON": sys.executable,
+    }
+    command = ["bash", ROOT / "slurm/fit.sh"]
+    assert expected in subprocess.check_output(command, env=job | variables, text=True)

@@ -54,10 +54,14 @@ def check_sbatch_options(options: Sequence[str]) -> Iterator[str]:
 class ContainerConfig(Config):
     """The container in which a job's processes run."""
 
-    kind: Literal["pyxis", "apptainer"]
-    """The container runtime: Pyxis with Enroot, or Apptainer (also Singularity)."""
+    kind: Literal["pyxis", "apptainer", "singularity", "edf"]
+    """The container runtime. `pyxis` is Pyxis with Enroot, `apptainer` and `singularity` run the
+    command of that name, and `edf` is CSCS's Container Engine (`srun --environment`).
+    """
     image: str
-    """The image: a squashfs or SIF file, or a name in a registry."""
+    """The image: a squashfs or SIF file, or a name in a registry. For `edf`, the name or path of
+    the environment definition file.
+    """
     mounts: list[str] = Field(default_factory=list)
     """Bind mounts, as `directory` or `directory:inside[:flags]`. They must include the run
     directory.
@@ -71,6 +75,13 @@ class ContainerConfig(Config):
     of Triton, vLLM and FlashInfer in the latter. Needed when the container has no writable home
     directory.
     """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.kind == "edf" and (self.mounts or self.share_caches):
+            yield (
+                "kind: found 'edf' with mounts or share_caches; list the directories in the "
+                "environment definition file instead"
+            )
 
 
 class CpuJobsConfig(Config):
@@ -169,7 +180,9 @@ class ClusterConfig(Config):
     values.
     """
     scratch: str | None = None
-    """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`."""
+    """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`. The job expands
+    variables in it, such as `$SLURM_TMPDIR`.
+    """
     container: ContainerConfig | None = None
     """Run the job in a container. By default, it runs in the submitting Python environment."""
     setup: list[str] = Field(default_factory=list)

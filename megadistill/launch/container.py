@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import shlex
 from pathlib import Path
 
@@ -9,6 +10,10 @@ from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.config.fields import cache_dir
 
 log = logging.getLogger(__name__)
+
+STARTED_BY_SRUN = ("pyxis", "edf")
+CLEAN_ENVIRONMENT = re.compile(r"--(cleanenv|containall|compat)(=true)?|-[a-z]*[eC][a-z]*")
+"""Matches Apptainer's options that clear the environment."""
 
 COMPILER_CACHES = {
     "XDG_CACHE_HOME": "xdg",
@@ -63,7 +68,9 @@ def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
 
 def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
     """Warn if `directory` is not mounted. It is not an error, since the site may mount it."""
-    mounts = cluster.container.mounts if cluster.container else []
+    if cluster.container is None or cluster.container.kind == "edf":
+        return
+    mounts = cluster.container.mounts
     targets = [mount.split(":")[1] if ":" in mount else mount for mount in mounts]
     if not any(directory.is_relative_to(target) for target in targets):
         log.warning(
@@ -99,8 +106,10 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
     return cluster.container.model_copy(update={"mounts": list(mounts)})
 
 
-def pyxis_options(container: ContainerConfig) -> list[str]:
+def container_srun_options(container: ContainerConfig) -> list[str]:
     """Build the options with which srun starts the container."""
+    if container.kind == "edf":
+        return [f"--environment={container.image}", *container.options]
     arguments = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
     if container.mounts:
         mounts = [mount if ":" in mount else f"{mount}:{mount}" for mount in container.mounts]
@@ -109,7 +118,12 @@ def pyxis_options(container: ContainerConfig) -> list[str]:
 
 
 def apptainer_command(container: ContainerConfig, with_gpus: bool) -> list[str]:
-    """Build `apptainer exec` up to and including Python."""
-    arguments = ["apptainer", "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
+    """Build `apptainer exec` or `singularity exec`, up to and including Python."""
+    if option := next(filter(CLEAN_ENVIRONMENT.fullmatch, container.options), None):
+        raise ValueError(
+            f"cluster.container.options: found {option}, which hides Slurm's variables from the "
+            "job. Remove it; --contain and --no-home isolate only the files."
+        )
+    arguments = [container.kind, "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
     arguments += [f"--bind={mount}" for mount in container.mounts]
     return [*arguments, *container.options, container.image, container.python]

@@ -1,10 +1,11 @@
 """Translation of a site profile (the `cluster` section) into a job's options and environment.
 
 Config values are always quoted as a single word of an option, an export or a command. Only
-`cluster.setup` is inserted as shell code.
+`cluster.setup` is inserted as shell code, and only `cluster.scratch` may name variables.
 """
 
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -15,9 +16,10 @@ from typing import Any
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.container import CONTAINER_SETUP as CONTAINER_SETUP
 from megadistill.launch.container import (
+    STARTED_BY_SRUN,
     apptainer_command,
     container_setup,
-    pyxis_options,
+    container_srun_options,
     with_cache_mounts,
 )
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
@@ -38,6 +40,8 @@ CPUS_PER_GPU = 4
 """The default on shared nodes, where Slurm would allocate one CPU for all of a job's GPUs."""
 
 MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+
+VARIABLE = re.compile(r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})", re.ASCII)
 
 SCRATCH = "megadistill-"
 """Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
@@ -168,11 +172,23 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     variables = choices | cluster.environment
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
     if cluster.scratch is not None:
-        lines.append(f"export TMPDIR={shlex.quote(cluster.scratch)}/{SCRATCH}$SLURM_JOB_ID")
+        lines.append(
+            f"export TMPDIR={_quote_with_variables(cluster.scratch)}/{SCRATCH}$SLURM_JOB_ID"
+        )
     lines += cluster.setup
     if cluster.container is not None:
         lines += container_setup(cluster, folder)
     return [*lines, *JOB_SETUP]
+
+
+def _quote_with_variables(text: str) -> str:
+    """Quote all of `text` but `$NAME` and `${NAME}`. An unset variable then fails the job."""
+    parts = VARIABLE.split(text)
+    return "".join(
+        f'"${{{part.strip("{}")}:?}}"' if index % 2 else shlex.quote(part)
+        for index, part in enumerate(parts)
+        if part
+    )
 
 
 def clear_scratch() -> None:
@@ -185,9 +201,9 @@ def clear_scratch() -> None:
 def srun_options(cluster: ClusterConfig) -> list[str]:
     """Build srun's options; with Pyxis, it is srun that starts the container."""
     container = with_cache_mounts(cluster)
-    if container is None or container.kind != "pyxis":
+    if container is None or container.kind not in STARTED_BY_SRUN:
         return list(SRUN_ARGS)
-    return [*SRUN_ARGS, *pyxis_options(container)]
+    return [*SRUN_ARGS, *container_srun_options(container)]
 
 
 def python_words(cluster: ClusterConfig) -> list[str]:
@@ -195,6 +211,6 @@ def python_words(cluster: ClusterConfig) -> list[str]:
     container = with_cache_mounts(cluster)
     if container is None:
         return [*START, sys.executable]
-    if container.kind == "pyxis":
+    if container.kind in STARTED_BY_SRUN:
         return [*START, container.python]
     return [*START, *apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)]

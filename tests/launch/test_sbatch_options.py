@@ -147,3 +147,41 @@ def test_no_value_is_interpreted_by_the_shell(tmp_path: Path) -> None:
     assert f"--bind={evil}" in words
     with pytest.raises(ConfigError, match=r"cluster\.environment"):
         make_config(cluster={"environment": {"A; id": "x"}})
+
+
+@pytest.mark.parametrize(
+    ("kind", "start"), [("singularity", "node singularity exec "), ("edf", " --environment=mine ")]
+)
+def test_other_runtimes_start_the_container_in_their_own_way(tmp_path, kind, start):
+    script = job_script(tmp_path, ClusterConfig(container={"kind": kind, "image": "mine"}))
+    assert start in script
+    assert "--container-image" not in script
+
+
+def test_mounts_belong_in_an_environment_definition_file():
+    with pytest.raises(ConfigError, match=r"edf.*mounts"):
+        make_config(cluster={"container": {"kind": "edf", "image": "mine", "mounts": ["/a"]}})
+
+
+@pytest.mark.parametrize("option", ["--cleanenv", "-ce", "--containall", "-C", "--compat"])
+def test_an_apptainer_option_that_hides_slurms_variables_is_rejected(tmp_path, option):
+    container = {"kind": "apptainer", "image": "image", "options": ["--contain", option]}
+    with pytest.raises(ValueError, match=f"container.options: found {option},"):
+        job_script(tmp_path, ClusterConfig(container=container))
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("scratch", "expected"),
+    [
+        ("$SLURM_TMPDIR", "/a b/megadistill-7"),
+        ("/$(id)/${SLURM_JOB_ID}x", "/$(id)/7x/megadistill-7"),
+        ("$UNSET", ""),
+    ],
+)
+def test_the_job_expands_variables_in_the_scratch_directory(tmp_path, scratch, expected):
+    lines = sbatch_options.setup_lines(ClusterConfig(scratch=scratch), tmp_path)
+    command = ["bash", "-c", "\n".join([*lines, 'printf %s "$TMPDIR"'])]
+    variables = {"SLURM_TMPDIR": "/a b", "SLURM_JOB_ID": "7"}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    assert done.stdout == expected
