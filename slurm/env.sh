@@ -219,6 +219,7 @@ run_in_container() {
   MEGADISTILL_HOSTS=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)
   MEGADISTILL_REQUEUE=$SLURM_SUBMIT_DIR/.requeue-$SLURM_JOB_ID
   export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE
+  rm -f "$MEGADISTILL_REQUEUE" # An earlier start may have been killed with a request open.
   for ((group = 0; group < ${SLURM_HET_SIZE:-0}; group++)); do
     nodes=SLURM_JOB_NODELIST_HET_GROUP_$group
     export "MEGADISTILL_HOSTS_HET_GROUP_$group=$(scontrol show hostnames "${!nodes}" | paste -sd,)"

@@ -32,6 +32,7 @@ CONTAINER_SETUP = (
     'MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"',
     'MEGADISTILL_REQUEUE="{folder}/requeue-$SLURM_JOB_ID"',
     "export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE",
+    'rm -f "$MEGADISTILL_REQUEUE"',  # An earlier start may have been killed with a request open.
     "requeue_if_asked() {",
     '  [[ -e $MEGADISTILL_REQUEUE ]] && rm "$MEGADISTILL_REQUEUE" || return 0',
     '  local job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}'
@@ -43,6 +44,7 @@ CONTAINER_SETUP = (
     '  scontrol requeue "$job"',
     "}",
     "trap requeue_if_asked EXIT",
+    "trap : TERM",  # The tasks handle Slurm's SIGTERM, and make their request after it.
 )
 
 
