@@ -11,6 +11,7 @@ from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.diagnosis.results import read_scores
 from megadistill.launch import slurm
 from megadistill.launch.runtime.attempts import read_attempts
+from megadistill.launch.runtime.heartbeats import launch_file
 from megadistill.launch.workflow import status
 from megadistill.launch.workflow.stages import read_jobs
 from megadistill.rundir import RunDir
@@ -110,6 +111,7 @@ def test_two_nodes_in_containers_share_the_work_and_requeue_at_the_time_limit(
     assert run.log_file("trainer-0", 1).read_text().count("step ") == 2
     seen = [json.loads(file.read_text()) for file in run.path.glob("logs/seen-*.1.json")]
     assert {role["SLURMD_NODENAME"] for role in seen} == hosts
+    assert 20000 <= json.loads(launch_file(run).read_text())["master_port"] < 30000
     assert len(list(root.rglob("*_submitted.pkl"))) == 1
     assert len(list(root.glob("stages/meet-*/shards/*/try-*.log"))) == 4
     spent_s = status.WorkflowState.of(root).record.spent_s
@@ -137,9 +139,10 @@ def test_the_job_returns_after_preemption_but_not_after_cancel_or_a_repeated_fai
     play(root, "crash 0")
     with pytest.raises(ValueError, match=r"(?s)stage train failed.*NoLuckError"):
         start(root, settings, wait=True)
-    assert [attempt.status for attempt in read_attempts(run)][2:] == ["failed", "failed"]
+    assert [attempt.status for attempt in read_attempts(run)][2:] == 3 * ["failed"]
     canceled, failed = read_jobs(root / "stages" / "allocation")
     assert (cluster.state(canceled), cluster.state(failed)) == ("CANCELLED", "FAILED")
+    assert "Restarts=1" in cluster.call("scontrol", "show", "job", failed)
     assert not (tmp_path / f"megadistill-{failed}").exists()
 
 

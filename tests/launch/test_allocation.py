@@ -17,7 +17,7 @@ from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.launch.runtime.stopping import StopRequest, stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.launch.workflow.allocation import job, scheduler
-from megadistill.launch.workflow.allocation.assignments import Inbox, ShardWork, read_work
+from megadistill.launch.workflow.allocation.assignments import Inbox, RunWork, ShardWork, read_work
 from megadistill.launch.workflow.allocation.worker import NodeWorker
 from megadistill.launch.workflow.shards import ShardFolder, Worker
 from megadistill.launch.workflow.stages import ShardedStage
@@ -168,3 +168,11 @@ def test_a_node_that_cannot_write_its_heartbeat_fails_instead_of_requeuing(
     outcome = own.follow() if node else own.lead(ShardFolder(tmp_path), StopRequest())
     assert (outcome.status, requeued) == ("failed", [])
     assert os.strerror(code) in outcome.message
+
+
+@pytest.mark.integration
+def test_a_run_that_is_killed_while_it_saves_names_the_setting_to_raise(tmp_path, capsys):
+    node = NodeWorker(inbox=Inbox.of(tmp_path, 0), gpus_per_node=0, saving_s=0)
+    work = RunWork(run=tmp_path, context=CONTEXT, log=tmp_path / "log")
+    node._train(work, node.inbox.file(0), StopRequest(reason="the time limit"))
+    assert "cluster.signal_seconds" in capsys.readouterr().out

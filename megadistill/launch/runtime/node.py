@@ -78,7 +78,7 @@ def run_node(
     # because node 0 is waiting for its heartbeat.
     if is_done(run, config) and (context.node == 0 or own_launch(run, context) is None):
         return report_already_done(run, context)
-    if context.job_id is not None:  # Slurm does not requeue a job that it kills at the time limit.
+    if context.may_requeue:  # Slurm does not requeue a job that it kills at the time limit.
         timeouts = replace(timeouts, stop_s=min(timeouts.stop_s, config.cluster.saving_s))
     plan = layout(
         config,
@@ -352,7 +352,7 @@ class Node:
             reason = f"the same error at step {previous.step} as in attempt {previous.attempt}"
             self.say(f"{reason}; not retrying: {previous.error}")
             return replace(end, message=f"{end.message} ({reason})")
-        if self.context.job_id is None:
+        if not self.context.may_requeue:
             return end
         if failure.is_final:
             self.say(
@@ -373,9 +373,10 @@ class Node:
         return f"{problem}; {hint}" if problem else hint
 
     def ask_for_requeue(self) -> str | None:
-        """Requeue the job; return None on success, or else the reason (empty without Slurm)."""
-        if self.context.job_id is None:
+        """Requeue the job; return None on success, or the reason (empty without its own job)."""
+        if not self.context.may_requeue:
             return ""
+        assert self.context.job_id is not None
         limit = self.config.cluster.max_attempts
         if self.context.restarts >= limit:
             return f"not requeued because cluster.max_attempts ({limit}) was reached"

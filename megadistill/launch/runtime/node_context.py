@@ -53,10 +53,16 @@ class NodeContext:
     """Number of times that Slurm has requeued the job."""
     second_component: int = 0
     """Number of trailing nodes that form the second component of a heterogeneous job."""
+    is_in_pipeline: bool = False
+    """Whether the job belongs to a pipeline, which then limits the save and requeues the job."""
 
     @property
     def host(self) -> str:
         return self.hosts[self.node]
+
+    @property
+    def may_requeue(self) -> bool:
+        return self.job_id is not None and not self.is_in_pipeline
 
 
 def local_context() -> NodeContext:

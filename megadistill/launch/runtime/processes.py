@@ -114,12 +114,12 @@ class Processes:
         self._tell_guard("drop", process.pid)
         return ended
 
-    def end(self, grace_s: float, *, ask_stacks: bool = False) -> None:
+    def end(self, grace_s: float, *, ask_stacks: bool = False) -> bool:
         """Terminate all running roles: send SIGINT, wait `grace_s` seconds, then send SIGKILL.
 
         With `ask_stacks`, trainers first dump their stacks, which shows where they were waiting. A
         process that is stuck in a driver can survive SIGKILL. It is reported and abandoned, so that
-        the job can resume elsewhere.
+        the job can resume elsewhere. Returns whether all roles ended within `grace_s`.
         """
         for process in self.running.values():
             if ask_stacks:
@@ -127,6 +127,7 @@ class Processes:
                     os.kill(process.pid, STACKS)  # Not the group: it would kill the children.
             kill_group(process.pid, signal.SIGINT)
         self._drain(grace_s)
+        ended_in_time = not self.running
         for process in self.running.values():
             kill_group(process.pid, signal.SIGKILL)
         self._drain(UNKILLABLE_S)
@@ -134,6 +135,7 @@ class Processes:
             names = ", ".join(self.running)
             say(f"{names}: still alive {UNKILLABLE_S:.0f} s after SIGKILL; giving up")
             self.running.clear()
+        return ended_in_time
 
     def close(self) -> None:
         """Stop the orphan killer, which kills any process group that it still tracks."""

@@ -14,6 +14,8 @@ from megadistill.launch.runtime.heartbeats import (
 from megadistill.launch.runtime.node_context import NodeContext
 from megadistill.rundir import RunDir
 
+SLOW_SAVE_ADVICE = "increase cluster.signal_seconds to cover a step and its checkpoint"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeouts:
@@ -131,7 +133,7 @@ class Leader:
                 f"has trainers still running {self.timeouts.stop_s:.0f} s after the stop request"
             )
             if self.context.job_id is not None:
-                summary += "; increase cluster.signal_seconds to cover a step and its checkpoint"
+                summary += f"; {SLOW_SAVE_ADVICE}"
             return self.blame(late[0], summary).outcome()
         return None
 

@@ -4,6 +4,7 @@
     SHARD/launch-ID/node-1/7.stop    the driver asks the node to save that work and end it
     SHARD/launch-ID/node-1/7.ended   the node has ended it; holds the node's own error, if any
     SHARD/launch-ID/node-1/lost      node 0 no longer gets this node's heartbeats
+    SHARD/launch-ID/node-0/requeue   the driver asks node 0 to requeue the job; holds the reason
 
 SHARD is the shard of the pipeline's command, and every start of the job has another ID. Readers
 list the directory, because NFS would remember that a file was missing.
@@ -21,6 +22,7 @@ from megadistill.support.json_files import read_as
 
 POLL_S = 0.2
 LOST = "lost"
+REQUEUE = "requeue"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,6 +91,13 @@ class Inbox:
 
     def mark_lost(self) -> None:
         (self.path / LOST).touch(mode=0o600)
+
+    def ask_to_requeue(self, reason: str) -> None:
+        write_atomic(self.path / REQUEUE, reason, sync=False)
+
+    def requeue_reason(self) -> str | None:
+        file = self.path / REQUEUE
+        return file.read_text(encoding="utf-8") if file.exists() else None
 
     def assigned(self) -> set[int]:
         return self._numbers("json")

@@ -107,6 +107,9 @@ class AllocatedNode:
             self.worker.close(self._send_heartbeat)
             if command.done_file.exists():
                 outcome = AttemptOutcome(status="done", message="the pipeline has finished")
+            elif reason := self.worker.inbox.requeue_reason():
+                command.failures_file.unlink(missing_ok=True)  # It has interrupted itself.
+                outcome = self._requeue(reason)
             elif stop.reason is not None:
                 outcome = self._requeue(stop.reason)
         finally:

@@ -26,6 +26,8 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.rundir import RunDir
 
+FAILURES_BEFORE_REQUEUE = 2
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reservation:
@@ -88,7 +90,10 @@ class Scheduler:
                     _refresh(running.pop(place))
 
     def _train(self, stage: Gang, stop: StopRequest, log: TextIO | None) -> None:
-        """Make attempts until the run is done, or has failed twice in the same way."""
+        """Make attempts until the run is done, or has failed twice in the same way.
+
+        The cause may then be a faulty GPU, so the job is requeued for one more attempt.
+        """
         cluster = stage.config.cluster
         self._check_size(stage, nodes=cluster.nodes, gpus=cluster.gpus_per_node)
         stage.begin()
@@ -103,18 +108,24 @@ class Scheduler:
             _refresh(stage.run.path)
             if (output := _node_log(stage, 0)).exists():
                 print(output.read_text(encoding="utf-8", errors="replace"), end="", file=log)
-            if stage.is_done or not _is_worth_retrying(stage.run, attempt):
+            failures = 0 if stage.is_done else _equal_failures(stage.run, attempt)
+            if failures == FAILURES_BEFORE_REQUEUE and self.context.restarts < cluster.max_attempts:
+                reason = f"stage {stage.name} has failed {failures} times in the same way"
+                self.inboxes[0].ask_to_requeue(reason)
+                stop.reason = stop.reason or reason
+            if not 0 < failures < FAILURES_BEFORE_REQUEUE:
                 return
 
     def _attempt(self, stage: Gang, places: Sequence[Reservation], stop: StopRequest) -> None:
         leader, *followers = places
         for index, place in enumerate(places):
-            # Without a job ID, the run leaves it to the pipeline to requeue the job.
             context = NodeContext(
                 node=index,
                 num_nodes=len(places),
                 hosts=tuple(self.context.hosts[place.node] for place in places),
                 launch_id=f"{self.context.launch_id}-{leader.number}",
+                job_id=self.context.job_id,
+                is_in_pipeline=True,
             )
             work = RunWork(run=stage.run.path, context=context, log=_node_log(stage, index))
             self.inboxes[place.node].assign(place.number, work)
@@ -183,14 +194,13 @@ def _node_log(stage: Gang, node: int) -> Path:
     return stage.root / f"node-{node}.log"
 
 
-def _is_worth_retrying(run: RunDir, attempt: int) -> bool:
-    """Return whether this attempt failed, with an error that is neither final nor a repeat."""
+def _equal_failures(run: RunDir, attempt: int) -> int:
+    """Count the failures with this attempt's step and error; 0 if it had none, or a final one."""
     outcome = Heartbeats(directory=attempt_directory(run, attempt), node=0).read_outcome()
     if outcome is None or outcome.failure is None or outcome.failure.is_final:
-        return False
-    failures = [entry for entry in read_ended(run).values() if entry.error][-2:]
-    kinds = {(entry.step, entry.error) for entry in failures}
-    return bool(failures) and failures[-1].attempt == attempt and len(kinds) == len(failures)
+        return 0
+    kinds = {number: (one.step, one.error) for number, one in read_ended(run).items() if one.error}
+    return sum(kind == kinds.get(attempt) for kind in kinds.values())
 
 
 def _refresh(directory: Path) -> None:

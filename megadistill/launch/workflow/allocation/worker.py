@@ -7,9 +7,10 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from megadistill.launch.runtime.processes import Processes
+from megadistill.launch.runtime.processes import Processes, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import StopRequest
+from megadistill.launch.runtime.supervisor import SLOW_SAVE_ADVICE
 from megadistill.launch.sbatch_options import SCRATCH
 from megadistill.launch.workflow.allocation import training
 from megadistill.launch.workflow.allocation.assignments import (
@@ -89,5 +90,9 @@ class NodeWorker:
             while processes.running and stop.reason is None:
                 processes.next_exit(POLL_S)
         finally:
-            processes.end(FOLLOWER_GRACE_S if work.context.node else self.saving_s)
+            in_time = processes.end(FOLLOWER_GRACE_S if work.context.node else self.saving_s)
             processes.close()
+        if not in_time and work.context.node == 0:
+            say(
+                f"{work.run}: killed {self.saving_s:.0f} s after the stop request; {SLOW_SAVE_ADVICE}"
+            )
