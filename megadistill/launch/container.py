@@ -28,33 +28,15 @@ COMPILER_CACHES = {
 """Each variable's directory under MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""
 
 # The image has no Slurm client, so the job script runs Slurm's commands outside the container.
-CONTAINER_SETUP = (
-    'MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"',
-    'MEGADISTILL_REQUEUE="{folder}/requeue-$SLURM_JOB_ID"',
-    "export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE",
-    'rm -f "$MEGADISTILL_REQUEUE"',  # An earlier start may have been killed with a request open.
-    "requeue_if_asked() {",
-    '  [[ -e $MEGADISTILL_REQUEUE ]] && rm "$MEGADISTILL_REQUEUE" || return 0',
-    '  local job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}'
-    '${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"',
-    '  case "$(squeue --noheader --states=all --jobs="$job" --format="%T %L")" in',
-    '    "COMPLETING 0:"* | "COMPLETING INVALID"*) ;;  # at its time limit',
-    "    CANCELLED* | COMPLETING*) return 0 ;;  # a requeue would revive a cancelled job",
-    "  esac",
-    '  scontrol requeue "$job"',
-    "}",
-    "trap requeue_if_asked EXIT",
-    "trap : TERM",  # The tasks handle Slurm's SIGTERM, and make their request after it.
+EXPORT_HOSTS = (
+    'export MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"'
 )
 
 
-def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
-    """Build the job script's lines for a container; `folder` holds the job's files."""
-    # The folder ends up inside double quotes, so reject what the shell would interpret there.
-    if set(str(folder)) & set('"$`\\\n'):
-        raise ValueError(f"runs_dir: found {folder}, expected no quotes, $ or backslashes")
+def container_setup(cluster: ClusterConfig) -> list[str]:
+    """Build the job script's lines that give a container the job's hosts and its caches."""
     _warn_unless_mounted(cluster, Path.cwd())
-    lines = [line.replace("{folder}", str(folder)) for line in CONTAINER_SETUP]
+    lines = [EXPORT_HOSTS]
     if shared := shared_caches(cluster):
         compiled = Path(shared["MEGADISTILL_CACHE"], "container")
         # Always set these: the submitting shell's values usually point to unmounted directories.

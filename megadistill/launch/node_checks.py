@@ -42,6 +42,8 @@ ALL_REDUCE_S = 180.0
 OWN_GROUPS = Path("/proc/self/cgroup")
 CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY = re.compile(r"^oom_kill [1-9]", re.MULTILINE)
+MOUNTS = Path("/proc/self/mounts")
+FUSE_IMAGE = re.compile(r" (/|\S*/session/rootfs) fuse\.squashfuse")
 DEFAULT_CACHES = {
     "HF_HOME": "{cache}/huggingface",
     "TRITON_CACHE_DIR": "~/.triton/cache",
@@ -66,7 +68,9 @@ class NodeProbe:
     signal_s: float | None = None
     """Seconds until SIGUSR1 arrived: since the request on node 0, since being ready elsewhere."""
     can_signal: bool = True
-    """False without scancel, as in a container."""
+    """False without scancel, as in a container, or if the signal would unmount the image."""
+    has_fuse_image: bool = False
+    """Whether the container's files come from a FUSE process, which Slurm's signals kill."""
     address: str = ""
     """The address and interface that a run would use here."""
     network_problem: str | None = None
@@ -108,7 +112,8 @@ def probe_node(folder: Path, context: NodeContext) -> None:
         probe.gpus = gpu_lines()
         probe.compiler_problem = compiler_problem()
         probe.unwritable_caches = unwritable_caches()
-        probe.can_signal = shutil.which("scancel") is not None
+        probe.has_fuse_image = has_fuse_image()
+        probe.can_signal = shutil.which("scancel") is not None and not probe.has_fuse_image
         if context.job_id is not None and probe.can_signal:
             probe.signal_s = probe_signal(folder, context, arrived)
         # This waits for all nodes, so none releases its lock before the others have tested it.
@@ -142,6 +147,11 @@ def probe_signal(folder: Path, context: NodeContext, arrived: list[float]) -> fl
         command = ["scancel", "--signal=USR1", own_job(os.environ)]
         subprocess.run(command, check=False, timeout=PATIENCE_S)
     return arrived[0] - start if await_true(lambda: bool(arrived)) else None
+
+
+def has_fuse_image() -> bool:
+    """Return whether squashfuse serves the root directory, or Apptainer's layer below it."""
+    return FUSE_IMAGE.search(MOUNTS.read_text(errors="replace")) is not None
 
 
 def unwritable_caches() -> list[str]:

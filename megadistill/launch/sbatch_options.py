@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.container import CONTAINER_SETUP as CONTAINER_SETUP
+from megadistill.launch import job_script
 from megadistill.launch.container import (
     STARTED_BY_SRUN,
     apptainer_command,
@@ -72,7 +72,8 @@ def sbatch_parameters(
     for key, text in {**texts, "gpu_type": cluster.gpu_type}.items():
         if text is not None and not text.isprintable():
             raise ValueError(f"cluster.{key}: found {text!r}, expected one line of printable text")
-    additional: dict[str, Any] = {"requeue": True, "signal": f"USR1@{cluster.warning_s}"}
+    signal = "USR1" if cluster.container is None else "B:USR1"  # See `job_script.RELAY_WARNING`.
+    additional: dict[str, Any] = {"requeue": True, "signal": f"{signal}@{cluster.warning_s}"}
     if dependency:
         additional["kill-on-invalid-dep"] = "yes"
     other_gres = []
@@ -164,6 +165,9 @@ def memory_parameters(cluster: ClusterConfig) -> dict[str, str | None]:
 def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     """Build the job script's shell lines before its srun; `folder` holds the job's files."""
     lines = []
+    if cluster.container is not None:
+        lines.append(f"job_folder={shlex.quote(str(folder.absolute()))}")
+        lines.append(job_script.RELAY_WARNING)  # Until then, the signal would kill the script.
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
         lines.append(shlex.join(["module", "load", *cluster.modules]))
@@ -177,7 +181,8 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
         )
     lines += cluster.setup
     if cluster.container is not None:
-        lines += container_setup(cluster, folder)
+        lines += container_setup(cluster)
+        lines += [job_script.INTERRUPTIBLE_SRUN, job_script.REQUEUE, job_script.REQUEUE_IF_ASKED]
     return [*lines, *JOB_SETUP]
 
 

@@ -268,7 +268,7 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
     skew = None if probe["skew_s"] is None else abs(probe["skew_s"])
     yield timed(f"{host}: clock", skew, MAX_SKEW_S, advice, otherwise="warn")
     if in_job and not probe.get("can_signal", True):
-        yield Finding(check=f"{host}: signals", verdict="skip", found="no scancel in the container")
+        yield Finding(check=f"{host}: signals", verdict="skip", found="not tested in a container")
     elif in_job:
         advice = "SIGUSR1 does not reach job steps, so runs cannot checkpoint before the time limit"
         yield timed(f"{host}: signals", probe["signal_s"], MAX_SIGNAL_S, advice)
@@ -297,11 +297,15 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
 
 
 def check_node_setup(probe: dict[str, Any], cluster: ClusterConfig) -> Iterator[Finding]:
-    """Check one node's network, cache directories and compiler."""
+    """Check one node's network, image, cache directories and compiler."""
     host = probe["host"]
     if cluster.nodes > 1 and "address" in probe:
         problem = probe["network_problem"]
         yield judge(f"{host}: network", not problem, problem or probe["address"], ADVICE)
+    if probe.get("has_fuse_image"):
+        found = "mounted with FUSE, which Slurm's SIGTERM ends"
+        advice = "to save on preemption or scancel, use an image from `apptainer build --sandbox`"
+        yield judge(f"{host}: container image", False, found, advice, otherwise="warn")
     if "unwritable_caches" in probe:
         unwritable = probe["unwritable_caches"]
         found = f"cannot write {', '.join(unwritable)}" if unwritable else "writable"

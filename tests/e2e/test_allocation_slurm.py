@@ -95,7 +95,7 @@ def test_two_nodes_in_containers_share_the_work_and_requeue_at_the_time_limit(
     assert len(hosts) == 2
     assert sorted(places) == [[host, gpu] for host in sorted(hosts) for gpu in "01"]
 
-    cluster.call("scancel", "--signal=USR1", job)
+    cluster.call("scancel", "--batch", "--signal=USR1", job)
     cluster.wait_for_state(job, "PENDING")
     queued = time.time()
     saved = run.read_progress().step

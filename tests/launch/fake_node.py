@@ -5,10 +5,12 @@ With NODE and OF it plays one of several nodes on this machine, otherwise its pl
 
 import os
 import sys
+import time
 from pathlib import Path
 
 from megadistill.launch.gang import leave_unless_done
 from megadistill.launch.layout import Role
+from megadistill.launch.node_checks import has_fuse_image
 from megadistill.launch.runtime.node import run_node
 from megadistill.launch.runtime.node_context import (
     LOCALHOST,
@@ -16,6 +18,7 @@ from megadistill.launch.runtime.node_context import (
     local_context,
     slurm_context,
 )
+from megadistill.launch.runtime.stopping import stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
 from megadistill.rundir import RunDir
 
@@ -43,6 +46,14 @@ def fake_task(run_dir: Path) -> int:
     return leave_unless_done(
         run_node(run_dir, context=context, command=fake_command, timeouts=QUICK)
     )
+
+
+def read_the_image_when_stopped(ready):
+    with stop_requests() as stop:
+        Path(ready).touch()
+        while stop.reason is None:
+            time.sleep(0.1)
+        return Path("/contents").read_text(), has_fuse_image()
 
 
 def place_of(arguments: list[str]) -> NodeContext:

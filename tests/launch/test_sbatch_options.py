@@ -123,6 +123,7 @@ def test_a_working_directory_outside_the_mounts_is_pointed_out(mount, warns, tmp
 
 def test_apptainer_runs_python_in_the_image(tmp_path: Path, caches: tuple[Path, Path]) -> None:
     lines = job_script(tmp_path, profile("_apptainer")).splitlines()
+    assert "#SBATCH --signal=B:USR1@900" in lines
     words = shlex.split(next(line for line in lines if line.startswith("srun ")))
     assert words[words.index("node") + 1 : words.index("-u")] == [
         *("apptainer", "exec", "--nv", f"--pwd={Path.cwd()}"),

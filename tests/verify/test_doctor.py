@@ -109,6 +109,8 @@ def test_node_probe_results_get_the_expected_verdicts() -> None:
     assert all(finding.advice for finding in found.values())
     container = good | {"signal_s": None, "can_signal": False}
     assert verdicts(check_probe(container, cluster, in_job=True))["n1: signals"] == "skip"
+    fuse = container | {"has_fuse_image": True}
+    assert verdicts(check_probe(fuse, cluster, in_job=True))["n1: container image"] == "warn"
     dead = good | {"all_reduce": "connection refused"}
     assert verdicts(check_probe(dead, cluster, in_job=True))["n1: all-reduce"] == "fail"
 

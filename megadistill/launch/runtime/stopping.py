@@ -1,16 +1,21 @@
 """Stop requests to a job's processes, and the exit codes that report how they ended."""
 
 import itertools
+import os
 import signal
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from types import FrameType
 
 DONE = 0
 FAILED = 1
 STOPPED = 75
 """EX_TEMPFAIL: the run stopped cleanly and can be resumed."""
+
+WARNING_POLL_S = 1.0
 
 STOP_SIGNALS = {
     signal.SIGUSR1: "SIGUSR1, Slurm's time limit or preemption warning",
@@ -45,7 +50,28 @@ def stop_requests() -> Iterator[StopRequest]:
     ]
     previous = {number: signal.signal(number, handle_signal) for number in handled}
     try:
-        yield request
+        with _relayed_warning(request):
+            yield request
     finally:
         for number, handler in previous.items():
             signal.signal(number, handler)
+
+
+@contextmanager
+def _relayed_warning(request: StopRequest) -> Iterator[None]:
+    """Watch the file to which a container's job script writes Slurm's warning."""
+    finished = threading.Event()
+
+    def watch(file: Path) -> None:
+        while not finished.wait(WARNING_POLL_S):
+            with suppress(OSError):  # The file system may be unavailable for a moment.
+                if file.read_bytes():
+                    request.reason = request.reason or STOP_SIGNALS[signal.SIGUSR1]
+
+    # Children must not see the warning, since this process decides when they stop.
+    if name := os.environ.pop("MEGADISTILL_WARNING", None):
+        threading.Thread(target=watch, args=(Path(name),), daemon=True).start()
+    try:
+        yield
+    finally:
+        finished.set()
