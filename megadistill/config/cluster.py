@@ -15,6 +15,7 @@ SET_BY = {
     "cpus-per-task": "cluster.cpus_per_node",
     "time": "cluster.time_minutes",
     "signal": "cluster.signal_seconds",
+    "no-requeue": "cluster.requeue",
     "clusters": "the variable SLURM_CLUSTERS",
 }
 """sbatch options that must be given through their own setting, because other code reads it."""
@@ -23,7 +24,6 @@ RESERVED = (
     "dependency",
     "ntasks",
     "ntasks-per-node",
-    "no-requeue",
     "wrap",
     "output",
     "error",
@@ -167,6 +167,8 @@ class ClusterConfig(Config):
     """
     max_attempts: PositiveInt = 20
     """Maximum number of times that a job is requeued before the run fails."""
+    requeue: bool = True
+    """Set to false at sites that forbid requeuing. A job then submits a successor instead."""
     separate_jobs: bool = False
     """Submit each stage of `recover` and `specialize` as its own job, which holds no idle GPUs but
     waits in the queue. By default, the whole pipeline runs in one job.

@@ -3,6 +3,8 @@
 The code expects the directory of the job's files in `$job_folder`.
 """
 
+from megadistill.launch.job_variables import SITE_VARIABLES, UNINHERITED_PREFIXES
+
 # Slurm would send its warning to every process of the step, and so kill the FUSE server of a
 # container's image. The script gets the signal instead, and the tasks read a file. That file exists
 # from the start, because NFS would remember that it was missing.
@@ -20,6 +22,52 @@ srun() {
 }"""
 
 REQUEUE = 'requeue() { scontrol requeue "$1"; }'
+
+# This does in the shell what `slurm.job_environment` does.
+FORGET_JOB = f"""\
+forget_job() {{
+  local name
+  [[ ${{TMPDIR-}} != *-$SLURM_JOB_ID ]] || unset TMPDIR
+  for name in $(compgen -e); do
+    case $name in
+      {"|".join(SITE_VARIABLES)}) ;;
+      {"*|".join(UNINHERITED_PREFIXES)}*) unset "$name" ;;
+    esac
+  done
+}}"""
+
+# Jobs with a common dependent often reach their time limit together, so they take turns. Unlike
+# flock, mkdir works on every file system. A lock that lasts for a minute has lost its owner.
+DELAY_DEPENDENTS = r"""delay_dependents() {
+  local old=$1 new=$2 lock=$SLURM_SUBMIT_DIR/.megadistill-successor queue job needs code=0
+  for _ in {1..300}; do mkdir "$lock" 2>/dev/null && break; sleep 0.2; done
+  queue=$(squeue --noheader --all --me --states=PENDING,COMPLETING --format="%F %E") || code=1
+  while read -r job needs; do
+    [[ $job != "$new" && $needs =~ (afterok|afterany):$old(,|$) ]] || continue
+    scontrol update "JobId=$job" "Dependency=$needs,${BASH_REMATCH[1]}:$new" || code=1
+  done < <(sed -E 's/(_\*)?\([a-z]*\)//g' <<<"$queue" | sort -u)
+  rmdir "$lock"
+  return $code
+}"""
+
+# This replaces `REQUEUE`. The request holds further jobs to wait for, as `:ID:ID`. The copy of the
+# pickle is also the record from which `status` and `cancel` know the successor. The job succeeds
+# only once its dependents wait for the successor too.
+SUBMIT_SUCCESSOR = """\
+export MEGADISTILL_REQUEUE_COUNT=${MEGADISTILL_REQUEUE_COUNT:-0}
+export SLURM_RESTART_COUNT=$MEGADISTILL_REQUEUE_COUNT
+requeue() {
+  local task=${SLURM_ARRAY_TASK_ID-} count=$((MEGADISTILL_REQUEUE_COUNT + 1)) after new
+  after=afterany:$1$(<"$MEGADISTILL_REQUEUE")
+  new=$(cd "$SLURM_SUBMIT_DIR" && forget_job && export MEGADISTILL_REQUEUE_COUNT=$count &&
+    sbatch --parsable --dependency="$after" ${task:+"--array=$task"} "$0") || exit
+  new=${new##*$'\\n'}  # A site's wrapper may print notices first.
+  new=${new%%;*}
+  cp "$job_folder/$1_submitted.pkl" "$job_folder/$new${task:+_$task}_submitted.pkl" || exit
+  touch "$job_folder/$1_successor_$new"
+  echo "Job $1 continues as job $new."
+  delay_dependents "${1%_*}" "$new" && exit 0
+}"""
 
 # The script outlives Slurm's SIGTERM, because the tasks make their request after it.
 REQUEUE_IF_ASKED = """\

@@ -73,7 +73,8 @@ def sbatch_parameters(
         if text is not None and not text.isprintable():
             raise ValueError(f"cluster.{key}: found {text!r}, expected one line of printable text")
     signal = "USR1" if cluster.container is None else "B:USR1"  # See `job_script.RELAY_WARNING`.
-    additional: dict[str, Any] = {"requeue": True, "signal": f"{signal}@{cluster.warning_s}"}
+    requeue = "requeue" if cluster.requeue else "no-requeue"
+    additional: dict[str, Any] = {requeue: True, "signal": f"{signal}@{cluster.warning_s}"}
     if dependency:
         additional["kill-on-invalid-dep"] = "yes"
     other_gres = []
@@ -165,8 +166,9 @@ def memory_parameters(cluster: ClusterConfig) -> dict[str, str | None]:
 def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     """Build the job script's shell lines before its srun; `folder` holds the job's files."""
     lines = []
-    if cluster.container is not None:
+    if requeuing := _requeue_lines(cluster):
         lines.append(f"job_folder={shlex.quote(str(folder.absolute()))}")
+    if cluster.container is not None:
         lines.append(job_script.RELAY_WARNING)  # Until then, the signal would kill the script.
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
@@ -182,8 +184,16 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     lines += cluster.setup
     if cluster.container is not None:
         lines += container_setup(cluster)
-        lines += [job_script.INTERRUPTIBLE_SRUN, job_script.REQUEUE, job_script.REQUEUE_IF_ASKED]
-    return [*lines, *JOB_SETUP]
+        lines.append(job_script.INTERRUPTIBLE_SRUN)
+    return [*lines, *requeuing, *JOB_SETUP]
+
+
+def _requeue_lines(cluster: ClusterConfig) -> list[str]:
+    """Build the lines with which the script requeues the job, unless its tasks can do that."""
+    if not cluster.requeue:
+        helpers = [job_script.FORGET_JOB, job_script.DELAY_DEPENDENTS]
+        return [*helpers, job_script.SUBMIT_SUCCESSOR, job_script.REQUEUE_IF_ASKED]
+    return [job_script.REQUEUE, job_script.REQUEUE_IF_ASKED] if cluster.container else []
 
 
 def _quote_with_variables(text: str) -> str:

@@ -20,6 +20,7 @@ from submitit.core.utils import FailedJobError
 
 from megadistill import recipes
 from megadistill.config.cluster import ClusterConfig
+from megadistill.launch.job_variables import SITE_VARIABLES, UNINHERITED_PREFIXES
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
 from megadistill.launch.runtime.node_context import (
     OUTPUT_SETTINGS,
@@ -36,39 +37,6 @@ log = logging.getLogger(__name__)
 
 NO_ACCOUNTING = recipes.FOLDER / "slurm" / "no_accounting"
 """The folder with the sacct replacement for clusters without accounting."""
-UNINHERITED_PREFIXES = (
-    "SLURM_",
-    "SLURMD_",
-    "SRUN_",
-    "SBATCH_",
-    "MEGADISTILL_LAUNCH",
-    "MEGADISTILL_SHARD",
-    "MEGADISTILL_HOST",
-    "MEGADISTILL_REQUEUE",
-    "CUDA_VISIBLE",
-)
-"""Prefixes of the variables that a job must not inherit from the submitting process."""
-SITE_VARIABLES = (
-    # How a client finds its controller and authenticates:
-    "SLURM_CONF",
-    "SLURM_CONF_SERVER",
-    "SLURM_CLUSTERS",
-    "SBATCH_CLUSTERS",
-    "SLURM_JWT",
-    "SLURM_SACK_SOCKET",
-    "SLURM_SACK_KEY",
-    "SLURM_SACK_JWKS",
-    # Accounting and topology, which suit jobs of any size:
-    "SBATCH_WCKEY",
-    "SBATCH_ACCTG_FREQ",
-    "SBATCH_PROFILE",
-    "SBATCH_CLUSTER_CONSTRAINT",
-    "SBATCH_NETWORK",
-    "SBATCH_REQ_SWITCH",
-    "SBATCH_DELAY_BOOT",
-    "SBATCH_WAIT_ALL_NODES",
-)
-"""Slurm variables that every job keeps."""
 JOBS = "jobs.json"
 """The file in a stage's directory that records the jobs submitted for it."""
 USUAL_ARRAY_SIZE = 1001
@@ -223,10 +191,15 @@ class QueueWait:
 
 
 def wait_for(job: "submitit.Job[int]") -> None:
-    """Wait until the job has left the queue. Raises `RuntimeError` unless it completed."""
+    """Wait for the job and its successors. Raises `RuntimeError` unless the last one completed."""
     waiting = QueueWait()
-    while state := live_jobs().get(job.job_id):
-        waiting.pause({job.job_id: state})
+    while True:
+        while state := live_jobs().get(job.job_id):
+            waiting.pause({job.job_id: state})
+        successor = next(job.paths.folder.glob(f"{job.job_id}_successor_*"), None)
+        if successor is None:
+            break
+        job = submitit.SlurmJob(job.paths.folder, successor.name.rpartition("_")[2])
     # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
     state = command_output(command).partition("\n")[0].strip()

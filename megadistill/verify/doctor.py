@@ -165,7 +165,7 @@ def check_slurm(
     oldest = ".".join(f"{part:02d}" for part in OLDEST_SLURM)
     yield judge("Slurm version", parts >= OLDEST_SLURM, version, f"expected {oldest} or later")
     requeue = settings.get("JobRequeue", "")
-    advice = "jobs pass --requeue; if preempted jobs are still not requeued, ask your administrator"
+    advice = "jobs pass --requeue; if the site forbids that, set cluster.requeue to false"
     yield judge("requeue", requeue == "1", f"JobRequeue={requeue}", advice, otherwise="warn")
     advice = "no action needed: larger stages run several shards per array task"
     size = number("MaxArraySize")

@@ -187,3 +187,17 @@ def test_recover_probes_both_models_on_the_gpu_of_its_job(cluster, tmp_path, mon
         assert [len(text) > 100 for text in texts] == 5 * [True]  # The limit on CPUs is lower.
         letters[arguments["model"]["path"]] = set("".join(texts))
     assert letters == {str(base): {"a"}, str(specialist): {"b"}}
+
+
+@pytest.mark.extended
+def test_without_requeuing_successors_follow_the_time_limit_and_a_repeated_crash(cluster, root):
+    settings = site(requeue=False)
+    run = play(root, "work 100000")
+    job = start(root, settings)
+    wait_for_step(root, run, 1)
+    play(root, "crash 0")
+    cluster.call("scancel", "--signal=USR1", job)
+    with pytest.raises(ValueError, match="NoLuckError"):
+        start(root, settings, wait=True)
+    states = [cluster.state(job) for job in read_jobs(root / "stages" / "allocation")]
+    assert states == ["COMPLETED", "COMPLETED", "FAILED"]

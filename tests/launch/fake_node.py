@@ -20,6 +20,7 @@ from megadistill.launch.runtime.node_context import (
 )
 from megadistill.launch.runtime.stopping import stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
+from megadistill.launch.workflow.stages import requeue_and_exit
 from megadistill.rundir import RunDir
 
 QUICK = Timeouts(
@@ -54,6 +55,13 @@ def read_the_image_when_stopped(ready):
         while stop.reason is None:
             time.sleep(0.1)
         return Path("/contents").read_text(), has_fuse_image()
+
+
+def start_twice(*behind):
+    """Requeue the job behind these jobs on its first start, and return the count of restarts."""
+    if not (restarts := slurm_context().restarts):
+        requeue_and_exit("the first start", behind)
+    return restarts
 
 
 def place_of(arguments: list[str]) -> NodeContext:

@@ -145,6 +145,7 @@ def test_further_options_are_passed_on_and_replace_ours() -> None:
         ("--comment=a\nid", "--name=value"),
         ("--partition=gpu", "cluster.partition"),
         ("--gres=ssd:1,gpu:8", "cluster.gpu_option"),
+        ("--no-requeue", "cluster.requeue"),
         ("--array=0-3", "--array"),
     ],
 )

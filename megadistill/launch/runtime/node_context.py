@@ -209,9 +209,11 @@ def requeue(job_id: str, behind: Sequence[str] = ()) -> str | None:
     cancelled job is not requeued, because scontrol would revive it.
     """
     if shutil.which("scontrol") is None:
-        return ask_job_script()
+        return ask_job_script(behind)
     if is_cancelled(job_id):
         return "it was cancelled"
+    if "MEGADISTILL_REQUEUE_COUNT" in os.environ:  # The script submits a successor instead.
+        return ask_job_script(behind)
     if not behind:
         return _scontrol_with_retries("requeue", job_id)
     # requeuehold makes Slurm signal this process and its children, including the later commands.
@@ -248,15 +250,15 @@ def is_cancelled(job_id: str) -> bool:
     return state == "CANCELLED" or (state == "COMPLETING" and not at_limit)
 
 
-def ask_job_script() -> str | None:
-    """Ask the job script to requeue the job, from a container without scontrol.
+def ask_job_script(behind: Sequence[str] = ()) -> str | None:
+    """Ask the job script to requeue the job, or to submit a successor `behind` these jobs.
 
     The script checks for the file that MEGADISTILL_REQUEUE names. Returns an error message or None.
     """
     request_file = os.environ.get("MEGADISTILL_REQUEUE")
     if request_file is None:
         return "scontrol is not available and the job script did not set MEGADISTILL_REQUEUE"
-    Path(request_file).touch(mode=0o600)
+    Path(request_file).write_text("".join(f":{job}" for job in behind), encoding="utf-8")
     return None
 
 

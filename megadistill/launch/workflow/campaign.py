@@ -49,6 +49,7 @@ UNHASHED = (
     "memory_per_cpu_gib",
     "memory_per_gpu_gib",
     "request_memory",
+    "requeue",
     "sbatch_options",
     "separate_jobs",
 )

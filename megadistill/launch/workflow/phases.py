@@ -346,7 +346,8 @@ class Driver(WorkflowDriver):
                 lambda: WorkflowState.of(self.root, slurm.SQUEUE_PATIENCE_S), self._printer
             )
             waiting = slurm.QueueWait()
-            while job in slurm.live_jobs():  # A rerun would take it for a job with work to do.
+            # A rerun would take the last job for one with work to do.
+            while slurm.live_jobs().keys() & self.allocation.stage().record.jobs():
                 waiting.pause({})
         except KeyboardInterrupt:
             self._say_how_to_cancel()

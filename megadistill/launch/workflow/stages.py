@@ -100,9 +100,14 @@ class StageRecord:
         folders = [ShardFolder(self.root / "shards" / key) for key in self.keys]
         return [folder.state(self.tries) for folder in folders]
 
+    def jobs(self) -> list[str]:
+        """Return the stage's jobs, oldest first. Only a run's own directory lists successors."""
+        of_run = read_jobs(self.run) if self.run else {}
+        return [*(job for job in read_jobs(self.root) if job not in of_run), *of_run]
+
     def state(self, live: Mapping[str, str] | None) -> StageState:
         """Return the stage's state, given the jobs in the queue (None if these are unknown)."""
-        jobs = list(read_jobs(self.root))
+        jobs = self.jobs()
         if self.run is not None:
             status, progress, detail = self._run_progress(RunDir(self.run))
         else:
@@ -392,7 +397,8 @@ def submit_array(executor: GangExecutor, stage: ShardedStage, folders: list[Shar
 def read_jobs(root: Path) -> dict[str, list[str]]:
     """Return job ID -> shard keys for the jobs submitted from `root`, oldest first.
 
-    A job that was never recorded, because of a kill or a full disk, is assumed to run all shards.
+    A job that was never recorded, because of a kill or a full disk or because it is a successor,
+    is assumed to run all shards.
     """
     values = read_json(root / JOBS) or {}
     # Version 0.1 only listed the IDs. Its jobs run none of the current shards, whose keys differ.

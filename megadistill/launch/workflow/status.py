@@ -22,7 +22,7 @@ from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
 from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
-from megadistill.launch.workflow.stages import StageRecord, StageState, read_jobs
+from megadistill.launch.workflow.stages import StageRecord, StageState
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
@@ -287,8 +287,9 @@ def cancel(root: Path, read: ReadPlan = read_plan) -> tuple[list[str], bool]:
 
 def _end_of_log(stage: StageRecord, job: str) -> Iterator[str]:
     """Yield the last lines of a job that has recorded no error and was not canceled."""
-    log = unfinished_log(stage.run or stage.root, job)
-    if log is not None and not submit.cancellation_file(stage.root, job).exists():
+    folder = stage.run or stage.root
+    log = unfinished_log(folder, job)
+    if log is not None and not submit.cancellation_file(folder, job).exists():
         tail = "\n".join(last_lines(log))
         yield f"{stage.name}: job {job} ended before its work was done; the end of {log}:\n{tail}"
 
@@ -319,5 +320,5 @@ def _read(root: Path, read: ReadPlan) -> tuple[Sequence[StageRecord], PipelineRe
 
 def _jobs(stages: Sequence[StageRecord], record: PipelineRecord | None) -> set[str]:
     """Return the IDs of all jobs that have worked on the workflow."""
-    jobs = {job for stage in stages for job in read_jobs(stage.root)}
+    jobs = {job for stage in stages for job in stage.jobs()}
     return jobs | {record.caller_job} if record and record.caller_job else jobs

@@ -42,7 +42,7 @@ def submitting(folder: Path) -> Iterator[None]:
 def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[str]]:
     unfinished = [stage for stage in stages if not stage.is_done]
     try:
-        known_jobs = {job for stage in unfinished for job in read_jobs(stage.root)}
+        known_jobs = {job for stage in unfinished for job in stage.record.jobs()}
         live = slurm.settled_jobs(known_jobs, _patience_s()) if unfinished else {}
     except SlurmSilentError as error:
         names = ", ".join(stage.name for stage in unfinished)
@@ -56,7 +56,7 @@ def _submit_stages(stages: Sequence[Stage], *, afresh: bool) -> dict[str, list[s
     lanes: dict[str, list[str]] = defaultdict(list)
     for stage in unfinished:
         for lane in stage.lanes:
-            lanes[lane] += [job for job in read_jobs(stage.root) if job in live]
+            lanes[lane] += [job for job in stage.record.jobs() if job in live]
     if afresh:
         live = cancel_blocked_jobs(unfinished, live)
     for stage in unfinished:
