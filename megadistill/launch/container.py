@@ -90,7 +90,7 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
     return cluster.container.model_copy(update={"mounts": list(mounts)})
 
 
-def container_srun_options(container: ContainerConfig) -> list[str]:
+def pyxis_options(container: ContainerConfig) -> list[str]:
     """Build the options with which srun starts the container."""
     if container.kind == "edf":
         return [f"--environment={container.image}", *container.options]

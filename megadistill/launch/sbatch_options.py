@@ -19,7 +19,7 @@ from megadistill.launch.container import (
     STARTED_BY_SRUN,
     apptainer_command,
     container_setup,
-    container_srun_options,
+    pyxis_options,
     with_cache_mounts,
 )
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
@@ -218,7 +218,7 @@ def srun_options(cluster: ClusterConfig) -> list[str]:
     container = with_cache_mounts(cluster)
     if container is None or container.kind not in STARTED_BY_SRUN:
         return list(SRUN_ARGS)
-    return [*SRUN_ARGS, *container_srun_options(container)]
+    return [*SRUN_ARGS, *pyxis_options(container)]
 
 
 def python_words(cluster: ClusterConfig) -> list[str]:

@@ -27,7 +27,6 @@ from megadistill.launch.runtime.node_context import (
     command_output,
     run_slurm_command,
 )
-from megadistill.launch.runtime.processes import say
 from megadistill.launch.sbatch_options import python_words, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy
@@ -177,15 +176,15 @@ class QueueWait:
     """The pauses of one wait for jobs. They grow, because every squeue burdens the controller."""
 
     interval_s: float = field(default_factory=lambda: WAIT_POLL_S)
-    _printed: set[str] = field(default_factory=set)
+    _logged: set[str] = field(default_factory=set)
 
     def pause(self, jobs: Mapping[str, str]) -> None:
-        """Sleep until the next query. If all `jobs` are pending, first print any new reasons."""
+        """Sleep until the next query. If all `jobs` are pending, first log any new reasons."""
         if set(jobs.values()) == {"PENDING"}:
             for line in describe_pending(jobs):
-                if line not in self._printed:
-                    self._printed.add(line)
-                    say(line)
+                if line not in self._logged:
+                    self._logged.add(line)
+                    log.warning("%s", line)
         time.sleep(self.interval_s)
         self.interval_s = min(POLL_GROWTH * self.interval_s, MAX_POLL_S)
 

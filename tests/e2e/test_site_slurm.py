@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -96,10 +97,16 @@ def test_a_job_in_a_hidden_partition_is_not_taken_for_finished(
     assert slurm.live_jobs() == {job: "PENDING"}
 
 
+@pytest.mark.parametrize("in_container", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_a_preempted_run_saves_on_the_sigterm_that_slurm_sends_by_default(
-    cluster: Cluster, tmp_path: Path
+    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_container: bool
 ) -> None:
-    config, run = open_run(write_config(tmp_path, cluster={"partition": "gpu"}), ())
+    site = {"partition": "gpu"}
+    if in_container:  # It has none of Slurm's commands.
+        make_command(tmp_path, "apptainer", f'shift 3; PATH={tmp_path} exec "$@"')
+        monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+        site["container"] = {"kind": "apptainer", "image": "image", "python": sys.executable}
+    config, run = open_run(write_config(tmp_path, cluster=site), ())
     run.create(config)
     (run.path / "parts").mkdir()
     (run.path / "parts" / "trainer-0").write_text("work 100000")
@@ -136,7 +143,7 @@ def test_verify_requests_a_gpu_for_its_requeue_job_only_if_it_must(
 
 
 def test_status_explains_a_job_that_cannot_start_and_one_that_crashes_at_once(
-    cluster, tmp_path, capsys
+    cluster, tmp_path, capsys, caplog
 ):
     root = tmp_path / "out"
     site = ClusterConfig(partition="cpu", time_minutes=2000, setup=["echo no such module; exit 1"])
@@ -146,7 +153,7 @@ def test_status_explains_a_job_that_cannot_start_and_one_that_crashes_at_once(
     waiting = slurm.QueueWait(interval_s=0)
     for _ in range(2):
         waiting.pause({job: "PENDING"})
-    assert capsys.readouterr().out.count("cluster.time_minutes") == 1
+    assert caplog.text.count("cluster.time_minutes") == 1
 
     cluster.call("scontrol", "update", f"JobId={job}", "TimeLimit=60")
     cluster.wait_for_state(job, "FAILED")

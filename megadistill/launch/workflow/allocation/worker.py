@@ -93,6 +93,4 @@ class NodeWorker:
             in_time = processes.end(FOLLOWER_GRACE_S if work.context.node else self.saving_s)
             processes.close()
         if not in_time and work.context.node == 0:
-            say(
-                f"{work.run}: killed {self.saving_s:.0f} s after the stop request; {SLOW_SAVE_ADVICE}"
-            )
+            say(f"{work.run}: not saved within {self.saving_s:.0f} s; {SLOW_SAVE_ADVICE}")
