@@ -52,17 +52,20 @@ DELAY_DEPENDENTS = r"""delay_dependents() {
 
 # This replaces `REQUEUE`. The request holds further jobs to wait for, as `:ID:ID`. The copy of the
 # pickle is also the record from which `status` and `cancel` know the successor. The job succeeds
-# only once its dependents wait for the successor too.
+# only once its dependents wait for the successor too. The count of restarts is in a file, because
+# a job with --export=NONE inherits no variables.
 SUBMIT_SUCCESSOR = """\
-export MEGADISTILL_REQUEUE_COUNT=${MEGADISTILL_REQUEUE_COUNT:-0}
+restarts_file=$job_folder/restarts-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
+export MEGADISTILL_REQUEUE_COUNT=$(cat "$restarts_file" 2>/dev/null || echo 0)
 export SLURM_RESTART_COUNT=$MEGADISTILL_REQUEUE_COUNT
 requeue() {
-  local task=${SLURM_ARRAY_TASK_ID-} count=$((MEGADISTILL_REQUEUE_COUNT + 1)) after new
+  local task=${SLURM_ARRAY_TASK_ID-} after new
   after=afterany:$1$(<"$MEGADISTILL_REQUEUE")
-  new=$(cd "$SLURM_SUBMIT_DIR" && forget_job && export MEGADISTILL_REQUEUE_COUNT=$count &&
+  new=$(cd "$SLURM_SUBMIT_DIR" && forget_job &&
     sbatch --parsable --dependency="$after" ${task:+"--array=$task"} "$0") || exit
   new=${new##*$'\\n'}  # A site's wrapper may print notices first.
   new=${new%%;*}
+  echo $((MEGADISTILL_REQUEUE_COUNT + 1)) >"$job_folder/restarts-$new" || exit
   cp "$job_folder/$1_submitted.pkl" "$job_folder/$new${task:+_$task}_submitted.pkl" || exit
   touch "$job_folder/$1_successor_$new"
   echo "Job $1 continues as job $new."

@@ -133,10 +133,13 @@ def job_folders(stages: Sequence[StageRecord]) -> list[Path]:
 
 def queued_jobs(stages: Sequence[StageRecord]) -> list[str]:
     """Return the stages' pending and running jobs. Slurm is queried only if they have had any."""
-    known = dict.fromkeys(job for folder in job_folders(stages) for job in read_jobs(folder))
-    live = slurm.settled_jobs(known.keys(), _patience_s()) if known else {}
-    check_cancelled_jobs(job_folders(stages), live)
-    return [job for job in known if job in live]
+    folders = job_folders(stages)
+    known = {job for folder in folders for job in read_jobs(folder)}
+    live = slurm.settled_jobs(known, _patience_s()) if known else {}
+    check_cancelled_jobs(folders, live)
+    # Read them again, because a job that ended during the query may have submitted a successor.
+    jobs = dict.fromkeys(job for folder in folders for job in read_jobs(folder))
+    return [job for job in jobs if job in live]
 
 
 def _patience_s() -> float:
