@@ -15,6 +15,7 @@ SET_BY = {
     "cpus-per-task": "cluster.cpus_per_node",
     "time": "cluster.time_minutes",
     "signal": "cluster.signal_seconds",
+    "no-requeue": "cluster.requeue",
     "clusters": "the variable SLURM_CLUSTERS",
 }
 """sbatch options that must be given through their own setting, because other code reads it."""
@@ -23,7 +24,6 @@ RESERVED = (
     "dependency",
     "ntasks",
     "ntasks-per-node",
-    "no-requeue",
     "wrap",
     "output",
     "error",
@@ -54,10 +54,14 @@ def check_sbatch_options(options: Sequence[str]) -> Iterator[str]:
 class ContainerConfig(Config):
     """The container in which a job's processes run."""
 
-    kind: Literal["pyxis", "apptainer"]
-    """The container runtime: Pyxis with Enroot, or Apptainer (also Singularity)."""
+    kind: Literal["pyxis", "apptainer", "singularity", "edf"]
+    """The container runtime. `pyxis` is Pyxis with Enroot, `apptainer` and `singularity` run the
+    command of that name, and `edf` is CSCS's Container Engine (`srun --environment`).
+    """
     image: str
-    """The image: a squashfs or SIF file, or a name in a registry."""
+    """The image: a squashfs or SIF file, or a name in a registry. For `edf`, the name or path of
+    the environment definition file.
+    """
     mounts: list[str] = Field(default_factory=list)
     """Bind mounts, as `directory` or `directory:inside[:flags]`. They must include the run
     directory.
@@ -71,6 +75,13 @@ class ContainerConfig(Config):
     of Triton, vLLM and FlashInfer in the latter. Needed when the container has no writable home
     directory.
     """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.kind == "edf" and (self.mounts or self.share_caches):
+            yield (
+                "kind: found 'edf' with mounts or share_caches; list the directories in the "
+                "environment definition file instead"
+            )
 
 
 class CpuJobsConfig(Config):
@@ -131,7 +142,7 @@ class ClusterConfig(Config):
     time_minutes: PositiveInt = 720
     """Time limit of one job, in minutes. A run that needs longer is requeued and resumes."""
     cpus_per_node: PositiveInt | None = None
-    """CPU cores to request on each node."""
+    """CPU cores to request on each node. On a shared node, the default is four per GPU."""
     memory_gib: PositiveInt | None = None
     """Memory to request on each node, in GiB. By default, a job takes all the memory of an
     `exclusive` node. On a shared node it uses `memory_per_gpu_gib`, then `memory_per_cpu_gib`, then
@@ -156,6 +167,8 @@ class ClusterConfig(Config):
     """
     max_attempts: PositiveInt = 20
     """Maximum number of times that a job is requeued before the run fails."""
+    requeue: bool = True
+    """Set to false at sites that forbid requeuing. A job then submits a successor instead."""
     separate_jobs: bool = False
     """Submit each stage of `recover` and `specialize` as its own job, which holds no idle GPUs but
     waits in the queue. By default, the whole pipeline runs in one job.
@@ -169,7 +182,9 @@ class ClusterConfig(Config):
     values.
     """
     scratch: str | None = None
-    """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`."""
+    """A fast node-local directory. TMPDIR is set to `scratch/megadistill-JOB`. The job expands
+    variables in it, such as `$SLURM_TMPDIR`.
+    """
     container: ContainerConfig | None = None
     """Run the job in a container. By default, it runs in the submitting Python environment."""
     setup: list[str] = Field(default_factory=list)

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import shlex
 from pathlib import Path
 
@@ -9,6 +10,10 @@ from megadistill.config.cluster import ClusterConfig, ContainerConfig
 from megadistill.config.fields import cache_dir
 
 log = logging.getLogger(__name__)
+
+STARTED_BY_SRUN = ("pyxis", "edf")
+CLEAN_ENVIRONMENT = re.compile(r"--(cleanenv|containall|compat)(=true)?|-[a-z]*[eC][a-z]*")
+"""Matches Apptainer's options that clear the environment."""
 
 COMPILER_CACHES = {
     "XDG_CACHE_HOME": "xdg",
@@ -23,31 +28,15 @@ COMPILER_CACHES = {
 """Each variable's directory under MEGADISTILL_CACHE/container. slurm/env.sh has the same list."""
 
 # The image has no Slurm client, so the job script runs Slurm's commands outside the container.
-CONTAINER_SETUP = (
-    'MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"',
-    'MEGADISTILL_REQUEUE="{folder}/requeue-$SLURM_JOB_ID"',
-    "export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE",
-    "requeue_if_asked() {",
-    '  [[ -e $MEGADISTILL_REQUEUE ]] && rm "$MEGADISTILL_REQUEUE" || return 0',
-    '  local job="${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}'
-    '${SLURM_ARRAY_TASK_ID:+_$SLURM_ARRAY_TASK_ID}"',
-    '  case "$(squeue --noheader --states=all --jobs="$job" --format="%T %L")" in',
-    '    "COMPLETING 0:"* | "COMPLETING INVALID"*) ;;  # at its time limit',
-    "    CANCELLED* | COMPLETING*) return 0 ;;  # a requeue would revive a cancelled job",
-    "  esac",
-    '  scontrol requeue "$job"',
-    "}",
-    "trap requeue_if_asked EXIT",
+EXPORT_HOSTS = (
+    'export MEGADISTILL_HOSTS="$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)"'
 )
 
 
-def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
-    """Build the job script's lines for a container; `folder` holds the job's files."""
-    # The folder ends up inside double quotes, so reject what the shell would interpret there.
-    if set(str(folder)) & set('"$`\\\n'):
-        raise ValueError(f"runs_dir: found {folder}, expected no quotes, $ or backslashes")
+def container_setup(cluster: ClusterConfig) -> list[str]:
+    """Build the job script's lines that give a container the job's hosts and its caches."""
     _warn_unless_mounted(cluster, Path.cwd())
-    lines = [line.replace("{folder}", str(folder)) for line in CONTAINER_SETUP]
+    lines = [EXPORT_HOSTS]
     if shared := shared_caches(cluster):
         compiled = Path(shared["MEGADISTILL_CACHE"], "container")
         # Always set these: the submitting shell's values usually point to unmounted directories.
@@ -63,7 +52,9 @@ def container_setup(cluster: ClusterConfig, folder: Path) -> list[str]:
 
 def _warn_unless_mounted(cluster: ClusterConfig, directory: Path) -> None:
     """Warn if `directory` is not mounted. It is not an error, since the site may mount it."""
-    mounts = cluster.container.mounts if cluster.container else []
+    if cluster.container is None or cluster.container.kind == "edf":
+        return
+    mounts = cluster.container.mounts
     targets = [mount.split(":")[1] if ":" in mount else mount for mount in mounts]
     if not any(directory.is_relative_to(target) for target in targets):
         log.warning(
@@ -101,6 +92,8 @@ def with_cache_mounts(cluster: ClusterConfig) -> ContainerConfig | None:
 
 def pyxis_options(container: ContainerConfig) -> list[str]:
     """Build the options with which srun starts the container."""
+    if container.kind == "edf":
+        return [f"--environment={container.image}", *container.options]
     arguments = [f"--container-image={container.image}", f"--container-workdir={Path.cwd()}"]
     if container.mounts:
         mounts = [mount if ":" in mount else f"{mount}:{mount}" for mount in container.mounts]
@@ -109,7 +102,12 @@ def pyxis_options(container: ContainerConfig) -> list[str]:
 
 
 def apptainer_command(container: ContainerConfig, with_gpus: bool) -> list[str]:
-    """Build `apptainer exec` up to and including Python."""
-    arguments = ["apptainer", "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
+    """Build `apptainer exec` or `singularity exec`, up to and including Python."""
+    if option := next(filter(CLEAN_ENVIRONMENT.fullmatch, container.options), None):
+        raise ValueError(
+            f"cluster.container.options: found {option}, which hides Slurm's variables from the "
+            "job. Remove it; --contain and --no-home isolate only the files."
+        )
+    arguments = [container.kind, "exec", *(["--nv"] if with_gpus else []), f"--pwd={Path.cwd()}"]
     arguments += [f"--bind={mount}" for mount in container.mounts]
     return [*arguments, *container.options, container.image, container.python]

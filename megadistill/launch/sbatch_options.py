@@ -1,10 +1,11 @@
 """Translation of a site profile (the `cluster` section) into a job's options and environment.
 
 Config values are always quoted as a single word of an option, an export or a command. Only
-`cluster.setup` is inserted as shell code.
+`cluster.setup` is inserted as shell code, and only `cluster.scratch` may name variables.
 """
 
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -13,8 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.container import CONTAINER_SETUP as CONTAINER_SETUP
+from megadistill.launch import job_script
 from megadistill.launch.container import (
+    STARTED_BY_SRUN,
     apptainer_command,
     container_setup,
     pyxis_options,
@@ -34,7 +36,12 @@ START = (
     "node",
 )
 
+CPUS_PER_GPU = 4
+"""The default on shared nodes, where Slurm would allocate one CPU for all of a job's GPUs."""
+
 MEMORY_OPTIONS = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+
+VARIABLE = re.compile(r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})", re.ASCII)
 
 SCRATCH = "megadistill-"
 """Prefix of a job's directory in `cluster.scratch`; the job ID follows it."""
@@ -42,6 +49,8 @@ SCRATCH = "megadistill-"
 JOB_SETUP = (
     'export MEGADISTILL_LAUNCH="$(date +%s%N)"',  # Unique for each start of the job.
     "export SUBMITIT_PREEMPT_SIGNAL=USR1",  # Applies until the node process installs its handlers.
+    # One shard's OOM must not kill every node's task. Before 24.11, srun would reject the option.
+    "export SLURM_OOM_KILL_STEP=0",
 )
 
 
@@ -63,7 +72,9 @@ def sbatch_parameters(
     for key, text in {**texts, "gpu_type": cluster.gpu_type}.items():
         if text is not None and not text.isprintable():
             raise ValueError(f"cluster.{key}: found {text!r}, expected one line of printable text")
-    additional: dict[str, Any] = {"requeue": True, "signal": f"USR1@{cluster.warning_s}"}
+    signal = "USR1" if cluster.container is None else "B:USR1"  # See `job_script.RELAY_WARNING`.
+    requeue = "requeue" if cluster.requeue else "no-requeue"
+    additional: dict[str, Any] = {requeue: True, "signal": f"{signal}@{cluster.warning_s}"}
     if dependency:
         additional["kill-on-invalid-dep"] = "yes"
     other_gres = []
@@ -81,7 +92,7 @@ def sbatch_parameters(
         **({} if has_memory_option(cluster) else memory_parameters(cluster)),
         "nodes": cluster.nodes,
         "ntasks_per_node": 1,
-        "cpus_per_task": cluster.cpus_per_node,
+        "cpus_per_task": requested_cpus(cluster),
         "exclusive": cluster.exclusive or None,
         "time": cluster.time_minutes,
         "dependency": dependency or None,
@@ -119,6 +130,17 @@ def gres_parameters(
     return {"gpus_per_node": None if use_gres else gpus, "gres": ",".join(entries) or None}
 
 
+def requested_cpus(cluster: ClusterConfig) -> int | None:
+    """Return the CPUs to request on each node; None leaves them to Slurm or an sbatch option."""
+    has_option = any(
+        option == "--exclusive" or option.startswith(("--cpus-per-gpu=", "--mincpus="))
+        for option in placement_of(cluster).sbatch_options
+    )
+    if cluster.cpus_per_node or cluster.exclusive or has_option:
+        return cluster.cpus_per_node
+    return CPUS_PER_GPU * cluster.gpus_per_node or None
+
+
 def has_memory_option(cluster: ClusterConfig) -> bool:
     """Return whether one of the job's sbatch options replaces `memory_parameters`."""
     names = (option.partition("=")[0] for option in placement_of(cluster).sbatch_options)
@@ -144,6 +166,10 @@ def memory_parameters(cluster: ClusterConfig) -> dict[str, str | None]:
 def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     """Build the job script's shell lines before its srun; `folder` holds the job's files."""
     lines = []
+    if requeuing := _requeue_lines(cluster):
+        lines.append(f"job_folder={shlex.quote(str(folder.absolute()))}")
+    if cluster.container is not None:
+        lines.append(job_script.RELAY_WARNING)  # Until then, the signal would kill the script.
     if cluster.modules:
         lines.append("type module >/dev/null 2>&1 || source /etc/profile")
         lines.append(shlex.join(["module", "load", *cluster.modules]))
@@ -152,11 +178,32 @@ def setup_lines(cluster: ClusterConfig, folder: Path) -> list[str]:
     variables = choices | cluster.environment
     lines += [f"export {name}={shlex.quote(text)}" for name, text in variables.items()]
     if cluster.scratch is not None:
-        lines.append(f"export TMPDIR={shlex.quote(cluster.scratch)}/{SCRATCH}$SLURM_JOB_ID")
+        lines.append(
+            f"export TMPDIR={_quote_with_variables(cluster.scratch)}/{SCRATCH}$SLURM_JOB_ID"
+        )
     lines += cluster.setup
     if cluster.container is not None:
-        lines += container_setup(cluster, folder)
-    return [*lines, *JOB_SETUP]
+        lines += container_setup(cluster)
+        lines.append(job_script.INTERRUPTIBLE_SRUN)
+    return [*lines, *requeuing, *JOB_SETUP]
+
+
+def _requeue_lines(cluster: ClusterConfig) -> list[str]:
+    """Build the lines with which the script requeues the job, unless its tasks can do that."""
+    if not cluster.requeue:
+        helpers = [job_script.FORGET_JOB, job_script.DELAY_DEPENDENTS]
+        return [*helpers, job_script.SUBMIT_SUCCESSOR, job_script.REQUEUE_IF_ASKED]
+    return [job_script.REQUEUE, job_script.REQUEUE_IF_ASKED] if cluster.container else []
+
+
+def _quote_with_variables(text: str) -> str:
+    """Quote all of `text` but `$NAME` and `${NAME}`. An unset variable then fails the job."""
+    parts = VARIABLE.split(text)
+    return "".join(
+        f'"${{{part.strip("{}")}:?}}"' if index % 2 else shlex.quote(part)
+        for index, part in enumerate(parts)
+        if part
+    )
 
 
 def clear_scratch() -> None:
@@ -169,7 +216,7 @@ def clear_scratch() -> None:
 def srun_options(cluster: ClusterConfig) -> list[str]:
     """Build srun's options; with Pyxis, it is srun that starts the container."""
     container = with_cache_mounts(cluster)
-    if container is None or container.kind != "pyxis":
+    if container is None or container.kind not in STARTED_BY_SRUN:
         return list(SRUN_ARGS)
     return [*SRUN_ARGS, *pyxis_options(container)]
 
@@ -179,6 +226,6 @@ def python_words(cluster: ClusterConfig) -> list[str]:
     container = with_cache_mounts(cluster)
     if container is None:
         return [*START, sys.executable]
-    if container.kind == "pyxis":
+    if container.kind in STARTED_BY_SRUN:
         return [*START, container.python]
     return [*START, *apptainer_command(container, with_gpus=cluster.gpus_per_node > 0)]

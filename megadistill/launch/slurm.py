@@ -4,21 +4,23 @@ import getpass
 import io
 import logging
 import os
+import re
 import secrets
 import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Collection, Iterator, Set
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import contextmanager, redirect_stderr
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import submitit
 from submitit.core.utils import FailedJobError
 
 from megadistill import recipes
 from megadistill.config.cluster import ClusterConfig
+from megadistill.launch.job_variables import SITE_VARIABLES, UNINHERITED_PREFIXES
 from megadistill.launch.placement import SBATCH_CHOICES, Placement
 from megadistill.launch.runtime.node_context import (
     OUTPUT_SETTINGS,
@@ -34,50 +36,28 @@ log = logging.getLogger(__name__)
 
 NO_ACCOUNTING = recipes.FOLDER / "slurm" / "no_accounting"
 """The folder with the sacct replacement for clusters without accounting."""
-UNINHERITED_PREFIXES = (
-    "SLURM_",
-    "SLURMD_",
-    "SRUN_",
-    "SBATCH_",
-    "MEGADISTILL_LAUNCH",
-    "MEGADISTILL_SHARD",
-    "MEGADISTILL_HOST",
-    "MEGADISTILL_REQUEUE",
-    "CUDA_VISIBLE",
-)
-"""Prefixes of the variables that a job must not inherit from the submitting process."""
-SITE_VARIABLES = (
-    # How a client finds its controller and authenticates:
-    "SLURM_CONF",
-    "SLURM_CONF_SERVER",
-    "SLURM_CLUSTERS",
-    "SBATCH_CLUSTERS",
-    "SLURM_JWT",
-    "SLURM_SACK_SOCKET",
-    "SLURM_SACK_KEY",
-    "SLURM_SACK_JWKS",
-    # Accounting and topology, which suit jobs of any size:
-    "SBATCH_WCKEY",
-    "SBATCH_ACCTG_FREQ",
-    "SBATCH_PROFILE",
-    "SBATCH_CLUSTER_CONSTRAINT",
-    "SBATCH_NETWORK",
-    "SBATCH_REQ_SWITCH",
-    "SBATCH_DELAY_BOOT",
-    "SBATCH_WAIT_ALL_NODES",
-)
-"""Slurm variables that every job keeps."""
 JOBS = "jobs.json"
 """The file in a stage's directory that records the jobs submitted for it."""
 USUAL_ARRAY_SIZE = 1001
 """Slurm's default MaxArraySize."""
 WAIT_POLL_S = 5.0
+MAX_POLL_S = 60.0
+POLL_GROWTH = 1.02
+"""The growth of the interval with each poll, which prolongs a wait by at most 2%."""
 SQUEUE_PATIENCE_S = 600.0
 """How long to retry squeue before giving up, since the controller may be restarting."""
 PERSON_PATIENCE_S = 20.0
 """The shorter retry limit for interactive commands."""
 SETTLING_S = 60.0
 """How long to wait for jobs to leave the COMPLETING state. Some never do."""
+ORDINARY_REASONS = ("None", "Priority", "Resources", "Dependency", "BeginTime", "JobArrayTaskLimit")
+"""Slurm's reasons for a pending job that only waits for its turn."""
+PENDING_ADVICE = {
+    "PartitionTimeLimit|.*MaxWallDurationPerJob": "Cancel it, and lower cluster.time_minutes.",
+    "PartitionNodeLimit|.*MaxNodePerJob": "Cancel it, and change cluster.nodes.",
+    "JobHeld": "It starts only after `scontrol release`.",
+}
+"""What to do about a job that will not start by itself, by the pattern of Slurm's reason."""
 
 
 class SubmissionError(ValueError):
@@ -121,9 +101,13 @@ def batch_executor(
 
 
 def submit_task(
-    executor: GangExecutor, function: Callable[..., int], *arguments: Any
+    executor: GangExecutor, function: Callable[..., int], *arguments: str | float
 ) -> "submitit.Job[int]":
-    """Submit a job that calls `function` once on every node. The arguments are pickled."""
+    """Submit a job that calls `function` once on every node.
+
+    The arguments are pickled, and the job may have another version of Python. They must therefore
+    be plain values: a `Path` from Python 3.13 does not load in 3.12.
+    """
     with submission():
         return executor.submit(function, *arguments)
 
@@ -187,10 +171,34 @@ def job_environment(hidden: Collection[str] = ()) -> Iterator[None]:
         os.environ.update(removed)
 
 
+@dataclass(slots=True)
+class QueueWait:
+    """The pauses of one wait for jobs. They grow, because every squeue burdens the controller."""
+
+    interval_s: float = field(default_factory=lambda: WAIT_POLL_S)
+    _logged: set[str] = field(default_factory=set)
+
+    def pause(self, jobs: Mapping[str, str]) -> None:
+        """Sleep until the next query. If all `jobs` are pending, first log any new reasons."""
+        if set(jobs.values()) == {"PENDING"}:
+            for line in describe_pending(jobs):
+                if line not in self._logged:
+                    self._logged.add(line)
+                    log.warning("%s", line)
+        time.sleep(self.interval_s)
+        self.interval_s = min(POLL_GROWTH * self.interval_s, MAX_POLL_S)
+
+
 def wait_for(job: "submitit.Job[int]") -> None:
-    """Wait until the job has left the queue. Raises `RuntimeError` unless it completed."""
-    while job.job_id in live_jobs():
-        time.sleep(WAIT_POLL_S)
+    """Wait for the job and its successors. Raises `RuntimeError` unless the last one completed."""
+    waiting = QueueWait()
+    while True:
+        while state := live_jobs().get(job.job_id):
+            waiting.pause({job.job_id: state})
+        successor = next(job.paths.folder.glob(f"{job.job_id}_successor_*"), None)
+        if successor is None:
+            break
+        job = submitit.SlurmJob(job.paths.folder, successor.name.rpartition("_")[2])
     # Ask the controller first: accounting may lag behind it, and sacct ignores SLURM_CLUSTERS.
     command = ["squeue", "--noheader", "--states=all", f"--jobs={job.job_id}", "--format=%T"]
     state = command_output(command).partition("\n")[0].strip()
@@ -240,6 +248,21 @@ def live_jobs(patience_s: float = SQUEUE_PATIENCE_S) -> dict[str, str]:
         running = state == "RUNNING" or states.get(array) == "RUNNING"
         states |= {job: state, array: "RUNNING" if running else state}
     return states
+
+
+def describe_pending(jobs: Mapping[str, str]) -> list[str]:
+    """Say why jobs are pending, given their states, unless they only wait for their turn."""
+    pending = [job for job, state in jobs.items() if state == "PENDING"]
+    if not pending:
+        return []
+    command = ["squeue", "--noheader", "--all", f"--jobs={','.join(pending)}", "--format=%F %r"]
+    lines = []
+    for row in dict.fromkeys(command_output(command, PERSON_PATIENCE_S).splitlines()):
+        job, _, reason = row.partition(" ")
+        if reason not in ORDINARY_REASONS:
+            advice = (text for pattern, text in PENDING_ADVICE.items() if re.match(pattern, reason))
+            lines.append(" ".join([f"Job {job} is pending ({reason}).", *advice]))
+    return lines
 
 
 def settled_jobs(own: Set[str], patience_s: float) -> dict[str, str]:

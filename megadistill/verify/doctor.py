@@ -165,7 +165,7 @@ def check_slurm(
     oldest = ".".join(f"{part:02d}" for part in OLDEST_SLURM)
     yield judge("Slurm version", parts >= OLDEST_SLURM, version, f"expected {oldest} or later")
     requeue = settings.get("JobRequeue", "")
-    advice = "jobs pass --requeue; if preempted jobs are still not requeued, ask your administrator"
+    advice = "jobs pass --requeue; if the site forbids that, set cluster.requeue to false"
     yield judge("requeue", requeue == "1", f"JobRequeue={requeue}", advice, otherwise="warn")
     advice = "no action needed: larger stages run several shards per array task"
     size = number("MaxArraySize")
@@ -234,7 +234,7 @@ def check_job(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
     with tempfile.TemporaryDirectory(dir=shared, prefix=".doctor-") as name:
         folder = Path(name)
         try:
-            wait_for(submit_task(batch_executor("doctor", tiny, folder), probe_task, folder))
+            wait_for(submit_task(batch_executor("doctor", tiny, folder), probe_task, name))
         except Exception as error:  # noqa: BLE001 - any failure is reported as a finding
             advice = "try a small job with sbatch; check the partition, account, QOS and limits"
             yield judge("tiny job", False, " ".join(str(error).split())[:300], advice)
@@ -268,7 +268,7 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
     skew = None if probe["skew_s"] is None else abs(probe["skew_s"])
     yield timed(f"{host}: clock", skew, MAX_SKEW_S, advice, otherwise="warn")
     if in_job and not probe.get("can_signal", True):
-        yield Finding(check=f"{host}: signals", verdict="skip", found="no scancel in the container")
+        yield Finding(check=f"{host}: signals", verdict="skip", found="not tested in a container")
     elif in_job:
         advice = "SIGUSR1 does not reach job steps, so runs cannot checkpoint before the time limit"
         yield timed(f"{host}: signals", probe["signal_s"], MAX_SIGNAL_S, advice)
@@ -297,11 +297,15 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
 
 
 def check_node_setup(probe: dict[str, Any], cluster: ClusterConfig) -> Iterator[Finding]:
-    """Check one node's network, cache directories and compiler."""
+    """Check one node's network, image, cache directories and compiler."""
     host = probe["host"]
     if cluster.nodes > 1 and "address" in probe:
         problem = probe["network_problem"]
         yield judge(f"{host}: network", not problem, problem or probe["address"], ADVICE)
+    if probe.get("has_fuse_image"):
+        found = "mounted with FUSE, which Slurm's SIGTERM ends"
+        advice = "to save on preemption or scancel, use an image from `apptainer build --sandbox`"
+        yield judge(f"{host}: container image", False, found, advice, otherwise="warn")
     if "unwritable_caches" in probe:
         unwritable = probe["unwritable_caches"]
         found = f"cannot write {', '.join(unwritable)}" if unwritable else "writable"

@@ -1,5 +1,6 @@
 """Pipelines of toy shards, which run in the test's process. Slurm's queue is a dictionary here."""
 
+import errno
 import json
 import os
 import shutil
@@ -7,6 +8,7 @@ import signal
 import threading
 import time
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -290,7 +292,7 @@ def queue(monkeypatch):
 
     def submit_task(executor, function, root, shard, *_):
         job = str(next(numbers))
-        jobs[job] = [shard]
+        jobs[job] = [Path(shard)]
         return SimpleNamespace(job_id=job)
 
     def live_jobs(*_):
@@ -304,6 +306,7 @@ def queue(monkeypatch):
     monkeypatch.setattr(stages, "warn_if_gpus_are_required", lambda *_: None)
     monkeypatch.setattr(slurm, "submit_task", submit_task)
     monkeypatch.setattr(slurm, "live_jobs", live_jobs)
+    monkeypatch.setattr(slurm, "describe_pending", lambda _: [])
     monkeypatch.setattr(submit, "complaint_of", scancel)
     return jobs
 
@@ -492,3 +495,26 @@ def test_a_canceled_pipeline_does_not_continue_after_its_stopped_stage(tmp_path,
     with pytest.raises(KeyboardInterrupt):
         driver(tmp_path).run(tolerant_phases(tmp_path, gang(tmp_path, "a")))
     assert [phase.failure for phase in PipelineRecord.read(tmp_path).phases] == [""]
+
+
+def test_status_names_a_full_disk(tmp_path, queue, monkeypatch):
+    driver(tmp_path, ONE_JOB).run(two_phases(tmp_path))
+    queue.clear()
+    assert not list(status.WorkflowState.of(tmp_path).errors())
+    monkeypatch.setattr("tempfile.TemporaryFile", lambda **_: Path("/dev/full").open("wb"))  # noqa: SIM115
+    (error,) = status.WorkflowState.of(tmp_path).errors()
+    assert os.strerror(errno.ENOSPC) in error
+
+
+@pytest.mark.parametrize("cluster", [ONE_JOB, SHARED])
+def test_a_rerun_does_not_take_a_canceled_job_for_queued_work(tmp_path, queue, cluster):
+    driver(tmp_path, cluster).run(two_phases(tmp_path))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(slurm, "settled_jobs", lambda *_: {"1": "COMPLETING"})
+        assert driver(tmp_path, cluster).run(two_phases(tmp_path)) is None  # It may be requeuing.
+        status.cancel(tmp_path)
+        with pytest.raises(ValueError, match="Job 1 "):
+            driver(tmp_path, cluster).run(two_phases(tmp_path))
+    assert not queue
+    driver(tmp_path, cluster).run(two_phases(tmp_path))
+    assert queue

@@ -3,14 +3,17 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from megadistill.config import RunConfig, load
+from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import gang, slurm, submit
 from megadistill.launch.sbatch_options import sbatch_parameters
 from megadistill.rundir import RunDir
 from tests.launch.configs import make_config, write_config
+from tests.launch.fake_pipeline import items_stage, slurm_driver, two_phases
 
 ROOT = Path(__file__).parents[2]
 
@@ -53,6 +56,7 @@ def test_a_dry_run_shows_script_and_layout_without_slurm(
         "#SBATCH --time=90",
         "module load cuda",
         "export SUBMITIT_PREEMPT_SIGNAL=USR1",
+        "export SLURM_OOM_KILL_STEP=0",
     ):
         assert line in lines
     assert not any("qos" in line or "wckey" in line for line in lines)
@@ -265,3 +269,25 @@ def test_an_unresponsive_squeue_is_logged_once_and_retried(
     assert slurm.live_jobs() == {"41": "PENDING"}
     (message,) = caplog.messages
     assert re.search("squeue.*600 s", message)
+
+
+@pytest.mark.integration
+def test_no_job_pickles_a_path_because_its_module_depends_on_the_python_version(refusing):
+    make_command(refusing / "bin", "sbatch", "echo Submitted batch job 7")
+    for name in ("scontrol", "sacctmgr"):
+        make_command(refusing / "bin", name, "exit 1")
+    submit(write_config(refusing), check=False)
+    items_stage(refusing, 0).submit({})
+    root = refusing / "pipeline"
+    slurm_driver(root, ClusterConfig()).run(two_phases(root))
+    pickles = [file.read_bytes() for file in refusing.rglob("*_submitted.pkl")]
+    assert [b"pathlib" in pickled for pickled in pickles] == [False] * 3
+
+
+def test_a_long_wait_queries_the_queue_once_a_minute(monkeypatch):
+    pauses = []
+    monkeypatch.setattr(slurm, "time", SimpleNamespace(sleep=pauses.append))
+    waiting = slurm.QueueWait()
+    while sum(pauses) < 3600:
+        waiting.pause({})
+    assert (pauses[0], pauses[-1]) == (5, 60)

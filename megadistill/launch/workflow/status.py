@@ -1,6 +1,8 @@
 """Shows, follows and cancels any workflow."""
 
+import io
 import os
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -14,11 +16,13 @@ from rich.table import Table
 
 from megadistill.compat.formats import check_format
 from megadistill.launch import slurm
-from megadistill.launch.runtime.processes import say
+from megadistill.launch.runtime.heartbeats import NO_SPACE
+from megadistill.launch.runtime.job_logs import unfinished_log
+from megadistill.launch.runtime.processes import last_lines, say
 from megadistill.launch.workflow import submit
 from megadistill.launch.workflow.phase_records import PHASES, PipelineRecord, duration
 from megadistill.launch.workflow.records import CANCELLED, LOCK, StagesRecord, read_plan
-from megadistill.launch.workflow.stages import StageRecord, StageState, read_jobs
+from megadistill.launch.workflow.stages import StageRecord, StageState
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.support.escaping import shell_word
@@ -172,10 +176,14 @@ class WorkflowState:
             if record.error or record.is_finished:
                 return
             stages = [*(s for phase in record.entered[-1:] for s in phase.stages), *record.commands]
+        if not (self.is_active or self.is_finished) and (problem := _lack_of_space(self.root)):
+            yield problem
         for stage in stages:
             state = stage.state(self.live)
             if state.detail and state.status != "done":
                 yield f"{state.name}: {state.detail}"
+            elif state.status == "stopped" and not self.is_active:
+                yield from _end_of_log(stage, state.job)
 
     def conclusion(self) -> str:
         """Say what the table does not: a pipeline's ETA, its report, or how to resume it."""
@@ -201,7 +209,8 @@ class WorkflowState:
             console.print(table)
         for phase in self.record.entered if self.record else ():
             ProgressPrinter(read_alarms).warn(phase.stages)
-        for line in filter(None, [*self.errors(), self.conclusion()]):
+        pending = slurm.describe_pending(self.live or {})
+        for line in filter(None, [*self.errors(), *pending, self.conclusion()]):
             console.print(plain_text(line), soft_wrap=True)
 
     def milestones(self) -> dict[tuple[int, str], str]:
@@ -231,8 +240,9 @@ def follow(look: Callable[[], WorkflowState], printer: ProgressPrinter) -> Workf
     """Print the progress until the workflow has ended, and return its last state."""
     state = look()
     shown = state.milestones()
+    waiting = slurm.QueueWait()
     while state.is_active and not state.is_finished:
-        time.sleep(slurm.WAIT_POLL_S)
+        waiting.pause(state.live or {})
         state = look()
         milestones = state.milestones()
         for key in sorted(milestones.keys() - shown.keys()):
@@ -275,6 +285,26 @@ def cancel(root: Path, read: ReadPlan = read_plan) -> tuple[list[str], bool]:
     return jobs, had_driver
 
 
+def _end_of_log(stage: StageRecord, job: str) -> Iterator[str]:
+    """Yield the last lines of a job that has recorded no error and was not canceled."""
+    folder = stage.run or stage.root
+    log = unfinished_log(folder, job)
+    if log is not None and not submit.cancellation_file(folder, job).exists():
+        tail = "\n".join(last_lines(log))
+        yield f"{stage.name}: job {job} ended before its work was done; the end of {log}:\n{tail}"
+
+
+def _lack_of_space(root: Path) -> str:
+    """Report a full disk or an exceeded quota, on which a job cannot even record its error."""
+    try:
+        with tempfile.TemporaryFile(dir=root) as probe:
+            probe.write(bytes(io.DEFAULT_BUFFER_SIZE))
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            return f"{root}: {error.strerror}. Free some space before you resume."
+    return ""
+
+
 def _has_driver(root: Path) -> bool:
     # Only those who may write to the directory can test its lock.
     return os.access(root / LOCK, os.W_OK) and is_locked(root / LOCK)
@@ -290,5 +320,5 @@ def _read(root: Path, read: ReadPlan) -> tuple[Sequence[StageRecord], PipelineRe
 
 def _jobs(stages: Sequence[StageRecord], record: PipelineRecord | None) -> set[str]:
     """Return the IDs of all jobs that have worked on the workflow."""
-    jobs = {job for stage in stages for job in read_jobs(stage.root)}
+    jobs = {job for stage in stages for job in stage.jobs()}
     return jobs | {record.caller_job} if record and record.caller_job else jobs

@@ -2,13 +2,15 @@
 
 import os
 import sys
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from megadistill.launch.runtime.processes import Processes
+from megadistill.launch.runtime.processes import Processes, say
 from megadistill.launch.runtime.roles import threads_per_process, visible_gpus
 from megadistill.launch.runtime.stopping import StopRequest
+from megadistill.launch.runtime.supervisor import SLOW_SAVE_ADVICE
 from megadistill.launch.sbatch_options import SCRATCH
 from megadistill.launch.workflow.allocation import training
 from megadistill.launch.workflow.allocation.assignments import (
@@ -49,10 +51,12 @@ class NodeWorker:
             error = self._running.pop(number).exception()
             self.inbox.report_end(number, "" if error is None else str(error) or repr(error))
 
-    def close(self) -> None:
-        """Stop whatever is still running, and wait for it."""
+    def close(self, while_waiting: Callable[[], None] = lambda: None) -> None:
+        """Stop whatever is still running, and call `while_waiting` until it has ended."""
         for stop in self._stops.values():
             stop.reason = "the job is ending"
+        while wait(self._running.values(), POLL_S).not_done:
+            while_waiting()
         self._threads.shutdown()
 
     def _run(self, number: int) -> None:
@@ -86,5 +90,7 @@ class NodeWorker:
             while processes.running and stop.reason is None:
                 processes.next_exit(POLL_S)
         finally:
-            processes.end(FOLLOWER_GRACE_S if work.context.node else self.saving_s)
+            in_time = processes.end(FOLLOWER_GRACE_S if work.context.node else self.saving_s)
             processes.close()
+        if not in_time and work.context.node == 0:
+            say(f"{work.run}: not saved within {self.saving_s:.0f} s; {SLOW_SAVE_ADVICE}")
