@@ -153,6 +153,7 @@ first_node_address() {
 run_fit() {
   local options=() interpreter=()
   prepare_tasks
+  case ${MASTER_ADDR:-} in localhost | 127.* | ::1) unset MASTER_ADDR ;; esac # Left from a local run.
   export MASTER_ADDR=${MASTER_ADDR:-$(first_node_address)} MASTER_PORT=$((20000 + SLURM_JOB_ID % 10000))
   exec srun --ntasks-per-node=1 --kill-on-bad-exit=1 --wait=0 --cpu-bind=none --input=none \
     --export=ALL ${options[@]+"${options[@]}"} bash -c "$start_ranks" ranks "${interpreter[@]}" -u \
