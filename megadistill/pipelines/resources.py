@@ -86,6 +86,8 @@ def fitting_needs(
     exports = len(runs) + (recover_fit_plan.SHORT_RUN_NAME in runs)  # It may be repeated once.
     # The rows and the first answers decide whether mixed use or thinking is taught by default.
     exports += len((machine.config.mixed_use or MixedUseConfig()).ways)
+    if isinstance(machine.config, RecoverConfig) and machine.config.domain_thinking is not False:
+        exports += 1  # The specialist may be taught to think as well.
     largest = max(_run_bytes(machine, layout) for layout in runs.values())
     disk = max(models + (exports - 1) * model + largest, untrained + exports * model)
     return _with_fit(machine, Needs(disk=disk, disk_without_training=untrained), tokens)

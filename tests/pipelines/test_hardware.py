@@ -285,8 +285,8 @@ def test_no_run_is_rejected_with_the_disk_space_that_was_asked_for(
     results |= {"fit-weight-0.1": (0.8, 0.6), "conversations": (0.595, 0.001)}
     results["conversations-fit"] = (0.79, 0.4)
     simulate_recover(settings, results=results, on_stage=check)
-    if method == "auto":  # The check also allows for the export of mixed use, which is not made.
-        assert min(spare) == pytest.approx((28 + 8 + 2) * WEIGHTS_8B / 2, rel=0.001)
+    if method == "auto":  # The check also allows for two exports of mixed use and thinking.
+        assert min(spare) == pytest.approx((28 + 8 + 4) * WEIGHTS_8B / 2, rel=0.001)
 
 
 def test_a_beaten_fit_is_deleted_and_a_rerun_measures_nothing_again(simulate_recover):

@@ -92,6 +92,7 @@ class Teaching:
         needed_s = search.context.machine.run_s(first.layout, first.steps)
         needed_s += search.timeline.planned_s(VALIDATE_MIXED)
         if not (is_asked or search.has_time(f"{run.name}-time", needed_s)):
+            search.caveats.append(texts.NO_TIME_AGAIN)
             return
         model: dict[str, Model] = {}
         start = Model("Specialist", "specialist", self.conversations.specialist)

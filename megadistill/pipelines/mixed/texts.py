@@ -14,6 +14,10 @@ NO_TIME = (
     "Thinking on domain prompts was not restored, because the budget has no time for it. To "
     "restore it anyway, add domain_thinking=true and use another --output."
 )
+NO_TIME_AGAIN = (
+    "The model that thinks again lost too much of the domain, and the budget has no time to teach "
+    "the specialist instead. To do so anyway, add domain_thinking=true and use another --output."
+)
 NOT_TRAINED = "Mixed use was not taught, because that needs a fit and training after it."
 NO_START = "Mixed use was not taught, because no model has learned the domain."
 
