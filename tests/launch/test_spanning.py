@@ -61,3 +61,23 @@ def test_a_shard_runs_on_all_nodes_and_on_one_after_a_failure(tmp_path, capsys, 
     assert {file.name for file in stage.outputs[0].iterdir()} == expected
     assert stage.is_done == (event != "stop")
     assert ("continues on one" in capsys.readouterr().out) == (event == "failure")
+
+
+def test_a_shard_runs_on_one_node_if_the_others_have_no_address_for_it(
+    tmp_path, capsys, monkeypatch
+):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "missing0")
+    first, second = (Inbox.of(tmp_path, node) for node in range(2))
+    scheduler = SpanningScheduler(context=CONTEXT, gpus_per_node=2, inboxes=[first, second])
+    shard = Shard(function=note_node, arguments=ShardArguments(), gpus=2)
+    stage = SpanningStage(name="fit", root=tmp_path / "fit", shards=[shard])
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(scheduler.execute, stage, StopRequest(), None)
+        try:
+            carry_out(first, 0)
+        finally:
+            first.mark_lost()
+            second.mark_lost()
+    running.result()
+    assert [file.name for file in stage.outputs[0].iterdir()] == ["alone"]
+    assert "missing0" in capsys.readouterr().out

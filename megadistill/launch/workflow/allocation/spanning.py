@@ -65,12 +65,17 @@ class SpanningScheduler(Scheduler):
         super()._run_shards(stage, stop, log)
 
     def _span(self, stage: SpanningStage, stop: StopRequest, log: TextIO | None) -> None:
+        try:
+            address = node_address(self.context).ip  # The scheduler runs on node 0.
+        except ValueError as error:
+            say(f"{stage.name}: cannot use the other nodes, so it runs on one. {error}")
+            return
         stage.prepare(afresh=True)
         while not (places := self._reserve_nodes(self.context.num_nodes)):
             if stop.reason is not None:
                 return
             time.sleep(POLL_S)
-        running = self._start_helpers(stage, places)
+        running = self._start_helpers(stage, places, address)
         for place, folder in running.items():
             print(f"{folder.path}: runs on {self.context.hosts[place.node]}", file=log)
         failed = None
@@ -91,10 +96,9 @@ class SpanningScheduler(Scheduler):
             )
 
     def _start_helpers(
-        self, stage: SpanningStage, places: Sequence[Reservation]
+        self, stage: SpanningStage, places: Sequence[Reservation], address: str
     ) -> dict[Reservation, ShardFolder]:
         (shard,) = stage.shards
-        address = node_address(self.context).ip  # The scheduler runs on node 0.
         port = rendezvous_port(self.context, places[0].number)
         gpus = tuple(range(self.gpus_per_node))
         folders = {}
