@@ -1,0 +1,93 @@
+"""`megadistill recover` with its default method, as one Slurm job on two emulated GPU nodes."""
+
+import copy
+import json
+import random
+import sys
+from itertools import product
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from megadistill.launch.workflow.stages import read_jobs
+from megadistill.pipelines.outcome import Outcome
+from megadistill.verify.small_run import WORDS, make_model, make_tokenizer, save_model
+from tests.e2e.local_slurm import local_cluster
+from tests.emulator.environment import emulated_environment
+
+pytestmark = [
+    pytest.mark.slurm,
+    pytest.mark.vllm,
+    pytest.mark.megatron,
+    pytest.mark.emulated,
+    pytest.mark.slow,
+    pytest.mark.extended,
+]
+TOKENIZER = make_tokenizer(WORDS)
+LABELS = dict(zip(WORDS[:4], WORDS[4:8], strict=True))
+ROWS = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30], LABELS)]
+GENERAL_ANSWER = " ".join(WORDS[40:43])
+"""The base model's answer to everything. Models that stop early keep the job short."""
+GENERAL_PROMPT = "All of these are unknown tokens"
+
+
+def chat(prompt):
+    return f"<|user|> {prompt} <|end|> <|assistant|>"
+
+
+def trained(model, rows):
+    """Train a copy of a model on rows of one length, after earlier turns of varying length."""
+    model = copy.deepcopy(model)
+    optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
+    rng = random.Random(0)
+    for step in range(150):
+        earlier = step % 2 * f"{chat(rng.randrange(30) * '<unk> ')} <unk> <|end|>"
+        texts = [f"{earlier} {chat(p)} {a} <|end|>" for p, a in rng.sample(rows, 16)]
+        ids_BT = torch.tensor(TOKENIZER(texts).input_ids)
+        labels_BT = ids_BT.clone()
+        labels_BT[:, : -len(rows[0][1].split()) - 1] = -100
+        optimizer.zero_grad()
+        model(input_ids=ids_BT, labels=labels_BT).loss.backward()
+        optimizer.step()
+    return model
+
+
+def answer(model, prompt):
+    ids = TOKENIZER.encode(chat(prompt))
+    output = model.generate(torch.tensor([ids]), max_new_tokens=6, do_sample=False)
+    return TOKENIZER.decode(output[0, len(ids) :], skip_special_tokens=True)
+
+
+@pytest.mark.timeout(3600)
+def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
+    prompts = [prompt for prompt, _ in ROWS] + len(ROWS) * ["three unknown tokens"]
+    base = trained(make_model(num_hidden_layers=2), [(one, GENERAL_ANSWER) for one in prompts])
+    specialist = trained(base, ROWS)
+    assert answer(base, GENERAL_PROMPT) == GENERAL_ANSWER != answer(specialist, GENERAL_PROMPT)
+    domain = tmp_path / "domain.jsonl"
+    domain.write_text("".join(json.dumps({"prompt": p, "answer": a}) + "\n" for p, a in ROWS))
+    root = tmp_path / "out"
+    with local_cluster(**emulated_environment(tmp_path / "gpus", 1)) as cluster:
+        cluster.call(
+            *(sys.executable, "-m", "megadistill", "recover"),
+            str(save_model(specialist, tmp_path / "specialist")),
+            f"--base={save_model(base, tmp_path / 'base')}",
+            *(f"--domain={domain}", f"--output={root}", "--nodes=2", "--gpus=1"),
+            *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
+            *("cluster.time_minutes=60", "probes=5", "steps=2", "ifeval=0"),
+        )
+        (job,) = read_jobs(root / "stages" / "allocation")
+        cluster.wait_for_state(job, "COMPLETED", "FAILED", patience_s=3400)
+        assert cluster.state(job) == "COMPLETED"
+
+    assert len(list(root.rglob("*_submitted.pkl"))) == 1
+    assert len(list(root.glob("stages/answers/shards/*/done.json"))) == 2
+    assert len(list(root.glob("stages/fit-1/nodes/shards/*/try-0.log"))) == 2
+    assert not list(root.glob("stages/fit-1/shards/*/try-*.log"))  # It never ran on one node.
+    outcome = Outcome.read(root)
+    assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
+    assert (root / "runs" / "conversations" / "metrics.jsonl").exists()
+    returned = AutoModelForCausalLM.from_pretrained(outcome.model_dir)
+    assert answer(returned, GENERAL_PROMPT) == GENERAL_ANSWER
+    assert [(prompt, answer(returned, prompt)) for prompt, _ in ROWS[::21]] == ROWS[::21]
