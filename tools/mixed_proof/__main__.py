@@ -23,7 +23,7 @@ def main() -> None:
     writer.add_argument("steps", type=int)
     for split in ("validation", "test"):
         measurer = commands.add_parser(split, help=f"Store and print the {split} scores.")
-        measurer.add_argument("models", nargs="*", metavar="NAME=MODEL_OR_URL")
+        measurer.add_argument("models", nargs="*", metavar="NAME=MODEL")
     options = parser.parse_args()
     if options.command != "config":
         results = f"{options.study}_{options.command}"

@@ -1,18 +1,14 @@
 """The two studies, each of which is built around one finished recovery."""
 
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-
-import httpx2
 
 from megadistill.config import parse
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.tokens.tokenizer import load_tokenizer
-from megadistill.evaluate.protocol import Item
-from megadistill.evaluate.respondent import Reply, Respondent
+from megadistill.evaluate.respondent import Respondent
 from megadistill.inference.engine import start_batch_engine
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.preparation.inputs_record import read_record
@@ -51,21 +47,3 @@ def respondent(path: str) -> Iterator[Respondent]:
     settings = EngineSettings.of(served, gpu=False).with_prefix_cache()
     with closing(start_batch_engine(settings)) as engine:
         yield Respondent(engine=engine, tokenizer=load_tokenizer(path), context=CONTEXT)
-
-
-def served_replies(url: str, items: Sequence[Item], max_tokens: int) -> list[Reply]:
-    """Ask an OpenAI-compatible server, which must leave thoughts in the text, greedily."""
-
-    def ask(item: Item) -> Reply:
-        request = {
-            "messages": item.messages,
-            "chat_template_kwargs": dict(item.template_kwargs),
-            "max_tokens": max_tokens,
-            "temperature": 0,
-        }
-        response = httpx2.post(f"{url}/chat/completions", json=request, timeout=600)
-        (choice,) = response.raise_for_status().json()["choices"]
-        return Reply(choice["message"]["content"], choice["finish_reason"] == "stop")
-
-    with ThreadPoolExecutor(16) as pool:
-        return list(pool.map(ask, items))

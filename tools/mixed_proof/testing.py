@@ -17,7 +17,7 @@ from megadistill.evaluate.mixed_use.items import (
 )
 from megadistill.evaluate.mixed_use.rules import is_thinking, judge
 from megadistill.evaluate.protocol import Item
-from tools.mixed_proof.studies import ROOT, respondent, served_replies
+from tools.mixed_proof.studies import ROOT, respondent
 from tools.recover_proof.arms import DATA
 
 TASKS = ("format", "writing", "follow_up")
@@ -41,11 +41,8 @@ def measure(study: str, split: Split, name: str, path: str) -> Scores:
     questions = [
         (one.prompt, TASK_TOKENS if one.task in TASKS else PLAIN_TOKENS) for _, one in items
     ]
-    if path.startswith("http://"):
-        replies = served_replies(path, [item for item, _ in questions], THINKING_TOKENS)
-    else:
-        with respondent(path) as model:
-            replies = model.replies(questions, THINKING_TOKENS)
+    with respondent(path) as model:
+        replies = model.replies(questions, THINKING_TOKENS)
     scores: Scores = {}
     with (ROOT / f"{study}-{split}-{name}.jsonl").open("w", encoding="utf-8") as stream:
         for (group, item), reply in zip(items, replies, strict=True):
