@@ -361,7 +361,7 @@ def test_a_dry_run_prints_the_plan_and_writes_nothing(large, tmp_path, capsys):
     assert re.search(r"(?s)probed with 240 items.*\n  diagnose +\d", text)
     command += " probes=0"
     assert re.search(
-        r"(?s)room for 4,000.*all weights.*train .*total.*host memory, training.*disk, at most +3\d\d\.",
+        r"(?s)room for 4,000.*all weights.*train .*total.*host memory, training.*disk, at most +40\d\.",
         text,
     )
     assert run_cli(f"{command} --gpus 1 cluster.gpu_memory_gb=24") == 0
