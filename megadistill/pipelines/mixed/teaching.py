@@ -86,7 +86,7 @@ class Teaching:
             yield from self._teach_specialist(again, first)
 
     def _teach_specialist(self, run: MixedRun, first: RunShape) -> Generator[Phase, None, None]:
-        """Start from the model that has the whole domain. A blend with it would stop thinking."""
+        """Start from the model that has the whole domain. A blend with it may stop thinking."""
         search, config = self.search, self.search.workspace.config
         is_asked = isinstance(config, RecoverConfig) and config.domain_thinking is True
         needed_s = search.context.machine.run_s(first.layout, first.steps)
