@@ -200,7 +200,7 @@ def _check_size(corpus: Corpus, domain: DomainConfig) -> None:
     count = len({(task.passage, task.sentence) for task in corpus.tasks})
     if count >= FEW_SENTENCES or domain.test is not None:
         return
-    found = f"The questions cover only {count} sentence(s)"
+    found = f"The questions can cover only {count} sentence(s)"
     advice = f"Raise {KEY}max_questions." if count < corpus.num_sentences else "Add documents."
     if count < MIN_ROWS:
         raise ValueError(f"{found}, and validation and the test need {MIN_ROWS}. {advice}")

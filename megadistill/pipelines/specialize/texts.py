@@ -24,9 +24,10 @@ from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
 SHARED_SETTINGS = ("steps", "batch.size", "optimizer.lr")
 INSPECTED_ROWS = 16
 OTHER_MODE = (
-    "Answers without a thought are trained with thinking off, so that the model keeps thinking, "
-    "but it is scored with thinking on, where it may show less of what it learned. If you will use "
-    "it with thinking off, choose another --output and add enable_thinking=false."
+    "Answers without a thought are trained with thinking off, which teaches no empty thought. The "
+    "model is scored with thinking on, where it may show less of what it learned, and plain SFT "
+    "can still stop its thinking. If you will use it with thinking off, choose another --output "
+    "and add enable_thinking=false."
 )
 NO_TIME_FOR_RAFT = "RAFT was left out to end on time."
 NO_ROOM_FOR_RAFT = "RAFT is left out, because it does not fit in memory. Raise --gpus or --nodes."
