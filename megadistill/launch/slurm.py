@@ -57,7 +57,7 @@ PENDING_ADVICE = {
     "PartitionNodeLimit|.*MaxNodePerJob": "Cancel it, and change cluster.nodes.",
     "JobHeld": "It starts only after `scontrol release`.",
 }
-"""What to do about a job that will not start by itself, by the pattern of Slurm's reason."""
+"""Advice for a blocked job, keyed by a regular expression for Slurm's pending reason."""
 
 
 class SubmissionError(ValueError):

@@ -1,4 +1,4 @@
-"""What a job script does for a container: its caches, and its requests to Slurm."""
+"""Container support in job scripts: cache directories and relayed requests to Slurm."""
 
 import subprocess
 from pathlib import Path

@@ -5,7 +5,7 @@ from pathlib import Path
 from megadistill.launch.runtime.processes import last_lines
 
 SUCCESS = "Job completed successfully"
-"""What submitit logs when a task's function has returned."""
+"""submitit's log message for a task whose function has returned."""
 
 
 def unfinished_log(root: Path, job: str) -> Path | None:
