@@ -25,6 +25,8 @@ PREPARE = Step("prepare", "Sampling answers")
 FIRST_FIT = Step("fit 1", "Fitting the two models")
 SHORT_RUN = Step("train conversations", "Distilling on fixed answers", can_shrink=True)
 VALIDATE_FIRST_FIT = Step("measure", "Validating the fit")
+SAMPLE_FIXED = Step("fixed answers", "Sampling the answers to distill on")
+VALIDATE_FIRST_RUN = Step("validate conversations", "Validating it")
 VALIDATE_SECOND_FIT = Step("validate fit 2", "Validating it")
 VALIDATE_REFIT = Step("validate refit", "Validating it")
 SHORT_RUN_AGAIN = Step("train refit", "Distilling the better fit on fixed answers")
@@ -36,6 +38,8 @@ FITTING_STEPS = (
     FIRST_FIT,
     SHORT_RUN,
     VALIDATE_FIRST_FIT,
+    SAMPLE_FIXED,
+    VALIDATE_FIRST_RUN,
     SECOND_FIT,
     VALIDATE_SECOND_FIT,
     REFIT,

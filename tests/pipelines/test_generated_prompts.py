@@ -61,6 +61,28 @@ def test_the_packaged_prompts_are_used_if_none_can_be_generated(
     assert (second.started, second.titles) == ([], first.titles)
 
 
+def test_the_fit_is_validated_before_prompts_are_written(simulate_recover):
+    simulation, _ = simulate_recover(on(1, 1))
+    order = ["measure", "general_prompts-choose", "fixed-answers", "conversations"]
+    order += ["validate-conversations", "distill"]
+    assert [name for name in simulation.started if name in order] == order
+
+
+def test_no_prompts_are_written_if_nothing_was_lost(simulate_recover):
+    simulation, findings = simulate_recover(on(1, 1), results={"specialist": (0.8, 0.0)})
+    assert "lost no measurable" in findings.verdict
+    assert not [name for name in simulation.started if name.startswith("general_prompts")]
+
+
+@pytest.mark.parametrize("stage", ["fixed-answers", "conversations", "validate-conversations"])
+def test_the_validated_fit_is_returned_if_its_distillation_fails(simulate_recover, stage):
+    _, findings = simulate_recover(on(1, 1), failing=[stage], results={"fit-1": (0.8, 0.05)})
+    assert "fit-1" in returned_path(findings)
+    assert [stage in failure for failure in findings.failures] == [True]
+    retry, findings = simulate_recover(on(1, 1), results={"fit-1": (0.8, 0.05)})
+    assert (retry.started[0], findings.failures) == (stage, ())
+
+
 def test_prompts_are_planned_only_if_they_are_worth_their_time(recover_settings, tmp_path):
     tree = recover_settings | on(1, 1) | {"output": str(tmp_path / "out")}
     context = preview._context(parse(RecoverConfig, tree))

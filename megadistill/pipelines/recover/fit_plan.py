@@ -6,6 +6,7 @@ docs/reference/pipeline-rules.md gives the reasons for the defaults.
 import math
 from dataclasses import dataclass, replace
 from functools import cache
+from itertools import takewhile
 from typing import Self
 
 from megadistill.config.pipelines import RecoverConfig
@@ -34,6 +35,7 @@ from megadistill.pipelines.steps import (
     FIRST_FIT,
     PREPARE,
     REFIT,
+    SAMPLE_FIXED,
     SAMPLE_PROMPTS,
     SECOND_FIT,
     SHORT_RUN,
@@ -42,6 +44,7 @@ from megadistill.pipelines.steps import (
     VALIDATE_BLENDS,
     VALIDATE_DISTILLED,
     VALIDATE_FIRST_FIT,
+    VALIDATE_FIRST_RUN,
     VALIDATE_REFIT,
     VALIDATE_SECOND_FIT,
     VALIDATE_SHORT_RUN,
@@ -92,7 +95,9 @@ class FitPlan(TimedPlan):
     has_average: bool = True
     """Whether the report compares the result with a weight average."""
     prompts: int = 0
-    """The general prompts that the base model writes for both runs."""
+    """The general prompts that the base model writes for both runs. The fit does not need them,
+    so it is then validated first.
+    """
 
     @property
     def tested_models(self) -> int:
@@ -189,8 +194,9 @@ def revised_plan(config: RecoverConfig, context: Context, old: FitPlan, spent_s:
     elif new.short_layout is None:  # The same, but no other fit can get such a run.
         new = replace(new, short_layout=old.short_layout, short_steps=0)
     if old.prompts and _has_chosen_prompts(workspace):
-        sampling = {SAMPLE_PROMPTS.key: old.seconds[SAMPLE_PROMPTS.key]}
-        new = replace(new, prompts=old.prompts, seconds=sampling | new.seconds)
+        # The first steps keep their order, and get new durations if the new plan has them.
+        first = dict(takewhile(lambda item: item[0] != SECOND_FIT.key, old.seconds.items()))
+        new = replace(new, prompts=old.prompts, seconds=first | new.seconds)
     return replace(new, sizes=sizes, tokens=old.tokens, has_average=old.has_average)
 
 
@@ -285,22 +291,34 @@ def _timed(
     training_s = machine.run_s(plan.layout, plan.steps) if plan.layout and plan.steps else 0.0
     least_s = math.inf if config.steps else 0.0
     short_run = SHORT_RUN
-    single_s = [comparison.answers_s(), machine.merge_s if plan.has_average else MERGE_S]
+    fixed_s = 0.0
     if (layout := plan.short_layout) is not None:
         shortest_s = machine.run_s(layout, config.steps or MIN_SHORT_STEPS)
         short_run = SHORT_RUN.taking(machine.run_s(layout, plan.short_steps), least_s=shortest_s)
-        single_s.append(ConversationRun(context, config.specialist, plan.sampled_steps).answers_s())
+        fixed_s = ConversationRun(context, config.specialist, plan.sampled_steps).answers_s()
+    single_s = [comparison.answers_s(), machine.merge_s if plan.has_average else MERGE_S]
+    single_s.append(0.0 if plan.prompts else fixed_s)
     # The fit's answers take every engine. The others run in pairs, except on local GPUs.
     at_once = 1 if machine.on_gpu and not config.slurm else min(2, machine.workers)
-    validated = plan.tested_models + (layout is not None)
-    thought_tokens = context.lengths.general.usual
-    prompts_s = sampling_s(machine, plan.prompts, context.general.prefix_tokens, thought_tokens)
+    validated = plan.tested_models + (layout is not None and not plan.prompts)
+    validation = VALIDATE_FIRST_FIT.taking(
+        comparison.measure_s(validated, "validation", with_base=True)
+    )
+    first_models = [short_run, validation]
+    if plan.prompts:
+        thought_tokens = context.lengths.general.usual
+        prompts_s = sampling_s(machine, plan.prompts, context.general.prefix_tokens, thought_tokens)
+        first_models = [
+            validation,
+            SAMPLE_PROMPTS.taking(prompts_s),
+            SAMPLE_FIXED.taking(fixed_s),
+            short_run,
+            VALIDATE_FIRST_RUN.taking((layout is not None) * one_model_s),
+        ]
     steps = [
-        *([SAMPLE_PROMPTS.taking(prompts_s)] if plan.prompts else []),
         PREPARE.taking(max(*single_s, fits.answers_s() + sum(single_s) / at_once)),
         FIRST_FIT.taking(fits.round_s(1)),
-        short_run,
-        VALIDATE_FIRST_FIT.taking(comparison.measure_s(validated, "validation", with_base=True)),
+        *first_models,
         SECOND_FIT.taking(has_second * fits.round_s(2), least_s=0),
         VALIDATE_SECOND_FIT.taking(has_second * one_model_s, least_s=0),
         REFIT,

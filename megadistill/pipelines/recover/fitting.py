@@ -50,12 +50,14 @@ from megadistill.pipelines.steps import (
     FITTING_STEPS,
     MIXED_STEPS,
     PREPARE,
+    SAMPLE_FIXED,
     SAMPLE_PROMPTS,
     SHORT_RUN,
     SHORT_RUN_AGAIN,
     TRAIN_MIXED,
     VALIDATE_DISTILLED,
     VALIDATE_FIRST_FIT,
+    VALIDATE_FIRST_RUN,
     VALIDATE_REFIT,
     VALIDATE_SECOND_FIT,
     VALIDATE_SHORT_RUN,
@@ -121,9 +123,6 @@ class FittingRecovery(Recovery[HighestMerit]):
     def prepare(self) -> Generator[Phase, None, str | None]:
         """Sample what later phases need. Return why there can be no fit, or None."""
         machine = self.context.machine
-        if self.plan.prompts:
-            generated = yield from try_to_generate_prompts(self, self.plan.prompts)
-            self.conversations = replace(self.conversations, generated=generated)
         if self.plan.has_average:
             self._averages, merges = self.averages([AVERAGE_SHARE])
         else:
@@ -135,7 +134,7 @@ class FittingRecovery(Recovery[HighestMerit]):
             Comparison(self.context).answers_stage(),
             merges,
         ]
-        if self.plan.short_layout is not None:
+        if self.plan.short_layout is not None and not self.plan.prompts:
             stages.insert(0, self.conversations.answers_stage())
         yield self.timeline.phase(PREPARE, stages, side_by_side=2)
         return averages.problem_of(merges.outputs[0])
@@ -143,13 +142,14 @@ class FittingRecovery(Recovery[HighestMerit]):
     def find_candidates(self) -> Generator[Phase, None, None]:
         (first,) = (yield from self.search.first_round(FIRST_FIT)).values()
         models = self._averages | {"fit-1": first}
-        # On hardware that could not train, a better fit may have replaced the first one.
-        if self.plan.short_layout is not None and not is_deleted(self.workspace, first.path):
+        if self._has_short_run(first) and not self.plan.prompts:
             self.timeline.may_fail = True
             yield from self.attempt(self.distill_first_fit(first, models))
-        if not self.candidates.by_name:  # There is no short run, or it has failed.
+        if not self.candidates.by_name:  # The short run comes later, is left out, or has failed.
             self.timeline.may_fail = False
             yield from self.measure_inputs(VALIDATE_FIRST_FIT, models)
+        if self.plan.prompts and self.ranking.obstacle() is None:
+            yield from self.attempt(self.distill_validated_fit(first))
         if self.ranking.obstacle() is None and not self.failures:
             yield from self.attempt(self.improve(first))
         elif self.ranking.obstacle() is None and self._best().rejection is not None:
@@ -163,6 +163,19 @@ class FittingRecovery(Recovery[HighestMerit]):
         model = yield from self._short_run(SHORT_RUN, SHORT_RUN_NAME, fit, self._first_steps)
         step = replace(VALIDATE_FIRST_FIT, title="Validating the fit and the distilled model")
         yield from self.measure_inputs(step, others | model)
+
+    def distill_validated_fit(self, fit: Model) -> Generator[Phase, None, None]:
+        """Write the general prompts of both runs, and then make and validate the short run."""
+        generated = yield from try_to_generate_prompts(self, self.plan.prompts)
+        self.conversations = replace(self.conversations, generated=generated)
+        if self.plan.short_layout is not None:  # The on-policy run reads these answers too.
+            with as_part_of_stage(SHORT_RUN_NAME):
+                answers = self.conversations.answers_stage()
+            yield self.timeline.phase(SAMPLE_FIXED, [answers])
+        if not self._has_short_run(fit):
+            return
+        if model := (yield from self._short_run(SHORT_RUN, SHORT_RUN_NAME, fit, self._first_steps)):
+            yield from self.candidates.validate_one(VALIDATE_FIRST_RUN, model)
 
     def improve(self, first: Model) -> Generator[Phase, None, None]:
         """Make the further candidates that can help, and that there is time for."""
@@ -305,6 +318,10 @@ class FittingRecovery(Recovery[HighestMerit]):
             },
         }
 
+    def _has_short_run(self, first: Model) -> bool:
+        # On hardware that could not train, a better fit may have replaced the first one.
+        return self.plan.short_layout is not None and not is_deleted(self.workspace, first.path)
+
     def _short_run(
         self, step: Step, name: str, fit: Model, choose_steps: Callable[[TrainingLayout], int]
     ) -> Generator[Phase, None, dict[str, Model]]:
@@ -331,7 +348,8 @@ class FittingRecovery(Recovery[HighestMerit]):
             return planned
         if not self.timeline.is_promised:  # Any spare time is beyond the user's budget.
             return planned
-        validation_s = self.timeline.planned_s(VALIDATE_FIRST_FIT)
+        validation = VALIDATE_FIRST_RUN if self.plan.prompts else VALIDATE_FIRST_FIT
+        validation_s = self.timeline.planned_s(validation)
         later_s = self.timeline.planned_s(DISTILL, VALIDATE_DISTILLED)
         return max(
             MIN_SHORT_STEPS,
