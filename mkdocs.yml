@@ -1,5 +1,5 @@
 site_name: megadistill
-site_description: On-policy distillation on Slurm with Megatron-Core and vLLM
+site_description: Give a fine-tuned language model its general ability back, and keep its new skill.
 docs_dir: docs
 site_dir: site
 theme:
@@ -29,66 +29,72 @@ exclude_docs: |
   /studies/
 validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
 nav:
-  - Get started:
-      - Overview: index.md
-      - Installation: installation.md
+  - Overview: index.md
+  - Start here:
+      - 1. Install: installation.md
+      - 2. Diagnose: diagnose.md
+      - 3. Recover: recover.md
+      - 4. Read the result and serve it: results.md
+      - 5. Run on a cluster: cluster.md
+  - Evidence:
       - Benchmarks: benchmarks.md
-      - Status: status.md
-  - Recover or specialize:
-      - Diagnosing a fine-tune: diagnose.md
-      - Recovering a specialist: recover.md
-      - Specialize and RAFT: raft.md
-      - Reading the results: results.md
+      - What has been tested: status.md
+  - Recovering and specializing:
+      - Adjusting a recovery: adjusting.md
+      - Serving: serving.md
       - The closed-form fit: fit.md
-  - Prepare data and models:
+      - Specialize and RAFT: raft.md
+      - Pipeline rules: reference/pipeline-rules.md
+      - Contexts: reference/contexts.md
+      - Training for mixed use: reference/mixed-training.md
+  - Measuring models:
+      - Evaluation: evaluation.md
+      - Studies: studies.md
+      - Ability probes: reference/ability-probes.md
+      - Conversation checks: reference/conversation-checks.md
+      - Measuring mixed use: reference/mixed-use.md
+      - Answer parsing: reference/answer-parsing.md
+      - Evaluation protocols: reference/evaluation-protocols.md
+  - Data and models:
       - Data: data.md
       - Chat templates: chat-templates.md
       - Models: models.md
-  - Design a run:
+      - Data formats: reference/data-formats.md
+      - Derived data: reference/derived-data.md
+      - Model files: reference/model-files.md
+  - Designing a training run:
       - Your own domain: own-domain.md
+      - Concepts and glossary: concepts.md
       - Configuration: configuration.md
       - Methods: methods.md
       - Teachers: teachers.md
       - Task rewards: rewards.md
       - Tools and environments: environments.md
-  - Run and tune:
-      - Slurm: slurm.md
+  - Running and tuning it:
       - Monitoring: monitoring.md
       - Checkpoints and resuming: resuming.md
       - Performance: performance.md
       - Scaling: scaling.md
+      - Metrics and logs: reference/metrics.md
+      - Rollout engines: reference/rollout-engines.md
+  - Setup and problems:
       - Troubleshooting: troubleshooting.md
-  - Compare models:
-      - Evaluation: evaluation.md
-      - Studies: studies.md
-  - Write code:
+      - pip and containers: packages.md
+      - Slurm: slurm.md
+      - Slurm behavior: reference/slurm-behavior.md
+      - What verify checks: reference/verify.md
+      - Compatibility: compatibility.md
+      - Older releases: reference/older-releases.md
+  - Writing code:
       - Python API: api.md
       - Extending: extending.md
       - Architecture: architecture.md
-      - Compatibility: compatibility.md
-  - Look up a rule:
-      - Pipeline rules: reference/pipeline-rules.md
-      - Training for mixed use: reference/mixed-training.md
-      - Data formats: reference/data-formats.md
-      - Derived data: reference/derived-data.md
-      - Model files: reference/model-files.md
-      - Answer parsing: reference/answer-parsing.md
-      - Evaluation protocols: reference/evaluation-protocols.md
-      - Ability probes: reference/ability-probes.md
-      - Contexts: reference/contexts.md
-      - Conversation checks: reference/conversation-checks.md
-      - Mixed use: reference/mixed-use.md
-      - Metrics and logs: reference/metrics.md
-      - Slurm behavior: reference/slurm-behavior.md
-      - What verify checks: reference/verify.md
-      - Rollout engines: reference/rollout-engines.md
-      - Older releases: reference/older-releases.md
-  - Look up a setting:
+  - Commands and settings:
       - Command line: reference/cli.md
       - Diagnose: reference/diagnose.md
       - Recover: reference/recover.md
       - Specialize: reference/specialize.md
-      - Fits: reference/fit.md
+      - The fit: reference/fit.md
       - Training runs: reference/run.md
       - Evaluations: reference/eval.md
       - Refinements: reference/refine.md
