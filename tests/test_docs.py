@@ -1,11 +1,13 @@
 """The manual is accurate: its commands, settings, files and messages exist, and the site builds."""
 
 import ast
+import itertools
 import os
 import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -131,8 +133,22 @@ def test_the_links_between_the_repositorys_pages_resolve():
 
 
 def test_the_overview_lists_every_page():
-    listed = re.findall(r"\| \[.+?\]\((\S+\.md)\) \|", read(DOCS / "index.md"))
-    assert {DOCS / name for name in ("index.md", *listed)} == set(MANUAL)
+    listed = re.findall(r"\]\((\S+?\.md)\)", read(DOCS / "index.md"))
+    assert set(MANUAL) - {DOCS / name for name in ("index.md", *listed)} == set()
+
+
+def test_each_page_of_the_opening_path_leads_to_the_next():
+    path = re.findall(r"^\d\. \[.+?\]\((\S+\.md)\)", read(DOCS / "index.md"), re.MULTILINE)
+    assert len(path) == 5
+    assert re.findall(r"- \d\. .+: (\S+\.md)", read(ROOT / "mkdocs.yml")) == path
+    for name, following in itertools.pairwise(path):
+        assert f"]({following})" in read(DOCS / name).splitlines()[-1], name
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/index.md", "mkdocs.yml"])
+def test_a_front_page_opens_with_the_description_of_the_package(name):
+    description = tomllib.loads(read(ROOT / "pyproject.toml"))["project"]["description"]
+    assert description.rstrip(".") in "".join(read(ROOT / name).splitlines()[:3])
 
 
 def test_the_configuration_page_lists_every_kind():
