@@ -1,4 +1,4 @@
-"""megadistill: on-policy distillation on Slurm with Megatron-Core and vLLM.
+"""Give a fine-tuned language model its general ability back, and keep its new skill.
 
     import megadistill
 

@@ -4,9 +4,11 @@ import re
 import tomllib
 from pathlib import Path
 
+import pytest
 import yaml
 
 import megadistill
+from megadistill.cli import main
 
 ROOT = Path(__file__).parents[1]
 
@@ -25,6 +27,15 @@ def test_the_license_matches_the_metadata() -> None:
     assert (
         "Apache License\n                           Version 2.0" in (ROOT / "LICENSE").read_text()
     )
+
+
+def test_the_help_the_package_and_its_metadata_have_one_description(capsys) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
+    assert project["description"] == citation["abstract"] == megadistill.__doc__.splitlines()[0]
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    assert project["description"] in " ".join(capsys.readouterr().out.split())
 
 
 NEVER = re.compile(

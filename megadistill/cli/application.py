@@ -183,4 +183,4 @@ def _root(
         ),
     ] = False,
 ) -> None:
-    """On-policy distillation on Slurm with Megatron-Core and vLLM."""
+    """Give a fine-tuned language model its general ability back, and keep its new skill."""
