@@ -130,6 +130,7 @@ def test_help_names_the_stages_of_verify(capsys):
         ("eval --compare run b", "eval compare run b"),
         ("eval compare a --most-holes 0.2", "eval compare a --max-missing-fraction 0.2"),
         ("report RUN --picture a.png", "report RUN --plot a.png"),
+        ("convert fit A B --domain D rounds=1", "fit A B --domain D rounds=1"),
         ("prepare-model org/name", "download org/name"),
         ("submit train CONFIG k=v", "submit CONFIG k=v"),
         ("submit --dry-run train CONFIG more.yaml", "submit CONFIG more.yaml --dry-run"),

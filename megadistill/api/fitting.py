@@ -51,7 +51,7 @@ def fit(  # noqa: PLR0913 - each is an option of the command
     seed: int | None = None,
     overrides: Overrides = (),
 ) -> FitSummary:
-    """Merge specialists with their base model without training, like `megadistill convert fit`.
+    """Merge specialists with their base model without training, like `megadistill fit`.
 
     If it is interrupted, calling it again resumes it. Progress goes to the logger
     `megadistill.fitting` at the level INFO. With several GPUs it spawns processes, so a script

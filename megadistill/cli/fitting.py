@@ -8,7 +8,7 @@ from typing import Annotated
 
 from typer import Argument, Option
 
-from megadistill.cli.application import command, echo
+from megadistill.cli.application import app, command, echo
 from megadistill.cli.arguments import AdapterRank
 from megadistill.cli.convert import claimed, convert
 from megadistill.cli.prompt_options import PromptFormat
@@ -17,16 +17,15 @@ from megadistill.config.loading import FILES
 from megadistill.planning.hardware import HardwareName
 
 _OVERRIDE = re.compile(r"[a-z_][\w.\[\]]*=.*", re.DOTALL)
+_EXAMPLES = [
+    "fit my/specialist fitted/ --base org/instruct --domain my.jsonl",
+    "fit my/law my/code fitted/ --base BASE --domain law.csv --domain code.jsonl",
+    "fit fit.yaml general_weight=0.5",
+]
 
 
-@command(
-    convert,
-    example=[
-        "convert fit my/specialist fitted/ --base org/instruct --domain my.jsonl",
-        "convert fit my/law my/code fitted/ --base BASE --domain law.csv --domain code.jsonl",
-        "convert fit fit.yaml general_weight=0.5",
-    ],
-)
+@command(convert, example=[f"convert {line}" for line in _EXAMPLES])
+@command(app, example=_EXAMPLES)
 def fit(  # noqa: PLR0913 - each is an option
     words: Annotated[
         list[str],
@@ -103,7 +102,7 @@ def fit(  # noqa: PLR0913 - each is an option
 
     Each linear layer is solved so that the result acts like a specialist on prompts from its
     domain, and like the base model on all others. Nothing is trained. If it is interrupted, run it
-    again to resume.
+    again to resume. `megadistill fit` and `megadistill convert fit` are the same command.
     """
     from megadistill.api import fitting
 

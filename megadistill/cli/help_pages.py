@@ -15,7 +15,7 @@ SECTIONS = {
     "Monitor": ("status", "cancel", "report"),
     "Data": ("data", "prepare", "refine"),
     "Evaluate": ("eval", "probe"),
-    "Models": ("download", "convert", "push"),
+    "Models": ("download", "fit", "convert", "push"),
     "Cluster": ("doctor", "verify", "profile"),
 }
 """The headings of the top-level help, and the commands under each."""

@@ -57,7 +57,7 @@ def plan(  # noqa: PLR0913 - each is an option
     """Estimate a run's memory, time and cost.
 
     The figures come from an analytical model, and nothing is trained. For a run directory, the
-    estimates are shown next to the run's measurements. CONFIG may also describe a `convert fit`.
+    estimates are shown next to the run's measurements. CONFIG may also describe a fit.
     """
     if not Path(config).is_dir() and kind_of(config) == "fit":
         from megadistill.api.fitting import fit_config

@@ -1,4 +1,4 @@
-"""The settings of `megadistill convert fit`."""
+"""The settings of `megadistill fit`."""
 
 import datetime
 from collections.abc import Iterator

@@ -31,9 +31,7 @@ TOKEN_IDS = {"domain": (10, 16), "general": (20, 26)}
 """The range of token IDs in each teacher's rows. They differ, so one model can imitate both."""
 NUM_ROWS = 24
 LENGTH = 16
-ADVICE = (
-    "`convert fit` and `recover` would write a poor model; fit with `--gpus 0`, and report a bug"
-)
+ADVICE = "`fit` and `recover` would write a poor model; fit with `--gpus 0`, and report a bug"
 
 
 def findings(context: StageContext) -> Iterator[Finding]:
