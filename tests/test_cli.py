@@ -112,6 +112,11 @@ def test_help_shows_only_the_new_name_of_an_option(command, new, old, capsys):
     assert old not in text
 
 
+def test_the_help_of_recover_names_the_settings_that_size_its_checks(capsys):
+    assert run_cli("recover", "--help") == 0
+    assert {"probes=N", "ifeval=N"} <= set(capsys.readouterr().out.split())
+
+
 def test_help_names_the_stages_of_verify(capsys):
     from megadistill.verify.stages import chosen_stages
 

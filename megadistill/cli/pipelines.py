@@ -27,7 +27,8 @@ Settings = Annotated[
     list[str] | None,
     Argument(
         metavar="KEY=VALUE",
-        help="Other settings, such as domain.source.answer=label, or YAML files to merge.",
+        help="Other settings, or YAML files to merge. For example, domain.source.answer=FIELD "
+        "names the answers, and ifeval=N sets the number of IF-Eval prompts in the final test.",
     ),
 ]
 Minutes = Annotated[
@@ -134,6 +135,9 @@ def recover(  # noqa: PLR0913 - each is an option
     and writes the best model that keeps its domain score to DIR/model, with a report in
     DIR/report.html. It runs on this machine unless you pass --nodes or --cluster. If it is
     interrupted, run it again to resume.
+
+    probes=N sets the number of items in each ability probe. probes=0 checks no abilities, and
+    ifeval=0 skips IF-Eval. By default, both follow from the budget.
 
     The exit code is 0 if a model is returned or jobs were submitted, 1 if no model qualifies, and 2
     if an input is invalid or a stage fails before there is a validated model.
