@@ -498,7 +498,7 @@ def _overlap_problems(config: RunConfig) -> list[str]:
         return []
     limits = {"rollout.placement colocated": 0} if rollout.placement == "colocated" else {}
     if config.evaluate.probe.every and not rollout.is_continuous:
-        limits["evaluate.probe"] = 1
+        limits["evaluate.gradients"] = 1
     if isinstance(algorithm, DistillationConfig) and algorithm.needs_rollouts:
         is_sampled = algorithm.loss.kind in SAMPLED or algorithm.rewarded_pools
         if is_sampled and algorithm.importance.kind == "none":

@@ -38,7 +38,7 @@ FAMILIES = {
 ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
-HIDDEN = {"": {"node", "shard", "prepare-model"}, "campaign": {"status", "cancel"}}
+HIDDEN = {"": {"node", "shard", "prepare-model", "probe"}, "campaign": {"status", "cancel"}}
 
 
 def run_cli(*arguments: str) -> int:
@@ -136,6 +136,7 @@ def test_help_names_the_stages_of_verify(capsys):
         ("eval compare a --most-holes 0.2", "eval compare a --max-missing-fraction 0.2"),
         ("report RUN --picture a.png", "report RUN --plot a.png"),
         ("convert fit A B --domain D rounds=1", "fit A B --domain D rounds=1"),
+        ("probe RUN --every k=v", "gradients RUN --every k=v"),
         ("prepare-model org/name", "download org/name"),
         ("submit train CONFIG k=v", "submit CONFIG k=v"),
         ("submit --dry-run train CONFIG more.yaml", "submit CONFIG more.yaml --dry-run"),
@@ -172,7 +173,7 @@ def test_a_command_line_is_validated_without_running_it() -> None:
     for words, said in {
         ("train",): "Missing argument 'CONFIG'",
         ("trian", "a"): "No such command 'trian'. Did you mean 'train'?",
-        ("probe", "a", "--samples", "few"): "Invalid value for '--samples'",
+        ("gradients", "a", "--samples", "few"): "Invalid value for '--samples'",
         ("report", "a", "--page"): "'--page' requires an argument",
     }.items():
         with pytest.raises(ValueError, match=r"^key: ") as caught:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/study.json
-# Gradient probes on SmolLM2-135M, as in Section 4.4 of the CaMOPD paper: does selection make
+# Gradients of SmolLM2-135M, as in Section 4.4 of the CaMOPD paper: does selection make
 # gradients more coherent, and do the branches conflict? It uses one seed, 32 samples per branch,
 # and the first eight steps, during which the gap falls. Fetch the prompts first, as described in
 # configs/embedded/_real_prompts.yaml.

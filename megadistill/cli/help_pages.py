@@ -14,7 +14,7 @@ SECTIONS = {
     "Train": ("train", "submit", "campaign", "study"),
     "Monitor": ("status", "cancel", "report"),
     "Data": ("data", "prepare", "refine"),
-    "Evaluate": ("eval", "probe"),
+    "Evaluate": ("eval", "gradients"),
     "Models": ("download", "fit", "convert", "push"),
     "Cluster": ("doctor", "verify", "profile"),
 }

@@ -180,8 +180,9 @@ def report(
         print_answers(run, side_by_side)
 
 
-@command(app, example="probe runs/camopd_medical --every --jobs")
-def probe(
+@command(app, "probe", hidden=True, example="probe runs/camopd_medical")
+@command(app, example="gradients runs/camopd_medical --every --jobs")
+def gradients(
     run: Run,
     overrides: Overrides = None,
     samples: Annotated[
@@ -189,7 +190,7 @@ def probe(
         Option(min=1, metavar="N", help="Use at most N responses from each branch's last batch."),
     ] = 32,
     every: Annotated[
-        bool, Option("--every", help="Probe every saved checkpoint, not only the last.")
+        bool, Option("--every", help="Measure every saved checkpoint, not only the last.")
     ] = False,
     jobs: Annotated[
         bool, Option("--jobs", help="Submit a Slurm array with one task per checkpoint.")
@@ -205,10 +206,10 @@ def probe(
     the layout.
     """
     from megadistill.api.inputs import existing_run
-    from megadistill.evaluate.probe_runs import probe_run
+    from megadistill.evaluate.probe_runs import measure_run
 
     changes = overrides or ()
-    probe_run(existing_run(run), changes, samples=samples, exact=exact, every=every, jobs=jobs)
+    measure_run(existing_run(run), changes, samples=samples, exact=exact, every=every, jobs=jobs)
 
 
 @command(app, example="profile configs/embedded/mopd_medical.yaml --steps 3")

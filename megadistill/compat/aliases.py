@@ -55,7 +55,7 @@ MODULES = {
     "evaluate.measuring": "evaluate.heldout_metrics",
     "evaluate.picture": "evaluate.tables",
     "evaluate.playing": "evaluate.generating",
-    "evaluate.probe": "trainer.probe",
+    "evaluate.probe": "trainer.gradients",
     "evaluate.questions": "evaluate.generating",
     "evaluate.rendering": "evaluate.tables",
     "evaluate.signals": "evaluate.heldout_metrics",
@@ -196,6 +196,7 @@ MODULES = {
     "state": "trainer.state",
     "stats": "report.stats",
     "train": "trainer.loop",
+    "trainer.probe": "trainer.gradients",
 }
 """Old module path -> the module that has its contents now."""
 
@@ -330,6 +331,7 @@ NAMES: dict[str, dict[str, str]] = {
     "data.pools": {"TURN": "data.records:TURN", "is_heldout": "data.split:is_heldout"},
     "evaluate.heldout_metrics": {"MeasureArguments": "HeldoutArguments"},
     "evaluate.matching": {"Comparison": "MatchResult"},
+    "evaluate.probe_runs": {"probe_run": "measure_run", "probe_curves": "gradient_curves"},
     "evaluate.results": {"stacked": "stack_seeds"},
     "evaluate.sandbox": {"Outcome": "ProgramResult", "limited": "prlimit_prefix"},
     "evaluate.shortening": {"shares_to_try": "truncation_fractions"},
@@ -567,6 +569,7 @@ NAMES: dict[str, dict[str, str]] = {
     "support.atomic": {"remove_torn": "remove_incomplete"},
     "support.gloo": {"PIECE": "CHUNK_NUMEL"},
     "trainer": {"main": "trainer.__main__:main"},
+    "trainer.gradients": {"probe": "measure_checkpoint"},
     "trainer.loop": {
         "Parts": "compat.trainer_parts:Parts",
         "alarms": "compat.trainer_parts:alarms",

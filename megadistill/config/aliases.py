@@ -35,6 +35,7 @@ ALIASES = (
     Alias("weight_sync", "publish", ("rollout", "student.lora")),
     Alias("dispatch", "dealing", ("rollout",), {"round_robin": "turns"}),
     Alias("max_carries", "most", ("rollout.carry",)),
+    Alias("gradients", "probe", ("evaluate",)),
     Alias("max_missing_fraction", "most_holes", ("",)),
     Alias("heldout_metrics", "signals", ("",)),
     Alias("results_dir", "figures", ("",)),

@@ -81,8 +81,8 @@ def reward_problems(config: RunConfig) -> Iterator[str]:
             )
         if branch.rewards and config.evaluate.probe.every:
             yield (
-                f"evaluate.probe: samples one response per prompt, so it cannot measure {key}. Set "
-                "`every` to 0."
+                f"evaluate.gradients: samples one response per prompt, so it cannot measure {key}. "
+                "Set `every` to 0."
             )
         pool = config.data.pools.get(branch.pool)
         is_generated = pool is None or any(isinstance(s, ReasoningGymSource) for s in pool.sources)

@@ -209,17 +209,17 @@ class AnswersConfig(Config):
 
 
 class ProbeConfig(Config):
-    """Gradient probes for `mopd` and `camopd` runs.
+    """Gradient measurements for `mopd` and `camopd` runs.
 
-    They measure how coherent each branch's gradients are and how much the branches counteract each
+    They show how coherent each branch's gradients are and how much the branches counteract each
     other (CaMOPD, Section 4.4).
     """
 
     every: NaturalInt = 0
-    """Steps between probes. 0 disables them."""
+    """Steps between measurements. 0 disables them."""
     prompts: PositiveInt = 16
-    """Prompts per branch. Every probe uses the same ones, and each response costs one backward
-    pass.
+    """Prompts per branch. Every measurement uses the same ones, and each response costs one
+    backward pass.
     """
 
 
@@ -240,6 +240,7 @@ class HeldoutEvalConfig(Config):
     default, each run samples its own.
     """
     probe: ProbeConfig = Field(default_factory=ProbeConfig)
+    """Gradient measurements during training. Alias: `gradients`."""
 
     @property
     def quantities(self) -> list[str]:
@@ -434,7 +435,7 @@ class RunConfig(Config):
         if isinstance(algorithm, DistillationConfig) and algorithm.selection == "kept_graph":
             yield from kept_graph_problems(self)
         if self.evaluate.probe.every and not isinstance(algorithm, DistillationConfig):
-            yield f"evaluate.probe: {algorithm.kind} has no branches to probe; set `every` to 0"
+            yield f"evaluate.gradients: {algorithm.kind} has no branches; set `every` to 0"
         if self.optimizer.warmup_steps >= self.steps:
             yield (
                 f"optimizer.warmup_steps: found {self.optimizer.warmup_steps}, expected less than "

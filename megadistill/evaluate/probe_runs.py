@@ -1,6 +1,7 @@
-"""Gradient probes of a run's checkpoints, and the plots of them from the CaMOPD paper.
+"""`megadistill gradients`: measures a run's checkpoints, and draws the CaMOPD paper's plots.
 
-Each checkpoint is one shard, which runs locally or in a Slurm job array.
+Each checkpoint is one shard, which runs locally or in a Slurm job array. The shard function, its
+module, the files and the metrics are stored under the command's released name, `probe`.
 
     RUN/report/probe-step-000010.json    the metrics of one checkpoint
     RUN/report/probe.png                 coherence gain, selected fraction and dot products by step
@@ -44,7 +45,7 @@ IN_PICTURE = (
 
 
 class ProbeArguments(ShardArguments):
-    """Arguments of the shard that probes one checkpoint."""
+    """Arguments of the shard that measures one checkpoint."""
 
     run: Runtime[Path]
     step: int
@@ -65,13 +66,13 @@ class ProbeArguments(ShardArguments):
 
 
 def probe_checkpoint(directory: Path, arguments: ProbeArguments) -> None:
-    """Probe one checkpoint, running all ranks on this machine (shard function)."""
+    """Measure one checkpoint, running all ranks on this machine (shard function)."""
     argv = [arguments.model_dump_json(), str(directory / FOUND)]
-    command = [sys.executable, "-m", "megadistill.trainer.probe", *argv]
+    command = [sys.executable, "-m", "megadistill.trainer.gradients", *argv]
     run_ranks(arguments.config(), command, directory)
 
 
-def probe_run(
+def measure_run(
     run: RunDir,
     changes: Sequence[str] = (),
     *,
@@ -80,7 +81,7 @@ def probe_run(
     every: bool = False,
     jobs: bool = False,
 ) -> None:
-    """Probe the latest complete checkpoint, or all of them with `every`.
+    """Measure the latest complete checkpoint, or all of them with `every`.
 
     With `jobs`, submit a Slurm job array. Raises `ValueError` if the run does not use MOPD or
     CaMOPD, or has no checkpoint yet.
@@ -91,7 +92,7 @@ def probe_run(
     checkpoints = run.whole_checkpoints()
     if not checkpoints:
         raise ValueError(
-            f"{run.path}: found no complete checkpoint to probe. Note that a study with "
+            f"{run.path}: found no complete checkpoint to measure. Note that a study with "
             "`results_dir` does not keep checkpoints."
         )
     options = {"--exact": exact, "--every": every, "--jobs": jobs}
@@ -125,15 +126,15 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
     gpus = num_ranks(config) if gpus_per_node(config) else 0
     if gpus > gpus_per_node(config):
         raise ValueError(
-            f"parallel: the layout needs {gpus} GPUs, but a probe runs on one node, which has "
-            f"{gpus_per_node(config)}. A probe has no optimizer state, so try a smaller layout "
-            "such as parallel.pp=1, or set evaluate.probe.every to probe on all nodes during "
-            "training."
+            f"parallel: the layout needs {gpus} GPUs, but a checkpoint is measured on one node, "
+            f"which has {gpus_per_node(config)}. That needs no optimizer, so try a smaller layout "
+            "such as parallel.pp=1, or set evaluate.gradients.every to measure on all nodes "
+            "during training."
         )
     if config.teacher_servers or config.algorithm.rewarded_pools:
         raise ValueError(
-            "A checkpoint cannot be probed if its run has rewards, or teachers that the job "
-            "serves. With served teachers, set evaluate.probe.every to probe during training."
+            "A checkpoint cannot be measured if its run has rewards, or teachers that the job "
+            "serves. With served teachers, set evaluate.gradients.every to measure during training."
         )
     for key, path in trainer_model_paths(config).items():
         spec = read_spec(resolve("model", path, key=f"{key}.path"))
@@ -144,7 +145,7 @@ def _shard(arguments: ProbeArguments) -> Shard[ProbeArguments]:
 
 
 def finish(run: RunDir, work: StagedWork) -> str:
-    """Save and print the shards' metrics, then plot all probes of the run."""
+    """Save and print the shards' metrics, then plot all measurements of the run."""
     (stage,) = work.stages
     stage.check()
     for output in stage.outputs:
@@ -155,14 +156,14 @@ def finish(run: RunDir, work: StagedWork) -> str:
 
 
 def draw(run: RunDir) -> Path:
-    """Plot the run's probes as in the CaMOPD paper, including those made during training."""
-    return save_png(run.report / "probe.png", list(probe_curves(run)), run.path.name)
+    """Plot the measurements as in the CaMOPD paper, including those made during training."""
+    return save_png(run.report / "probe.png", list(gradient_curves(run)), run.path.name)
 
 
-def probe_curves(run: RunDir) -> Iterator[Curves]:
+def gradient_curves(run: RunDir) -> Iterator[Curves]:
     """Yield the curves to plot.
 
-    Checkpoint probes get separate series because they use different samples, which the model has
+    Checkpoints get separate series because they use different samples, which the model has
     already been trained on.
     """
     reports = [read_json(file) or {} for file in sorted(run.report.glob("probe-step-*.json"))]
@@ -178,7 +179,7 @@ def probe_curves(run: RunDir) -> Iterator[Curves]:
 
 
 def table(report: Mapping[str, float]) -> Table:
-    """Format a probe as a table with a row per branch, and pairwise metrics in the caption."""
+    """Format the metrics as a table with a row per branch, and pairwise metrics in the caption."""
     branches: dict[str, dict[str, str]] = {}
     lines = []
     for key, value in report.items():

@@ -56,7 +56,7 @@ FAMILIES = {
     "probe/*_cosine": "cosine of two branches' gradients",
     "probe/*_dot": "dot product of two branches' gradients",
     "probe/*/coherence": "coherence of a branch's per-sample gradients",
-    "probe/*/selected_fraction": "selected fraction of a branch's probed samples",
+    "probe/*/selected_fraction": "selected fraction of a branch's measured samples",
     "probe/*/gain_percent": "coherence gain from selection (GCG), %",
     "probe/*/size_matched_gain_percent": "coherence gain over a random subset of equal size, %",
     "probe/*/norm": "norm of a branch's mean gradient before clipping",

@@ -82,12 +82,12 @@ def step_costs(rows: Sequence[Row]) -> pd.DataFrame:
         "rollout tokens": "rollout/tokens",
         "trained tokens": "train/tokens",
         "published GB": "publish/gb",
-        "probe s": "time/probe",
+        "gradients s": "time/probe",
     }
     frame = pd.DataFrame(rows)
     table = pd.DataFrame({name: frame.get(key) for name, key in keys.items()}, index=frame.index)
     table = table.astype(float).fillna(0.0)
-    table["evaluate s"] += table.pop("probe s")  # Neither is part of `time/step`.
+    table["evaluate s"] += table.pop("gradients s")  # Neither is part of `time/step`.
     table["multiplying s"] = table["train s"] * frame.get("train/mfu", math.nan)
     table["steps"] = [float(row["step"] > 0) for row in rows]
     known = table[[f"{name} s" for name in ACTIVITIES if name != "evaluate"]].sum(axis=1)

@@ -14,7 +14,7 @@ from rich.progress import track
 
 from megadistill.config import StudyConfig
 from megadistill.config.study import METHOD, cell_name
-from megadistill.evaluate.probe_runs import IN_PICTURE as PROBED
+from megadistill.evaluate.probe_runs import IN_PICTURE as GRADIENT_METRICS
 from megadistill.evaluate.tables import ABSENT, RENDERERS, Table, cell_texts
 from megadistill.launch.runtime.attempts import run_state
 from megadistill.metrics import read_metrics
@@ -162,14 +162,16 @@ def heat_maps(table: Table, config: StudyConfig) -> Iterator[Heat]:
 
 
 def curves(cells: Sequence[Cell], table: Table, config: StudyConfig) -> Iterator[Curves]:
-    """Yield curves of the `trade` metrics, each branch's gap and the probe metrics by step.
+    """Yield curves of the `trade` metrics, each branch's gap and the gradient metrics by step.
 
     Each curve is the mean over a cell's finished runs.
     """
     titles = table.frame.drop_duplicates("benchmark").set_index("benchmark").title
     plot_titles = {f"heldout/{name}": f"{titles[name]}, nats per token" for name in config.trade}
     logged = {key: None for cell in cells for run in cell.done.values() for key in metrics_of(run)}
-    families = {f"*/{GAP}": METRICS[GAP]} | {pattern: FAMILIES[pattern] for pattern in PROBED}
+    families = {f"*/{GAP}": METRICS[GAP]} | {
+        pattern: FAMILIES[pattern] for pattern in GRADIENT_METRICS
+    }
     for pattern, title in families.items():
         for key in filter(partial(fnmatchcase, pat=pattern), logged):
             plot_titles[key] = f"{key.removeprefix('probe/').split('/')[0]}: {title}"

@@ -29,10 +29,10 @@ from megadistill.trainer import startup
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
+from megadistill.trainer.gradients import compare_gradients
 from megadistill.trainer.guard import Guard
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import pending_share
-from megadistill.trainer.probe import compare_gradients
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed

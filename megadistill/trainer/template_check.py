@@ -107,19 +107,24 @@ def _check_columns(config: RunConfig, pools: Mapping[str, PromptPool]) -> None:
 def _trained(
     config: RunConfig, teacher: str, pools: Mapping[str, PromptPool]
 ) -> Iterator[_Reading]:
-    """Yield the training prompts that a teacher reads. References and probes read all branches."""
+    """Yield the training prompts that a teacher reads.
+
+    As a reference, and for `evaluate.gradients`, it reads those of all branches.
+    """
     algorithm = config.algorithm
     branches = algorithm.all_branches()
     is_reference = algorithm.teachers.get("advantage.reference") == teacher
-    is_probed = config.evaluate.probe.every and any(b.teacher == teacher for b in branches.values())
+    is_measured = config.evaluate.probe.every and any(
+        b.teacher == teacher for b in branches.values()
+    )
     uses: list[tuple[str, TeacherContext | None, bool]] = []
     for name, branch in branches.items():
         context = algorithm.teacher_contexts.get(name)
-        if branch.samples and (branch.teacher == teacher or is_probed):
+        if branch.samples and (branch.teacher == teacher or is_measured):
             uses.append((branch.pool, context, False))
         if branch.samples and is_reference:
             uses.append((branch.pool, None, False))
-        if algorithm.fixed_teachers.get(name) == teacher or (is_probed and not branch.samples):
+        if algorithm.fixed_teachers.get(name) == teacher or (is_measured and not branch.samples):
             uses.append((branch.pool, context, True))
     for pool, context, is_fixed in dict.fromkeys(uses):
         prompts = pools[pool].train

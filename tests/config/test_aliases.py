@@ -19,6 +19,7 @@ CASES = [
     (RUN, "student.lora.weight_sync=adapter", "student.lora.publish=adapter"),
     (RUN, "rollout.dispatch=round_robin", "rollout.dealing=turns"),
     (RUN, "rollout.carry={max_carries: 7}", "rollout.carry={most: 7}"),
+    (RUN, "evaluate.gradients.every=3", "evaluate.probe.every=3"),
     (RUN, "checkpoint.on_export={command: eval}", "checkpoint.on_export={verb: eval}"),
     ("eval/embedded.yaml", "max_missing_fraction=0.5", "most_holes=0.5"),
     (

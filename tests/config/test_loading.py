@@ -738,9 +738,9 @@ def test_the_student_gets_a_separate_scoring_pass_only_when_needed() -> None:
         assert scores_student(parse(RunConfig, camopd_tree(**changes))) == expected
 
 
-def test_a_probe_needs_branches() -> None:
+def test_a_gradient_measurement_needs_branches() -> None:
     (line,) = error_lines(sft_tree(evaluate={"probe": {"every": 5}}))
-    assert line.startswith("  evaluate.probe: sft")
+    assert line.startswith("  evaluate.gradients: sft")
 
 
 def test_multiple_responses_require_an_on_policy_algorithm() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 MODULES = {
     "megadistill.trainer": "trainer",
-    "megadistill.trainer.probe": "probe",
+    "megadistill.trainer.gradients": "megatron",
     "megadistill.rollout.vllm_server": "engine",
     "megadistill.rollout.teacher_server": "engine",
     "tests.forking.example": "random_generator",
@@ -24,7 +24,7 @@ SHARDS = {
     "megadistill.fitting.answers": "engine",
     "megadistill.pipelines.averages": "transformers",
     "megadistill.pipelines.fits": "transformers",
-    "megadistill.pipelines.general_kl": "probe",
+    "megadistill.pipelines.general_kl": "megatron",
     "megadistill.pipelines.measuring": "engine",
     "megadistill.prepare.candidates": "engine",
     "megadistill.prepare.documents.writing": "engine",
@@ -71,7 +71,7 @@ def trainer():
     import_module("megadistill.report.effect")  # For the model card of the export.
 
 
-def probe():
+def megatron():
     import_module("megadistill.megatron.engine")
     import_module("megadistill.evaluate.probe_runs")
     import_module("megadistill.pipelines.general_kl")

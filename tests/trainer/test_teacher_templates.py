@@ -15,7 +15,7 @@ from megadistill.evaluate.heldout import Heldout, teacher_texts
 from megadistill.megatron.engine import Engine
 from megadistill.rollout.store import read_rollouts, write_rollouts
 from megadistill.rundir import changed_settings
-from megadistill.trainer import probe
+from megadistill.trainer import gradients
 from megadistill.trainer.collect import OnPolicyCollector
 from megadistill.trainer.setup import texts_key
 from megadistill.trainer.template_check import check_templates
@@ -244,7 +244,7 @@ def test_a_teacher_scores_as_transformers_does_in_its_own_template(models, tmp_p
         mopd = make_algorithm(config, STUDENT, {})
         collector = OnPolicyCollector(mopd, {}, engine, None, {}, views=views)
         scored = collector.score({"first": rollouts, "second": rollouts})
-        conflicts = probe._conflicts(collector.replica, mopd, scored, views, collector.teachers)
+        conflicts = gradients._conflicts(collector.replica, mopd, scored, views, collector.teachers)
         for sampler in (sample, None):  # The second time, the texts come from the file.
             arguments = config.evaluate.heldout, make_pools(), tmp_path / "texts.json", sampler
             texts = teacher_texts(*arguments, engine, views)

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM
 
 from megadistill.algorithms import Mopd, make_algorithm
 from megadistill.data.tokens.teacher_view import TeacherViews
-from megadistill.trainer import probe
+from megadistill.trainer import gradients
 from megadistill.trainer.teachers import Teachers
 from megadistill.types import TokenSpan
 from tests.tiny import camopd_tree, make_config
@@ -137,5 +137,5 @@ def test_a_probe_does_not_give_trajectories_to_a_teacher_with_another_template()
     algorithm = make_algorithm(make_config(tree), tokenizer=None, state={})
     replica = Mock()
     views = TeacherViews({"domain": byte_level()})
-    assert probe._conflicts(replica, algorithm, [], views, Teachers()) == {}
+    assert gradients._conflicts(replica, algorithm, [], views, Teachers()) == {}
     replica.score.assert_not_called()

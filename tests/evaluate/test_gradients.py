@@ -1,4 +1,4 @@
-"""The probe of a real small run, whose student is its domain teacher at first."""
+"""The gradients of a real small run, whose student is its domain teacher at first."""
 
 import json
 from dataclasses import replace
@@ -9,10 +9,10 @@ import pytest
 
 from megadistill.config import RunConfig, load
 from megadistill.config.algorithm import CamopdConfig
-from megadistill.evaluate.probe_runs import probe_curves, probe_run
+from megadistill.evaluate.probe_runs import gradient_curves, measure_run
 from megadistill.megatron.engine import Engine
 from megadistill.rundir import RunDir
-from megadistill.trainer import probe
+from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch
 from megadistill.trainer.rollout_log import store_rollouts
 from megadistill.trainer.state import RunState, save
@@ -51,9 +51,9 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     return run
 
 
-def probed(run: RunDir, *words: str) -> dict[str, float]:
-    """What `megadistill probe` finds and keeps, without the names' beginning."""
-    assert run_cli("probe", str(run.path), "--samples=5", *words) == 0
+def measured(run: RunDir, *words: str) -> dict[str, float]:
+    """What `megadistill gradients` finds and keeps, without the names' beginning."""
+    assert run_cli("gradients", str(run.path), "--samples=5", *words) == 0
     return kept(run, 3)
 
 
@@ -64,9 +64,9 @@ def kept(run: RunDir, step: int) -> dict[str, float]:
 
 
 @pytest.mark.slurm
-def test_every_checkpoint_is_probed_by_a_task_of_an_array(run: RunDir) -> None:
+def test_every_checkpoint_is_measured_by_a_task_of_an_array(run: RunDir) -> None:
     with shared_cluster(OMP_NUM_THREADS="1") as cluster, used_here(cluster):
-        assert run_cli("probe", str(run.path), "--samples=5", "--every", "--jobs") == 0
+        assert run_cli("gradients", str(run.path), "--samples=5", "--every", "--jobs") == 0
         wait_until(lambda: not cluster.call("squeue", "--noheader"), every_s=1)
     assert kept(run, 3)["domain/norm"] > 0
     # Equal models: no gradient, and nothing to be coherent.
@@ -75,10 +75,10 @@ def test_every_checkpoint_is_probed_by_a_task_of_an_array(run: RunDir) -> None:
     assert not {"domain/gain_percent", "general_domain_cosine"} & found.keys()
 
 
-def test_probe_results_match_across_parallel_layouts(
+def test_the_results_match_across_parallel_layouts(
     run: RunDir, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = probed(run)
+    found = measured(run)
     assert found["general/samples"] == 5
     assert 0 < found["general/selected_fraction"] < 1
     assert 0 < found["general/coherence"] < found["general/selected_coherence"] < 1
@@ -86,7 +86,7 @@ def test_probe_results_match_across_parallel_layouts(
     assert found["general_domain_conflict"] > 0
     assert "Gradients after step 3" in capsys.readouterr().out
     assert (run.report / "probe.png").stat().st_size > 1000
-    exact = probed(run, "--exact")
+    exact = measured(run, "--exact")
     sizes = [key for key in exact if "/" in key and "percent" not in key]
     assert {key: found[key] for key in sizes} == pytest.approx(
         {k: exact[k] for k in sizes}, rel=0.02
@@ -95,7 +95,7 @@ def test_probe_results_match_across_parallel_layouts(
     assert abs(exact[cosine]) > 0.05
     assert found[cosine] == pytest.approx(exact[cosine], abs=0.02)
     assert all(abs(found[key] - exact[key]) < 2 for key in exact if "percent" in key)
-    shared_out = probed(run, "parallel.tp=2", "parallel.pp=2", "--exact")
+    shared_out = measured(run, "parallel.tp=2", "parallel.pp=2", "--exact")
     assert shared_out == pytest.approx(exact, rel=1e-4, abs=1e-6)
 
 
@@ -103,9 +103,9 @@ def test_a_branch_gradient_norm_matches_a_training_step_on_all_its_samples(run: 
     config = run.load_config()
     assert isinstance(config.algorithm, CamopdConfig)
     engine, algorithm = Engine(config), replace(camopd_of(config.algorithm), selects=False)
-    spans = [rollout.span for rollout in probe.latest_rollouts(run, "general", 1)]
+    spans = [rollout.span for rollout in gradients.latest_rollouts(run, "general", 1)]
     general, domain = (scored_by(engine, name, name, spans) for name in ("general", "domain"))
-    found = probe.measure(engine, algorithm, [*general, *domain], exact=True)
+    found = gradients.measure(engine, algorithm, [*general, *domain], exact=True)
     samples, loss = algorithm.select(general).samples, algorithm.loss(lambda _: {})
     result = engine.step(samples, loss, learning_rate=0.0)
     engine.close()
@@ -114,32 +114,32 @@ def test_a_branch_gradient_norm_matches_a_training_step_on_all_its_samples(run: 
 
 def test_a_multi_node_layout_is_rejected(run: RunDir) -> None:
     with pytest.raises(ValueError, match=r"^parallel: .* 2 GPUs.* has 1\b"):
-        probe_run(run, ["device=auto", "cluster.gpus_per_node=1", "parallel.tp=2"])
+        measure_run(run, ["device=auto", "cluster.gpus_per_node=1", "parallel.tp=2"])
 
 
 def test_a_layout_that_does_not_divide_the_model_starts_no_rank(run: RunDir) -> None:
     with pytest.raises(ValueError, match=r"^parallel\.tp: found 3, .*\(student\)$"):
-        probe_run(run, ["parallel.tp=3"])
+        measure_run(run, ["parallel.tp=3"])
 
 
-def test_checkpoint_probes_and_training_probes_are_plotted_separately(tmp_path: Path) -> None:
+def test_checkpoints_and_training_steps_are_plotted_separately(tmp_path: Path) -> None:
     run = RunDir(tmp_path)
     run.make_directories()
     key = "probe/general/gain_percent"
     write_rows(run, [{"step": 2, key: 1.0}, {"step": 4, key: 2.0}])
     (run.report / "probe-step-000004.json").write_text(json.dumps({"step": 4, key: 9.0}))
-    assert next(probe_curves(run)).series == [
+    assert next(gradient_curves(run)).series == [
         ("general", [(2, 1.0, 0), (4, 2.0, 0)], 0),
         ("general, checkpoints", [(4, 9.0, 0)], 1),
     ]
 
 
-def test_a_run_without_rollouts_or_checkpoints_cannot_be_probed(
+def test_a_run_without_rollouts_or_checkpoints_cannot_be_measured(
     run: RunDir, tmp_path: Path
 ) -> None:
     with pytest.raises(ValueError, match=r"domain.* step 1"):
-        probe.latest_rollouts(run, "domain", 1)
+        gradients.latest_rollouts(run, "domain", 1)
     other = RunDir(tmp_path)
     other.create(run.load_config())
     with pytest.raises(ValueError, match="no complete checkpoint"):
-        probe_run(other)
+        measure_run(other)

@@ -1,8 +1,8 @@
-"""Gradient probes: how well the branches' gradients and teachers agree (CaMOPD, section 4.4).
+"""Measures how well the branches' gradients and teachers agree (CaMOPD, section 4.4).
 
-The training loop probes every `evaluate.probe.every` steps. `evaluate/probe_runs.py` also runs this
-module as a program on saved checkpoints. It then uses each branch's latest stored rollouts, and
-needs neither rollout engines nor an optimizer.
+The training loop does so every `evaluate.gradients.every` steps. `evaluate/probe_runs.py` also runs
+this module as a program on saved checkpoints. It then uses each branch's latest stored rollouts,
+and needs neither rollout engines nor an optimizer. The metrics keep their released prefix `probe/`.
 """
 
 import json
@@ -45,9 +45,9 @@ CONFLICT = 1.0
 
 
 def compare_gradients(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
-    """Compare the branches' gradients if the algorithm or `evaluate.probe` asks.
+    """Compare the branches' gradients if the algorithm or `evaluate.gradients` asks.
 
-    A schedule that adapts to counteracting gradients updates itself here. The probe only reports.
+    A schedule that adapts to counteracting gradients updates itself here. The setting only reports.
 
     Must be called on all ranks.
     """
@@ -172,8 +172,10 @@ def _conflicts(
     return means(replica, totals)
 
 
-def probe(run: RunDir, config: RunConfig, arguments: "ProbeArguments") -> dict[str, float]:
-    """Probe one checkpoint in the layout of `config`; return its step and metrics.
+def measure_checkpoint(
+    run: RunDir, config: RunConfig, arguments: "ProbeArguments"
+) -> dict[str, float]:
+    """Measure one checkpoint in the layout of `config`; return its step and metrics.
 
     Must be called on all ranks.
     """
@@ -210,13 +212,13 @@ def latest_rollouts(run: RunDir, branch: str, step: int) -> list[Rollout]:
 
 
 def main() -> None:
-    """Run one rank of `python -m megadistill.trainer.probe ARGUMENTS FILE`; rank 0 writes FILE."""
+    """Run one rank of this module with the arguments `JSON FILE`; rank 0 writes FILE."""
     # Imported here because it loads the plotting code, which the training loop does not need.
     from megadistill.evaluate.probe_runs import ProbeArguments  # noqa: PLC0415
 
     arguments = ProbeArguments.model_validate_json(sys.argv[1])
     run = RunDir(arguments.run)
-    metrics = probe(run, arguments.config(), arguments)
+    metrics = measure_checkpoint(run, arguments.config(), arguments)
     if os.environ.get("RANK", "0") == "0":
         write_atomic(Path(sys.argv[2]), json.dumps(metrics, indent=2) + "\n")
 
