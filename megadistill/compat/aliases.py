@@ -444,7 +444,11 @@ NAMES: dict[str, dict[str, str]] = {
         "by_sample": "megatron.released:by_sample",
         "own_batches": "megatron.batches:local_micro_batches",
     },
-    "pipelines.machine": {"Fit": "TrainingLayout"},
+    "pipelines.machine": {
+        "Fit": "TrainingLayout",
+        "Probe": "DetectedHardware",
+        "probe": "detect_hardware",
+    },
     "pipelines.measuring": {"Response": "SampledResponse"},
     "pipelines.preparation.inputs": {"Request": "PipelineRequest", "Placement": "ClusterOptions"},
     "pipelines.recover": {
@@ -592,6 +596,8 @@ NAMES: dict[str, dict[str, str]] = {
         "MOST_SIGNAL_S": "MAX_SIGNAL_S",
         "MOST_SKEW_S": "MAX_SKEW_S",
         "refusal_of": "submission_error",
+        "check_probe": "judge_node",
+        "check_probes": "judge_nodes",
     },
     "verify.engines": {
         "Placement": "EngineGpus",
@@ -601,6 +607,7 @@ NAMES: dict[str, dict[str, str]] = {
     "verify.environment": {
         "LEAST_NVLINK": "MIN_NVLINK_GB_PER_S",
         "LEAST_SHARE": "MIN_PEAK_FRACTION",
+        "probe_nodes": "check_nodes",
     },
     "verify.fp8": {"LEAST_COSINE": "MIN_COSINE"},
     "verify.head": {"MOST_GB": "MAX_GB", "MOST_RATIO": "MAX_RATIO"},

@@ -21,7 +21,7 @@ from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.records import write_plan
 from megadistill.pipelines.budget import unplanned_s
-from megadistill.pipelines.machine import Machine, probe
+from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.preparation.domain_documents import KEY, documents_domain
 from megadistill.pipelines.preparation.inputs_record import models_of
 from megadistill.pipelines.replanning import current_machine, has_moved_since
@@ -141,7 +141,9 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
     summary = workspace.decision(NAME, QuestionSummary)
     if summary is None:
         model = models_of(config).get("specialist", config.base)
-        writing = _Writing.of(current_machine(workspace, model, lambda: probe(config, model)))
+        writing = _Writing.of(
+            current_machine(workspace, model, lambda: detect_hardware(config, model))
+        )
         planned = QuestionWork.plan(writing.config(workspace))
         write_plan(planned.work.root, planned.work.stages)
         say(planned.corpus.describe())
@@ -168,7 +170,9 @@ def with_assumed_questions(config: RecoverConfig) -> Iterator[RecoverConfig]:
     if documents_domain(config) is None:
         yield config
         return
-    writing = _Writing.of(Machine.of(config, config.specialist, probe(config, config.specialist)))
+    writing = _Writing.of(
+        Machine.of(config, config.specialist, detect_hardware(config, config.specialist))
+    )
     corpus = writing.corpus
     seconds = writing.seconds(len(corpus.tasks))
     say(f"{corpus.describe()} The first passage: {corpus.passages[0].text!r:.400}")

@@ -57,7 +57,7 @@ ONE_PROCESS = Layout(trainer_world=1, nodes=(NodePlan(node=0),))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Probe:
+class DetectedHardware:
     """The measured properties of a machine, which are stored so that every node plans alike."""
 
     hardware: Hardware
@@ -93,18 +93,18 @@ def gpu_of(config: PipelineConfig) -> Gpu:
     return requested_gpu(config.cluster) if config.slurm else local_gpu(config.cluster)
 
 
-def probe(config: PipelineConfig, model: str) -> Probe:
+def detect_hardware(config: PipelineConfig, model: str) -> DetectedHardware:
     """Measure this machine's CPUs, or look up the GPUs."""
     cluster = config.cluster
     if config.on_gpu:
-        return Probe(hardware=gpu_of(config).hardware, bf16=True)
+        return DetectedHardware(hardware=gpu_of(config).hardware, bf16=True)
     bf16 = multiplies_bf16()
     hardware = measured_cpu(spec_of(model), "bf16" if bf16 else "fp32", 1024)
     if config.slurm and cluster.cpus_per_node:
         hardware = replace(hardware, cores=cluster.cpus_per_node)
     if config.slurm and (limit := requested_memory(cluster)):
         hardware = replace(hardware, memory=limit.num_bytes)
-    return Probe(hardware=hardware, bf16=bf16)
+    return DetectedHardware(hardware=hardware, bf16=bf16)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,7 +118,7 @@ class Machine:
     base: ModelSpec
 
     @classmethod
-    def of(cls, config: PipelineConfig, student: str, measured: Probe) -> Self:
+    def of(cls, config: PipelineConfig, student: str, measured: DetectedHardware) -> Self:
         return cls(
             config=config,
             hardware=measured.hardware,

@@ -13,7 +13,7 @@ import psutil
 from megadistill.compat.formats import CURRENT_FORMAT
 from megadistill.config.pipelines import PipelineConfig
 from megadistill.launch.runtime.processes import say
-from megadistill.pipelines.machine import Machine, Probe, gpu_of
+from megadistill.pipelines.machine import DetectedHardware, Machine, gpu_of
 from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.host_limit import requested_memory
 from megadistill.support.json_files import read_json
@@ -68,15 +68,17 @@ def site_of(config: PipelineConfig, *, is_legacy: bool = False) -> str:
     return node if cluster.nodes == 1 else f"{cluster.nodes} nodes with {node} each"
 
 
-def current_machine(workspace: Workspace, model: str, probe: Callable[[], Probe]) -> Machine:
-    """Return the machine that trains `model`. It is probed again if the hardware has changed."""
+def current_machine(
+    workspace: Workspace, model: str, detect: Callable[[], DetectedHardware]
+) -> Machine:
+    """Return the machine that trains `model`. Its hardware is detected again if it has changed."""
     config = workspace.config
     site = site_of(config, is_legacy=is_legacy_work(workspace))
-    stored = workspace.decided("machine", Probe, probe)
+    stored = workspace.decided("machine", DetectedHardware, detect)
     sites = workspace.decided(SITES, Sites, lambda: Sites((_first_site(workspace, stored, site),)))
     if sites.names[-1] != site:
         say(f"The work moves from {sites.names[-1]} to {site}, so the rest is planned again.")
-        measured = probe()
+        measured = detect()
         if bool(measured.hardware.cores) == bool(stored.hardware.cores) or _has_measured(workspace):
             measured = replace(measured, bf16=stored.bf16)
         else:
@@ -137,7 +139,7 @@ def _has_measured(workspace: Workspace) -> bool:
     return any(workspace.root.glob("stages/measure/shards/*/done.json"))
 
 
-def _first_site(workspace: Workspace, stored: Probe, site: str) -> str:
+def _first_site(workspace: Workspace, stored: DetectedHardware, site: str) -> str:
     """Return `site`, unless version 0.3, which recorded none, has planned for other hardware."""
     config = workspace.config
     if bool(stored.hardware.cores) == config.on_gpu:

@@ -71,7 +71,7 @@ def examine(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
         yield judge("Slurm", False, "no sbatch on PATH", advice, otherwise="warn")
         with tempfile.TemporaryDirectory(dir=shared) as name:
             probe_node(Path(name), local_context())
-            yield from check_probes(
+            yield from judge_nodes(
                 Path(name), cluster.model_copy(update={"nodes": 1}), in_job=False
             )
         return
@@ -240,10 +240,10 @@ def check_job(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
             yield judge("tiny job", False, " ".join(str(error).split())[:300], advice)
             return
         yield Finding(check="tiny job", verdict="pass", found=f"{tiny.nodes} node(s)")
-        yield from check_probes(folder, tiny, in_job=True)
+        yield from judge_nodes(folder, tiny, in_job=True)
 
 
-def check_probes(folder: Path, cluster: ClusterConfig, in_job: bool) -> Iterator[Finding]:
+def judge_nodes(folder: Path, cluster: ClusterConfig, in_job: bool) -> Iterator[Finding]:
     """Check the results that each node wrote to `folder`."""
     for node in range(cluster.nodes):
         file = folder / f"node-{node}.json"
@@ -251,37 +251,39 @@ def check_probes(folder: Path, cluster: ClusterConfig, in_job: bool) -> Iterator
             advice = f"check that {folder.parent} is on a file system that all nodes share"
             yield judge(f"node {node}", False, "its results file is missing", advice)
             continue
-        yield from check_probe(json.loads(file.read_text()), cluster, in_job)
+        yield from judge_node(json.loads(file.read_text()), cluster, in_job)
 
 
-def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> Iterator[Finding]:
+def judge_node(results: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> Iterator[Finding]:
     """Check one node's results against a run's requirements."""
-    host = probe["host"]
-    yield timed(f"{host}: shared files", probe["canary_s"], MAX_CANARY_S, "use a shared directory")
-    found = "working" if probe["locks"] else "not visible to other processes"
+    host = results["host"]
+    yield timed(
+        f"{host}: shared files", results["canary_s"], MAX_CANARY_S, "use a shared directory"
+    )
+    found = "working" if results["locks"] else "not visible to other processes"
     advice = (
         "mount the file system with locks (Lustre: -o flock), or never start the same run "
         "twice at once"
     )
-    yield judge(f"{host}: file locks", probe["locks"], found, advice, otherwise="warn")
+    yield judge(f"{host}: file locks", results["locks"], found, advice, otherwise="warn")
     advice = "synchronize the node's clock with NTP; logs and certificates depend on it"
-    skew = None if probe["skew_s"] is None else abs(probe["skew_s"])
+    skew = None if results["skew_s"] is None else abs(results["skew_s"])
     yield timed(f"{host}: clock", skew, MAX_SKEW_S, advice, otherwise="warn")
-    if in_job and not probe.get("can_signal", True):
+    if in_job and not results.get("can_signal", True):
         yield Finding(check=f"{host}: signals", verdict="skip", found="not tested in a container")
     elif in_job:
         advice = "SIGUSR1 does not reach job steps, so runs cannot checkpoint before the time limit"
-        yield timed(f"{host}: signals", probe["signal_s"], MAX_SIGNAL_S, advice)
-    yield from check_node_setup(probe, cluster)
+        yield timed(f"{host}: signals", results["signal_s"], MAX_SIGNAL_S, advice)
+    yield from check_node_setup(results, cluster)
     if cluster.gpus_per_node:
-        gpus = probe["gpus"] or []
+        gpus = results["gpus"] or []
         faulty = [line for line in gpus if line.rsplit(",", 1)[-1].strip() not in ("0", "[N/A]")]
         found = f"{len(gpus)} x {gpus[0].split(',')[0]}" if gpus else "nvidia-smi shows none"
         good = len(gpus) >= cluster.gpus_per_node and not faulty
         found += f", {len(faulty)} with memory errors" if faulty else ""
         yield judge(f"{host}: GPUs", good, found, "drain the node and tell your administrator")
-    if probe["all_reduce"].startswith("{"):
-        measured = json.loads(probe["all_reduce"])
+    if results["all_reduce"].startswith("{"):
+        measured = json.loads(results["all_reduce"])
         if cluster.nodes > 1:
             expected = EXPECTED_GB_PER_S[measured["backend"]]
             found = f"{measured['backend']} {measured['gb_per_s']:.2f} GB/s"
@@ -291,30 +293,30 @@ def check_probe(probe: dict[str, Any], cluster: ClusterConfig, in_job: bool) -> 
             # Only NCCL's result is a rate of the GPUs, which `plan` may use.
             is_nccl = measured["backend"] == "nccl"
             yield replace(finding, value=measured["gb_per_s"] if is_nccl else None)
-    elif probe["all_reduce"]:
+    elif results["all_reduce"]:
         advice = f"open ports 20000 to 29999 between the nodes, and {ADVICE}"
-        yield judge(f"{host}: all-reduce", False, probe["all_reduce"][:200], advice)
+        yield judge(f"{host}: all-reduce", False, results["all_reduce"][:200], advice)
 
 
-def check_node_setup(probe: dict[str, Any], cluster: ClusterConfig) -> Iterator[Finding]:
+def check_node_setup(results: dict[str, Any], cluster: ClusterConfig) -> Iterator[Finding]:
     """Check one node's network, image, cache directories and compiler."""
-    host = probe["host"]
-    if cluster.nodes > 1 and "address" in probe:
-        problem = probe["network_problem"]
-        yield judge(f"{host}: network", not problem, problem or probe["address"], ADVICE)
-    if probe.get("has_fuse_image"):
+    host = results["host"]
+    if cluster.nodes > 1 and "address" in results:
+        problem = results["network_problem"]
+        yield judge(f"{host}: network", not problem, problem or results["address"], ADVICE)
+    if results.get("has_fuse_image"):
         found = "mounted with FUSE, which Slurm's SIGTERM ends"
         advice = "to save on preemption or scancel, use an image from `apptainer build --sandbox`"
         yield judge(f"{host}: container image", False, found, advice, otherwise="warn")
-    if "unwritable_caches" in probe:
-        unwritable = probe["unwritable_caches"]
+    if "unwritable_caches" in results:
+        unwritable = results["unwritable_caches"]
         found = f"cannot write {', '.join(unwritable)}" if unwritable else "writable"
         advice = (
             "point these variables to writable directories, or set cluster.container.share_caches"
         )
         yield judge(f"{host}: caches", not unwritable, found, advice, otherwise="warn")
-    if cluster.gpus_per_node and "compiler_problem" in probe:
-        problem = probe["compiler_problem"]
+    if cluster.gpus_per_node and "compiler_problem" in results:
+        problem = results["compiler_problem"]
         yield judge(
             f"{host}: C compiler, Python.h", not problem, problem or "found", COMPILER_ADVICE
         )

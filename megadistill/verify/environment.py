@@ -25,7 +25,7 @@ from megadistill.support.installation import (
 )
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.all_reduce import bus_bandwidth
-from megadistill.verify.doctor import Finding, check_probes, check_versions, judge
+from megadistill.verify.doctor import Finding, check_versions, judge, judge_nodes
 from megadistill.verify.findings import StageContext, at_least, figure, needs_gpu
 from megadistill.verify.ranks import run_ranks
 from megadistill.verify.timing import best_seconds
@@ -47,8 +47,8 @@ def findings(context: StageContext) -> Iterator[Finding]:
         yield flashinfer_kernels()
     nodes = int(os.environ.get("SLURM_JOB_NUM_NODES", "1"))
     cluster = ClusterConfig(nodes=nodes, gpus_per_node=len(gpu_lines() or []) if context.gpu else 0)
-    probe_nodes(context.folder, nodes)
-    yield from check_probes(context.folder, cluster, in_job=nodes > 1)
+    check_nodes(context.folder, nodes)
+    yield from judge_nodes(context.folder, cluster, in_job=nodes > 1)
     with torch.device(context.device):
         yield from rates(context)
     if context.gpu:
@@ -105,7 +105,7 @@ def flashinfer_kernels() -> Finding:
     return Finding(check="FlashInfer kernels", verdict="pass", found=found)
 
 
-def probe_nodes(folder: Path, nodes: int) -> None:
+def check_nodes(folder: Path, nodes: int) -> None:
     """Run the node checks on every node of the job, or locally, writing results to `folder`."""
     if nodes == 1:
         probe_node(folder, local_context())

@@ -23,7 +23,7 @@ import psutil
 from megadistill.launch.workflow import phases
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.pipelines.machine import Probe
+from megadistill.pipelines import machine
 from megadistill.pipelines.recover import recover_program
 from megadistill.pipelines.specialize import specialize_program
 from tests.compat.support import HERE, run_cli
@@ -135,7 +135,9 @@ def simulated(scenario, on_start=None):
         steps = stage.config.steps
         stage.run.write_progress({"step": steps, "steps": steps, "done": True})
 
-    probe = Probe(hardware=TWO_CORES, bf16=False)
+    # This also runs under the releases, so it uses their names where it must.
+    detected = machine.Probe(hardware=TWO_CORES, bf16=False)
+    detect = machine.probe.__name__
     memory = psutil.virtual_memory()._replace(total=32 * 2**30, available=32 * 2**30)
     with (
         # On other hardware, the remaining work would be planned again.
@@ -145,8 +147,8 @@ def simulated(scenario, on_start=None):
         mock.patch.object(phases, "time", clock),
         mock.patch.object(ShardedStage, "run_here", run_shards),
         mock.patch.object(Gang, "train", train),
-        mock.patch(f"{recover_program.__module__}.probe", return_value=probe),
-        mock.patch(f"{specialize_program.__module__}.probe", return_value=probe),
+        mock.patch(f"{recover_program.__module__}.{detect}", return_value=detected),
+        mock.patch(f"{specialize_program.__module__}.{detect}", return_value=detected),
     ):
         yield stages
 

@@ -21,7 +21,7 @@ from megadistill.launch.workflow.phases import StageFailedError
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.pipelines import averages, fits, general_kl, measuring
-from megadistill.pipelines.machine import Probe
+from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.recover import adapter
 from megadistill.pipelines.recover import pipeline as recover
@@ -232,8 +232,8 @@ class Simulation:
         self.workspace = workspace = Workspace(config)
         if config.on_gpu:
             return drive(recover_program(workspace, self), self._phase)
-        probe = Probe(hardware=replace(TWO_CORES, cores=self.cores), bf16=False)
-        with mock.patch.object(recover, "probe", return_value=probe):
+        detected = DetectedHardware(hardware=replace(TWO_CORES, cores=self.cores), bf16=False)
+        with mock.patch.object(recover, "detect_hardware", return_value=detected):
             return drive(recover_program(workspace, self), self._phase)
 
     def _phase(self, phase, modeled_s):

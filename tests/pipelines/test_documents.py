@@ -13,7 +13,7 @@ from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines import delivery, documents
-from megadistill.pipelines.machine import Probe
+from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.preparation import domain_documents
 from megadistill.pipelines.preparation.domain import prepare_domain
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
@@ -73,7 +73,9 @@ def engine(tmp_path, monkeypatch, bpe_tokenizer):
     engine = Engine(bpe_tokenizer)
     monkeypatch.setattr(writing, "start_batch_engine", lambda _: engine)
     for module in (documents, preview):
-        monkeypatch.setattr(module, "probe", lambda *_: Probe(hardware=TWO_CORES, bf16=False))
+        monkeypatch.setattr(
+            module, "detect_hardware", lambda *_: DetectedHardware(hardware=TWO_CORES, bf16=False)
+        )
     with shards_in_process([]):
         yield engine
 

@@ -132,7 +132,7 @@ def test_a_local_run_is_left_out_if_the_host_has_no_memory_for_it(
 
 def test_a_local_fit_stays_within_the_memory_of_its_cgroup(large, monkeypatch):
     config = parse(RecoverConfig, large | {"cluster": {"gpus_per_node": 1}, "output": "unused"})
-    node = machine.Machine.of(config, config.base, machine.probe(config, config.base))
+    node = machine.Machine.of(config, config.base, machine.detect_hardware(config, config.base))
     limit = 96 * 2**30
     assert fit_host_bytes(node, fit_tokens(node, effort=1.0)) > limit
     monkeypatch.setattr("megadistill.fitting.scratch._cgroup_limits", lambda: [limit])
@@ -144,7 +144,7 @@ def test_a_cpu_job_plans_with_the_memory_that_it_requests(recover_settings):
     settings = {"cluster": cluster, "slurm": True, "output": "unused"}
     config = parse(RecoverConfig, recover_settings | settings)
     with mock.patch.object(machine, "measured_cpu", return_value=TWO_CORES):
-        assert machine.probe(config, config.base).hardware.memory == 12 * 2**30
+        assert machine.detect_hardware(config, config.base).hardware.memory == 12 * 2**30
 
 
 @pytest.mark.parametrize(("separate_jobs", "holds"), [(False, True), (True, False)])
@@ -153,7 +153,7 @@ def test_a_job_with_one_gpu_has_only_its_share_of_memory_for_two_models(
 ):
     request = {"exclusive": False, "memory_per_gpu_gib": 32, "separate_jobs": separate_jobs}
     config = parse(RecoverConfig, large | with_memory(on(1, 8), **request) | {"output": "unused"})
-    node = machine.Machine.of(config, config.base, machine.probe(config, config.base))
+    node = machine.Machine.of(config, config.base, machine.detect_hardware(config, config.base))
     assert node.holds_two_models == holds
 
 
@@ -163,7 +163,9 @@ def test_work_of_an_earlier_release_with_a_memory_request_has_not_moved(large, t
     workspace = Workspace(config)
     workspace.store("fit-plan", TimedPlan())
     workspace.store("sites", replanning.Sites(("8 x GPU (80 GB)",)))
-    replanning.current_machine(workspace, config.base, lambda: machine.probe(config, config.base))
+    replanning.current_machine(
+        workspace, config.base, lambda: machine.detect_hardware(config, config.base)
+    )
     assert not replanning.needs_plan(workspace)
 
 

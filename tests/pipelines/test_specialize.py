@@ -20,7 +20,7 @@ from megadistill.launch.workflow.run_stage import Gang
 from megadistill.pipelines import candidates, final_test, fits
 from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.delivery import deliver
-from megadistill.pipelines.machine import Probe, probe, spec_of
+from megadistill.pipelines.machine import DetectedHardware, detect_hardware, spec_of
 from megadistill.pipelines.preparation.domain import prepare_general
 from megadistill.pipelines.report.figures import all_series
 from megadistill.pipelines.specialize import pipeline as specialize
@@ -61,7 +61,7 @@ class Bench:
         self.failing = None
         self.thoughts = {}
         self.test_quality = {}
-        monkeypatch.setattr(specialize, "probe", self._probe)
+        monkeypatch.setattr(specialize, "detect_hardware", self._detect)
         monkeypatch.setattr(candidates, "measurements", self._measurements)
         monkeypatch.setattr(final_test, "measurements", self._measurements)
         monkeypatch.setattr(specialize_refining, "DEFAULT_ENCODER", str(self.base))
@@ -152,10 +152,14 @@ class Bench:
         output.mkdir(parents=True, exist_ok=True)
         (output / SUMMARY_FILE).write_bytes(TypeAdapter(FitSummary).dump_json(summary))
 
-    def _probe(self, config, model):
+    def _detect(self, config, model):
         if self.gpu is not None:
-            return Probe(hardware=self.gpu, bf16=True)
-        return probe(config, model) if config.on_gpu else Probe(hardware=CPU, bf16=False)
+            return DetectedHardware(hardware=self.gpu, bf16=True)
+        return (
+            detect_hardware(config, model)
+            if config.on_gpu
+            else DetectedHardware(hardware=CPU, bf16=False)
+        )
 
     def _measurements(self, stage, models):
         quality = self.quality | (self.test_quality if stage.name == "test" else {})

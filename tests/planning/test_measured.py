@@ -12,7 +12,7 @@ from megadistill.planning.estimate import engine_model, publish_s
 from megadistill.planning.hardware import GPUS
 from megadistill.planning.measured import measured_gpu
 from megadistill.verify import results
-from megadistill.verify.doctor import check_probe
+from megadistill.verify.doctor import judge_node
 from megadistill.verify.findings import figure
 from megadistill.verify.stages import StageResult
 from tests.emulator.devices import NAME as EMULATED
@@ -36,7 +36,7 @@ def write_report(tmp_path, monkeypatch):
         monkeypatch.setattr(results, "gpu_lines", lambda: [f"{gpu}, 81920 MiB, 0" for gpu in gpus])
         probe = NodeProbe(host="a", all_reduce=json.dumps({"backend": backend, "gb_per_s": 12}))
         findings = (
-            *check_probe(asdict(probe), ClusterConfig(nodes=2), in_job=True),
+            *judge_node(asdict(probe), ClusterConfig(nodes=2), in_job=True),
             *(figure(*item) for item in FIGURES.items()),
         )
         outcome = StageResult(stage="engines", seconds=1, findings=findings)

@@ -9,7 +9,7 @@ import pytest
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.node_checks import NodeProbe
 from megadistill.verify import results
-from megadistill.verify.doctor import check_probe, judge
+from megadistill.verify.doctor import judge, judge_node
 from megadistill.verify.findings import at_most
 from megadistill.verify.stages import StageResult, chosen_stages
 from megadistill.verify.tracebacks import read_tracebacks
@@ -36,7 +36,7 @@ def test_no_name_path_token_or_prompt_reaches_the_bug_report(tmp_path, monkeypat
         unwritable_caches=["HF_HOME=/home/alice/.cache"],
         all_reduce=MESSAGE,
     )
-    node = check_probe(asdict(probe), ClusterConfig(nodes=2, gpus_per_node=1), in_job=True)
+    node = judge_node(asdict(probe), ClusterConfig(nodes=2, gpus_per_node=1), in_job=True)
     loop = (
         at_most("split: KL", 2.0, 1.0, MESSAGE),
         judge("the stage", False, f"exit code 1: {MESSAGE}", MESSAGE),

@@ -16,7 +16,7 @@ from megadistill.config.campaign import load_cluster
 from megadistill.config.cluster import ClusterConfig
 from megadistill.launch import node_checks
 from megadistill.verify import doctor
-from megadistill.verify.doctor import check_partition, check_probe, check_slurm
+from megadistill.verify.doctor import check_partition, check_slurm, judge_node
 from tests.launch.test_submit import make_command
 from tests.test_setup import EXTRAS, PROJECT, pins
 
@@ -81,7 +81,7 @@ def test_node_probe_results_get_the_expected_verdicts() -> None:
         "all_reduce": json.dumps({"backend": "nccl", "gb_per_s": 45.0}),
     }
     cluster = ClusterConfig(nodes=2, gpus_per_node=8)
-    assert set(verdicts(check_probe(good, cluster, in_job=True)).values()) == {"pass"}
+    assert set(verdicts(judge_node(good, cluster, in_job=True)).values()) == {"pass"}
     bad = good | {
         "canary_s": None,
         "skew_s": 60.0,
@@ -93,7 +93,7 @@ def test_node_probe_results_get_the_expected_verdicts() -> None:
         "gpus": ["NVIDIA H100, 81559 MiB, 0"] * 7 + ["NVIDIA H100, 81559 MiB, 3"],
         "all_reduce": json.dumps({"backend": "nccl", "gb_per_s": 1.0}),
     }
-    found = {finding.check: finding for finding in check_probe(bad, cluster, in_job=True)}
+    found = {finding.check: finding for finding in judge_node(bad, cluster, in_job=True)}
     assert {check: finding.verdict for check, finding in found.items()} == {
         "n1: shared files": "fail",
         "n1: file locks": "warn",
@@ -108,11 +108,11 @@ def test_node_probe_results_get_the_expected_verdicts() -> None:
     assert found["n1: GPUs"].found == "8 x NVIDIA H100, 1 with memory errors"
     assert all(finding.advice for finding in found.values())
     container = good | {"signal_s": None, "can_signal": False}
-    assert verdicts(check_probe(container, cluster, in_job=True))["n1: signals"] == "skip"
+    assert verdicts(judge_node(container, cluster, in_job=True))["n1: signals"] == "skip"
     fuse = container | {"has_fuse_image": True}
-    assert verdicts(check_probe(fuse, cluster, in_job=True))["n1: container image"] == "warn"
+    assert verdicts(judge_node(fuse, cluster, in_job=True))["n1: container image"] == "warn"
     dead = good | {"all_reduce": "connection refused"}
-    assert verdicts(check_probe(dead, cluster, in_job=True))["n1: all-reduce"] == "fail"
+    assert verdicts(judge_node(dead, cluster, in_job=True))["n1: all-reduce"] == "fail"
 
 
 def test_a_cache_that_cannot_be_created_is_reported(

@@ -16,7 +16,7 @@ from megadistill.pipelines.budget import Budget, TimedPlan, unplanned_s
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context, assumed_context, general_rows
 from megadistill.pipelines.lengths import stored_lengths
-from megadistill.pipelines.machine import probe
+from megadistill.pipelines.machine import detect_hardware
 from megadistill.pipelines.preparation.model_pair import fit_problem, with_prepared_models
 from megadistill.pipelines.recover import fit_plan, training_plan
 from megadistill.pipelines.recover import fitting as recover_fitting
@@ -56,7 +56,7 @@ def read_inputs(config: RecoverConfig, workspace: Workspace) -> Generator[Phase,
     """Check the machine, split the rows, and find out how long the models' answers are."""
     is_legacy = is_legacy_work(workspace)
     machine = current_machine(
-        workspace, config.specialist, lambda: probe(config, config.specialist)
+        workspace, config.specialist, lambda: detect_hardware(config, config.specialist)
     )
     general = general_rows(workspace)
     if needs_plan(workspace):

@@ -16,7 +16,7 @@ from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context, general_rows
 from megadistill.pipelines.fits import size_factor
 from megadistill.pipelines.lengths import assumed_lengths
-from megadistill.pipelines.machine import Machine, TrainingLayout, gpu_of, probe
+from megadistill.pipelines.machine import Machine, TrainingLayout, detect_hardware, gpu_of
 from megadistill.pipelines.metric_doubts import ADVICE, blindness
 from megadistill.pipelines.mixed.scope import teaches_tasks
 from megadistill.pipelines.preparation.domain import FEW_ROWS, Domain, prepare_domain
@@ -131,7 +131,7 @@ def _model_lines(config: RecoverConfig, obstacle: str | None) -> Iterator[str]:
 def _context(config: RecoverConfig) -> Context:
     assert config.domain is not None
     workspace = Workspace(config)
-    machine = Machine.of(config, config.specialist, probe(config, config.specialist))
+    machine = Machine.of(config, config.specialist, detect_hardware(config, config.specialist))
     check_engine(machine)
     general = general_rows(workspace)
     domain = prepare_domain(

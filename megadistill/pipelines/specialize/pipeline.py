@@ -26,7 +26,7 @@ from megadistill.pipelines.context import Context, general_rows
 from megadistill.pipelines.final_test import FinalTest
 from megadistill.pipelines.fit_search import FitSearch
 from megadistill.pipelines.lengths import sample_lengths
-from megadistill.pipelines.machine import probe
+from megadistill.pipelines.machine import detect_hardware
 from megadistill.pipelines.metric_doubts import warn_if_blind
 from megadistill.pipelines.mixed import texts as mixed_texts
 from megadistill.pipelines.mixed.plan import MixedPlan
@@ -388,7 +388,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
     warn_if_blind(domain)
     general = general_rows(workspace)
     is_legacy = is_legacy_work(workspace)
-    machine = current_machine(workspace, config.base, lambda: probe(config, config.base))
+    machine = current_machine(workspace, config.base, lambda: detect_hardware(config, config.base))
     context = Context(
         workspace=workspace,
         machine=machine,
