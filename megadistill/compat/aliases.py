@@ -460,6 +460,7 @@ NAMES: dict[str, dict[str, str]] = {
         "WARMUP_STEPS": "pipelines.recover.distillation:WARMUP_STEPS",
         "plan_recovery": "compat.v0_3:plan_recovery",
     },
+    "pipelines.recover.prompts": {"PROBE_ROWS": "LENGTH_SAMPLE_ROWS"},
     "pipelines.recover.ranking": {"Criteria": "TrainingRanking", "LowestKl": "TrainingRanking"},
     "pipelines.recover.training_plan": {"Plan": "TrainingPlan", "Batch": "BatchSizes"},
     "pipelines.report.figures": {"Series": "MetricSeries"},

@@ -46,7 +46,7 @@ class AnswerArguments(ShardArguments):
 
 
 @dataclass(frozen=True, slots=True)
-class ProbedAnswer:
+class AnswerLength:
     """The length of an answer, and of the thought with which it begins, unless that is empty."""
 
     tokens: int
@@ -67,8 +67,8 @@ def answer_shards(
     return _shards(answer, file, engine, engines=engines, gpu=gpu, bf16=bf16)
 
 
-def probe_shards(file: Path, engine: EngineConfig, *, gpu: bool) -> list[Shard[Any]]:
-    """Create one shard for each model of the probes in `file`."""
+def length_shards(file: Path, engine: EngineConfig, *, gpu: bool) -> list[Shard[Any]]:
+    """Create one shard for each model of the length sample in `file`."""
     return _shards(probe, file, engine, engines=1, gpu=gpu, bf16=None)
 
 
@@ -176,21 +176,21 @@ def with_answers(calibration: Calibration, outputs: Sequence[Path]) -> Calibrati
 
 def probe(directory: Path, arguments: AnswerArguments) -> None:
     """Store the lengths of a few answers, which go on only if they reason (shard function)."""
-    probes = Calibration.read(arguments.calibration.path)
-    teacher = probes.teachers[arguments.teacher]
-    tokenizer = load_tokenizer(probes.teachers[0].path)
+    sample = Calibration.read(arguments.calibration.path)
+    teacher = sample.teachers[arguments.teacher]
+    tokenizer = load_tokenizer(sample.teachers[0].path)
     rows = teacher.unanswered
     wordy = wordy_limit(teacher)
-    can_be_wordy = 0 < wordy < probes.answer_tokens
-    first_tokens = wordy + 1 if can_be_wordy else min(OPENING_TOKENS, probes.answer_tokens)
+    can_be_wordy = 0 < wordy < sample.answer_tokens
+    first_tokens = wordy + 1 if can_be_wordy else min(OPENING_TOKENS, sample.answer_tokens)
 
-    def measured(engine: BatchEngine, keys: Iterable[int], limit: int) -> dict[int, ProbedAnswer]:
+    def measured(engine: BatchEngine, keys: Iterable[int], limit: int) -> dict[int, AnswerLength]:
         answers = {}
-        for key, ids in _sample(engine, {n: rows[n] for n in keys}, limit, probes.seed).items():
+        for key, ids in _sample(engine, {n: rows[n] for n in keys}, limit, sample.seed).items():
             bounds = thought_bounds(tokenizer, rows[key].token_ids, ids)
             end = bounds[1] if len(bounds) > 1 else len(ids)
             parts = split_thought(response_text(tokenizer, rows[key].token_ids, ids))
-            answers[key] = ProbedAnswer(len(ids), end if parts.is_thinking else 0)
+            answers[key] = AnswerLength(len(ids), end if parts.is_thinking else 0)
         return answers
 
     with closing(_start_engine(arguments)) as engine:
@@ -198,19 +198,19 @@ def probe(directory: Path, arguments: AnswerArguments) -> None:
         truncated = [key for key, one in answers.items() if one.tokens == first_tokens]
         is_wordy = can_be_wordy and 2 * len(truncated) >= len(rows)
         reasoning = [key for key in sorted(truncated) if is_wordy or answers[key].thinks]
-        answers |= measured(engine, reasoning, probes.answer_tokens)
+        answers |= measured(engine, reasoning, sample.answer_tokens)
     lengths = [astuple(answers[key]) for key in sorted(answers)]
     write_atomic(directory / RESULT, json.dumps({"teacher": arguments.teacher, "lengths": lengths}))
 
 
-def read_probes(outputs: Sequence[Path]) -> dict[int, list[ProbedAnswer]]:
+def read_lengths(outputs: Sequence[Path]) -> dict[int, list[AnswerLength]]:
     """Return the lengths of each model's answers, by its index, from finished `probe` shards."""
     stored = map(_read, outputs)
-    return {one["teacher"]: [ProbedAnswer(*pair) for pair in one["lengths"]] for one in stored}
+    return {one["teacher"]: [AnswerLength(*pair) for pair in one["lengths"]] for one in stored}
 
 
 def wordy_limit(teacher: CalibrationRows) -> int:
-    """Return the length beyond which answers are unlike a probe's references, or 0 without any."""
+    """Return the length beyond which answers are unlike the references, or 0 without any."""
     lengths = [len(row.token_ids) - row.prompt_length + 1 for row in teacher.rows]
     return wordy_tokens(statistics.fmean(lengths)) if lengths else 0
 

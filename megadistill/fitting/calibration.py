@@ -57,8 +57,8 @@ log = logging.getLogger(__name__)
 PACKAGED_PROMPTS = "packaged:calibration_prompts"
 PROMPT_TOKENS = {False: 2048, True: 8192}
 """The length limit of prompts, by whether the fit runs on GPUs."""
-PROBE_ROWS = {False: 12, True: 32}
-PROBE_TOKENS = {False: 1152, True: 8192}
+LENGTH_SAMPLE_ROWS = {False: 12, True: 32}
+LENGTH_SAMPLE_TOKENS = {False: 1152, True: 8192}
 """The number of prompts on which a model's lengths are measured, and the limit of its answers."""
 SHORTEST_FILL = 1 / 16
 """A pool has enough prompts for answers that use only this fraction of their limit."""
@@ -206,23 +206,27 @@ def choose_rows(
     )
 
 
-def choose_probes(config: FitConfig) -> Calibration:
+def choose_length_sample(config: FitConfig) -> Calibration:
     """Choose a few prompts for each model to answer, and keep their references as its rows.
 
     There are no prompts if `answer_tokens` is too small to show any reasoning. Raises `ValueError`
     if a file has no usable row.
     """
     gpu = config.gpus > 0
-    limit = config.answer_tokens or PROBE_TOKENS[gpu]
+    limit = config.answer_tokens or LENGTH_SAMPLE_TOKENS[gpu]
     chooser = _Chooser(config.model_copy(update={"answer_tokens": limit}))
     teachers = [
-        chooser.probe(specialist.path, _name(specialist.domain), records, PROBE_ROWS[gpu])
+        chooser.length_sample(
+            specialist.path, _name(specialist.domain), records, LENGTH_SAMPLE_ROWS[gpu]
+        )
         for specialist, records in zip(config.specialists, chooser.domains(), strict=True)
     ]
     can_reason = limit > WORDY_MARGIN
     if config.general_weight > 0 and (can_reason or config.general):
         records = general_records(config.general, config.seed)
-        base = chooser.probe(config.base, "the general prompts", records, PROBE_ROWS[gpu])
+        base = chooser.length_sample(
+            config.base, "the general prompts", records, LENGTH_SAMPLE_ROWS[gpu]
+        )
         teachers.append(replace(base, rows=()))
     else:
         teachers.append(CalibrationRows(path=config.base, rows=()))
@@ -315,7 +319,9 @@ class _Chooser:
         tokenizer = self.template.tokenizer
         return [[with_written_calls(one, tokenizer) for one in records] for records in domains]
 
-    def probe(self, path: str, name: str, records: Sequence[Record], count: int) -> CalibrationRows:
+    def length_sample(
+        self, path: str, name: str, records: Sequence[Record], count: int
+    ) -> CalibrationRows:
         """Take the first `count` prompts, and their references."""
         dropped: Counter[str] = Counter()
         examples = list(islice(self._examples(_as_they_are(records), dropped, count), count))

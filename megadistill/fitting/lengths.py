@@ -7,7 +7,7 @@ from pathlib import Path
 
 from megadistill.config.fit import FitConfig
 from megadistill.convert.families import read_spec
-from megadistill.fitting.answers import read_probes, wordy_limit
+from megadistill.fitting.answers import read_lengths, wordy_limit
 from megadistill.fitting.calibration import Calibration, choose_rows
 from megadistill.fitting.estimate import tokens_in_memory
 from megadistill.fitting.scratch import activation_limit, usable_memory
@@ -21,14 +21,14 @@ ROOM_FACTOR = 2
 
 
 def choose_sized_rows(
-    config: FitConfig, probes: Calibration, outputs: Sequence[Path]
+    config: FitConfig, sample: Calibration, outputs: Sequence[Path]
 ) -> Calibration:
-    """Choose the rows of a fit, given the outputs of the shards that have answered `probes`."""
+    """Choose the rows of a fit, given the outputs of the shards that have answered `sample`."""
     gpu = config.gpus > 0
     specialists = list(config.specialists)
     reasoning_tokens = response_tokens = 0.0
-    for number, answers in read_probes(outputs).items():
-        teacher = probes.teachers[number]
+    for number, answers in read_lengths(outputs).items():
+        teacher = sample.teachers[number]
         lengths = [one.tokens for one in answers]
         if 2 * sum(one.thinks for one in answers) > len(answers):
             reasoning = statistics.fmean(one.thought_tokens for one in answers)
@@ -39,12 +39,12 @@ def choose_sized_rows(
         log.info(
             "%s reasons for about %d tokens, so its answers are read.", teacher.path, reasoning
         )
-        if 2 * sum(one.thought_tokens >= probes.answer_tokens for one in answers) > len(answers):
+        if 2 * sum(one.thought_tokens >= sample.answer_tokens for one in answers) > len(answers):
             log.warning(
                 "%s: most of its thoughts have more than %d tokens, so the fit may not read their "
                 "ends or the answers. Pass a larger --answer-tokens.",
                 teacher.path,
-                probes.answer_tokens,
+                sample.answer_tokens,
             )
         reasoning_tokens = max(reasoning_tokens, reasoning)
         if number < len(specialists):
@@ -60,7 +60,7 @@ def choose_sized_rows(
         "specialists": specialists,
         "tokens": config.tokens or wanted,
         "answer_tokens": config.answer_tokens
-        or min(ANSWER_TOKENS[gpu] + room, probes.answer_tokens),
+        or min(ANSWER_TOKENS[gpu] + room, sample.answer_tokens),
     }
     rows = choose_rows(config.model_copy(update=sizes), in_pools=gpu or room > 0)
     log.info("Reading up to %s tokens per model.", f"{rows.tokens:,}")

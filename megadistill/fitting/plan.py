@@ -185,12 +185,14 @@ def _answer_seconds(
 ) -> float:
     """Estimate the seconds of measuring the answers' lengths, and of the base model's answers."""
     length = config.answer_tokens or ANSWER_TOKENS[gpus > 0]
-    probe_s = 0.0
+    length_sample_s = 0.0
     if length > WORDY_MARGIN:
-        probe_s = estimate.answer_seconds(spec, 0, WORDY_MARGIN, hardware)
+        length_sample_s = estimate.answer_seconds(spec, 0, WORDY_MARGIN, hardware)
     if not gpus:
-        return probe_s + estimate.answer_seconds(spec, ANSWERED_SHARE * tokens, length, hardware)
+        return length_sample_s + estimate.answer_seconds(
+            spec, ANSWERED_SHARE * tokens, length, hardware
+        )
     engines = max(1, gpus // estimate.engine_gpus(spec, hardware.memory))
     sampled = tokens * (1 + ADDED_SHARE * (config.rounds - 1)) / engines
     steps = length + round(sampled / EngineConfig().max_num_seqs)
-    return probe_s + estimate.answer_seconds(spec, sampled, steps, hardware)
+    return length_sample_s + estimate.answer_seconds(spec, sampled, steps, hardware)

@@ -19,8 +19,8 @@ from megadistill.convert.model_card import Origin
 from megadistill.convert.model_set import ModelSet
 from megadistill.fitting.adapter import AdapterFit, adapter_rows
 from megadistill.fitting.adapter_checks import ADAPTER_DIR
-from megadistill.fitting.answers import answer_shards, probe_shards, with_answers
-from megadistill.fitting.calibration import Calibration, choose_probes
+from megadistill.fitting.answers import answer_shards, length_shards, with_answers
+from megadistill.fitting.calibration import Calibration, choose_length_sample
 from megadistill.fitting.checks import check_inputs, check_space, check_target
 from megadistill.fitting.estimate import ENGINE_FRACTION, cpu_engine_bytes, engine_gpus
 from megadistill.fitting.lengths import choose_sized_rows
@@ -63,18 +63,18 @@ def run_fit(config: FitConfig) -> FitSummary:
     if not work.round(config.rounds).exists():  # Otherwise, a killed fit may have written it.
         check_target(work.target)
     engine, engines = _engines(config)
-    probes = None
+    sample = None
     if not work.prompts.exists():
         check_space(config)
-        probes = choose_probes(config)
+        sample = choose_length_sample(config)
     with work.locked(), all_ranks(config.gpus) as run_on_ranks:
-        verb = "Resuming the work" if probes is None else "Keeping unfinished work"
+        verb = "Resuming the work" if sample is None else "Keeping unfinished work"
         log.info("%s in %s.", verb, work.root)
-        if probes is not None:
-            probes.write(work.probes)
-            shards = probe_shards(work.probes, engine, gpu=config.gpus > 0)
+        if sample is not None:
+            sample.write(work.length_sample)
+            shards = length_shards(work.length_sample, engine, gpu=config.gpus > 0)
             outputs = _run_shards(work.lengths, shards, engines)
-            choose_sized_rows(config, probes, outputs).write(work.prompts)
+            choose_sized_rows(config, sample, outputs).write(work.prompts)
         if not work.calibration.exists():
             _answer(work, engine, engines, gpu=config.gpus > 0)
         for number in range(1, config.rounds + 1):

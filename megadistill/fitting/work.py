@@ -87,7 +87,7 @@ class Work:
         return self.directory / "prompts.json"
 
     @property
-    def probes(self) -> Path:
+    def length_sample(self) -> Path:
         return self.directory / "probes.json"
 
     @property

@@ -121,20 +121,20 @@ def sample_lengths(
 
     `reasoning` is a file of further prompts for the base model.
     """
-    probe = _Probe(workspace, machine, domain, general, reasoning)
+    sample = _LengthSample(workspace, machine, domain, general, reasoning)
     if workspace.has_decided(LENGTHS):  # On other hardware, the stage would be another.
-        yield Phase(TITLE, [], probe.seconds, later_s)
+        yield Phase(TITLE, [], sample.seconds, later_s)
     elif not any(map(workspace.has_decided, PLANS)):  # Version 0.3 planned without this phase.
-        parts = stored_parts(workspace, LENGTHS, probe.parts)
-        shards = divided(probe.shards.values(), parts)
+        parts = stored_parts(workspace, LENGTHS, sample.parts)
+        shards = divided(sample.shards.values(), parts)
         shards = grouped(shards, workers=machine.workers, can_reload=machine.can_reload)
         stage = workspace.stage(LENGTHS, shards, concurrency=machine.workers)
-        yield Phase(TITLE, [stage], probe.seconds, later_s)
+        yield Phase(TITLE, [stage], sample.seconds, later_s)
         responses = {
             role: measuring.read_responses(stage.upstream(divided([shard], parts)))
-            for role, shard in probe.shards.items()
+            for role, shard in sample.shards.items()
         }
-        lengths = probe.lengths(responses)
+        lengths = sample.lengths(responses)
         workspace.store(LENGTHS, lengths)
         for kind in ("domain", "general", "reasoning"):
             thoughts = getattr(lengths, kind)
@@ -155,7 +155,7 @@ def assumed_lengths(workspace: Workspace, machine: Machine, domain: Domain) -> S
     return SampledLengths(domain=thoughts, general=thoughts, response_mean=mean)
 
 
-class _Probe:
+class _LengthSample:
     """The shards that sample the answers, and the limits that follow from them."""
 
     def __init__(

@@ -255,11 +255,14 @@ def _greedy_responses(
 
 
 def probe(directory: Path, arguments: LengthProbeArguments) -> None:
-    """Answer every prompt greedily, but only for as long as it shows a length (shard function)."""
-    _run_on_engine(directory, arguments, _probe)
+    """Answer every prompt greedily, but only for as long as it shows a length (shard function).
+
+    This takes a length sample. Its name and that of its arguments are part of stored shard keys.
+    """
+    _run_on_engine(directory, arguments, _sample_lengths)
 
 
-def _probe(directory: Path, arguments: LengthProbeArguments, model: Respondent) -> None:
+def _sample_lengths(directory: Path, arguments: LengthProbeArguments, model: Respondent) -> None:
     responses = {}
     for name, items in arguments.read_part().items():
         prompts = arguments.prompts[name]

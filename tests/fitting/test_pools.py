@@ -11,7 +11,7 @@ from megadistill.config.fit import FitConfig
 from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import read_spec
 from megadistill.fitting import answers, calibration, sizes
-from megadistill.fitting.calibration import PromptGroup, choose_probes, choose_rows
+from megadistill.fitting.calibration import PromptGroup, choose_length_sample, choose_rows
 from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT, make_chunks
 from megadistill.fitting.decisions import with_decisions
 from megadistill.fitting.lengths import choose_sized_rows
@@ -91,9 +91,9 @@ def answer_of(row, tokenizer):
     return tokenizer.decode(row.token_ids[row.prompt_length :])
 
 
-def probed(config, sample, reply):
-    probes = choose_probes(config)
-    return choose_sized_rows(config, probes, sample(probes, reply, answers.probe_shards))
+def sized_rows(config, sample, reply):
+    prompts = choose_length_sample(config)
+    return choose_sized_rows(config, prompts, sample(prompts, reply, answers.length_shards))
 
 
 @pytest.mark.parametrize("reasoning", [THOUGHT, PROSE], ids=["thought", "prose"])
@@ -104,7 +104,7 @@ def test_a_specialist_that_reasons_is_read_up_to_its_final_answer(
         return f"{reasoning}B" if model == "specialist" else "Yes."
 
     assert len(tokenizer.encode(reasoning)) > sizes.ANSWER_TOKENS[False]
-    prompts = probed(config_of(tokens=3000), sample, reply)
+    prompts = sized_rows(config_of(tokens=3000), sample, reply)
     domain, _ = answers.with_answers(prompts, sample(prompts, reply, engines=1)).teachers
     for rows in (domain.rows, domain.spare):
         assert {answer_of(row, tokenizer) for row in rows} == {f"{reasoning}B"}
@@ -112,13 +112,13 @@ def test_a_specialist_that_reasons_is_read_up_to_its_final_answer(
 
 def test_short_answers_on_cpus_are_budgeted_without_pools(config_of, sample):
     config = config_of(tokens=3000, enable_thinking=False)
-    rows = probed(config, sample, lambda model, _: "B" if model == "specialist" else PROSE)
+    rows = sized_rows(config, sample, lambda model, _: "B" if model == "specialist" else PROSE)
     assert rows == choose_rows(config)
     assert not any(teacher.pools for teacher in rows.teachers)
 
 
 def test_thoughts_that_the_limit_truncates_get_a_warning(config_of, sample, caplog):
-    probed(config_of(tokens=500, answer_tokens=64), sample, lambda *_: THOUGHT)
+    sized_rows(config_of(tokens=500, answer_tokens=64), sample, lambda *_: THOUGHT)
     assert sum("64 tokens" in line and "--answer-tokens" in line for line in caplog.messages) == 2
 
 
@@ -158,7 +158,7 @@ def test_gpus_read_thousands_of_answers_of_both_kinds_and_still_have_spare_rows(
     def reply(model, _):
         return f"{THOUGHT}B" if model == "specialist" else "<think>\nHm.\n</think>\n\nYes."
 
-    prompts = probed(config_of(70, gpus=8), sample, reply)
+    prompts = sized_rows(config_of(70, gpus=8), sample, reply)
     complete = answers.with_answers(prompts, sample(prompts, reply, engines=2))
     for teacher in complete.teachers:
         assert 32 * len(teacher.rows) > 1800

@@ -118,7 +118,7 @@ class EmptyThought(int):
     """The length of a thought that has only its markers."""
 
 
-def write_probe(arguments, output, thoughts=(), answer_tokens=2):
+def write_length_sample(arguments, output, thoughts=(), answer_tokens=2):
     """Write a probe's answers. `thoughts` maps a model or a set of prompts to thought lengths."""
     thoughts = dict(thoughts)
     responses = {}
@@ -285,7 +285,7 @@ class Simulation:
             sampled = {name: [answer] * one.count for name, one in arguments.prompts.items()}
             (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(sampled)))
         elif shard.function is measuring.probe:
-            write_probe(arguments, output, self.thoughts, self.answer_tokens)
+            write_length_sample(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function in (measuring.measure, general_kl.measure_kl):
             self._measure(arguments, output)
         elif shard.function is probe_model:

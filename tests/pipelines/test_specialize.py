@@ -29,7 +29,7 @@ from megadistill.pipelines.workspace import Workspace
 from megadistill.planning.hardware import CPU_SHARES, GPUS, Hardware
 from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import measurement
-from tests.pipelines.simulation import LARGE, SMALL, drive, write_probe
+from tests.pipelines.simulation import LARGE, SMALL, drive, write_length_sample
 from tests.pipelines.test_knowledge import rows as fact_rows
 from tests.pipelines.test_mixed_teaching import FACTS, write_answers
 from tests.refine.world import make_world
@@ -130,7 +130,7 @@ class Bench:
         return []
 
     def _answer(self, stage):
-        write = write_answers if "mixed" in stage.name else write_probe
+        write = write_answers if "mixed" in stage.name else write_length_sample
         for shard, output in zip(stage.shards, stage.outputs, strict=True):
             write(shard.arguments, output, self.thoughts)
 

@@ -38,7 +38,7 @@ from megadistill.prepare.magpie import prompt_stages
 
 log = logging.getLogger(__name__)
 
-PROBE_ROWS = 32
+LENGTH_SAMPLE_ROWS = 32
 """The number of the specialist's answers from which the metric and the lengths are chosen."""
 CANDIDATES_PER_PROMPT = 1.6
 """The number of prompts that are sampled for each one that is kept."""
@@ -203,12 +203,14 @@ def _with_sampled_answers(
     limit = max(
         limit, min(thoughts.limit + limit, machine.max_context - domain.prompt_tokens.p95 - 1)
     )
-    prompts = Prompts(file=KnownFile.of(domain.validation.path), count=PROBE_ROWS, max_tokens=limit)
+    prompts = Prompts(
+        file=KnownFile.of(domain.validation.path), count=LENGTH_SAMPLE_ROWS, max_tokens=limit
+    )
     served = machine.served(config.specialist, domain.prompt_tokens.p95 + limit + 1)
     shard = sample_shard(machine, "specialist", served, {"probe": prompts})
     stage = workspace.stage("probe", [shard], concurrency=1)
     lengths = Lengths(prompt=domain.prompt_tokens.mean, response=limit / 2, longest=limit)
-    seconds = machine.shards_s(1, machine.generation_s(PROBE_ROWS, lengths))
+    seconds = machine.shards_s(1, machine.generation_s(LENGTH_SAMPLE_ROWS, lengths))
     stored = workspace.decision("sampled-domain", Domain)  # Other hardware has another limit.
     yield Phase("Looking at the specialist's answers", [] if stored else [stage], seconds, later_s)
     if stored is not None:
