@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints, is_typedd
 from megadistill.config.rows import Tool
 from megadistill.environments.convention import Function
 from megadistill.support.extensions import ExtensionError
-from megadistill.support.media_packages import PROBES
+from megadistill.support.media_packages import NATIVE_MODULES
 
 _JSON_CLASSES = (str, int, float, bool, list, tuple, dict, type(None), Any)
 
@@ -17,7 +17,7 @@ def definition(function: Function) -> Tool:
     """Return the definition that transformers would pass to a chat template."""
     # transformers would spend seconds on importing these. This process plays no episode.
     if "transformers" not in sys.modules:  # Otherwise, it has already found them.
-        for package in ("torch", *PROBES):
+        for package in ("torch", *NATIVE_MODULES):
             sys.modules.setdefault(package, None)  # type: ignore[arg-type]
     os.environ["TRANSFORMERS_NO_ADVISORY_WARNINGS"] = "1"
     from transformers.utils.chat_template_utils import get_json_schema  # noqa: PLC0415

@@ -35,8 +35,8 @@ _FUNCTION = {
     "parameters": {"type": "object", "properties": _PROPERTIES, "required": ["port"]},
 }
 _CALL = ToolCall("tide", {"port": "Oslo", "days": 2})
-_PROBE = Record(
-    id="probe",
+_EXAMPLE = Record(
+    id="example",
     prompt="?",
     tools=({"type": "function", "function": _FUNCTION},),
     answer="",
@@ -56,11 +56,11 @@ def call_parser(tokenizer: PreTrainedTokenizerBase) -> CallParser:
         return partial(_parse_ids, tokenizer, partial(_parse_text, HERMES.parse))
     if CALLS in template_of(tokenizer).ignored:
         raise ValueError("its chat template does not render tool calls")
-    prompt = record_target(_PROBE, tokenizer, chat_options(_PROBE))
+    prompt = record_target(_EXAMPLE, tokenizer, chat_options(_EXAMPLE))
     assert prompt.target is not None
     for parse_text in _candidates(tokenizer):
         parse = partial(_parse_ids, tokenizer, parse_text)
-        if parse(prompt.token_ids, prompt.target.token_ids, _PROBE.tools) == (_CALL,):
+        if parse(prompt.token_ids, prompt.target.token_ids, _EXAMPLE.tools) == (_CALL,):
             return parse
     raise ValueError(
         f"its chat template writes a call as {verbatim(prompt.target.token_ids, tokenizer)!r}, "
@@ -146,7 +146,7 @@ def _only_asks_for_hermes(tokenizer: PreTrainedTokenizerBase) -> bool:
     if CALLS not in template_of(tokenizer).ignored:
         return False
     try:
-        prompt = render(_PROBE.messages, tokenizer, chat_options(_PROBE))
+        prompt = render(_EXAMPLE.messages, tokenizer, chat_options(_EXAMPLE))
     except ValueError:
         return False
     return re.search(r"""<tool_call>(?:\s|\\n)*\{+\s*["'](?:name|arguments)""", prompt) is not None

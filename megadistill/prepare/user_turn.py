@@ -15,7 +15,7 @@ from megadistill.types import ChatOptions
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
-_PROBE = "megadistill"
+_MARKER = "megadistill"
 _OPENINGS = ("What", "the", "1")
 """Messages whose first tokens differ, and may absorb the whitespace in front of them."""
 _TAG = re.compile(r"<[^\s<>]+>|\[[^\s\[\]]+\]")
@@ -75,14 +75,14 @@ class UserTurn:
     def _text_around_message(self) -> tuple[str, str]:
         if not self._tokenizer.chat_template:
             raise ValueError("it has no chat template. Use an instruction-tuned model.")
-        chat = [{"role": "user", "content": _PROBE}]
+        chat = [{"role": "user", "content": _MARKER}]
         text = render(chat, self._tokenizer, self._options, add_generation_prompt=True)
-        if text.count(_PROBE) != 1:
+        if text.count(_MARKER) != 1:
             raise ValueError(
-                f"its chat template shows the text of a user message {text.count(_PROBE)} times, "
+                f"its chat template shows the text of a user message {text.count(_MARKER)} times, "
                 "expected once. Use a model whose template takes plain text messages."
             )
-        head, _, tail = text.partition(_PROBE)
+        head, _, tail = text.partition(_MARKER)
         if not head.strip() or not tail.strip():
             raise ValueError(
                 f"its chat template puts {head!r} before a user message and {tail!r} after it, "

@@ -29,10 +29,10 @@ from megadistill.types import FloatArray, ScoreRequest, TokenScores, TokenSpan
 
 log = logging.getLogger(__name__)
 
-NUM_PROBE_PROMPTS = 2
+NUM_CHECK_PROMPTS = 2
 """The number of prompts per branch that `check_equal_start` scores."""
 
-MAX_PROBE_TOKENS = 32
+MAX_CHECK_TOKENS = 32
 """The number of tokens scored at the end of each such prompt."""
 
 MASS_TOLERANCE = 1e-3
@@ -171,13 +171,13 @@ def check_packing(
     rng = np.random.default_rng(0)
     size = min(_vocabulary_sizes(config).values())
     # The longer sequence is packed first.
-    probe, first, second = (
+    short, first, second = (
         TokenSpan(token_ids_N=rng.integers(0, size, length, dtype=np.int32), num_scored=length - 1)
         for length in (7, 9, 9)
     )
     for name, model in {"student": config.student, **config.trainer_teachers}.items():
         packed_R, *others = (
-            score(name, spans)[-1] for spans in ([first, probe], [second, probe], [probe])
+            score(name, spans)[-1] for spans in ([first, short], [second, short], [short])
         )
         limits = PACKING_LIMITS[(model.precision or config.precision) == "fp32"]
         for other_R, limit in zip(others, limits, strict=True):
@@ -216,11 +216,11 @@ def check_equal_start(
             *precisions,
         )
         return
-    prompts = pools[branch.pool].train[:NUM_PROBE_PROMPTS]
+    prompts = pools[branch.pool].train[:NUM_CHECK_PROMPTS]
     spans = [
         TokenSpan(
             token_ids_N=np.asarray(prompt.token_ids, dtype=np.int32),
-            num_scored=min(MAX_PROBE_TOKENS, len(prompt.token_ids) - 1),
+            num_scored=min(MAX_CHECK_TOKENS, len(prompt.token_ids) - 1),
         )
         for prompt in prompts
     ]

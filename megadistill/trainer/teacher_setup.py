@@ -21,8 +21,8 @@ from megadistill.rundir import RunDir
 from megadistill.trainer.teachers import Teachers
 from megadistill.types import Replica
 
-NUM_PROBE_TEXTS = 32
-PROBE_TOKENS = 8
+NUM_CHECK_TEXTS = 32
+CHECK_TOKENS = 8
 """The number of texts that an endpoint tokenizes, and the vocabulary entries in each."""
 
 
@@ -82,7 +82,7 @@ def check_endpoint(endpoint: TeacherEndpoint, tokenizer: PreTrainedTokenizerBase
         endpoint.max_model_len()  # A wrong model name gets its own message.
     except EngineError as error:  # At startup, the cause is usually a wrong URL.
         raise UnreachableError(str(error)) from None
-    texts = list(_probe_texts(tokenizer))
+    texts = list(_check_texts(tokenizer))
     for text, found in zip(texts, endpoint.tokenize(texts), strict=True):
         if found != (expected := tokenizer.encode(text, add_special_tokens=False)[1:]):
             raise ConfigError(
@@ -92,14 +92,14 @@ def check_endpoint(endpoint: TeacherEndpoint, tokenizer: PreTrainedTokenizerBase
             )
 
 
-def _probe_texts(tokenizer: PreTrainedTokenizerBase) -> Iterator[str]:
+def _check_texts(tokenizer: PreTrainedTokenizerBase) -> Iterator[str]:
     """Yield short texts that cover the end token, the turn markers and the range of the IDs."""
     chat = [{"role": "user", "content": "a"}]
     prompt = tokenizer.apply_chat_template(chat, tokenize=False, add_generation_prompt=True)
     markers = [token for token in tokenizer.get_added_vocab() if token in str(prompt)]
     yield " ".join(["a", str(tokenizer.eos_token), *markers])
-    ids = np.linspace(0, tokenizer.vocab_size - 1, NUM_PROBE_TEXTS * PROBE_TOKENS).astype(int)
-    for row in ids.reshape(NUM_PROBE_TEXTS, -1):
+    ids = np.linspace(0, tokenizer.vocab_size - 1, NUM_CHECK_TEXTS * CHECK_TOKENS).astype(int)
+    for row in ids.reshape(NUM_CHECK_TEXTS, -1):
         yield f"a a {tokenizer.decode(row.tolist(), skip_special_tokens=True)}"
 
 

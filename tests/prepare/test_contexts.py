@@ -9,7 +9,7 @@ import pytest
 from megadistill.config.data import DataConfig
 from megadistill.data.examples import Settings, read_examples
 from megadistill.data.records import Record, last_question
-from megadistill.data.tokens.template import SYSTEM, TOOLS, probe_tool, template_of
+from megadistill.data.tokens.template import SYSTEM, TOOLS, sample_tool, template_of
 from megadistill.evaluate.abilities.languages import language_of
 from megadistill.prepare.contexts import Contexts
 from megadistill.prepare.contexts.styles import styled_like
@@ -19,7 +19,7 @@ DOMAIN = [Record(id=f"d{n}", prompt=f"where is card {n}", answer=f"label_{n}") f
 GENERAL = [Record(id=f"g{n}", prompt=f"Describe planet {n}.") for n in range(50)]
 CALL = {"type": "function", "function": {"name": "track", "arguments": {"x": "card"}}}
 CALLING = [
-    replace(one, answer="", answer_fields={"tool_calls": [CALL]}, tools=(probe_tool("track"),))
+    replace(one, answer="", answer_fields={"tool_calls": [CALL]}, tools=(sample_tool("track"),))
     for one in DOMAIN
 ]
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from megadistill.config.rows import Message
 from megadistill.data.tokens.controls import NONCE, Controls, UnreadableTextError, any_of
-from megadistill.data.tokens.template import ChatTemplate, Turns, probe_tool, template_of
+from megadistill.data.tokens.template import ChatTemplate, Turns, sample_tool, template_of
 from megadistill.types import ChatOptions
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ _TURN = f"turn{NONCE}"
 """The text of the stand-in turn, or the argument of each of its calls."""
 _REPLY = f"reply{NONCE}"
 _QUESTION = {"role": "user", "content": "?"}
-_PROBES: dict[str, tuple[Message, ChatOptions]] = {
+_REPLIES: dict[str, tuple[Message, ChatOptions]] = {
     "user": ({"role": "user", "content": _REPLY}, ChatOptions()),
     "tool": (
         {"role": "tool", "name": "f", "content": _REPLY},
-        ChatOptions(tools=(probe_tool("f"),)),
+        ChatOptions(tools=(sample_tool("f"),)),
     ),
 }
 _REPLY_NAMES = {"user": "a user's reply", "tool": "a tool's result"}
@@ -63,7 +63,7 @@ class Joints:
         stops = {*stop_ids, *(self._ids[text] for text in known)}
         self._ends: dict[str, _End] = {}
         self._problems: dict[str, str] = {}
-        for role in _PROBES:
+        for role in _REPLIES:
             try:
                 self._ends[role] = self._find_end(role, stops)
             except ValueError as error:
@@ -107,7 +107,7 @@ class Joints:
     def _find_end(
         self, role: str, stop_ids: Collection[int], options: ChatOptions | None = None
     ) -> _End:
-        reply, default_options = _PROBES[role]
+        reply, default_options = _REPLIES[role]
         options = options or default_options
         exchange = self._exchange([reply], options)
         tail = self._tail(exchange, options)
@@ -129,7 +129,7 @@ class Joints:
 
     def _call_suffix_length(self, gap: str, options: ChatOptions) -> int:
         """Count the leading characters of `gap` that follow every call, not only the last one."""
-        result, _ = _PROBES["tool"]
+        result, _ = _REPLIES["tool"]
         parts = self._render(self._exchange([result, result], options), options).split(_TURN)
         between_calls = "".join(parts[1:-1])
         return len(os.path.commonprefix([gap, between_calls]))  # noqa: RUF071 - not paths

@@ -28,7 +28,7 @@ RESULTS = "tool results"
 
 Turns = list[dict[str, Any]]
 
-_PROBE = "megadistill"
+_MARKER = "megadistill"
 """A word whose place in a rendered chat shows how the template treats the field that holds it."""
 _USER = {"role": "user", "content": "?"}
 _ANSWER = {"role": "assistant", "content": "!"}
@@ -77,8 +77,8 @@ class ChatTemplate:
         ]
         self._two_answers = self._try_plain([_USER, _ANSWER, _USER, _ANSWER])
         self.controls = Controls(tokenizer, self._two_answers)
-        self._answered = self._try_plain([_USER, {"role": "assistant", "content": _PROBE}])
-        self.omits_answers = bool(self._answered) and _PROBE not in self._answered
+        self._answered = self._try_plain([_USER, {"role": "assistant", "content": _MARKER}])
+        self.omits_answers = bool(self._answered) and _MARKER not in self._answered
 
     def render(self, turns: Turns, **arguments: Any) -> str:
         """Render the results of `turns` and `arguments`. Raises `UnreadableTextError`."""
@@ -120,8 +120,8 @@ class ChatTemplate:
         A turn ends with the EOS token if every turn has one, and otherwise with its first control
         token. The first part is empty if no control token follows an answer.
         """
-        tail = self._answered.partition(_PROBE)[2]
-        before, eos, rest = tail.partition(self.tokenizer.eos_token or _PROBE)
+        tail = self._answered.partition(_MARKER)[2]
+        before, eos, rest = tail.partition(self.tokenizer.eos_token or _MARKER)
         if eos and self._two_answers.count(before + eos) > 1:
             return before + eos, rest
         match = self.controls.pattern.search(tail)
@@ -158,28 +158,28 @@ class ChatTemplate:
     def ignored(self) -> frozenset[str]:
         """The parts of a conversation that this template leaves out or cannot render."""
         adapt = self._adapt_calls or list
-        reasoned = self._with_reasoning_keys({**_ANSWER, "reasoning_content": _PROBE})
-        thought = {"role": "assistant", "content": f"<think>\n{_PROBE}\n</think>\n\n!"}
-        result = {"role": "tool", "name": "f", "content": _PROBE}
-        tools = [probe_tool("f")]
-        probes = {
-            SYSTEM: self._try([{"role": "system", "content": _PROBE}, _USER, _ANSWER]),
+        reasoned = self._with_reasoning_keys({**_ANSWER, "reasoning_content": _MARKER})
+        thought = {"role": "assistant", "content": f"<think>\n{_MARKER}\n</think>\n\n!"}
+        result = {"role": "tool", "name": "f", "content": _MARKER}
+        tools = [sample_tool("f")]
+        rendered = {
+            SYSTEM: self._try([{"role": "system", "content": _MARKER}, _USER, _ANSWER]),
             REASONING: self._try([_USER, reasoned]),
             INLINE_THOUGHT: self._try([_USER, thought]),
-            TOOLS: self._try([_USER], tools=[probe_tool(_PROBE)]),
-            CALLS: "" if self._adapt_calls is None else _PROBE,
-            CALL_TEXT: self._try(adapt([_USER, _call("f", text=_PROBE)]), tools=tools),
+            TOOLS: self._try([_USER], tools=[sample_tool(_MARKER)]),
+            CALLS: "" if self._adapt_calls is None else _MARKER,
+            CALL_TEXT: self._try(adapt([_USER, _call("f", text=_MARKER)]), tools=tools),
             RESULTS: self._try(adapt([_USER, _call("f"), result]), tools=tools),
         }
-        return frozenset(part for part, text in probes.items() if _PROBE not in text)
+        return frozenset(part for part, text in rendered.items() if _MARKER not in text)
 
     @cached_property
     def _adapt_calls(self) -> Callable[[Turns], Turns] | None:
         """The conversion after which the template renders tool calls, or None if none does."""
-        chat = [_USER, _call(_PROBE), {"role": "tool", "name": "f", "content": "."}]
+        chat = [_USER, _call(_MARKER), {"role": "tool", "name": "f", "content": "."}]
         for adapt in (list, _with_json_arguments, _with_short_ids):
             for turns in (chat, chat[:2]):
-                if _PROBE in self._try(adapt(turns), tools=[probe_tool("f")]):
+                if _MARKER in self._try(adapt(turns), tools=[sample_tool("f")]):
                     return adapt
         return None
 
@@ -194,11 +194,11 @@ class ChatTemplate:
         return turn | dict.fromkeys(self._reasoning_keys, turn["reasoning_content"])
 
     def _try_plain(self, turns: Turns) -> str:
-        """Render a probe with a system prompt if possible. A default one may mention any token."""
+        """Render a chat with a system prompt if possible. A default one may mention any token."""
         return self._try([{"role": "system", "content": "."}, *turns]) or self._try(turns)
 
     def _try(self, turns: Turns, **arguments: Any) -> str:
-        """Render a probe. The result is empty if there is no template, or it rejects the probe."""
+        """Render a chat. The result is empty if there is no template, or it rejects the chat."""
         try:
             return self.render(turns, **arguments)
         except ValueError:
@@ -226,7 +226,7 @@ def parts_in(
             yield INLINE_THOUGHT
 
 
-def probe_tool(name: str) -> dict[str, Any]:
+def sample_tool(name: str) -> dict[str, Any]:
     """Define a tool with one string parameter, `x`, to see how a template renders it."""
     properties = {"x": {"type": "string", "description": "."}}
     parameters = {"type": "object", "properties": properties, "required": ["x"]}

@@ -22,7 +22,7 @@ from types import ModuleType
 
 log = logging.getLogger("megadistill.support.media_packages")
 
-PROBES = {
+NATIVE_MODULES = {
     "torchvision": "torchvision",
     "torchaudio": "torchaudio",
     "torchcodec": "torchcodec.decoders",
@@ -45,7 +45,7 @@ def guard_against_broken_packages() -> None:
 
 def hide_broken_packages() -> None:
     """Make each package that is installed but fails to import look as if it were not installed."""
-    for package, module in PROBES.items():
+    for package, module in NATIVE_MODULES.items():
         if package in sys.modules or importlib.util.find_spec(package) is None:
             continue
         importlib.import_module("torch")  # If torch itself is broken, report that.
