@@ -67,7 +67,7 @@ def machine_problems(config: RunConfig) -> list[str]:
     specs, problems = _open_models(config)
     return [
         *problems,
-        *_fit_problems(specs, config),
+        *_architecture_problems(specs, config),
         *data_problems(config),
         *_disk_problems(specs, config),
         *_export_problems(config),
@@ -77,7 +77,7 @@ def machine_problems(config: RunConfig) -> list[str]:
 def model_problems(config: RunConfig) -> list[str]:
     """Check the models and how they fit the settings. The trainer repeats this when it starts."""
     specs, problems = _open_models(config)
-    return [*problems, *_fit_problems(specs, config)]
+    return [*problems, *_architecture_problems(specs, config)]
 
 
 def memory_warnings(config: RunConfig, gpu_bytes: float) -> list[str]:
@@ -211,7 +211,7 @@ def check_teacher_ids(teacher: TeacherConfig, theirs: Vocabulary, student: Vocab
         )
 
 
-def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+def _architecture_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
     """Check the run's settings against the models' architectures."""
     problems: list[str] = []
     for key, spec in specs.items():

@@ -95,15 +95,15 @@ def plan_engines(config: DiagnosisConfig, context: int) -> EnginePlan:
         hardware = (requested_gpu if config.slurm else local_gpu)(cluster).hardware
         needed = 2 * parameters / (WEIGHTS_SHARE * hardware.memory)
         engine = config.engine or _gpu_engine(models, needed, cluster.gpus_per_node)
-        fits_both = config.slurm or 2 * engine.tp <= cluster.gpus_per_node
+        has_room_for_both = config.slurm or 2 * engine.tp <= cluster.gpus_per_node
         flops = hardware.flops * hardware.pass_share * engine.tp
     else:
         cache_gib = math.ceil(max(_cpu_cache_bytes(model, context) for model in models) / GIB)
         engine_bytes = 4 * parameters + cache_gib * GIB + PROCESS_BYTES
         cores = len(os.sched_getaffinity(0))
         has_memory = 2 * engine_bytes <= 0.8 * psutil.virtual_memory().total
-        fits_both = config.slurm or (cores > 1 and has_memory)
-        threads = cores // 2 if fits_both else cores
+        has_room_for_both = config.slurm or (cores > 1 and has_memory)
+        threads = cores // 2 if has_room_for_both else cores
         engine = config.engine or EngineConfig(
             max_num_seqs=CPU_SEQUENCES,
             kv_cache_gib=cache_gib,
@@ -112,7 +112,7 @@ def plan_engines(config: DiagnosisConfig, context: int) -> EnginePlan:
         flops = CORE_FLOPS * engine.threads
     return EnginePlan(
         engine=engine,
-        concurrency=2 if fits_both else 1,
+        concurrency=2 if has_room_for_both else 1,
         start_s=START_S[config.on_gpu],
         token_s=2 * parameters / flops,
     )

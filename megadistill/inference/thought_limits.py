@@ -64,12 +64,14 @@ def with_thinking_context(
     context = min(
         context, read_model_config(settings.model).get("max_position_embeddings", context)
     )
-    while context > settings.max_model_len and not (settings.gpu or _fits_cpu(settings, context)):
+    while context > settings.max_model_len and not (
+        settings.gpu or _cpu_has_memory(settings, context)
+    ):
         context = context * 7 // 8
     return replace(settings, max_model_len=max(context, settings.max_model_len))
 
 
-def _fits_cpu(settings: EngineSettings, context: int) -> bool:
+def _cpu_has_memory(settings: EngineSettings, context: int) -> bool:
     # The context is rounded up to whole blocks, and vLLM leaves one block empty.
     needed = kv_cache_bytes(settings.model, context + 2 * CPU_BLOCK, BYTES["float32"])
     return needed <= settings.limits.kv_cache_gib << 30

@@ -234,8 +234,8 @@ class Machine:
         processes = min(cluster.gpus_per_node, MAX_MODELS)
         if cluster.separate_jobs and limit and limit.key == "memory_per_gpu_gib":
             processes = cluster.gpus_per_node  # Each job gets only its own GPU's share.
-        fits_host = processes * pair_bytes <= 0.8 * (self.host_memory or math.inf)
-        return fits_host and pair_bytes + SCORING_BYTES <= 0.8 * self.hardware.memory
+        has_host_memory = processes * pair_bytes <= 0.8 * (self.host_memory or math.inf)
+        return has_host_memory and pair_bytes + SCORING_BYTES <= 0.8 * self.hardware.memory
 
     @property
     def _token_bytes(self) -> int:

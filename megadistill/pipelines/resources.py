@@ -101,11 +101,12 @@ def training_needs(machine: Machine, plan: recover_plan.TrainingPlan) -> Needs:
     at_once = trials if is_parallel else min(trials, plan.trials_at_once)
     # Trials keep their checkpoints until all have ended, and each has only one.
     trial = (
-        _checkpoint_bytes(machine, plan.trial_fit) + (WEIGHT_COPIES if at_once > 1 else 1) * model
+        _checkpoint_bytes(machine, plan.trial_layout)
+        + (WEIGHT_COPIES if at_once > 1 else 1) * model
     )
-    during_trials = max(0, trials - 1) * trial + _run_bytes(machine, plan.trial_fit)
+    during_trials = max(0, trials - 1) * trial + _run_bytes(machine, plan.trial_layout)
     exports = trials + 2  # CaMOPD's intermediate exports, or else the first round's.
-    during_rounds = exports * model + _run_bytes(machine, plan.fit)
+    during_rounds = exports * model + _run_bytes(machine, plan.layout)
     return Needs(disk=len(plan.shares) * model + max(during_trials, during_rounds))
 
 

@@ -87,7 +87,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
             prompts = plan.prompts
         else:
             training = recover_plan.make_plan(config, context, diagnosis_s)
-            layout = training.fit
+            layout = training.layout
             needs = training_needs(machine, training)
             seconds = training.seconds
             sizes = training.sizes

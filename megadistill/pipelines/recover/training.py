@@ -154,11 +154,11 @@ class TrainingRecovery(Recovery[TrainingRanking]):
             name = f"trial-{rate:.1e}"
             tree = self._tree(name, start, prompts, plan.batch, plan.trial_steps, rate)
             comment = "A short trial of one learning rate."
-            runs.append(training_stage(self.workspace, tree, plan.trial_fit, comment))
+            runs.append(training_stage(self.workspace, tree, plan.trial_layout, comment))
         yield self.timeline.phase(TRIALS, runs, side_by_side=plan.trials_at_once)
         models = {}
         for run in runs:
-            self._note_pace(run, plan.trial_fit)
+            self._note_pace(run, plan.trial_layout)
             drop_checkpoints(run)
             label = f"Trial at {run.config.optimizer.lr:.1e}"
             models[run.name] = Model(label, "trial", str(run.run.export))
@@ -180,9 +180,9 @@ class TrainingRecovery(Recovery[TrainingRanking]):
         name = f"round-{number}"
         shape = self.workspace.decided(name, TrainingRound, lambda: self._round(number, student))
         steps = shape.steps
-        batch, layout = plan.batch, plan.fit
+        batch, layout = plan.batch, plan.layout
         if shape.repairs:
-            batch, layout, rate = batch.for_repair(), plan.repair_fit, REPAIR_RATE * rate
+            batch, layout, rate = batch.for_repair(), plan.repair_layout, REPAIR_RATE * rate
         tree = self._tree(name, student, prompts, batch, steps, rate)
         tree["seed"] += number  # Each round draws its prompts in another order.
         if self.config.method == "camopd":
@@ -236,7 +236,9 @@ class TrainingRecovery(Recovery[TrainingRanking]):
         if (available_s := self.timeline.available_s(training)) is not None:
             slowdown = self.timeline.slowdown
             stepping_s = available_s - slowdown * self.context.machine.run_start_s
-            step_s = (self._pace or slowdown) * (plan.repair_fit if repairs else plan.fit).step_s
+            step_s = (self._pace or slowdown) * (
+                plan.repair_layout if repairs else plan.layout
+            ).step_s
             steps = min(stepping_s / step_s, MAX_STRETCH * steps)
         return TrainingRound(whole_steps(self.config, steps), repairs)
 

@@ -67,8 +67,21 @@ class TrainingPlan(TimedPlan):
     """The steps of each round of training. Every round is validated before the next."""
     fit: TrainingLayout
     repair_fit: TrainingLayout
+    """The three layouts have their stored names. Read them through the properties below."""
     rate_scale: float = 1.0
     """The factor on the chosen rate, if `rates` were planned before LoRA was turned on or off."""
+
+    @property
+    def layout(self) -> TrainingLayout:
+        return self.fit
+
+    @property
+    def trial_layout(self) -> TrainingLayout:
+        return self.trial_fit
+
+    @property
+    def repair_layout(self) -> TrainingLayout:
+        return self.repair_fit
 
 
 def make_plan(config: RecoverConfig, context: Context, spent_s: float) -> TrainingPlan:
@@ -155,7 +168,7 @@ def whole_steps(config: RecoverConfig, steps: float) -> int:
 
 
 def _adapter_scale(plan: TrainingPlan) -> float:
-    return ADAPTER_RATE_FACTOR if plan.fit.has_adapters else 1
+    return ADAPTER_RATE_FACTOR if plan.layout.has_adapters else 1
 
 
 def _rates(
@@ -199,15 +212,17 @@ def _steps(config: RecoverConfig, context: Context, plan: TrainingPlan) -> list[
         is_parallel = config.slurm and config.cluster.separate_jobs
         turns = 1 if is_parallel else math.ceil(len(plan.rates) / plan.trials_at_once)
         steps += [
-            TRIALS.taking(turns * (machine.run_start_s + plan.trial_steps * plan.trial_fit.step_s)),
+            TRIALS.taking(
+                turns * (machine.run_start_s + plan.trial_steps * plan.trial_layout.step_s)
+            ),
             VALIDATE_TRIALS.taking(comparison.measure_s(len(plan.rates), "validation")),
         ]
     exports = 3 if config.method == "camopd" else 1
     for number, length in enumerate(plan.round_steps, 1):
-        least_s = machine.run_start_s + (config.steps or MIN_STEPS) * plan.fit.step_s
+        least_s = machine.run_start_s + (config.steps or MIN_STEPS) * plan.layout.step_s
         training, validation = steps_of_round(number, len(plan.round_steps))
         steps += [
-            training.taking(machine.run_start_s + length * plan.fit.step_s, least_s=least_s),
+            training.taking(machine.run_start_s + length * plan.layout.step_s, least_s=least_s),
             validation.taking(comparison.measure_s(exports, "validation")),
         ]
     if config.method != "camopd":  # Blends may not be needed, but the budget must allow for them.

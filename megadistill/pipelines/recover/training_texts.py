@@ -41,7 +41,7 @@ def method_choices(
             value=f"Up to {batch.response_tokens} tokens",
             reason="It was set with `max_tokens`." if config.max_tokens else length_reason,
         ),
-        layout_choice(plan.fit),
+        layout_choice(plan.layout),
     ]
 
 
