@@ -30,7 +30,7 @@ from megadistill.convert.layouts import (
 )
 from megadistill.convert.mixtures import renumbered
 from megadistill.convert.model_spec import DeltaNetSpec, ModelSpec
-from megadistill.convert.shapes import LAYER_SCALAR, compare_names, describe_mismatch, projections
+from megadistill.convert.shapes import LAYER_SCALAR, projections
 
 Read = Callable[[str], torch.Tensor]
 """A function that returns a Hugging Face tensor by name."""
@@ -262,22 +262,6 @@ def entries(spec: ModelSpec) -> Iterator[Entry]:
         for entry in layer_entries(spec.of_layer(layer)):
             yield entry.at(layer)
     yield from outer_entries(spec)[1:]
-
-
-def hf_names(spec: ModelSpec) -> tuple[str, ...]:
-    """Return the names of all tensors of the Hugging Face model."""
-    return tuple(name for entry in entries(spec) for name in entry.hf)
-
-
-def check_names(spec: ModelSpec, names: Sequence[str]) -> None:
-    """Raise `ValueError` unless `names` are exactly the model's tensors.
-
-    A tied model may also store its LM head. The buffers in older checkpoints are allowed too:
-    attention masks and the rotary embedding's frequencies, cosines and sines.
-    """
-    missing, unexpected = compare_names(spec, names)
-    if missing or unexpected:
-        raise ValueError(describe_mismatch(spec, missing, unexpected))
 
 
 def load_shard(  # noqa: PLR0913 - six values define a rank's position

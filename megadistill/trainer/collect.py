@@ -218,10 +218,6 @@ class OnPolicyCollector:
         """
         return self._score_shared(self._rollouts_aside(step, count))
 
-    def sample_aside(self, step: int, count: int) -> list[Scored]:
-        """Return the responses of `shard_aside` as a list."""
-        return list(self.shard_aside(step, count).values())
-
     def compare(self, step: int, count: int) -> dict[str, Sequence[Sample]]:
         """Return, by branch, the samples that the algorithm selects from `shard_aside`."""
         shard = self.shard_aside(step, count)

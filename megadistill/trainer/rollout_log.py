@@ -140,13 +140,6 @@ def open_rollout_log(run: RunDir, replica: Replica) -> RolloutLog | None:
     return RolloutLog(run, replica.index, replica.count) if replica.is_leader else None
 
 
-def store_rollouts(file: Path, batch: Batch) -> None:
-    """Write a whole batch's rollouts and scores to `file` atomically, if it has any."""
-    if batch.scored:
-        remove_incomplete(file.parent, file.name)
-        _write_step(file, _batches(_entries(batch)))
-
-
 def _entries(batch: Batch) -> list[_Entry]:
     """Return the entries of the batch's local rollouts, in the order of the global batch."""
     selected = set(batch.selection.selected)

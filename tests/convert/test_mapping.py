@@ -8,13 +8,12 @@ import torch
 from megadistill.convert.families import ModelSpec, parse_spec, read_spec
 from megadistill.convert.layouts import GateUp, QueryKeyValue, VocabularySharded
 from megadistill.convert.mapping import (
-    check_names,
     entries,
     find_entry,
-    hf_names,
     load_shard,
     outer_entries,
 )
+from megadistill.convert.shapes import compare_names, describe_mismatch
 from tests.convert.conftest import assert_same, read_all, reads
 from tests.convert.test_families import config
 
@@ -146,18 +145,23 @@ def test_vocabulary_padding_is_zero_and_dropped() -> None:
     assert torch.equal(kept, full)
 
 
+def hf_names(spec):
+    return [name for entry in entries(spec) for name in entry.hf]
+
+
 def test_mapped_tensor_names_match_transformers(model_dir: Path) -> None:
     spec = read_spec(model_dir)
     assert set(hf_names(spec)) == set(read_all(model_dir))
-    check_names(spec, hf_names(spec))
-    check_names(spec, [*hf_names(spec), "model.layers.0.self_attn.rotary_emb.inv_freq"])
+    assert compare_names(spec, hf_names(spec)) == ([], [])
+    buffer = "model.layers.0.self_attn.rotary_emb.inv_freq"
+    assert compare_names(spec, [*hf_names(spec), buffer]) == ([], [])
 
 
 def test_missing_and_unexpected_tensors_are_reported(models: dict[str, Path]) -> None:
     spec = read_spec(models["llama-untied"])
     names = [name for name in hf_names(spec) if name != "lm_head.weight"]
-    with pytest.raises(ValueError, match=r"1 missing \['lm_head.weight'\], 1 unexpected \['x'\]"):
-        check_names(spec, [*names, "x"])
+    message = describe_mismatch(spec, *compare_names(spec, [*names, "x"]))
+    assert "1 missing ['lm_head.weight'], 1 unexpected ['x']" in message
 
 
 def test_a_tensor_with_the_wrong_shape_is_rejected(models: dict[str, Path]) -> None:

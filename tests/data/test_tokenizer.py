@@ -11,7 +11,6 @@ from transformers import PreTrainedTokenizerFast
 from megadistill.data.tokens.tokenizer import (
     UnreadableTextError,
     answer_end,
-    answer_opening,
     chat_ids,
     load_tokenizer,
     text_ids,
@@ -147,6 +146,7 @@ def test_an_unclosed_thinking_block_opened_by_the_template_gives_an_empty_answer
 ) -> None:
     tokenizer = make_tokenizer(["<think> ? a b"])
     tokenizer.chat_template = f"{CHAT_TEMPLATE}{opening}"
-    assert answer_opening(tokenizer).endswith(opening.strip() or "<|assistant|>")
-    assert without_thinking(open_thought(answer_opening(tokenizer), "a b")) == answer
-    assert without_thinking(open_thought(answer_opening(tokenizer), "b </think> a b")) == "a b"
+    prompt = tokenizer.decode(chat_ids([{"role": "user", "content": "?"}], tokenizer))
+    assert prompt.endswith(opening.strip() or "<|assistant|>")
+    assert without_thinking(open_thought(prompt, "a b")) == answer
+    assert without_thinking(open_thought(prompt, "b </think> a b")) == "a b"

@@ -14,13 +14,12 @@ from megadistill.megatron.engine import Engine
 from megadistill.rundir import RunDir
 from megadistill.trainer import gradients
 from megadistill.trainer.collect import Batch
-from megadistill.trainer.rollout_log import store_rollouts
 from megadistill.trainer.state import RunState, save
 from megadistill.types import Sample, TokenSpan
 from megadistill.verify.small_run import make_models, write_run
 from tests.e2e.local_slurm import shared_cluster, used_here, wait_until
 from tests.megatron.ranks import nll, scored_by
-from tests.report.runs import write_rows
+from tests.report.runs import store_rollouts, write_rows
 from tests.test_cli import run_cli
 from tests.tiny import camopd_of
 
@@ -44,7 +43,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
     for step, branch in ((1, "general"), (2, "domain")):
         scored = scored_by(engine, branch, branch, spans)
         batch = Batch(branch=branch, selection=algorithm.select(scored), scored=scored)
-        store_rollouts(run.rollout_file(step), batch)
+        store_rollouts(run, step, batch)
     engine.step([Sample(span=spans[0], weights_R=np.ones(8, np.float32))], nll, learning_rate=1e-2)
     save(run, engine, RunState(step=3), keep=2)
     engine.close()

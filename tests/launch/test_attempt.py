@@ -15,8 +15,8 @@ from megadistill.launch.runtime.heartbeats import (
     AttemptOutcome,
     Heartbeat,
     Heartbeats,
-    await_launch,
     create_run,
+    join_launch,
     launch_file,
     sole_owner,
 )
@@ -171,9 +171,9 @@ PLAN = layout(make_config(parallel={"dp": 2}), 2, 0)
 def test_other_nodes_wait_for_the_current_launch_and_ignore_stale_ones(run: RunDir) -> None:
     old = begin_launch(run, context(0, "before"), PLAN)
     with pytest.raises(RuntimeError, match=r"node 1 \(beta\): .*0 s .*node 0 \(alph"):
-        await_launch(run, context(1), timeout_s=0.2)
+        join_launch(run, context(1), 0.2, is_done=lambda: False)
     launch = begin_launch(run, context(0), PLAN)
-    assert await_launch(run, context(1), timeout_s=0.2) == launch
+    assert join_launch(run, context(1), 0.2, is_done=lambda: False) == launch
     assert (old.attempt, launch.attempt, launch.hosts) == (0, 1, ("alpha", "beta"))
     assert launch.roles == ("trainer 0 on CPU", "trainer 1 on CPU, engine 0 on CPU")
     noted = [json.loads(line) for line in (run.path / "state/attempts.jsonl").open()]

@@ -9,7 +9,7 @@ from megadistill.algorithms import Mopd
 from megadistill.rundir import RunDir
 from megadistill.support.atomic import write_atomic
 from megadistill.trainer.collect import Batch
-from megadistill.trainer.rollout_log import store_rollouts
+from megadistill.trainer.rollout_log import RolloutLog
 from tests.tiny import Tree, decisions, make_config, make_scored, make_tokenizer
 
 Row = dict[str, Any]
@@ -78,7 +78,14 @@ def write_rollouts(run: RunDir, step: int, lengths: tuple[int, ...] = (3, 2)) ->
         for n, length in enumerate(lengths)
     ]
     batch = Batch(branch="general", selection=algorithm.select(scored), scored=scored)
-    store_rollouts(run.rollout_file(step), batch)
+    store_rollouts(run, step, batch)
+
+
+def store_rollouts(run: RunDir, step: int, batch: Batch) -> None:
+    """Write a step's rollouts as a trainer with one replica does."""
+    log = RolloutLog(run)
+    log.write(step, batch)
+    log.flush()
 
 
 def write_tokenizer(directory: Path, words: str) -> None:

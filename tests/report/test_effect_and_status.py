@@ -25,10 +25,9 @@ from megadistill.report.status import show, watch
 from megadistill.report.writing import write_report
 from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Batch
-from megadistill.trainer.rollout_log import store_rollouts
 from megadistill.types import Scored
 from tests.launch.test_submit import make_command
-from tests.report.runs import ROWS, Row, make_run, step_row, write_end, write_rows
+from tests.report.runs import ROWS, Row, make_run, step_row, store_rollouts, write_end, write_rows
 from tests.tiny import camopd_tree, decisions, make_scored
 
 
@@ -95,7 +94,7 @@ def make_batch() -> tuple[Batch, list[Scored]]:
 
 def test_rollouts_round_trip_through_parquet(run: RunDir) -> None:
     batch, scored = make_batch()
-    store_rollouts(run.rollout_file(1), batch)
+    store_rollouts(run, 1, batch)
     rows = pq.read_table(run.rollout_file(1)).to_pylist()
     assert [row["prompt_id"] for row in rows] == ["one", "two"]
     for row, item in zip(rows, scored, strict=True):
@@ -117,7 +116,7 @@ def test_rollouts_round_trip_through_parquet(run: RunDir) -> None:
 
 def test_rollout_files_load_as_a_dataset(run: RunDir, tmp_path: Path) -> None:
     for step in (1, 2):
-        store_rollouts(run.rollout_file(step), make_batch()[0])
+        store_rollouts(run, step, make_batch()[0])
     files = str(run.path / "rollouts" / "*.parquet")
     data = load_dataset("parquet", data_files=files, split="train", cache_dir=str(tmp_path / "c"))
     assert len(data) == 4
@@ -127,7 +126,7 @@ def test_rollout_files_load_as_a_dataset(run: RunDir, tmp_path: Path) -> None:
 def test_a_step_can_be_replayed_from_its_rollouts(run: RunDir) -> None:
     """Log-probs and scores in the file give the same selection again."""
     batch, _ = make_batch()
-    store_rollouts(run.rollout_file(1), batch)
+    store_rollouts(run, 1, batch)
     scored = [
         make_scored(row["student_logprobs"], row["teacher_logprobs"], branch=row["branch"])
         for row in pq.read_table(run.rollout_file(1)).to_pylist()
@@ -139,12 +138,12 @@ def test_a_step_can_be_replayed_from_its_rollouts(run: RunDir) -> None:
 
 def test_a_batch_without_rollouts_writes_no_file(run: RunDir) -> None:
     batch = Batch(branch="sft", selection=make_batch()[0].selection)
-    store_rollouts(run.rollout_file(1), batch)
+    store_rollouts(run, 1, batch)
     assert list((run.path / "rollouts").iterdir()) == []
 
 
 def test_no_partial_file_is_left(run: RunDir) -> None:
-    store_rollouts(run.rollout_file(1), make_batch()[0])
+    store_rollouts(run, 1, make_batch()[0])
     assert list((run.path / "rollouts").iterdir()) == [run.rollout_file(1)]
 
 

@@ -134,12 +134,6 @@ def chat_ids(
     return generation_ids(messages, tokenizer, options)
 
 
-def answer_opening(tokenizer: PreTrainedTokenizerBase, enable_thinking: bool | None = None) -> str:
-    """Return the last few tokens of the generation prompt, which may open a thinking block."""
-    prompt = chat_ids([{"role": "user", "content": "?"}], tokenizer, enable_thinking)
-    return str(tokenizer.decode(prompt[-8:]))
-
-
 def answer_end(tokenizer: PreTrainedTokenizerBase) -> tuple[int, ...]:
     """Return the tokens that end an assistant turn, usually a single control token.
 
