@@ -16,10 +16,10 @@ import torch
 from megadistill import resolve as resolving
 from megadistill.convert.hf_files import writing_model
 from megadistill.evaluate import external
+from megadistill.inference.blocks import KEY, Blocks
 from megadistill.launch.workflow.commands import command_shard
 from megadistill.launch.workflow.shards import run_shard
 from megadistill.launch.workflow.stages import BEGUN, ShardedStage, StageRecord
-from megadistill.refine.blocks import KEY, Blocks
 from megadistill.rundir import RunDir
 from megadistill.study import figures
 from tests.convert.test_merging import make_tensors, write

@@ -152,6 +152,7 @@ MODULES = {
     "publish.checksum": "weight_sync.checksum",
     "publish.files": "weight_sync.files",
     "publish.mapped": "weight_sync.mapped",
+    "refine.blocks": "inference.blocks",
     "refine.endpoints": "inference.chat",
     "refine.prompts": "data.tokens.tokenizer",
     "refine.serving": "inference.serving",

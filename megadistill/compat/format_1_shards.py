@@ -48,7 +48,7 @@ class _OldShard:
         return _OldShard(path, json.loads((path / "shard.json").read_text())["arguments"])
 
     def rows(self) -> list[Row]:
-        from megadistill.refine.blocks import read_blocks
+        from megadistill.inference.blocks import read_blocks
 
         return read_blocks([self.output])
 
@@ -218,7 +218,7 @@ def _rewrite_rows(new: Any, shards: list[_OldShard]) -> Rows:
 
 
 def _filter_rows(new: Any, shards: list[_OldShard]) -> Rows:
-    from megadistill.refine.blocks import read_blocks
+    from megadistill.inference.blocks import read_blocks
 
     rows: dict[tuple[str, str | None], Row] = {}
     for shard in shards:
@@ -249,8 +249,8 @@ def _fusion_rows(new: Any, shards: list[_OldShard]) -> Rows:
 
 
 def _diagnose_files(new: Any, shard: _OldShard) -> list[Path]:
+    from megadistill.inference.blocks import read_rows_of
     from megadistill.refine.assembly import assemble
-    from megadistill.refine.blocks import read_rows_of
 
     old = shard.arguments
     summary_file = shard.root / "summary.json"
@@ -312,7 +312,7 @@ def _generate_rows(new: Any, shards: list[_OldShard]) -> Rows:
 def _score_rows(new: Any, shards: list[_OldShard]) -> Rows:
     from megadistill.evaluate import scoring
     from megadistill.evaluate.benchmarks import get_benchmark
-    from megadistill.refine.blocks import read_blocks
+    from megadistill.inference.blocks import read_blocks
 
     benchmark = get_benchmark(new.kind)
     judged = benchmark.judged

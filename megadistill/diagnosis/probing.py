@@ -26,6 +26,7 @@ from megadistill.evaluate.local_models import prompt_ids
 from megadistill.evaluate.protocol import Benchmark, Item, ItemOptions, Tools
 from megadistill.evaluate.respondent import Question, Respondent
 from megadistill.evaluate.scoring import rule_score
+from megadistill.inference.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.inference.call_format import CallParser, call_parser, shows_tools
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.parts import WHOLE, Part
@@ -33,7 +34,6 @@ from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import FORMAT
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import Runtime, ShardArguments
-from megadistill.refine.blocks import KEY, PROGRESS_S, Blocks, Row, read_blocks
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.support.hashing import content_hash

@@ -19,7 +19,7 @@ from megadistill.evaluate.benchmarks.recorded import least_coverage
 from megadistill.evaluate.protocol import Benchmark
 from megadistill.evaluate.results import Rules
 from megadistill.evaluate.tables import COVERAGE, RENDERERS, Table, draw, mark
-from megadistill.refine.blocks import read_rows_of
+from megadistill.inference.blocks import read_rows_of
 from megadistill.report import stats
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json

@@ -16,6 +16,7 @@ from megadistill.data.tokens.tokenizer import UnreadableTextError, load_tokenize
 from megadistill.evaluate.benchmarks import get_benchmark, read_items, read_questions
 from megadistill.evaluate.local_models import check_tool_support, prompt_ids
 from megadistill.evaluate.protocol import Item, MultiTurn
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.call_format import CallParser, call_parser, ends_in_thought, verbatim
 from megadistill.inference.chat import (
     MAX_COROUTINES,
@@ -49,7 +50,6 @@ from megadistill.inference.thoughts import (
 from megadistill.inference.tool_parsers import unparsed_calls
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for

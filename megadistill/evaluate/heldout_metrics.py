@@ -33,11 +33,11 @@ from megadistill.data.tokens.tokenizer import generation_ids, load_tokenizer
 from megadistill.evaluate.benchmarks.recorded import scored
 from megadistill.evaluate.heldout import load_scorer, measure_texts, text_span
 from megadistill.evaluate.scoring import COLUMNS
+from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.engine import start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
-from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 from megadistill.types import Prompt

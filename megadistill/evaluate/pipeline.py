@@ -33,13 +33,13 @@ from megadistill.evaluate.model_versions import versioned
 from megadistill.evaluate.protocol import Fields
 from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.splits import with_begun_split
+from megadistill.inference.blocks import write_rows
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import SamplingParams
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.thought_limits import are_most, thinking_limit
 from megadistill.launch.workflow.shards import KnownFile, Shard, Upstream
 from megadistill.launch.workflow.staged_work import StagedWork
-from megadistill.refine.blocks import write_rows
 from megadistill.support.atomic import link_or_copy, write_atomic
 
 Pair = tuple[str, str]

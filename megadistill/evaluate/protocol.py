@@ -19,8 +19,8 @@ from megadistill.data.split import stable_hash
 from megadistill.evaluate.projection import read_fields
 from megadistill.evaluate.rows import BenchmarkRow, with_context
 from megadistill.evaluate.sandbox import Mode
+from megadistill.inference.blocks import Row
 from megadistill.inference.requests import ChatRequest, SamplingParams, ToolCall
-from megadistill.refine.blocks import Row
 from megadistill.resolve import PACKAGE, resolve
 
 PACKAGED = "packaged"

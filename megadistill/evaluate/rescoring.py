@@ -13,7 +13,7 @@ from megadistill.evaluate import scoring
 from megadistill.evaluate.benchmarks import medical
 from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.requirements import benchmark_of
-from megadistill.refine.blocks import read_rows_of, write_rows
+from megadistill.inference.blocks import read_rows_of, write_rows
 
 log = logging.getLogger(__name__)
 

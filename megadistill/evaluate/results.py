@@ -23,9 +23,9 @@ import numpy as np
 from megadistill.config.evaluate import BenchmarkKind
 from megadistill.evaluate.benchmarks import custom, get_benchmark
 from megadistill.evaluate.protocol import SHORTENED
+from megadistill.inference.blocks import Row, read_rows_of
 from megadistill.inference.thought_limits import are_most
 from megadistill.inference.thoughts import split_thought
-from megadistill.refine.blocks import Row, read_rows_of
 from megadistill.report import stats
 from megadistill.report.stats import Array, Interval
 

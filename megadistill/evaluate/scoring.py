@@ -19,6 +19,7 @@ from megadistill.evaluate.generating import CALLS, ItemsArguments
 from megadistill.evaluate.protocol import SHORTENED, Benchmark, Item, Judged, Response, Score, Tools
 from megadistill.evaluate.sandbox import Mode
 from megadistill.evaluate.shortening import shorten, truncation_fractions
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.inference.chat import (
     CONTEXT_EXCEEDED,
     ChatError,
@@ -32,7 +33,6 @@ from megadistill.inference.requests import ChatRequest, ToolCall
 from megadistill.inference.serving import open_models
 from megadistill.inference.thoughts import split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime, Upstream
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 
 log = logging.getLogger(__name__)
 

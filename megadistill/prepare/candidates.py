@@ -19,6 +19,7 @@ import pyarrow as pa
 from megadistill.config.inference import ServedConfig
 from megadistill.data.records import Record
 from megadistill.data.tokens.tokenizer import UnreadableTextError, chat_options, load_tokenizer
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
@@ -26,7 +27,6 @@ from megadistill.launch.workflow.shards import ShardArguments, Upstream
 from megadistill.prepare.overlap import grams
 from megadistill.prepare.user_turn import UserTurn
 from megadistill.refine.answer_measures import words_of
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of, read_blocks
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for
 

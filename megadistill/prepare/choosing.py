@@ -11,10 +11,10 @@ from megadistill.config.data import PoolConfig, Source
 from megadistill.config.prepare import ContaminationConfig, DuplicatesConfig
 from megadistill.data.sources import read_pool
 from megadistill.evaluate.benchmarks import read_questions
+from megadistill.inference.blocks import Row, read_blocks
 from megadistill.launch.workflow.shards import Runtime, ShardArguments, Upstream
 from megadistill.prepare.overlap import BenchmarkItems, NearDuplicates
 from megadistill.refine.answer_measures import words_of
-from megadistill.refine.blocks import Row, read_blocks
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash
 

@@ -15,10 +15,10 @@ from megadistill.config import RefineConfig
 from megadistill.data.records import Record
 from megadistill.data.rows.conversion import extra_columns
 from megadistill.data.split import split_column
+from megadistill.inference.blocks import Row, read_blocks, write_rows
 from megadistill.inference.chat import Usage, cost_of
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments, Upstream
 from megadistill.launch.workflow.stages import ShardedStage
-from megadistill.refine.blocks import Row, read_blocks, write_rows
 from megadistill.refine.fusing import COLUMNS as FUSION_COLUMNS
 from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import with_answer

@@ -29,6 +29,7 @@ from megadistill.data.tokens.tokenizer import (
     load_tokenizer,
     text_ids,
 )
+from megadistill.inference.blocks import Row, read_rows_of, write_rows
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
 from megadistill.inference.thought_limits import generate_with_thoughts
@@ -36,7 +37,6 @@ from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import FAILED, Runtime
 from megadistill.refine import answer_measures
 from megadistill.refine.assembly import RefinedArguments, assemble, write_json
-from megadistill.refine.blocks import Row, read_rows_of, write_rows
 from megadistill.refine.fusing import RETRYABLE_REASONS
 from megadistill.refine.reasoning import without_reasoning
 from megadistill.refine.records import TOOL_CALL, load_records

@@ -15,6 +15,7 @@ import pyarrow as pa
 from megadistill.config.fields import added_setting
 from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.inference.chat import ChatError, ChatModel, Usage, run_each
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import ChatRequest, SamplingParams
@@ -23,7 +24,6 @@ from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.transcript import transcript
 from megadistill.launch.workflow.shards import Upstream
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, read_blocks
 from megadistill.refine.checking import RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, load_records, model_input
 from megadistill.refine.similarity import passes

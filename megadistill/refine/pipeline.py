@@ -22,6 +22,7 @@ from typing import Any
 from megadistill.config import RefineConfig
 from megadistill.config.stored_reading import source_as_begun
 from megadistill.data.records import Record
+from megadistill.inference.blocks import part_of
 from megadistill.inference.model_argument import ModelArgument, gpus_of, model_hash
 from megadistill.inference.staging import FORMAT, ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import load_template
@@ -30,7 +31,6 @@ from megadistill.launch.workflow.staged_work import StagedWork
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.refine import assembly, diagnosing, fusing, rewriting, similarity
 from megadistill.refine.assembly import RefinedArguments
-from megadistill.refine.blocks import part_of
 from megadistill.refine.records import (
     PartArguments,
     Rejection,

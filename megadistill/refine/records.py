@@ -21,8 +21,8 @@ from megadistill.data.records import Record
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.unused import UnusedFields
 from megadistill.data.split import SPLIT_KEY, record_key, row_key, split_column
+from megadistill.inference.blocks import part_of, read_rows_of, write_rows
 from megadistill.launch.workflow.shards import KnownFile, Runtime, ShardArguments
-from megadistill.refine.blocks import part_of, read_rows_of, write_rows
 from megadistill.refine.reasoning import has_reasoning
 
 log = logging.getLogger(__name__)

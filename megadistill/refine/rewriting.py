@@ -25,13 +25,13 @@ from megadistill.data.tokens.tokenizer import (
     prefill_ids,
     special_tokens,
 )
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.requests import BatchRequest, BatchResponse, SamplingParams
 from megadistill.inference.templates import Template, load_template
 from megadistill.inference.thought_limits import generate_with_thoughts
 from megadistill.inference.thoughts import response_text, split_thought
 from megadistill.launch.workflow.shards import Runtime
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer
 from megadistill.refine.checking import RewriteRules, rejection_reason
 from megadistill.refine.records import PartArguments, model_input
 from megadistill.refine.thinking import CutThoughts, is_cut_rewrite, limit_of, rewriter_engine

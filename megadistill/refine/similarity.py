@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 
 from megadistill.config.refine import FilterConfig
+from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks
 from megadistill.launch.workflow.shards import Runtime, Upstream
-from megadistill.refine.blocks import KEY, Blocks, RowNamer, read_blocks
 from megadistill.refine.records import PartArguments
 from megadistill.resolve import resolve
 

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from megadistill.config.fields import Config
 from megadistill.config.refine import FusionConfig, RefineConfig, RewriteConfig
+from megadistill.inference.blocks import Row
 from megadistill.inference.thought_limits import are_most, thinking_limit, with_thinking_context
 from megadistill.inference.thoughts import split_thought
-from megadistill.refine.blocks import Row
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 
 if TYPE_CHECKING:

@@ -10,10 +10,10 @@ import pytest
 
 from megadistill.config import KINDS, ConfigError, RunConfig, kind_of, load, read_tree
 from megadistill.config.core_yaml import write_yaml
+from megadistill.inference.blocks import read_rows_of
 from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
-from megadistill.refine.blocks import read_rows_of
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
 from tests.compat.support import HERE, ScriptedEndpoint, contents, run_cli
 

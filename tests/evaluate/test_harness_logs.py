@@ -17,7 +17,7 @@ from megadistill.evaluate.compare import make_table
 from megadistill.evaluate.results import SUMMARY, Rules, summarise
 from megadistill.evaluate.scoring import COLUMNS
 from megadistill.evaluate.tables import RENDERERS
-from megadistill.refine.blocks import write_rows
+from megadistill.inference.blocks import write_rows
 
 DATE = "2026-11-29T00-27-47.310408"
 Values = dict[str, Any]

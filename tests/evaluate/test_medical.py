@@ -15,8 +15,8 @@ from megadistill.evaluate.generating import ItemsArguments
 from megadistill.evaluate.protocol import Score
 from megadistill.evaluate.rescoring import rescore
 from megadistill.evaluate.scoring import COLUMNS, to_row
+from megadistill.inference.blocks import read_rows_of, write_rows
 from megadistill.launch.workflow.shards import KnownFile
-from megadistill.refine.blocks import read_rows_of, write_rows
 from megadistill.refine.checking import same_final_answer
 
 STYLES: list[tuple[str, str | None]] = [

@@ -14,7 +14,7 @@ from megadistill.evaluate import tables
 from megadistill.evaluate.compare import make_table, parse_systems
 from megadistill.evaluate.results import SUMMARY, Rules, load_scores
 from megadistill.evaluate.tables import Table, comma_separated, hypertext, latex, mark, markdown
-from megadistill.refine.blocks import write_rows
+from megadistill.inference.blocks import write_rows
 from megadistill.report import plots
 from tests.parsers import AWKWARD, Page, rendered
 

@@ -7,11 +7,11 @@ import numpy as np
 
 from megadistill.config.pipelines import RecoverConfig, SpecializeConfig
 from megadistill.evaluate import results, scoring
+from megadistill.inference.blocks import write_rows
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.report import findings
 from megadistill.pipelines.report.findings import Candidate, Choice, Findings
 from megadistill.pipelines.workspace import Workspace
-from megadistill.refine.blocks import write_rows
 
 ROWS = [
     ("My new card still has not come. It has been two weeks.", "card_arrival"),

@@ -7,8 +7,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from megadistill.config.refine import InputConfig
+from megadistill.inference.blocks import write_rows
 from megadistill.refine import pipeline
-from megadistill.refine.blocks import write_rows
 from megadistill.refine.records import RECORD_COLUMNS, load_records, read_records, write_records
 from tests.chat_templates import chat_tokenizer
 from tests.conversations import assistant, rich_rows, tool, trained, user, write_jsonl

@@ -17,11 +17,11 @@ import pytest
 from megadistill.config.inference import EndpointConfig
 from megadistill.config.refine import FusionConfig
 from megadistill.data.records import Record
+from megadistill.inference.blocks import read_blocks
 from megadistill.inference.chat import open_endpoint
 from megadistill.inference.templates import load_template
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.refine.assembly import describe
-from megadistill.refine.blocks import read_blocks
 from megadistill.refine.checking import RewriteRules
 from megadistill.refine.fusing import (
     FUSE_FIELDS,

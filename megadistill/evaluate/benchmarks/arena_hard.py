@@ -11,8 +11,8 @@ import numpy as np
 from megadistill.data.readers.files import read_rows
 from megadistill.evaluate.benchmarks.style_control import controlled, style_of
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Judged, Score, user
+from megadistill.inference.blocks import Row
 from megadistill.inference.requests import ChatRequest, SamplingParams
-from megadistill.refine.blocks import Row
 from megadistill.resolve import PACKAGE, resolve
 
 Category = Literal["hard_prompt", "creative_writing"]

@@ -17,7 +17,7 @@ from megadistill.evaluate.benchmarks import BENCHMARKS, get_benchmark
 from megadistill.evaluate.benchmarks.harness_logs import LONGEST, Log, read_logs
 from megadistill.evaluate.benchmarks.livecodebench import SIZES, WINDOWS
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, PublishedFile, user
-from megadistill.refine.blocks import Row
+from megadistill.inference.blocks import Row
 
 log = logging.getLogger(__name__)
 

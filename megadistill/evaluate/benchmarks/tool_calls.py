@@ -15,9 +15,9 @@ from megadistill.data.records import TURN, Record, trainable_turns
 from megadistill.evaluate import results
 from megadistill.evaluate.protocol import Benchmark, Fields, Item, Score
 from megadistill.evaluate.rows import read_record
+from megadistill.inference.blocks import Row
 from megadistill.inference.requests import SamplingParams, ToolCall, calls_of
 from megadistill.inference.tool_parsers import HERMES
-from megadistill.refine.blocks import Row
 from megadistill.report import stats
 
 SHARES = {"parses": "parse", "names_match": "right names", "arguments_match": "right arguments"}

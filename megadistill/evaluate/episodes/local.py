@@ -28,9 +28,9 @@ from megadistill.evaluate.episodes.transcripts import (
     scored_row,
 )
 from megadistill.evaluate.generating import Draw
+from megadistill.inference.blocks import Blocks
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.requests import BatchRequest, SamplingParams
-from megadistill.refine.blocks import Blocks
 from megadistill.rollout.backend.model_files import eos_token_ids
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for

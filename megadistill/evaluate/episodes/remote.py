@@ -18,11 +18,11 @@ from megadistill.evaluate.episodes.transcripts import (
     scored_row,
 )
 from megadistill.evaluate.generating import Draw
+from megadistill.inference.blocks import Blocks
 from megadistill.inference.chat import ChatError, ChatModel, ContextError, Usage, run_each
 from megadistill.inference.requests import ChatRequest, ChatResponse, calls_of
 from megadistill.inference.thoughts import split_thought
 from megadistill.inference.tool_parsers import unparsed_calls
-from megadistill.refine.blocks import Blocks
 from megadistill.rollout.seeds import seed_for
 
 

@@ -10,9 +10,9 @@ from megadistill.evaluate.episodes.local import play_locally
 from megadistill.evaluate.episodes.remote import play_remotely
 from megadistill.evaluate.episodes.transcripts import COLUMNS, PlayArguments
 from megadistill.evaluate.scoring import SCORES, ScoreArguments
+from megadistill.inference.blocks import KEY, Blocks, RowNamer, read_blocks, write_rows
 from megadistill.inference.serving import open_models
 from megadistill.launch.workflow.shards import FAILED
-from megadistill.refine.blocks import KEY, Blocks, RowNamer, read_blocks, write_rows
 
 
 def play(directory: Path, arguments: PlayArguments) -> None:

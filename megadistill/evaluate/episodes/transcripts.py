@@ -12,10 +12,10 @@ from megadistill.environments.trajectory import Turn
 from megadistill.evaluate import scoring
 from megadistill.evaluate.generating import GenerateArguments, answer_row
 from megadistill.evaluate.protocol import Item, Score
+from megadistill.inference.blocks import Row
 from megadistill.inference.thoughts import THOUGHT
 from megadistill.inference.transcript import with_calls
 from megadistill.launch.workflow.shards import Runtime
-from megadistill.refine.blocks import Row
 
 log = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.data.split import SPLIT_KEY
+from megadistill.inference.blocks import Row
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.prepare.documents.grounding import added_terms
-from megadistill.refine.blocks import Row
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash
 from megadistill.support.json_files import read_as

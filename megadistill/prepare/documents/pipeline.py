@@ -15,6 +15,7 @@ from typing import Self
 from pydantic import TypeAdapter
 
 from megadistill.config.documents import QuestionsConfig
+from megadistill.inference.blocks import read_blocks
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.staging import ShardMaker, begin, uses_gpu
 from megadistill.inference.templates import Template, load_template
@@ -24,7 +25,6 @@ from megadistill.preflight import check_model
 from megadistill.prepare.documents import writing
 from megadistill.prepare.documents.assembly import QUESTIONS, REJECTED, QuestionSummary, assemble
 from megadistill.prepare.documents.corpus import Corpus
-from megadistill.refine.blocks import read_blocks
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import hash_of

@@ -16,6 +16,7 @@ from megadistill.data.tokens.tokenizer import (
     generation_ids,
     load_tokenizer,
 )
+from megadistill.inference.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.inference.engine import BatchEngine, start_batch_engine
 from megadistill.inference.model_argument import ModelArgument
 from megadistill.inference.requests import BatchRequest, SamplingParams, without_thinking
@@ -29,7 +30,6 @@ from megadistill.inference.thoughts import may_think, response_text
 from megadistill.launch.workflow.shards import KnownFile, ShardArguments
 from megadistill.prepare.documents import grounding
 from megadistill.prepare.documents.corpus import Corpus, Task
-from megadistill.refine.blocks import KEY, Blocks, Row, RowNamer, part_of
 from megadistill.rollout.backend.model_files import read_model_config
 from megadistill.rollout.backend.vllm_arguments import EngineSettings
 from megadistill.rollout.seeds import seed_for

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from megadistill.refine import blocks
-from megadistill.refine.blocks import KEY, Blocks
+from megadistill.inference import blocks
+from megadistill.inference.blocks import KEY, Blocks
 
 
 def test_resumed_rows_count_toward_progress_but_not_the_eta_rate(
