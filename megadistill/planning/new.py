@@ -16,10 +16,10 @@ from megadistill.convert.model_card import render
 from megadistill.data.records import Record, trainable_turns
 from megadistill.data.rows import unused
 from megadistill.data.rows.layouts import ANSWERS
+from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
 from megadistill.data.split import is_heldout, record_key
 from megadistill.planning.hardware import HardwareName
-from megadistill.planning.new_sources import choose_source
 from megadistill.planning.plan import make_job
 from megadistill.planning.suggest import problems, quickest
 from megadistill.resolve import resolve

@@ -14,6 +14,7 @@ from megadistill.convert.quantization import check_before_download
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
+from megadistill.data.source_settings import INSPECTED_ROWS
 from megadistill.data.tokens.tokenizer_files import (
     DEFAULT,
     MissingTemplateError,
@@ -41,7 +42,6 @@ from megadistill.pipelines.preparation.tokenizer_checks import (
     tokenizer_notes,
     tokenizer_problems,
 )
-from megadistill.planning.new_sources import INSPECTED_ROWS
 from megadistill.preflight import check_model
 from megadistill.prepare.documents.corpus import Corpus
 from megadistill.resolve import resolve

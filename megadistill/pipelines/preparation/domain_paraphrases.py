@@ -7,8 +7,8 @@ from megadistill.config.data import RowsSource, Source
 from megadistill.config.rows import field_names
 from megadistill.data.readers.raw_rows import Row, match_fields
 from megadistill.data.rows.cells import Cells, is_blank, parsed
+from megadistill.data.source_settings import INSPECTED_ROWS
 from megadistill.data.sources import source_rows
-from megadistill.planning.new_sources import INSPECTED_ROWS
 
 FIELDS = (
     *("paraphrased_question", "paraphrased_questions", "paraphrased_prompt", "paraphrase_prompts"),

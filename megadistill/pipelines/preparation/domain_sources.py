@@ -12,6 +12,7 @@ from megadistill.config.rows import field_names
 from megadistill.config.teacher_context import TemplateContext
 from megadistill.data.readers.files import BadRowError, Row
 from megadistill.data.records import Record, trainable_turns
+from megadistill.data.rows.answer_forms import with_answer_form
 from megadistill.data.rows.cells import Cells, as_scalar
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.document_rows import PASSAGE, filled_fields
@@ -19,9 +20,8 @@ from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.layouts import ANSWERS, LABELS, REWRITES, read_format, read_source
 from megadistill.data.rows.structured_answers import MIN_ROWS_PER_LABEL, is_unlabeled
 from megadistill.data.rows.unused import UnusedFields
+from megadistill.data.source_settings import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
 from megadistill.data.sources import read_pool, source_records, source_rows, unique_id
-from megadistill.planning.answer_forms import with_answer_form
-from megadistill.planning.new_sources import INPUTS, INSPECTED_ROWS, choose_fields, with_positions
 
 PAIRS = (
     *(("premise", "hypothesis"), ("sentence1", "sentence2"), ("sentence_a", "sentence_b")),

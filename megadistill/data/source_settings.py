@@ -1,4 +1,4 @@
-"""Chooses the source settings that `megadistill new` writes for a file of prompts."""
+"""Chooses a source's settings from its first rows, for `new`, `recover` and `specialize`."""
 
 import logging
 from collections.abc import Container, Iterable, Sequence
@@ -11,13 +11,13 @@ from megadistill.config.rows import RowConfig, SidecarConfig, field_names
 from megadistill.data.readers.files import BadRowError, Row, files_of, read_all
 from megadistill.data.readers.raw_rows import match_fields
 from megadistill.data.records import Record, last_question
+from megadistill.data.rows.answer_forms import MIN_SHARE, with_answer_form
 from megadistill.data.rows.cells import Cells, as_scalar, is_blank, parsed
 from megadistill.data.rows.choices import take_options
 from megadistill.data.rows.conversion import to_record
 from megadistill.data.rows.field_names import standard_values
 from megadistill.data.rows.layouts import CHATS, POSITIONS, TEXTS, read_source
 from megadistill.data.rows.structured_answers import is_unlabeled
-from megadistill.planning.answer_forms import MIN_SHARE, with_answer_form
 
 log = logging.getLogger(__name__)
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from megadistill.data.source_settings import choose_source
 from megadistill.data.sources import source_records
-from megadistill.planning.new_sources import choose_source
 
 CHAT = [{"role": "user", "content": "Tide?"}, {"role": "assistant", "content": "It is high."}]
 CHOICES = {"question": "Tide?", "choices": ["low", "high"]}
