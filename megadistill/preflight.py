@@ -18,8 +18,8 @@ from megadistill.config.data import FileSource
 from megadistill.config.distillation import BranchConfig, CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
-from megadistill.convert.embedding_rows import scoring_teacher
-from megadistill.convert.families import ModelSpec, read_spec, resized_rows, vocabulary_size
+from megadistill.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
+from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.lineage import pretrained_warning
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters

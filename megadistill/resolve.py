@@ -22,8 +22,8 @@ from typing import Any, Literal
 
 from megadistill.config import cache_dir, resolve_path
 from megadistill.config.schema import TeacherConfig
-from megadistill.support.json_files import parse_shallow
 from megadistill.support.locks import held_lock
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 from megadistill.support.training_outputs import output_problem
 
@@ -33,8 +33,6 @@ Kind = Literal["model", "dataset", "data", "template"]
 PACKAGED = "packaged:"
 PACKAGE = "package:"
 """The prefix of `package:NAME/PATH`, a file inside an installed Python package."""
-ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
-"""The files of a PEFT adapter directory."""
 BASE_SEPARATOR = "::"
 BASE_ADVICE = (
     "Name the unquantized 16-bit base model with `megadistill convert adapter --base MODEL`, or "
@@ -46,7 +44,6 @@ unfinished work names the merged model by its path.
 """
 TOKENIZER_FILES = ["*.json", "*.txt", "*.model", "*.jinja"]
 """The patterns of a model's config and tokenizer files."""
-LFS_POINTER = b"version https://git-lfs"
 HUB_NAME = re.compile(r"[\w-][\w.-]*/[\w.-]+")
 _QUANTIZED_NAME = re.compile(
     r"[-_.]([2-8]-?bits?|int[48]|nf4|(nv|mx)?fp[48](-dynamic)?|w[48]a\d+|awq|gptq|gguf)$",
@@ -84,48 +81,6 @@ class NotCachedError(ValueError):
         super().__init__(message)
         self.reason = reason
         """Why the download failed, as a clause to append to a message. Empty if none was tried."""
-
-
-def check_content(file: Path, what: str) -> None:
-    """Raise `ValueError` if a file is a Git LFS pointer instead of the real content, `what`."""
-    with file.open("rb") as stream:
-        if stream.read(len(LFS_POINTER)) == LFS_POINTER:
-            raise ValueError(
-                f"{file}: found a Git LFS pointer, expected {what}; run `git lfs pull`"
-            )
-
-
-def read_text(file: Path, what: str) -> str:
-    """Read a text file of a model.
-
-    Raises `ValueError` for files that the Hugging Face libraries reject or misread: a Git LFS
-    pointer, an encoding other than UTF-8, or a byte order mark.
-    """
-    check_content(file, what)
-    try:
-        text = file.read_text(encoding="utf-8")
-    except UnicodeDecodeError as error:
-        raise ValueError(f"{file}: not UTF-8: {error}; download it again") from None
-    if text.startswith("\ufeff"):
-        raise ValueError(
-            f"{file}: starts with a byte order mark, expected {what}; save it as UTF-8 without one"
-        )
-    return text
-
-
-def read_settings(file: Path) -> dict[str, Any]:
-    """Read a model's JSON file, or return {} if it is missing. Raises `ValueError` if invalid."""
-    if not file.is_file():
-        return {}
-    text = read_text(file, "JSON")
-    try:
-        settings = parse_shallow(text)
-    except ValueError as error:
-        raise ValueError(f"{file}: not valid JSON: {error}; download it again") from None
-    if not isinstance(settings, dict):
-        excerpt = str(settings)[:40]
-        raise ValueError(f"{file}: found {excerpt!r}, expected a JSON object of settings")
-    return settings
 
 
 def in_package(name: str) -> Path | None:
@@ -184,7 +139,7 @@ def resolve(
     _, base = split_adapter_name(name)
     if (path / ADAPTER_CONFIG).is_file():
         return _merged_adapter(path, base, download=download)
-    from megadistill.convert.standard_form import standard_form  # noqa: PLC0415 - it imports this
+    from megadistill.convert.standard_form import standard_form  # noqa: PLC0415 - it needs numpy
 
     if base is not None:
         return standard_form(path, _with_tokenizer(base, key=key, download=download))

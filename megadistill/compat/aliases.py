@@ -320,9 +320,17 @@ NAMES: dict[str, dict[str, str]] = {
         "lost_graphs": "kept_graph_problems",
     },
     "config.work": {"names_each": "has_per_task_name"},
+    "convert.families": {
+        "num_shared_ids": "convert.embedding_rows:num_shared_ids",
+        "resized_rows": "convert.embedding_rows:resized_rows",
+        "vocabulary_size": "convert.embedding_rows:vocabulary_size",
+    },
     "convert.hf_files": {"copy_companions": "copy_auxiliary_files"},
     "convert.layouts": {"Vocabulary": "VocabularySharded"},
     "convert.peft_files": {"BELOW": "BASE_LAYER"},
+    "convert.quantization": {
+        "check_before_download": "convert.weight_checks:check_before_download"
+    },
     "convert.weight_files": {
         "EMBEDDING": "convert.shapes:EMBEDDING",
         "HEAD": "convert.shapes:HEAD",
@@ -543,6 +551,11 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "report.status": {"MOST_PHASE": "MAX_PHASE_LENGTH"},
     "report.tradeoff": {"trade_curves": "tradeoff_curves"},
+    "resolve": {
+        "LFS_POINTER": "support.model_files:LFS_POINTER",
+        "check_content": "support.model_files:check_content",
+        "read_text": "support.model_files:read_text",
+    },
     "rewards.functions": {"Outcome": "RewardResult"},
     "rollout.pool.client": {
         "CULPRIT_S": "ERROR_REPORT_WAIT_S",

@@ -27,10 +27,10 @@ from megadistill.convert.weight_files import (
     stored_tensors,
 )
 from megadistill.data.tokens.tokenizer_files import GENERATION_FILE, turn_end, with_stop_ids
-from megadistill.resolve import read_settings
 from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import TIED, resized_settings, with_text_settings
 
 SOURCE_FILE = ".source"

@@ -4,7 +4,8 @@ from pathlib import Path
 
 from megadistill.convert.families import text_family
 from megadistill.convert.positions import FULL, WINDOWED
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import text_config
 
 COMPUTATION = (

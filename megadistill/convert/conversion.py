@@ -18,10 +18,11 @@ from megadistill.convert.tensor_names import Naming
 from megadistill.convert.text_model import TextModelReader, write_text_model
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
 from megadistill.rundir import check_checkpoint
 from megadistill.support.atomic import atomic_directory, remove_incomplete
 from megadistill.support.json_files import read_as
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper
 
 HF_DIR = "hf"

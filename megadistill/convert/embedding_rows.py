@@ -5,9 +5,14 @@ from pathlib import Path
 
 from megadistill.config.schema import RunConfig, TeacherConfig
 from megadistill.convert.adjusted import Adjustment, adjusted_model
-from megadistill.convert.families import read_spec, resized_rows, vocabulary_size
+from megadistill.convert.families import is_supported, read_spec
+from megadistill.convert.quantization import FLOATS
+from megadistill.convert.shapes import EMBEDDING, PER_TOKEN
+from megadistill.convert.weight_files import stored_tensors
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import resolve, teacher_directory
+from megadistill.support.model_files import read_settings
+from megadistill.support.text_config import text_config
 
 
 def common_rows(vocabularies: Sequence[Vocabulary], rows: Sequence[int]) -> int:
@@ -33,6 +38,37 @@ def with_common_rows(names: Sequence[str], parent: Path | None = None) -> list[s
     ]
 
 
+def num_shared_ids(config: RunConfig) -> int:
+    """Return the smallest vocabulary size of the student and the teachers with its tokenizer."""
+    teachers = [teacher for teacher in config.teachers.values() if teacher.tokenizer != "own"]
+    student = read_spec(resolve("model", config.student.path)).vocab_size
+    return min([student, *(resized_rows(config, t) or vocabulary_size(t) for t in teachers)])
+
+
+def resized_rows(config: RunConfig, teacher: TeacherConfig) -> int | None:
+    """Return the student's vocabulary size if a teacher must grow to it, and otherwise None.
+
+    It must if it has no rows for tokens that were added to the student, which could otherwise
+    neither read nor write them. The model of an endpoint cannot be changed.
+    """
+    if teacher.tokenizer == "own" or teacher.endpoint is not None:
+        return None
+    student = resolve("model", config.student.path)
+    rows = read_spec(student).vocab_size
+    size = vocabulary_size(teacher)
+    lacks_rows = size < rows and size < Vocabulary.read(student).used_rows
+    return rows if lacks_rows and _is_resizable(teacher_directory(teacher)) else None
+
+
+def vocabulary_size(teacher: TeacherConfig) -> int:
+    """Return the number of rows of a teacher's embedding. A served one may be of any family."""
+    directory = teacher_directory(teacher)
+    if not teacher.is_served:
+        return read_spec(directory).vocab_size
+    size = text_config(read_settings(directory / "config.json")).get("vocab_size")
+    return int(size or read_spec(directory).vocab_size)
+
+
 def scoring_teacher(config: RunConfig, teacher: TeacherConfig) -> Path:
     """Return a teacher's directory, or that of a copy with rows for the student's added tokens."""
     adjustment = Adjustment(rows=resized_rows(config, teacher))
@@ -53,3 +89,13 @@ def sampling_teacher(config: RunConfig, teacher: TeacherConfig) -> Path:
 def _needed_rows(vocabulary: Vocabulary, rows: int) -> int:
     """Count the rows that are not known to be padding."""
     return min(rows, 1 + max(vocabulary.ids.values(), default=rows))
+
+
+def _is_resizable(directory: Path) -> bool:
+    """Return whether the embedding and the LM head are unquantized and have known names."""
+    if is_supported(directory):
+        return True
+    stored = stored_tensors(directory)
+    names = [name for name in stored if name.startswith(("lm_head.", "model.embed_tokens"))]
+    are_plain = all(name in PER_TOKEN and stored[name][0].dtype in FLOATS for name in names)
+    return EMBEDDING in stored and are_plain

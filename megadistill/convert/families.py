@@ -5,7 +5,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from megadistill.config.schema import RunConfig, TeacherConfig
 from megadistill.convert.layer_shapes import with_delta_net, with_gemma4_layers
 from megadistill.convert.mixtures import mixture_problems, parse_mixture, shared_ffn_size
 from megadistill.convert.model_spec import Activation as Activation
@@ -21,11 +20,8 @@ from megadistill.convert.positions import (
     position_problems,
     read_attention,
 )
-from megadistill.convert.quantization import FLOATS, QuantizedModelError, declared_quantization
-from megadistill.convert.shapes import EMBEDDING, PER_TOKEN
-from megadistill.convert.weight_files import stored_tensors
-from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.resolve import read_settings, resolve, teacher_directory
+from megadistill.convert.quantization import QuantizedModelError, declared_quantization
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import TEXT_CONFIG, TIED, is_wrapper, text_config
 
 WHOLE = Positions()
@@ -236,47 +232,6 @@ _FIXED: Mapping[str, Any] = {
     "final_logit_softcapping": None,
 }
 """Settings with only one supported value, which is also the default."""
-
-
-def num_shared_ids(config: RunConfig) -> int:
-    """Return the smallest vocabulary size of the student and the teachers with its tokenizer."""
-    teachers = [teacher for teacher in config.teachers.values() if teacher.tokenizer != "own"]
-    student = read_spec(resolve("model", config.student.path)).vocab_size
-    return min([student, *(resized_rows(config, t) or vocabulary_size(t) for t in teachers)])
-
-
-def resized_rows(config: RunConfig, teacher: TeacherConfig) -> int | None:
-    """Return the student's vocabulary size if a teacher must grow to it, and otherwise None.
-
-    It must if it has no rows for tokens that were added to the student, which could otherwise
-    neither read nor write them. The model of an endpoint cannot be changed.
-    """
-    if teacher.tokenizer == "own" or teacher.endpoint is not None:
-        return None
-    student = resolve("model", config.student.path)
-    rows = read_spec(student).vocab_size
-    size = vocabulary_size(teacher)
-    lacks_rows = size < rows and size < Vocabulary.read(student).used_rows
-    return rows if lacks_rows and _is_resizable(teacher_directory(teacher)) else None
-
-
-def _is_resizable(directory: Path) -> bool:
-    """Return whether the embedding and the LM head are unquantized and have known names."""
-    if is_supported(directory):
-        return True
-    stored = stored_tensors(directory)
-    names = [name for name in stored if name.startswith(("lm_head.", "model.embed_tokens"))]
-    are_plain = all(name in PER_TOKEN and stored[name][0].dtype in FLOATS for name in names)
-    return EMBEDDING in stored and are_plain
-
-
-def vocabulary_size(teacher: TeacherConfig) -> int:
-    """Return the number of rows of a teacher's embedding. A served one may be of any family."""
-    directory = teacher_directory(teacher)
-    if not teacher.is_served:
-        return read_spec(directory).vocab_size
-    size = text_config(read_settings(directory / "config.json")).get("vocab_size")
-    return int(size or read_spec(directory).vocab_size)
 
 
 def read_spec(model_dir: str | Path) -> ModelSpec:

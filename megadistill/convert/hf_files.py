@@ -31,8 +31,9 @@ from megadistill.data.tokens.tokenizer_files import (
     with_stop_ids,
 )
 from megadistill.data.tokens.vocabularies import learned_stop_ids
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
 from megadistill.support.atomic import atomic_directory, remove_incomplete
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import (
     TEXT_CONFIG,
     is_wrapper,

@@ -15,16 +15,9 @@ import yaml
 from huggingface_hub import EvalResult, ModelCardData, metadata_load
 
 from megadistill.convert.adjusted import SOURCE_FILE
-from megadistill.resolve import (
-    ADAPTER_CONFIG,
-    HUB_NAME,
-    local,
-    locate,
-    read_settings,
-    split_adapter_name,
-    split_hub_name,
-)
+from megadistill.resolve import HUB_NAME, local, locate, split_adapter_name, split_hub_name
 from megadistill.support import escaping
+from megadistill.support.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.support.text_config import is_wrapper
 
 CARD_FILE = "README.md"

@@ -19,7 +19,7 @@ from megadistill.convert.shapes import EMBEDDING, HEAD, PER_TOKEN, is_buffer
 from megadistill.convert.text_model import TextModelReader
 from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import Vocabulary
-from megadistill.resolve import read_settings
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import TIED, resized_settings
 from megadistill.support.tokenizer_location import has_tokenizer
 

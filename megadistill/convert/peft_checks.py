@@ -16,7 +16,7 @@ from megadistill.convert.shapes import EMBEDDING, HEAD, Shape
 from megadistill.convert.tensor_names import plain_name
 from megadistill.convert.weight_checks import check_other_files
 from megadistill.convert.weight_files import StoredTensor, read_header
-from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 
 log = logging.getLogger(__name__)
 

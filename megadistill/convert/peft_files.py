@@ -55,17 +55,15 @@ from megadistill.convert.weight_files import open_weights
 from megadistill.data.tokens.tokenizer_files import stop_ids, unused_tokens
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.resolve import (
-    ADAPTER_CONFIG,
-    ADAPTER_WEIGHTS,
     BASE_ADVICE,
     base_of_adapter,
     local,
     locate,
-    read_settings,
     resolve,
     split_adapter_name,
     split_hub_name,
 )
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.text_config import TIED, is_wrapper, resized_settings
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 

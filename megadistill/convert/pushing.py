@@ -6,7 +6,8 @@ from httpx2 import HTTPError
 from huggingface_hub import HfApi, constants, get_token
 
 from megadistill.convert.weight_checks import check_weights
-from megadistill.resolve import ADAPTER_CONFIG, HUB_NAME
+from megadistill.resolve import HUB_NAME
+from megadistill.support.model_files import ADAPTER_CONFIG
 
 
 def push_model(

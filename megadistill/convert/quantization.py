@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
-from megadistill.resolve import local, looks_quantized, read_settings
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import text_config
 
 FLOATS = ("BF16", "F16", "F32", "F64")
@@ -59,12 +59,6 @@ def declared_quantization(directory: Path) -> str | None:
         if (directory / name).is_file():
             return f"{directory}: found {name}"
     return None
-
-
-def check_before_download(name: str, key: str, *, download: bool = True) -> None:
-    """Raise `QuantizedModelError` for a quantized Hub model, without downloading its weights."""
-    if local("model", name) is None and looks_quantized(name, download=download):
-        raise QuantizedModelError(f"{key}: {name} is quantized")
 
 
 def low_precision_tensor(dtypes: Mapping[str, str]) -> str | None:

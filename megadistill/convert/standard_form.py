@@ -18,7 +18,7 @@ from megadistill.data.tokens.tokenizer_files import (
     VOCABULARY_FILES,
     chat_templates,
 )
-from megadistill.resolve import ADAPTER_CONFIG, read_settings
+from megadistill.support.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.support.text_config import text_config
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
 

@@ -14,7 +14,7 @@ from megadistill.convert.families import read_spec
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import HEAD, projections
 from megadistill.convert.weight_files import StoredTensor
-from megadistill.resolve import read_settings
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper
 
 PLAIN = "model."

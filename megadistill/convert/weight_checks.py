@@ -13,6 +13,7 @@ from pathlib import Path
 from megadistill.convert.families import ModelSpec, is_supported, read_spec
 from megadistill.convert.quantization import (
     ADVICE,
+    QuantizedModelError,
     check_unquantized,
     declared_quantization,
     low_precision_tensor,
@@ -27,7 +28,8 @@ from megadistill.convert.shapes import (
 )
 from megadistill.convert.tensor_names import read_naming, text_tensors
 from megadistill.convert.weight_files import INDEX_FILE, SINGLE_FILE, StoredTensor, stored_tensors
-from megadistill.resolve import ADAPTER_WEIGHTS, read_settings
+from megadistill.resolve import local, looks_quantized
+from megadistill.support.model_files import ADAPTER_WEIGHTS, read_settings
 from megadistill.support.text_config import text_config
 
 log = logging.getLogger(__name__)
@@ -46,6 +48,12 @@ Tensors = Mapping[str, list[StoredTensor]]
 
 class UnreadWeightsError(ValueError):
     """A complete model with additional tensors or weight files, which would be ignored."""
+
+
+def check_before_download(name: str, key: str, *, download: bool = True) -> None:
+    """Raise `QuantizedModelError` for a quantized Hub model, without downloading its weights."""
+    if local("model", name) is None and looks_quantized(name, download=download):
+        raise QuantizedModelError(f"{key}: {name} is quantized")
 
 
 def check_weights(directory: Path) -> None:

@@ -11,7 +11,7 @@ import numpy.typing as npt
 from safetensors import SafetensorError, safe_open
 
 from megadistill.convert.shapes import EMBEDDING, HEAD
-from megadistill.resolve import ADAPTER_CONFIG, check_content, read_settings
+from megadistill.support.model_files import ADAPTER_CONFIG, check_content, read_settings
 
 SINGLE_FILE = "model.safetensors"
 INDEX_FILE = "model.safetensors.index.json"

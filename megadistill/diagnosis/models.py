@@ -18,9 +18,10 @@ from megadistill.launch.workflow.shards import Shard
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.planning.gpus import local_gpu, requested_gpu
 from megadistill.preflight import engine_problems
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import kv_cache_bytes, read_model_config
 from megadistill.rollout.backend.vllm_arguments import CPU_BLOCK
+from megadistill.support.model_files import read_settings
 from megadistill.support.model_hashing import exact_hash
 
 GIB = 2**30

@@ -11,9 +11,10 @@ from pathlib import Path
 
 from megadistill.config.inference import ServedConfig
 from megadistill.inference.model_argument import ModelArgument
-from megadistill.resolve import ADAPTER_CONFIG, base_of_adapter, locate, split_adapter_name
+from megadistill.resolve import base_of_adapter, locate, split_adapter_name
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
+from megadistill.support.model_files import ADAPTER_CONFIG
 from megadistill.support.model_hashing import exact_hash
 
 VERSIONS_FILE = "model_versions.json"

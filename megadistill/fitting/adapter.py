@@ -40,8 +40,8 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.solver import compute_dtype, fast_matmuls
 from megadistill.fitting.store import Store
-from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.atomic import atomic_directory, remove_incomplete
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.progress import ShardProgress
 
 log = logging.getLogger(__name__)

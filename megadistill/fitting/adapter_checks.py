@@ -8,7 +8,8 @@ from megadistill.convert.families import read_spec
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import Shape, tensor_shapes
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_tokens
-from megadistill.resolve import ADAPTER_CONFIG, TOKENIZER_FILES, locate, resolve
+from megadistill.resolve import TOKENIZER_FILES, locate, resolve
+from megadistill.support.model_files import ADAPTER_CONFIG
 
 ADAPTER_DIR = "adapter"
 MODULES = (

@@ -8,9 +8,8 @@ from pathlib import Path
 from megadistill.config.fit import FitConfig
 from megadistill.convert.lineage import base_warnings, chat_notes, template_advice
 from megadistill.convert.merging import open_compatible
-from megadistill.convert.quantization import check_before_download
 from megadistill.convert.standard_form import describe_borrowing
-from megadistill.convert.weight_checks import check_model_weights
+from megadistill.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.tokens.tokenizer_files import MissingTemplateError
 from megadistill.data.tokens.vocabularies import Vocabulary, describe_added_tokens, describe_tokens

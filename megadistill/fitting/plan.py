@@ -25,7 +25,8 @@ from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, wanted_tokens
 from megadistill.launch.node_checks import count_gpus
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
-from megadistill.resolve import ADAPTER_CONFIG, local, resolve
+from megadistill.resolve import local, resolve
+from megadistill.support.model_files import ADAPTER_CONFIG
 
 WIDTH = 38
 """The width of the column of labels."""

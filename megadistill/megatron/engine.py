@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from megadistill.config.schema import RunConfig
-from megadistill.convert.families import num_shared_ids
+from megadistill.convert.embedding_rows import num_shared_ids
 from megadistill.data.batching.packing import PackingRules, check_span, shares
 from megadistill.head import VocabularyHead
 from megadistill.losses import Loss

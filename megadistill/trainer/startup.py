@@ -11,7 +11,7 @@ from megadistill.config import ConfigError, RunConfig
 from megadistill.config.distillation import BranchConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.schema import ChecksConfig
-from megadistill.convert.families import num_shared_ids, vocabulary_size
+from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.data.manifest import FILE, RELEASED, reread_pools
 from megadistill.data.pools import PromptPool, token_counts
 from megadistill.data.tokens.teacher_view import teacher_tokenizer

@@ -8,7 +8,7 @@ from transformers import PreTrainedTokenizerBase
 from megadistill.algorithms.peers import shared_errors
 from megadistill.config import ConfigError, RunConfig
 from megadistill.config.schema import ChecksConfig
-from megadistill.convert.families import num_shared_ids, vocabulary_size
+from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes

@@ -10,7 +10,7 @@ import transformers
 from torch import Tensor
 
 from megadistill.convert.tensor_names import is_encoder, plain_name
-from megadistill.resolve import read_settings
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper
 from megadistill.types import Sample, TokenSpan
 from megadistill.verify.parity import ParityValues

@@ -11,8 +11,8 @@ from megadistill.config.schema import StudentConfig
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.peft_files import write_adapter
 from megadistill.convert.weight_files import weight_map
-from megadistill.resolve import ADAPTER_WEIGHTS
 from megadistill.support.atomic import atomic_directory, remove_incomplete
+from megadistill.support.model_files import ADAPTER_WEIGHTS
 from megadistill.weight_sync.checksum import Checksum, file_checksum
 
 SHARD_BYTES = 1 << 30

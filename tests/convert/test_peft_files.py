@@ -18,7 +18,8 @@ from megadistill.convert.families import AdapterSpec, read_spec
 from megadistill.convert.peft_files import merge_adapter, write_adapter
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.inference.model_argument import model_hash
-from megadistill.resolve import ADAPTER_CONFIG, ADAPTER_WEIGHTS, resolve
+from megadistill.resolve import resolve
+from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from tests.convert.conftest import assert_same, read_all
 from tests.tiny import CHAT_TEMPLATE, make_tokenizer
 

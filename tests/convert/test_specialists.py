@@ -24,7 +24,8 @@ from megadistill.convert.weight_checks import check_model_weights
 from megadistill.data.tokens.tokenizer import load_tokenizer, with_content_as_text
 from megadistill.data.tokens.vocabularies import Vocabulary
 from megadistill.preflight import check_model
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
+from megadistill.support.model_files import read_settings
 from megadistill.verify.hugging_face import read_model
 from tests.convert.conftest import read_all
 from tests.megatron import oracle

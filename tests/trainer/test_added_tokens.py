@@ -6,8 +6,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, GPT2Config
 
 from megadistill.config import RunConfig, parse
-from megadistill.convert.embedding_rows import sampling_teacher, scoring_teacher
-from megadistill.convert.families import num_shared_ids, read_spec
+from megadistill.convert.embedding_rows import num_shared_ids, sampling_teacher, scoring_teacher
+from megadistill.convert.families import read_spec
 from megadistill.preflight import model_problems
 from megadistill.resolve import teacher_directory
 from megadistill.rollout.backend.model_files import student_stop_ids

@@ -22,7 +22,7 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from megadistill.config.rewards import RewardConfig
-from megadistill.convert.families import num_shared_ids, vocabulary_size
+from megadistill.convert.embedding_rows import num_shared_ids, vocabulary_size
 from megadistill.data.tokens.alignment import Aligner
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.data.tokens.token_bytes import TokenBytes

@@ -12,7 +12,8 @@ from megadistill.data.readers.limits import DEFAULT
 from megadistill.data.readers.notices import warn_once
 from megadistill.data.readers.text import COMPRESSED as _CODECS
 from megadistill.data.readers.text import open_text
-from megadistill.resolve import check_content, read_settings, resolve
+from megadistill.resolve import resolve
+from megadistill.support.model_files import check_content, read_settings
 
 JSON = (".jsonl", ".json", ".ndjson")
 DELIMITED = (".csv", ".tsv")

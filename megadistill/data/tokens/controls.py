@@ -15,7 +15,7 @@ from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from megadistill.resolve import read_settings
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import text_config
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import Any
 import jinja2
 
 from megadistill.data.tokens.sample_chats import ANSWER, CONVERSATION, QUESTION, rendered_chats
-from megadistill.resolve import check_content, read_settings, read_text
+from megadistill.support.model_files import check_content, read_settings, read_text
 from megadistill.support.text_config import text_config
 from megadistill.support.tokenizer_location import OLDER as OLDER
 from megadistill.support.tokenizer_location import TOKENIZER as TOKENIZER

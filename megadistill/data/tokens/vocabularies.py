@@ -19,7 +19,7 @@ from megadistill.data.tokens.tokenizer_files import (
     read_vocabulary,
     stop_ids,
 )
-from megadistill.resolve import read_settings
+from megadistill.support.model_files import read_settings
 
 _PLACEHOLDER = re.compile(
     r"[<\[](.*[\W_])?"

@@ -10,8 +10,7 @@ from pathlib import Path
 from megadistill.config.data import FileSource, Source
 from megadistill.config.pipelines import PipelineConfig, RecoverConfig
 from megadistill.convert.lineage import template_advice
-from megadistill.convert.quantization import check_before_download
-from megadistill.convert.weight_checks import check_model_weights
+from megadistill.convert.weight_checks import check_before_download, check_model_weights
 from megadistill.data.readers.files import files_of
 from megadistill.data.records import trainable_turns
 from megadistill.data.source_settings import INSPECTED_ROWS

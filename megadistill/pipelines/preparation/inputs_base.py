@@ -17,16 +17,15 @@ from megadistill.config import cache_dir, read_tree
 from megadistill.convert.model_card import CARD_FILE, shown
 from megadistill.convert.weight_checks import check_model_weights
 from megadistill.resolve import (
-    ADAPTER_CONFIG,
     BASE_SEPARATOR,
     local,
     locate,
     looks_quantized,
-    read_settings,
     resolve,
     split_adapter_name,
     split_hub_name,
 )
+from megadistill.support.model_files import ADAPTER_CONFIG, read_settings
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home, trainer_output
 
 log = logging.getLogger(__name__)

@@ -38,10 +38,11 @@ from megadistill.pipelines.preparation.trainer_files import (
     TrainerRecord,
     read_trainer_record,
 )
-from megadistill.resolve import locate, read_settings, read_text, resolve
+from megadistill.resolve import locate, resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash
 from megadistill.support.locks import held_lock
+from megadistill.support.model_files import read_settings, read_text
 
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase

@@ -21,7 +21,7 @@ from megadistill.data.readers.text import open_text
 from megadistill.data.rows.cells import Cells, is_blank
 from megadistill.data.rows.document_rows import COLUMNS, EXAMPLE_FIELDS, SAMPLE_ROWS, text_column
 from megadistill.data.sources import source_rows
-from megadistill.resolve import check_content
+from megadistill.support.model_files import check_content
 
 UNREAD = (".pdf", ".doc", ".docx", ".odt", ".rtf", ".pptx", ".epub", ".html", ".htm", ".tex")
 """Types of documents that the user must convert first."""

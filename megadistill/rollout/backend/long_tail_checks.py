@@ -9,10 +9,11 @@ from megadistill.config.long_tail import LoopConfig, SpeculativeConfig
 from megadistill.config.rollout import RolloutConfig
 from megadistill.config.teachers import TeacherServerConfig
 from megadistill.convert.families import ModelSpec
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
 from megadistill.rollout.backend.vllm_arguments import step_tokens
 from megadistill.rollout.backend.vllm_source import argument_problems
 from megadistill.rollout.teachers.limits import top_k_size
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import text_config
 
 SET_ON_CPU = (

@@ -8,7 +8,8 @@ from megadistill.config.schema import RunConfig
 from megadistill.convert.families import parse_spec
 from megadistill.data.tokens.tokenizer_files import stop_ids
 from megadistill.data.tokens.vocabularies import learned_stop_ids
-from megadistill.resolve import read_settings, resolve, teacher_directory
+from megadistill.resolve import resolve, teacher_directory
+from megadistill.support.model_files import read_settings
 from megadistill.support.text_config import is_wrapper, text_config
 
 SHAPE_KEYS = {"num_attention_heads", "num_hidden_layers", "hidden_size"}

@@ -12,13 +12,14 @@ from typing import Any, Literal, Self
 from megadistill.config.inference import EngineConfig, ServedConfig
 from megadistill.convert.families import is_supported, text_family
 from megadistill.convert.weight_files import INDEX_FILE
-from megadistill.resolve import read_settings, resolve
+from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import (
     has_delta_net,
     has_multimodal_class,
     kv_cache_bytes,
 )
 from megadistill.rollout.wire import EPISODES_PER_SLOT
+from megadistill.support.model_files import read_settings
 from megadistill.support.processor import multiplies_bf16
 from megadistill.support.text_config import TEXT_CONFIG, is_wrapper, text_config
 

@@ -16,8 +16,8 @@ from vllm.outputs import RequestOutput
 from vllm.sampling_params import RepetitionDetectionParams, RequestOutputKind
 
 from megadistill.config import RunConfig
-from megadistill.convert.families import num_shared_ids
-from megadistill.resolve import ADAPTER_WEIGHTS, resolve
+from megadistill.convert.embedding_rows import num_shared_ids
+from megadistill.resolve import resolve
 from megadistill.rollout import wire
 from megadistill.rollout.backend.long_tail import loop_detection, with_long_tail
 from megadistill.rollout.backend.model_files import student_stop_ids
@@ -35,6 +35,7 @@ from megadistill.rollout.server.generate import generate
 from megadistill.rollout.server.serve import More
 from megadistill.rollout.wire import RequestError
 from megadistill.support.gloo import GlooOfOneDevice
+from megadistill.support.model_files import ADAPTER_WEIGHTS
 from megadistill.types import Int32Array
 from megadistill.weight_sync.checksum import file_checksum
 

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import MagicMock
 
-from megadistill.resolve import read_settings
 from megadistill.rollout.backend.model_files import has_multimodal_class
+from megadistill.support.model_files import read_settings
 
 _MODULES = ("torchvision", "torchvision.transforms", "torchvision.transforms.v2")
 

@@ -1,0 +1,52 @@
+"""Reads the settings and other text files of a model directory."""
+
+from pathlib import Path
+from typing import Any
+
+from megadistill.support.json_files import parse_shallow
+
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+"""The files of a PEFT adapter directory."""
+LFS_POINTER = b"version https://git-lfs"
+
+
+def check_content(file: Path, what: str) -> None:
+    """Raise `ValueError` if a file is a Git LFS pointer instead of the real content, `what`."""
+    with file.open("rb") as stream:
+        if stream.read(len(LFS_POINTER)) == LFS_POINTER:
+            raise ValueError(
+                f"{file}: found a Git LFS pointer, expected {what}; run `git lfs pull`"
+            )
+
+
+def read_text(file: Path, what: str) -> str:
+    """Read a text file of a model.
+
+    Raises `ValueError` for files that the Hugging Face libraries reject or misread: a Git LFS
+    pointer, an encoding other than UTF-8, or a byte order mark.
+    """
+    check_content(file, what)
+    try:
+        text = file.read_text(encoding="utf-8")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"{file}: not UTF-8: {error}; download it again") from None
+    if text.startswith("\ufeff"):
+        raise ValueError(
+            f"{file}: starts with a byte order mark, expected {what}; save it as UTF-8 without one"
+        )
+    return text
+
+
+def read_settings(file: Path) -> dict[str, Any]:
+    """Read a model's JSON file, or return {} if it is missing. Raises `ValueError` if invalid."""
+    if not file.is_file():
+        return {}
+    text = read_text(file, "JSON")
+    try:
+        settings = parse_shallow(text)
+    except ValueError as error:
+        raise ValueError(f"{file}: not valid JSON: {error}; download it again") from None
+    if not isinstance(settings, dict):
+        excerpt = str(settings)[:40]
+        raise ValueError(f"{file}: found {excerpt!r}, expected a JSON object of settings")
+    return settings
