@@ -15,13 +15,13 @@ from megadistill.launch.runtime.final_errors import mark_if_final
 from megadistill.launch.runtime.processes import MISTAKE, answer_with_stacks
 from megadistill.rundir import RunDir
 from megadistill.support.imports import quick_imports
-from megadistill.support.logs import escape_log_messages
+from megadistill.support.logs import escape_log_messages, start_log
 
 
 def main() -> int:
     """Set up the run, train, and return the exit code."""
     escape_log_messages()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+    start_log(logging.INFO)
     for name in ("megatron", "httpx2"):  # At INFO they log every parameter and every request.
         logging.getLogger(name).setLevel(logging.WARNING)
     run = RunDir(Path(sys.argv[1]))

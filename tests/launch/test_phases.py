@@ -168,7 +168,7 @@ def test_a_failure_shows_the_error_and_its_log_and_nothing_else_starts(
     assert "megadistill recover config.yaml" in text
 
 
-def test_progress_has_the_step_and_the_eta_and_each_warning_appears_once(
+def test_progress_has_the_step_and_the_eta_and_each_step_and_warning_appears_once(
     tmp_path, monkeypatch, capsys
 ):
     monkeypatch.setattr(status, "REPORT_S", 0)
@@ -182,7 +182,7 @@ def test_progress_has_the_step_and_the_eta_and_each_warning_appears_once(
     train_with(monkeypatch, lambda *_: wait_until(lambda: reads.count(1) > 2) is None)
     driver(tmp_path, read_alarms=read_alarms).run(one_phase(gang(tmp_path, "a")))
     text = capsys.readouterr().out
-    assert "Training: step 1 of 3; " in text
+    assert text.count("Training: step 1 of 3; ") == 1
     assert "ETA 10 min" in text
     assert text.count("a: Warning: worse") == 1
 

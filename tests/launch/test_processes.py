@@ -78,7 +78,7 @@ def test_a_log_is_followed_as_it_grows(tmp_path: Path, capsys: pytest.CaptureFix
     follower = LogFollower(log)
     follower.copy()
     with log.open("a") as stream:
-        stream.write("two\n")
+        stream.write("[warning from megatron] apex is missing\ntwo\n")
     follower.copy()
     follower.copy()
     assert capsys.readouterr().out == "one\ntwo\n"

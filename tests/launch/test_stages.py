@@ -19,7 +19,7 @@ from megadistill.launch import node_checks, slurm
 from megadistill.launch.node_checks import count_gpus
 from megadistill.launch.workflow import stages
 from megadistill.launch.workflow.commands import command_shard
-from megadistill.launch.workflow.shards import Shard, ShardFolder, lock_shard, run_shard
+from megadistill.launch.workflow.shards import Shard, ShardFolder, Try, lock_shard, run_shard
 from megadistill.launch.workflow.stages import ShardedStage, read_jobs
 from tests.launch.fake_shard import (
     GpusArguments,
@@ -106,6 +106,23 @@ def test_a_running_shard_reports_progress(tmp_path: Path, monkeypatch: pytest.Mo
     assert said[1].startswith(f"{shard.name}, after 0:00:0")
     assert any(line.endswith(": 3 of 7 rows") for line in said)
     assert said[-1] == f"{shard.name}: done"
+
+
+def test_a_shard_reports_each_line_once_and_no_warning_of_a_library(tmp_path: Path) -> None:
+    log = tmp_path / "try-0.log"
+    running = Try(folder=ShardFolder(tmp_path), slot=0, log=log)
+    warning = "[W1231 14:29:45.150850904 utils.cpp:68] Warning: NUMA binding: Using MEMBIND\n"
+    said = []
+    for text in (warning, "", "3 of 7 rows\n", warning, 30 * warning, "5 of 7 rows\n"):
+        with log.open("a") as stream:
+            stream.write(text)
+        running.begun -= 60
+        running.report("slow", said.append)
+    assert said == [
+        f"slow, after 0:01:00: its log is {log}",
+        "slow, after 0:03:00: 3 of 7 rows",
+        "slow, after 0:06:00: 5 of 7 rows",
+    ]
 
 
 def test_a_shard_key_ignores_execution_settings(tmp_path: Path) -> None:

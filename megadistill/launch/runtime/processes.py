@@ -21,6 +21,7 @@ from pathlib import Path
 
 from megadistill.launch.runtime import orphan_killer
 from megadistill.support.escaping import terminal_text
+from megadistill.support.logs import without_library_warnings
 
 STACKS = signal.SIGQUIT
 """The signal that makes a trainer dump the stacks of its threads."""
@@ -230,7 +231,7 @@ def say(text: str) -> None:
 
 @dataclass(slots=True)
 class LogFollower:
-    """A follower that copies new content of a log file to stdout, like `tail -f`."""
+    """A follower that copies a log file to stdout like `tail -f`, without libraries' warnings."""
 
     log: Path
     _position: int = 0
@@ -243,4 +244,4 @@ class LogFollower:
             new_bytes = stream.read()
         if new_bytes:
             self._position += len(new_bytes)
-            show(new_bytes.decode(errors="replace"))
+            show(without_library_warnings(new_bytes.decode(errors="replace")))

@@ -44,11 +44,11 @@ from megadistill.support.atomic import write_atomic
 from megadistill.support.hashing import content_hash, fingerprint
 from megadistill.support.json_files import read_json, read_json_lines
 from megadistill.support.locks import held_lock, is_locked
-from megadistill.support.logs import escape_log_messages
+from megadistill.support.logs import escape_log_messages, start_log, without_library_warnings
 
 POLL_S = 0.2
 REPORT_S = 60.0
-"""The interval at which a worker prints the last log line of each running shard."""
+"""The interval at which a worker looks for a new line in the log of each running shard."""
 REPORT_CHARS = 160
 GRACE_S = 30.0
 """The default time that a try has to save its work after SIGINT."""
@@ -289,7 +289,7 @@ def run_shard(path: Path, reuse: Callable[[Path, ShardArguments], bool] | None =
     if folder.done_file.exists():
         return
     escape_log_messages()
-    logging.basicConfig(format="%(asctime)s %(message)s")
+    start_log()
     logging.getLogger("megadistill").setLevel(logging.INFO)
     values = folder.read()
     function, arguments_type = load_entry(values["entry"])
@@ -322,15 +322,20 @@ class Try:
     log: Path
     begun: float = field(default_factory=time.monotonic)
     reports: int = 0
+    last_reported: str = ""
 
     def report(self, name: str, say: Callable[[str], None] = say) -> None:
-        """Print the last line of the log, or else the log's path, once every `REPORT_S` seconds."""
+        """Every `REPORT_S` seconds, print the log's last line if it is new, or once its path."""
         seconds = time.monotonic() - self.begun
-        if seconds // REPORT_S > self.reports:
-            self.reports = int(seconds // REPORT_S)
-            last = f"its log is {self.log}"
-            with suppress(OSError, IndexError):  # An unreadable log must not stop the work.
-                last = [line for line in last_lines(self.log) if line.strip()][-1][:REPORT_CHARS]
+        if seconds // REPORT_S <= self.reports:
+            return
+        self.reports = int(seconds // REPORT_S)
+        last = self.last_reported or f"its log is {self.log}"
+        with suppress(OSError, IndexError):  # An unreadable log must not stop the work.
+            text = without_library_warnings("\n".join(last_lines(self.log)))
+            last = [line for line in text.splitlines() if line.strip()][-1][:REPORT_CHARS]
+        if last != self.last_reported:
+            self.last_reported = last
             say(f"{name}, after {timedelta(seconds=int(seconds))}: {last}")
 
 

@@ -30,9 +30,7 @@ from megadistill.support.locks import held_lock, is_locked
 from megadistill.support.terminal import plain_text
 
 REPORT_S = 30.0
-"""The interval between progress lines."""
-QUEUED_REPORT_S = 300.0
-"""The same interval while no job is running."""
+"""The shortest interval between progress lines."""
 CANCEL_WAIT_S = 10.0
 """How long `cancel` waits for a canceled job that may have been submitting others."""
 
@@ -62,18 +60,25 @@ def no_alarms(_run: RunDir) -> Sequence[RunWarning]:
 
 @dataclass(slots=True)
 class ProgressPrinter:
-    """Prints a progress line every `REPORT_S` seconds, and each warning of a run once."""
+    """Prints a line when the work has advanced, and each warning of a run once."""
 
     read_alarms: ReadAlarms
-    _printed_at: float = field(default_factory=time.monotonic)
+    _looked_at: float = field(default_factory=time.monotonic)
+    _shown: tuple[int, str, bool] | None = None
+    """The last line's phase number and progress, and whether its job was queued."""
     _warned: set[tuple[str, str, str]] = field(default_factory=set)
 
     def update(self, record: PipelineRecord, *, is_queued: bool = False) -> None:
-        """Print the progress of the current phase, if a line is due."""
-        if time.monotonic() - self._printed_at >= (QUEUED_REPORT_S if is_queued else REPORT_S):
-            self._printed_at = time.monotonic()
+        """Print the progress of the current phase, if more than the time has changed."""
+        if time.monotonic() - self._looked_at < REPORT_S:
+            return
+        self._looked_at = time.monotonic()
+        phase = record.entered[-1]
+        _, progress = phase.progress()
+        if (state := (record.reached, progress, is_queued)) != self._shown:
+            self._shown = state
             say(f"   {record.progress_line()}{' (queued)' if is_queued else ''}")
-            self.warn(record.entered[-1].stages)
+        self.warn(phase.stages)
 
     def warn(self, stages: Sequence[StageRecord]) -> None:
         """Print the new warnings of the training runs among `stages`."""
