@@ -157,6 +157,7 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     cluster: PathLike | None = None,
     local: bool = False,
     wait: bool = False,
+    dry_run: bool = False,
     overrides: Overrides = (),
 ) -> Outcome | None:
     """Fine-tune a model while keeping its general ability, like `megadistill specialize`.
@@ -191,7 +192,22 @@ def specialize(  # noqa: PLR0913 - each is an option of the command
     request = PipelineRequest(
         target=base, settings=settings, placement=placement, overrides=overrides
     )
-    return run_pipeline(pipeline_config(SpecializeConfig, request), _specialize_program, wait=wait)
+    config = pipeline_config(SpecializeConfig, request)
+    if dry_run:
+        from megadistill.pipelines.documents import with_assumed_questions  # noqa: PLC0415
+        from megadistill.pipelines.specialize import preview  # noqa: PLC0415 - as below
+
+        with with_assumed_questions(config) as assumed:
+            for line in preview.describe_specialization(_with_system_prompt(assumed)):
+                say(line)
+        return None
+    return run_pipeline(config, _specialize_program, wait=wait)
+
+
+def _with_system_prompt(config: SpecializeConfig) -> SpecializeConfig:
+    """Give `system_prompt` to the domain rows that have none."""
+    domain = Prompting(system_prompt=config.system_prompt).domain(config.domain)
+    return config.model_copy(update={"domain": domain})
 
 
 # The programs are slow to import, so that waits until the inputs have passed their checks.
@@ -206,6 +222,4 @@ def _specialize_program(workspace: Workspace, driver: Driver) -> Generator[Phase
 
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
-    domain = Prompting(system_prompt=config.system_prompt).domain(config.domain)
-    workspace = replace(workspace, config=config.model_copy(update={"domain": domain}))
-    return specialize_program(workspace, driver)
+    return specialize_program(replace(workspace, config=_with_system_prompt(config)), driver)

@@ -48,6 +48,9 @@ MIXED_USE_HELP = (
     "object or a tool call."
 )
 MixedUse = Annotated[bool, Option("--mixed-use", help=MIXED_USE_HELP)]
+DryRun = Annotated[
+    bool, Option("--dry-run", help="Only print the plan, with its modeled time, memory and disk.")
+]
 General = Annotated[
     str | None,
     Option(metavar="FILE", help="Your own general prompts. By default, none are needed."),
@@ -124,10 +127,7 @@ def recover(  # noqa: PLR0913 - each is an option
     cluster: Cluster = None,
     local: Local = False,
     wait: Wait = False,
-    dry_run: Annotated[
-        bool,
-        Option("--dry-run", help="Only print the plan, with its modeled time, memory and disk."),
-    ] = False,
+    dry_run: DryRun = False,
 ) -> int:
     """Give a fine-tuned model its general ability back.
 
@@ -231,6 +231,7 @@ def specialize(  # noqa: PLR0913 - each is an option
     cluster: Cluster = None,
     local: Local = False,
     wait: Wait = False,
+    dry_run: DryRun = False,
 ) -> int:
     """Fine-tune a model on your data while keeping its general ability.
 
@@ -255,6 +256,7 @@ def specialize(  # noqa: PLR0913 - each is an option
         metric=metric,
         pattern=pattern,
         system_prompt=system_prompt,
+        dry_run=dry_run,
         method=method,
         mixed_use=mixed_use,
         seed=seed,

@@ -14,7 +14,7 @@ from typing import Any, Self, TypeVar
 from megadistill.config.data import FileSource, Source
 from megadistill.config.documents import DocumentsConfig, QuestionsConfig
 from megadistill.config.domain import DomainConfig
-from megadistill.config.pipelines import PipelineConfig, RecoverConfig
+from megadistill.config.pipelines import PipelineConfig
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.inference.thought_limits import THINKING_CONTEXT
 from megadistill.launch.runtime.processes import say
@@ -165,14 +165,13 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
 
 
 @contextmanager
-def with_assumed_questions(config: RecoverConfig) -> Iterator[RecoverConfig]:
+def with_assumed_questions(config: Kind) -> Iterator[Kind]:
     """For a dry run, print the first phase and yield a config with placeholders for its rows."""
     if documents_domain(config) is None:
         yield config
         return
-    writing = _Writing.of(
-        Machine.of(config, config.specialist, detect_hardware(config, config.specialist))
-    )
+    model = models_of(config).get("specialist", config.base)
+    writing = _Writing.of(Machine.of(config, model, detect_hardware(config, model)))
     corpus = writing.corpus
     seconds = writing.seconds(len(corpus.tasks))
     say(f"{corpus.describe()} The first passage: {corpus.passages[0].text!r:.400}")

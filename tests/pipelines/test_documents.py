@@ -19,6 +19,7 @@ from megadistill.pipelines.preparation.domain import prepare_domain
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
 from megadistill.pipelines.preparation.inputs_record import InputsRecord
 from megadistill.pipelines.recover import preview
+from megadistill.pipelines.specialize import preview as specialize_preview
 from megadistill.pipelines.workspace import Workspace
 from megadistill.prepare.documents import writing
 from tests.inference.scripted import Killed
@@ -192,3 +193,13 @@ def test_checking_a_config_does_not_fetch_its_dataset(engine, monkeypatch):
     domain = {"source": {"kind": "dataset", "path": "nobody/nothing"}}
     Path("r.yaml").write_text(json.dumps({"specialist": "base", "base": "base", "domain": domain}))
     assert CliRunner().invoke(app, "config check r.yaml").exit_code == 0
+
+
+def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatch, capsys):
+    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
+    assert megadistill.specialize("base", data="docs", method="sft", dry_run=True) is None
+    text = capsys.readouterr().out
+    assert "writes and answers them" in text
+    assert "SFT trains" in text
+    assert engine.answered == 0
+    assert not Path("runs").exists()

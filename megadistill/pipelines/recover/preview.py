@@ -1,27 +1,31 @@
 """`recover --dry-run`: the plan of a recovery, with its modeled time, memory and disk space."""
 
-import json
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.convert.computation import computation_problem
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.evaluate.abilities import ABILITIES
-from megadistill.evaluate.matching import metric_title
 from megadistill.pipelines.comparison_sizes import ComparisonSizes
 from megadistill.pipelines.context import Context, general_rows
 from megadistill.pipelines.fits import size_factor
 from megadistill.pipelines.lengths import assumed_lengths
-from megadistill.pipelines.machine import Machine, TrainingLayout, detect_hardware, gpu_of
+from megadistill.pipelines.machine import Machine, TrainingLayout, detect_hardware
 from megadistill.pipelines.metric_doubts import ADVICE, blindness
 from megadistill.pipelines.mixed.scope import teaches_tasks
-from megadistill.pipelines.preparation.domain import FEW_ROWS, Domain, prepare_domain
+from megadistill.pipelines.preparation.domain import FEW_ROWS, prepare_domain
 from megadistill.pipelines.preparation.model_pair import fit_problem
 from megadistill.pipelines.preparation.tokenizer_checks import tokenizer_notes
+from megadistill.pipelines.preview import (
+    assumption_lines,
+    measurement_line,
+    row_lines,
+    size_lines,
+    time_lines,
+)
 from megadistill.pipelines.recover import fit_plan as recover_fit_plan
 from megadistill.pipelines.recover import training_plan as recover_plan
 from megadistill.pipelines.recover.abilities import prompted, titles
@@ -29,10 +33,8 @@ from megadistill.pipelines.recover.ability_files import write_ability_rows
 from megadistill.pipelines.recover.adapter import adapter_s
 from megadistill.pipelines.recover.pipeline import spare_for_probes_s
 from megadistill.pipelines.recover.probing import Probes
-from megadistill.pipelines.replanning import site_of
 from megadistill.pipelines.report.texts import overrun
 from megadistill.pipelines.resources import (
-    Needs,
     check_engine,
     disk_problem,
     fitting_needs,
@@ -40,12 +42,7 @@ from megadistill.pipelines.resources import (
     training_needs,
 )
 from megadistill.pipelines.workspace import Workspace
-from megadistill.planning.estimate import GIB
 
-WIDTH = 38
-"""The width of the column of labels."""
-EXCERPT = 200
-"""The characters that are shown of each end of a long message."""
 SAMPLE_ROWS = 16
 """The prompts per ability from which their lengths are estimated."""
 
@@ -66,7 +63,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         ).as_configured()
         context = _with_abilities(probes)
         diagnosis_s = probes.seconds(2)
-        rows = list(_rows(config, context.domain))
+        rows = list(row_lines(config, context.domain))
         blind = blindness(context.domain)
         machine = context.machine
         layout: TrainingLayout | None
@@ -99,15 +96,15 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
     warnings = filter(None, (blind and f"{blind} {ADVICE}", too_short, disk_problem(root, needs)))
     return [
         *_model_lines(config, obstacle),
-        *_assumptions(context),
+        *assumption_lines(context, "recovery"),
         *_ability_lines(probes, context),
         choice,
         *([f"The base model writes {prompts:,} general prompts for it."] if prompts else []),
         *_mixed_use_lines(config, context, obstacle),
-        _measured(config, sizes),
+        measurement_line(config, sizes),
         *rows,
-        *_times({"diagnose": diagnosis_s, **seconds}),
-        *_sizes(machine, needs, layout),
+        *time_lines({"diagnose": diagnosis_s, **seconds}),
+        *size_lines(machine, needs, layout),
         *(f"\nWarning: {warning}" for warning in warnings),
     ]
 
@@ -179,21 +176,6 @@ def _ability_lines(probes: Probes, context: Context) -> Iterator[str]:
         yield f"Prompts are added for: {titles(context.abilities) or 'none'}."
 
 
-def _assumptions(context: Context) -> Iterator[str]:
-    machine = context.machine
-    config = machine.config
-    billions = machine.student.num_parameters / 1e9
-    yield f"A recovery of {billions:.2f}B parameters on {site_of(config)}. All figures are modeled."
-    yield "The weight files and the number of GPUs are checked only when it starts."
-    if machine.on_gpu and (assumption := gpu_of(config).assumption):
-        yield assumption
-    if mean := context.lengths.domain.mean:
-        room = context.sizes.domain_thought_tokens
-        yield f"Thoughts get room for {room:,} tokens, and are assumed to have {mean:,.0f}."
-    else:
-        yield "The models are assumed not to think. If they do, add thought_tokens=N."
-
-
 def _training(config: RecoverConfig, layout: TrainingLayout | None, *, has_time: bool) -> str:
     if config.method == "fit":
         return "Nothing is trained, because the method is `fit`."
@@ -212,58 +194,3 @@ def _mixed_use_lines(
         is_open = config.mixed_use is None and config.fits_first and config.method != "fit"
         advice = " To teach it, add --mixed-use." if is_open and obstacle is None else ""
         yield f"Mixed use is not taught.{advice}"
-
-
-def _measured(config: RecoverConfig, sizes: ComparisonSizes) -> str:
-    prompts = sizes.ifeval_prompts if config.ifeval is None else config.ifeval
-    return (
-        f"Models are validated on {sizes.domain_rows['validation']:,} domain rows, and tested on "
-        f"{sizes.domain_rows['test']:,} and on {prompts or 'no'} IF-Eval prompts."
-    )
-
-
-def _rows(config: RecoverConfig, domain: Domain) -> Iterator[str]:
-    """Describe the split and the metric, and show one row as it was read."""
-    yield (
-        f"\nThe domain has {domain.train.count:,} training, {domain.validation.count:,} validation "
-        f"and {domain.test.count:,} test rows."
-    )
-    if domain.has_answers and domain.metric is not None:
-        yield f"Metric: {metric_title(domain.metric)}."
-    if config.domain and config.domain.documents:  # Their rows are placeholders so far.
-        return
-    yield "One validation row:"
-    with domain.validation.path.open("rb") as stream:
-        messages = json.loads(stream.readline())["messages"]
-    for message in messages:
-        text = repr(message.get("content") or message.get("tool_calls"))
-        if len(text) > 2 * EXCERPT:
-            text = f"{text[:EXCERPT]} [...] {text[-EXCERPT:]}"
-        yield f"  {message['role']}: {text}"
-
-
-def _times(seconds: Mapping[str, float]) -> Iterator[str]:
-    yield "\nTime, without the queue"
-    for phase, duration_s in {**seconds, "total": sum(seconds.values())}.items():
-        if duration_s:
-            yield f"  {phase:<{WIDTH}}{timedelta(seconds=round(duration_s))!s:>9}"
-
-
-def _sizes(machine: Machine, needs: Needs, layout: TrainingLayout | None) -> Iterator[str]:
-    place = "each GPU" if machine.on_gpu else "memory"
-    sizes = {
-        f"{place}, weights while sampling": machine.weight_bytes / machine.engine.tp,
-        f"{place}, fitting": needs.fit_device + (0 if machine.on_gpu else needs.fit_host),
-        f"{place}, training": layout.trainer_bytes if layout else 0,
-        "host memory, fitting": needs.fit_host if machine.on_gpu else 0,
-        "host memory, training": layout.host_bytes if layout else 0,
-        "scratch space, fitting": needs.fit_scratch,
-        "disk, at most": needs.disk,
-    }
-    yield "\nMemory and disk, in GiB"
-    for part, size in sizes.items():
-        if size:
-            yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
-    if needs.fit_host and machine.host_memory is None:
-        yield "With less than twice the fit's host memory, it uses scratch space, which is slower."
-        yield "Set cluster.memory_gib to model that."

@@ -52,7 +52,6 @@ from megadistill.pipelines.specialize import texts as specialize_texts
 from megadistill.pipelines.specialize.passages import show_passages
 from megadistill.pipelines.specialize.plan import (
     POOL,
-    RUNS,
     Method,
     SpecializationPlan,
     fits_of,
@@ -384,7 +383,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
     """Read the inputs, and plan the work."""
     config = workspace.config
     assert isinstance(config, SpecializeConfig)
-    domain = workspace.decided("domain", Domain, lambda: _answered_rows(config, workspace.data))
+    domain = workspace.decided("domain", Domain, lambda: answered_rows(config, workspace.data))
     warn_if_blind(domain)
     general = general_rows(workspace)
     is_legacy = is_legacy_work(workspace)
@@ -426,11 +425,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
         refinement = plan_refinement(context, rewriter.path, sample, plan.refined_rows)
     elif "raft" in plan.layouts:
         say(f"The answers are not refined. {rewriter.reason}")
-    warnings = list(specialize_texts.length_caveats(context, plan))
-    if "raft" in RUNS[config.method] and "raft" not in plan.layouts:
-        warnings.append(specialize_texts.NO_ROOM_FOR_RAFT)
-    if specialize_texts.validates_in_another_mode(context):
-        warnings.append(specialize_texts.OTHER_MODE)
+    warnings = list(specialize_texts.plan_caveats(config, context, plan))
     for warning in warnings:
         log.warning("%s", warning)
     timeline = Timeline.of(context, driver, plan, SPECIALIZATION_STEPS)
@@ -445,7 +440,7 @@ def _planned(workspace: Workspace, driver: Driver) -> Generator[Phase, None, Spe
     )
 
 
-def _answered_rows(config: SpecializeConfig, directory: Path) -> Domain:
+def answered_rows(config: SpecializeConfig, directory: Path) -> Domain:
     """Split the user's rows. Raises `ValueError` if too few of them have an answer."""
     tokenizer = load_tokenizer(config.base)
     domain = prepare_domain(

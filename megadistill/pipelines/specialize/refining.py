@@ -71,9 +71,12 @@ class Refinement:
 
 
 def choose_rewriter(
-    config: SpecializeConfig, metric: MatchConfig, parameters: int
+    config: SpecializeConfig, metric: MatchConfig, parameters: int, *, dry_run: bool = False
 ) -> RewriterChoice:
-    """Decide whether to refine, given the base model's number of parameters."""
+    """Decide whether to refine, given the base model's number of parameters.
+
+    A dry run does not download the weights of the encoder that checks the rewrites.
+    """
     if config.method in ("fit", "sft"):
         return RewriterChoice(None, "Only RAFT trains on refined answers.")
     if not config.refine:
@@ -100,7 +103,7 @@ def choose_rewriter(
             "with --rewriter.",
         )
     try:
-        resolve("model", DEFAULT_ENCODER)
+        resolve("model", DEFAULT_ENCODER, files=["config.json"] if dry_run else None)
     except ValueError:
         return RewriterChoice(
             None,

@@ -18,7 +18,7 @@ from megadistill.fitting.summary import FitSummary
 from megadistill.pipelines.context import Context
 from megadistill.pipelines.outcome import best_model_setting
 from megadistill.pipelines.report.findings import Candidate, Choice
-from megadistill.pipelines.specialize.plan import Method, SpecializationPlan, row_limit
+from megadistill.pipelines.specialize.plan import RUNS, Method, SpecializationPlan, row_limit
 from megadistill.pipelines.specialize.refining import Refined, RewriterChoice
 
 SHARED_SETTINGS = ("steps", "batch.size", "optimizer.lr")
@@ -134,6 +134,17 @@ def checkpoint_choice(method: str, candidate: Candidate, root: Path) -> Choice:
         value=os.path.relpath(candidate.path, root),
         reason=f"It {why} among {among}. The path is relative to the output directory.",
     )
+
+
+def plan_caveats(
+    config: SpecializeConfig, context: Context, plan: SpecializationPlan
+) -> Iterator[str]:
+    """Yield the warnings that are known before any training."""
+    yield from length_caveats(context, plan)
+    if "raft" in RUNS[config.method] and "raft" not in plan.layouts:
+        yield NO_ROOM_FOR_RAFT
+    if validates_in_another_mode(context):
+        yield OTHER_MODE
 
 
 def length_caveats(context: Context, plan: SpecializationPlan) -> Iterator[str]:

@@ -1,0 +1,39 @@
+"""`specialize --dry-run` prints the plan, and neither trains nor writes."""
+
+import re
+
+import pytest
+
+from tests.compat.support import run_cli
+from tests.pipelines.simulation import LARGE, make_inputs
+
+
+@pytest.fixture
+def command(tmp_path, bpe_tokenizer):
+    inputs = make_inputs(tmp_path, bpe_tokenizer, LARGE)
+    return (
+        f"specialize {inputs['base']} --data {inputs['domain']['source']['path']} --nodes 1 "
+        f"--gpus 8 --output {tmp_path / 'out'} --dry-run cluster.gpu_type=h100"
+    )
+
+
+def test_a_dry_run_shows_the_runs_the_rows_and_the_costs(command, tmp_path, capsys):
+    assert run_cli(f"{command} --system-prompt Label. steps=7") == 0
+    text = capsys.readouterr().out
+    assert re.search(r"SFT trains all weights for 7 steps.*\nRAFT trains .* 7 steps", text)
+    assert re.search(r"system: 'Label.'\n  user: 'question \d+'\n  assistant: 'label_\d'", text)
+    assert re.search(r"(?s)train sft .*fit 1 .*train raft .*total .*disk, at most", text)
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_dry_run_follows_the_method_and_warns_of_a_short_budget(command, capsys):
+    assert run_cli(f"{command} --method sft --minutes 1") == 0
+    text = capsys.readouterr().out
+    assert not re.search("RAFT|fitt", text)
+    assert "--minutes 1 is too short" in text
+
+
+def test_a_dry_run_rejects_rows_without_answers(command, tmp_path, bpe_tokenizer, capsys):
+    make_inputs(tmp_path, bpe_tokenizer, LARGE, answers=False)
+    assert run_cli(command) == 2
+    assert "have no answer" in capsys.readouterr().err
