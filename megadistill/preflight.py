@@ -18,8 +18,8 @@ from megadistill.config.data import FileSource
 from megadistill.config.distillation import BranchConfig, CounteractionSchedule, VelocitySchedule
 from megadistill.config.lora import LoraConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig, ModelConfig, TeacherConfig
-from megadistill.convert.embedding_rows import scoring_teacher
-from megadistill.convert.families import ModelSpec, read_spec, resized_rows, vocabulary_size
+from megadistill.convert.embedding_rows import resized_rows, scoring_teacher, vocabulary_size
+from megadistill.convert.families import ModelSpec, read_spec
 from megadistill.convert.lineage import pretrained_warning
 from megadistill.convert.parallel_checks import parallel_problems, precision_problems
 from megadistill.convert.shapes import check_lora, count_lora_parameters
@@ -67,7 +67,7 @@ def machine_problems(config: RunConfig) -> list[str]:
     specs, problems = _open_models(config)
     return [
         *problems,
-        *_fit_problems(specs, config),
+        *_architecture_problems(specs, config),
         *data_problems(config),
         *_disk_problems(specs, config),
         *_export_problems(config),
@@ -77,7 +77,7 @@ def machine_problems(config: RunConfig) -> list[str]:
 def model_problems(config: RunConfig) -> list[str]:
     """Check the models and how they fit the settings. The trainer repeats this when it starts."""
     specs, problems = _open_models(config)
-    return [*problems, *_fit_problems(specs, config)]
+    return [*problems, *_architecture_problems(specs, config)]
 
 
 def memory_warnings(config: RunConfig, gpu_bytes: float) -> list[str]:
@@ -211,7 +211,7 @@ def check_teacher_ids(teacher: TeacherConfig, theirs: Vocabulary, student: Vocab
         )
 
 
-def _fit_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
+def _architecture_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[str]:
     """Check the run's settings against the models' architectures."""
     problems: list[str] = []
     for key, spec in specs.items():
@@ -498,7 +498,7 @@ def _overlap_problems(config: RunConfig) -> list[str]:
         return []
     limits = {"rollout.placement colocated": 0} if rollout.placement == "colocated" else {}
     if config.evaluate.probe.every and not rollout.is_continuous:
-        limits["evaluate.probe"] = 1
+        limits["evaluate.gradients"] = 1
     if isinstance(algorithm, DistillationConfig) and algorithm.needs_rollouts:
         is_sampled = algorithm.loss.kind in SAMPLED or algorithm.rewarded_pools
         if is_sampled and algorithm.importance.kind == "none":

@@ -38,7 +38,7 @@ FAMILIES = {
 ROOT_COMMAND = typer.main.get_command(app)
 LINES = [[name] for name in ROOT_COMMAND.commands]
 LINES += [[name, verb] for name in FAMILIES for verb in FAMILIES[name]]
-HIDDEN = {"": {"node", "shard", "prepare-model"}, "campaign": {"status", "cancel"}}
+HIDDEN = {"": {"node", "shard", "prepare-model", "probe"}, "campaign": {"status", "cancel"}}
 
 
 def run_cli(*arguments: str) -> int:
@@ -112,6 +112,11 @@ def test_help_shows_only_the_new_name_of_an_option(command, new, old, capsys):
     assert old not in text
 
 
+def test_the_help_of_recover_names_the_settings_that_size_its_checks(capsys):
+    assert run_cli("recover", "--help") == 0
+    assert {"probes=N", "ifeval=N"} <= set(capsys.readouterr().out.split())
+
+
 def test_help_names_the_stages_of_verify(capsys):
     from megadistill.verify.stages import chosen_stages
 
@@ -130,6 +135,8 @@ def test_help_names_the_stages_of_verify(capsys):
         ("eval --compare run b", "eval compare run b"),
         ("eval compare a --most-holes 0.2", "eval compare a --max-missing-fraction 0.2"),
         ("report RUN --picture a.png", "report RUN --plot a.png"),
+        ("convert fit A B --domain D rounds=1", "fit A B --domain D rounds=1"),
+        ("probe RUN --every k=v", "gradients RUN --every k=v"),
         ("prepare-model org/name", "download org/name"),
         ("submit train CONFIG k=v", "submit CONFIG k=v"),
         ("submit --dry-run train CONFIG more.yaml", "submit CONFIG more.yaml --dry-run"),
@@ -166,7 +173,7 @@ def test_a_command_line_is_validated_without_running_it() -> None:
     for words, said in {
         ("train",): "Missing argument 'CONFIG'",
         ("trian", "a"): "No such command 'trian'. Did you mean 'train'?",
-        ("probe", "a", "--samples", "few"): "Invalid value for '--samples'",
+        ("gradients", "a", "--samples", "few"): "Invalid value for '--samples'",
         ("report", "a", "--page"): "'--page' requires an argument",
     }.items():
         with pytest.raises(ValueError, match=r"^key: ") as caught:

@@ -14,8 +14,8 @@ SECTIONS = {
     "Train": ("train", "submit", "campaign", "study"),
     "Monitor": ("status", "cancel", "report"),
     "Data": ("data", "prepare", "refine"),
-    "Evaluate": ("eval", "probe"),
-    "Models": ("download", "convert", "push"),
+    "Evaluate": ("eval", "gradients"),
+    "Models": ("download", "fit", "convert", "push"),
     "Cluster": ("doctor", "verify", "profile"),
 }
 """The headings of the top-level help, and the commands under each."""

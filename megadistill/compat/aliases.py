@@ -55,7 +55,7 @@ MODULES = {
     "evaluate.measuring": "evaluate.heldout_metrics",
     "evaluate.picture": "evaluate.tables",
     "evaluate.playing": "evaluate.generating",
-    "evaluate.probe": "trainer.probe",
+    "evaluate.probe": "trainer.gradients",
     "evaluate.questions": "evaluate.generating",
     "evaluate.rendering": "evaluate.tables",
     "evaluate.signals": "evaluate.heldout_metrics",
@@ -144,6 +144,8 @@ MODULES = {
     "pipelines.specialize_refining": "pipelines.specialize.refining",
     "pipelines.specialize_selection": "pipelines.specialize.ranking",
     "pipelines.specialize_texts": "pipelines.specialize.texts",
+    "planning.answer_forms": "data.rows.answer_forms",
+    "planning.new_sources": "data.source_settings",
     "plots": "report.plots",
     "prepare.records": "data.rows.conversion",
     "processor": "support.processor",
@@ -152,6 +154,7 @@ MODULES = {
     "publish.checksum": "weight_sync.checksum",
     "publish.files": "weight_sync.files",
     "publish.mapped": "weight_sync.mapped",
+    "refine.blocks": "inference.blocks",
     "refine.endpoints": "inference.chat",
     "refine.prompts": "data.tokens.tokenizer",
     "refine.serving": "inference.serving",
@@ -196,6 +199,7 @@ MODULES = {
     "state": "trainer.state",
     "stats": "report.stats",
     "train": "trainer.loop",
+    "trainer.probe": "trainer.gradients",
 }
 """Old module path -> the module that has its contents now."""
 
@@ -316,9 +320,17 @@ NAMES: dict[str, dict[str, str]] = {
         "lost_graphs": "kept_graph_problems",
     },
     "config.work": {"names_each": "has_per_task_name"},
+    "convert.families": {
+        "num_shared_ids": "convert.embedding_rows:num_shared_ids",
+        "resized_rows": "convert.embedding_rows:resized_rows",
+        "vocabulary_size": "convert.embedding_rows:vocabulary_size",
+    },
     "convert.hf_files": {"copy_companions": "copy_auxiliary_files"},
     "convert.layouts": {"Vocabulary": "VocabularySharded"},
     "convert.peft_files": {"BELOW": "BASE_LAYER"},
+    "convert.quantization": {
+        "check_before_download": "convert.weight_checks:check_before_download"
+    },
     "convert.weight_files": {
         "EMBEDDING": "convert.shapes:EMBEDDING",
         "HEAD": "convert.shapes:HEAD",
@@ -330,6 +342,7 @@ NAMES: dict[str, dict[str, str]] = {
     "data.pools": {"TURN": "data.records:TURN", "is_heldout": "data.split:is_heldout"},
     "evaluate.heldout_metrics": {"MeasureArguments": "HeldoutArguments"},
     "evaluate.matching": {"Comparison": "MatchResult"},
+    "evaluate.probe_runs": {"probe_run": "measure_run", "probe_curves": "gradient_curves"},
     "evaluate.results": {"stacked": "stack_seeds"},
     "evaluate.sandbox": {"Outcome": "ProgramResult", "limited": "prlimit_prefix"},
     "evaluate.shortening": {"shares_to_try": "truncation_fractions"},
@@ -442,7 +455,11 @@ NAMES: dict[str, dict[str, str]] = {
         "by_sample": "megatron.released:by_sample",
         "own_batches": "megatron.batches:local_micro_batches",
     },
-    "pipelines.machine": {"Fit": "TrainingLayout"},
+    "pipelines.machine": {
+        "Fit": "TrainingLayout",
+        "Probe": "DetectedHardware",
+        "probe": "detect_hardware",
+    },
     "pipelines.measuring": {"Response": "SampledResponse"},
     "pipelines.preparation.inputs": {"Request": "PipelineRequest", "Placement": "ClusterOptions"},
     "pipelines.recover": {
@@ -454,6 +471,7 @@ NAMES: dict[str, dict[str, str]] = {
         "WARMUP_STEPS": "pipelines.recover.distillation:WARMUP_STEPS",
         "plan_recovery": "compat.v0_3:plan_recovery",
     },
+    "pipelines.recover.prompts": {"PROBE_ROWS": "LENGTH_SAMPLE_ROWS"},
     "pipelines.recover.ranking": {"Criteria": "TrainingRanking", "LowestKl": "TrainingRanking"},
     "pipelines.recover.training_plan": {"Plan": "TrainingPlan", "Batch": "BatchSizes"},
     "pipelines.report.figures": {"Series": "MetricSeries"},
@@ -475,8 +493,8 @@ NAMES: dict[str, dict[str, str]] = {
     "planning.estimate": {"Job": "PlannedJob"},
     "planning.hardware": {"MOST_OPERATIONS": "MAX_OPERATIONS"},
     "planning.new": {
-        "GIVEN": "planning.new_sources:CONTEXTS",
-        "LOOKED_AT": "planning.new_sources:INSPECTED_ROWS",
+        "GIVEN": "data.source_settings:CONTEXTS",
+        "LOOKED_AT": "data.source_settings:INSPECTED_ROWS",
         "PROMPTS": "data.rows.layouts:PROMPTS",
         "Wishes": "NewRunOptions",
     },
@@ -533,6 +551,11 @@ NAMES: dict[str, dict[str, str]] = {
     },
     "report.status": {"MOST_PHASE": "MAX_PHASE_LENGTH"},
     "report.tradeoff": {"trade_curves": "tradeoff_curves"},
+    "resolve": {
+        "LFS_POINTER": "support.model_files:LFS_POINTER",
+        "check_content": "support.model_files:check_content",
+        "read_text": "support.model_files:read_text",
+    },
     "rewards.functions": {"Outcome": "RewardResult"},
     "rollout.pool.client": {
         "CULPRIT_S": "ERROR_REPORT_WAIT_S",
@@ -567,6 +590,7 @@ NAMES: dict[str, dict[str, str]] = {
     "support.atomic": {"remove_torn": "remove_incomplete"},
     "support.gloo": {"PIECE": "CHUNK_NUMEL"},
     "trainer": {"main": "trainer.__main__:main"},
+    "trainer.gradients": {"probe": "measure_checkpoint"},
     "trainer.loop": {
         "Parts": "compat.trainer_parts:Parts",
         "alarms": "compat.trainer_parts:alarms",
@@ -589,6 +613,8 @@ NAMES: dict[str, dict[str, str]] = {
         "MOST_SIGNAL_S": "MAX_SIGNAL_S",
         "MOST_SKEW_S": "MAX_SKEW_S",
         "refusal_of": "submission_error",
+        "check_probe": "judge_node",
+        "check_probes": "judge_nodes",
     },
     "verify.engines": {
         "Placement": "EngineGpus",
@@ -598,6 +624,7 @@ NAMES: dict[str, dict[str, str]] = {
     "verify.environment": {
         "LEAST_NVLINK": "MIN_NVLINK_GB_PER_S",
         "LEAST_SHARE": "MIN_PEAK_FRACTION",
+        "probe_nodes": "check_nodes",
     },
     "verify.fp8": {"LEAST_COSINE": "MIN_COSINE"},
     "verify.head": {"MOST_GB": "MAX_GB", "MOST_RATIO": "MAX_RATIO"},

@@ -25,7 +25,8 @@ from megadistill.fitting.sizes import ANSWER_TOKENS, WORDY_MARGIN, wanted_tokens
 from megadistill.launch.node_checks import count_gpus
 from megadistill.planning.estimate import GIB
 from megadistill.planning.hardware import GPUS, Hardware, HardwareName, measured_cpu
-from megadistill.resolve import ADAPTER_CONFIG, local, resolve
+from megadistill.resolve import local, resolve
+from megadistill.support.model_files import ADAPTER_CONFIG
 
 WIDTH = 38
 """The width of the column of labels."""
@@ -185,12 +186,14 @@ def _answer_seconds(
 ) -> float:
     """Estimate the seconds of measuring the answers' lengths, and of the base model's answers."""
     length = config.answer_tokens or ANSWER_TOKENS[gpus > 0]
-    probe_s = 0.0
+    length_sample_s = 0.0
     if length > WORDY_MARGIN:
-        probe_s = estimate.answer_seconds(spec, 0, WORDY_MARGIN, hardware)
+        length_sample_s = estimate.answer_seconds(spec, 0, WORDY_MARGIN, hardware)
     if not gpus:
-        return probe_s + estimate.answer_seconds(spec, ANSWERED_SHARE * tokens, length, hardware)
+        return length_sample_s + estimate.answer_seconds(
+            spec, ANSWERED_SHARE * tokens, length, hardware
+        )
     engines = max(1, gpus // estimate.engine_gpus(spec, hardware.memory))
     sampled = tokens * (1 + ADDED_SHARE * (config.rounds - 1)) / engines
     steps = length + round(sampled / EngineConfig().max_num_seqs)
-    return probe_s + estimate.answer_seconds(spec, sampled, steps, hardware)
+    return length_sample_s + estimate.answer_seconds(spec, sampled, steps, hardware)

@@ -14,14 +14,14 @@ from typing import Any, Self, TypeVar
 from megadistill.config.data import FileSource, Source
 from megadistill.config.documents import DocumentsConfig, QuestionsConfig
 from megadistill.config.domain import DomainConfig
-from megadistill.config.pipelines import PipelineConfig, RecoverConfig
+from megadistill.config.pipelines import PipelineConfig
 from megadistill.data.rows.document_rows import PASSAGE
 from megadistill.inference.thought_limits import THINKING_CONTEXT
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.workflow.phases import Phase
 from megadistill.launch.workflow.records import write_plan
 from megadistill.pipelines.budget import unplanned_s
-from megadistill.pipelines.machine import Machine, probe
+from megadistill.pipelines.machine import Machine, detect_hardware
 from megadistill.pipelines.preparation.domain_documents import KEY, documents_domain
 from megadistill.pipelines.preparation.inputs_record import models_of
 from megadistill.pipelines.replanning import current_machine, has_moved_since
@@ -141,7 +141,9 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
     summary = workspace.decision(NAME, QuestionSummary)
     if summary is None:
         model = models_of(config).get("specialist", config.base)
-        writing = _Writing.of(current_machine(workspace, model, lambda: probe(config, model)))
+        writing = _Writing.of(
+            current_machine(workspace, model, lambda: detect_hardware(config, model))
+        )
         planned = QuestionWork.plan(writing.config(workspace))
         write_plan(planned.work.root, planned.work.stages)
         say(planned.corpus.describe())
@@ -163,12 +165,13 @@ def write_questions(workspace: Workspace) -> Generator[Phase, None, tuple[Worksp
 
 
 @contextmanager
-def with_assumed_questions(config: RecoverConfig) -> Iterator[RecoverConfig]:
+def with_assumed_questions(config: Kind) -> Iterator[Kind]:
     """For a dry run, print the first phase and yield a config with placeholders for its rows."""
     if documents_domain(config) is None:
         yield config
         return
-    writing = _Writing.of(Machine.of(config, config.specialist, probe(config, config.specialist)))
+    model = models_of(config).get("specialist", config.base)
+    writing = _Writing.of(Machine.of(config, model, detect_hardware(config, model)))
     corpus = writing.corpus
     seconds = writing.seconds(len(corpus.tasks))
     say(f"{corpus.describe()} The first passage: {corpus.passages[0].text!r:.400}")

@@ -21,7 +21,7 @@ from megadistill.launch.workflow.phases import StageFailedError
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.shards import ShardFolder
 from megadistill.pipelines import averages, fits, general_kl, measuring
-from megadistill.pipelines.machine import Probe
+from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.measurement import Answer, Measurement
 from megadistill.pipelines.recover import adapter
 from megadistill.pipelines.recover import pipeline as recover
@@ -118,7 +118,7 @@ class EmptyThought(int):
     """The length of a thought that has only its markers."""
 
 
-def write_probe(arguments, output, thoughts=(), answer_tokens=2):
+def write_length_sample(arguments, output, thoughts=(), answer_tokens=2):
     """Write a probe's answers. `thoughts` maps a model or a set of prompts to thought lengths."""
     thoughts = dict(thoughts)
     responses = {}
@@ -232,8 +232,8 @@ class Simulation:
         self.workspace = workspace = Workspace(config)
         if config.on_gpu:
             return drive(recover_program(workspace, self), self._phase)
-        probe = Probe(hardware=replace(TWO_CORES, cores=self.cores), bf16=False)
-        with mock.patch.object(recover, "probe", return_value=probe):
+        detected = DetectedHardware(hardware=replace(TWO_CORES, cores=self.cores), bf16=False)
+        with mock.patch.object(recover, "detect_hardware", return_value=detected):
             return drive(recover_program(workspace, self), self._phase)
 
     def _phase(self, phase, modeled_s):
@@ -285,7 +285,7 @@ class Simulation:
             sampled = {name: [answer] * one.count for name, one in arguments.prompts.items()}
             (output / measuring.RESULT).write_text(json.dumps(arguments.part.across(sampled)))
         elif shard.function is measuring.probe:
-            write_probe(arguments, output, self.thoughts, self.answer_tokens)
+            write_length_sample(arguments, output, self.thoughts, self.answer_tokens)
         elif shard.function in (measuring.measure, general_kl.measure_kl):
             self._measure(arguments, output)
         elif shard.function is probe_model:

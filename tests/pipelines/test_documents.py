@@ -13,12 +13,13 @@ from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines import delivery, documents
-from megadistill.pipelines.machine import Probe
+from megadistill.pipelines.machine import DetectedHardware
 from megadistill.pipelines.preparation import domain_documents
 from megadistill.pipelines.preparation.domain import prepare_domain
 from megadistill.pipelines.preparation.inputs import PipelineRequest, file_source, pipeline_config
 from megadistill.pipelines.preparation.inputs_record import InputsRecord
 from megadistill.pipelines.recover import preview
+from megadistill.pipelines.specialize import preview as specialize_preview
 from megadistill.pipelines.workspace import Workspace
 from megadistill.prepare.documents import writing
 from tests.inference.scripted import Killed
@@ -73,7 +74,9 @@ def engine(tmp_path, monkeypatch, bpe_tokenizer):
     engine = Engine(bpe_tokenizer)
     monkeypatch.setattr(writing, "start_batch_engine", lambda _: engine)
     for module in (documents, preview):
-        monkeypatch.setattr(module, "probe", lambda *_: Probe(hardware=TWO_CORES, bf16=False))
+        monkeypatch.setattr(
+            module, "detect_hardware", lambda *_: DetectedHardware(hardware=TWO_CORES, bf16=False)
+        )
     with shards_in_process([]):
         yield engine
 
@@ -190,3 +193,13 @@ def test_checking_a_config_does_not_fetch_its_dataset(engine, monkeypatch):
     domain = {"source": {"kind": "dataset", "path": "nobody/nothing"}}
     Path("r.yaml").write_text(json.dumps({"specialist": "base", "base": "base", "domain": domain}))
     assert CliRunner().invoke(app, "config check r.yaml").exit_code == 0
+
+
+def test_a_dry_run_of_specialize_plans_with_assumed_questions(engine, monkeypatch, capsys):
+    monkeypatch.setattr(specialize_preview, "detect_hardware", documents.detect_hardware)
+    assert megadistill.specialize("base", data="docs", method="sft", dry_run=True) is None
+    text = capsys.readouterr().out
+    assert "writes and answers them" in text
+    assert "SFT trains" in text
+    assert engine.answered == 0
+    assert not Path("runs").exists()
