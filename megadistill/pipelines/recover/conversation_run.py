@@ -103,10 +103,11 @@ class ConversationRun:
     def answers_s(self) -> float:
         """Estimate the duration of `answers_stage`."""
         machine, sizes = self.context.machine, self._planned_sizes()
+        general = [count for name, count in sizes.counts.items() if name != "domain"]
         seconds = 0.0
         for name, count in sizes.counts.items():
             if name != "domain" or self._samples_domain:
-                parts = _num_parts(count, sizes)
+                parts = _num_parts([count] if name == "domain" else general, sizes)
                 seconds += machine.generation_s(math.ceil(count / parts), self._lengths(name))
         return machine.shards_s(1 + self._samples_domain, 0.0) + seconds
 
@@ -288,7 +289,7 @@ class ConversationRun:
         length = self._prompt_tokens + max(sizes.answer_tokens.values()) + 1
         shards = []
         for model, path, sets in work:
-            parts = _num_parts(min(map(len, sets.values())), sizes)
+            parts = _num_parts([len(records) for records in sets.values()], sizes)
             for part in range(parts):
                 prompts = {name: self._prompts(name, sets[name], part, parts) for name in sets}
                 shards.append(sample_shard(machine, model, machine.served(path, length), prompts))
@@ -379,5 +380,6 @@ def _in_mode(pair: PairedRow, *, thinks: bool) -> PairedRow:
     return PairedRow(in_mode(pair.student, thinks=thinks), in_mode(pair.teacher, thinks=thinks))
 
 
-def _num_parts(count: int, sizes: RowSizes) -> int:
-    return max(1, min(sizes.engines, count // MIN_PART))
+def _num_parts(counts: Sequence[int], sizes: RowSizes) -> int:
+    """Count the engines for one model's sets of prompts. Each engine gets some of every set."""
+    return max(1, min(sizes.engines, max(counts) // MIN_PART, *counts))
