@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/run.json
 # The packaged health answers (model-written and unreviewed), as refined by SmolLM2-1.7B-Instruct. Merge this over
-# raft_refined.yaml or raft_refined_sft.yaml to skip the refinement. docs/benchmarks.md#raft has the command that
+# raft_refined.yaml or raft_refined_sft.yaml to skip the refinement. results/studies/README.md#raft has the command that
 # wrote them. They are in the repository, but not in the wheel.
 #
 # docs/studies is a link to results/studies. Keep this spelling, because the path is part of a run's identity and

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# Shared settings for the IF-Eval results in docs/benchmarks.md: all prompts, with answers of up to
+# Shared settings for the IF-Eval results in results/studies/README.md: all prompts, with answers of up to
 # 512 tokens, on a CPU.
 device: cpu
 benchmarks:

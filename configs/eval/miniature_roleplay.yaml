@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/eval.json
-# IF-Eval for the students of configs/studies/miniature_roleplay.yaml. docs/benchmarks.md#if-eval
+# IF-Eval for the students of configs/studies/miniature_roleplay.yaml. results/studies/README.md#if-eval
 # shows how to train them.
 include: _miniature.yaml
 name: eval_miniature_roleplay

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/eval.json
 # IF-Eval for the students of configs/studies/miniature_three_teachers.yaml.
-# docs/benchmarks.md#if-eval shows how to train them.
+# results/studies/README.md#if-eval shows how to train them.
 include: _miniature.yaml
 name: eval_miniature_three_teachers
 systems:

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/study.json
-# The six-method comparison in docs/benchmarks.md: SmolLM2-135M on published prompts, with five
+# The six-method comparison in results/studies/README.md: SmolLM2-135M on published prompts, with five
 # seeds. GKD is the only published baseline, because it beat the others in a pilot with one seed. A
 # run takes about ten minutes on two cores, and runs with stored results are skipped. Fetch the
 # prompts first, as described in configs/embedded/_real_prompts.yaml.
