@@ -10,6 +10,7 @@
 #   slurm/local_cluster.sh kill N     Simulate a power failure: kill node N's slurmd and jobs.
 #   slurm/local_cluster.sh node N     Boot node N again.
 #   slurm/local_cluster.sh stop       Cancel all jobs and stop the daemons.
+#   slurm/local_cluster.sh site       List the commands of a second, more realistic cluster.
 #
 # Run it as root, or as any user if user namespaces are allowed. Environment variables:
 #   MEGADISTILL_SLURM           State directory (default: ${TMPDIR:-/tmp}/megadistill-slurm-$UID).
@@ -21,6 +22,7 @@
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+[[ ${1:-} != site ]] || exec "$here/test_site/control.sh" "${@:2}"
 state=${MEGADISTILL_SLURM:-${TMPDIR:-/tmp}/megadistill-slurm-$UID}
 port=${MEGADISTILL_SLURM_PORT:-17817}
 nodes=${MEGADISTILL_SLURM_NODES:-4}
@@ -136,7 +138,17 @@ write_files() {
     head -c 1024 /dev/urandom >"$state/munge/key"
     chmod 400 "$state/munge/key"
   fi
+  echo "CgroupPlugin=$(idle_cgroup_plugin)" >"$state/cgroup.conf"
   write_slurm_conf >"$SLURM_CONF"
+}
+
+# The cluster uses no cgroups, but on a cgroup v2 host slurmd would not start without one from systemd.
+# Slurm before 24.05 cannot disable them, so it gets the v1 plugin, which does nothing until used.
+idle_cgroup_plugin() {
+  local version
+  version=$(slurmd -V)
+  version=${version##* }
+  if ((${version%%.*} >= 24)); then echo disabled; else echo cgroup/v1; fi
 }
 
 write_slurm_conf() {
