@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from megadistill.launch.runtime import network
 from megadistill.launch.runtime.network import LOOPBACK, node_address
 from megadistill.launch.runtime.node_context import NodeContext
 from tests.launch.configs import write_config
@@ -136,3 +137,26 @@ def test_one_node_stays_on_loopback_and_several_need_the_named_interface(
         node_address(two)
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "absent0,lo")
     assert node_address(two) == LOOPBACK
+
+
+@pytest.mark.parametrize(
+    ("node_addr", "srun", "problem", "expected"),
+    [
+        (FABRIC[1], None, "no route", FABRIC[0]),
+        (None, FABRIC[0], "no route", FABRIC[0]),  # A container has no scontrol.
+        (FABRIC[1], None, None, MANAGEMENT[0]),
+        (None, "127.0.0.1", "no route", MANAGEMENT[0]),
+    ],
+)
+def test_slurms_network_replaces_one_on_which_the_peers_name_is_unreachable(
+    monkeypatch, node_addr, srun, problem, expected
+):
+    routes = {"b": MANAGEMENT[0], **dict.fromkeys(FABRIC, FABRIC[0]), "127.0.0.1": "127.0.0.1"}
+    monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
+    monkeypatch.setenv("SLURM_LAUNCH_NODE_IPADDR", srun or "")
+    monkeypatch.setattr(network, "command_output", lambda _: f"NodeAddr={node_addr or ''}")
+    monkeypatch.setattr(network, "_source_address", routes.get)
+    monkeypatch.setattr(network, "connection_problem", lambda *_, **__: problem)
+    monkeypatch.setattr(network, "_choose_network", network._choose_network.__wrapped__)
+    context = NodeContext(node=0, num_nodes=2, hosts=("a", "b"), launch_id="", job_id="7")
+    assert node_address(context).ip == expected

@@ -2,19 +2,26 @@
 
 A node's own name is a poor guide: on a multi-homed node it may resolve to a management network, and
 many distributions map it to a loopback address. So each node uses the source address of its route
-to another node of the job, and advertises that address instead of its name. GLOO_SOCKET_IFNAME
-overrides the choice.
+to another node of the job, and advertises that address instead of its name. If that node's name is
+unreachable, the network of Slurm's own traffic is used. GLOO_SOCKET_IFNAME overrides the choice.
 """
 
+import ipaddress
 import os
 import re
 import socket
 import time
 from dataclasses import dataclass
+from functools import cache
 
 import psutil
 
-from megadistill.launch.runtime.node_context import LOCALHOST, NodeContext, command_output
+from megadistill.launch.runtime.node_context import (
+    FIRST_PORT,
+    LOCALHOST,
+    NodeContext,
+    command_output,
+)
 
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 ADVICE = f"set {INTERFACE_VARIABLE} to an interface that connects all nodes of the job"
@@ -47,7 +54,9 @@ def node_address(context: NodeContext, master_address: str = "") -> NodeAddress:
     # Node 0 routes to the last node, to find the network that a heterogeneous job's components
     # share.
     peer = master_address or context.hosts[-1 if context.node == 0 else 0]
-    ip = _source_address(peer) or _source_address(_slurm_address(peer))
+    ip = _source_address(peer)
+    if ip is None or (context.job_id is not None and not master_address):
+        ip = _choose_network(peer, ip, _source_address(_slurm_address(peer)))
     if ip is None:
         raise ValueError(f"{context.host}: no route to {peer}; {ADVICE}")
     interface = next((local.interface for local in _local_addresses() if local.ip == ip), "lo")
@@ -71,14 +80,16 @@ def configured_address() -> NodeAddress | None:
     )
 
 
-def connection_problem(ip: str, port: int, *, must_listen: bool = False) -> str | None:
+def connection_problem(
+    ip: str, port: int, *, must_listen: bool = False, tries: int = CONNECT_TRIES
+) -> str | None:
     """Return why `ip` cannot be reached on `port`, or None.
 
     A refused connection shows that the host is reachable, which is enough unless `must_listen` is
     set.
     """
     problem = None
-    for attempt in range(CONNECT_TRIES):
+    for attempt in range(tries):
         time.sleep(attempt)
         try:
             socket.create_connection((ip, port), timeout=CONNECT_TIMEOUT_S).close()
@@ -89,6 +100,17 @@ def connection_problem(ip: str, port: int, *, must_listen: bool = False) -> str 
         else:
             return None
     return problem
+
+
+@cache  # A node must keep the address that it has advertised.
+def _choose_network(peer: str, by_name: str | None, by_slurm: str | None) -> str | None:
+    """Choose between this node's addresses toward the peer's name and on Slurm's network."""
+    if by_name is None or by_slurm is None:
+        return by_name or by_slurm
+    if by_slurm == by_name or ipaddress.ip_address(by_slurm).is_loopback:
+        return by_name
+    # A management network may have a route to every node, yet connect them only to its servers.
+    return by_slurm if connection_problem(peer, FIRST_PORT, tries=1) else by_name
 
 
 def _source_address(host: str) -> str | None:
@@ -112,11 +134,11 @@ def _source_address(host: str) -> str | None:
 
 
 def _slurm_address(node: str) -> str:
-    """Return the node's NodeAddr, for sites where Slurm's node names are not host names."""
+    """Return the node's NodeAddr or, without scontrol, srun's address on the same network."""
     match = re.search(
         r"\bNodeAddr=(\S+)", command_output(["scontrol", "--all", "show", "node", node])
     )
-    return match[1] if match else node
+    return match[1] if match else os.environ.get("SLURM_LAUNCH_NODE_IPADDR", node)
 
 
 def _local_addresses() -> list[NodeAddress]:
