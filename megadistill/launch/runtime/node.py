@@ -46,6 +46,7 @@ from megadistill.launch.runtime.processes import Exit, LogFollower, Processes, s
 from megadistill.launch.runtime.roles import Launch, RoleCommand, role_command, role_environment
 from megadistill.launch.runtime.stopping import DONE, FAILED, STOPPED, StopRequest, stop_requests
 from megadistill.launch.runtime.supervisor import Follower, Leader, Supervisor, Timeouts
+from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.sbatch_options import clear_scratch
 from megadistill.launch.workflow.on_export import ExportWatch, export_watch
 from megadistill.rundir import RunDir
@@ -89,6 +90,12 @@ def run_node(
     )
     with ExitStack() as stack:
         stop = stack.enter_context(stop_requests())
+        if context.node == 0:
+            run.make_directories()
+        if context.job_id is not None and context.may_requeue:
+            control = run.path / "control"
+            leads = context.node == 0
+            stack.enter_context(take_over(control, context.job_id, context.restarts, leads=leads))
         if context.node == 0:
             check_restarts(config, context)
             stack.enter_context(sole_owner(run, timeouts.lock_s))

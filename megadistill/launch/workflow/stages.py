@@ -41,6 +41,7 @@ from megadistill.launch.runtime.attempts import last_error, read_attempts, run_s
 from megadistill.launch.runtime.node_context import own_job, requeue
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import DONE, STOPPED, StopRequest, stop_requests
+from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.sbatch_options import clear_scratch
 from megadistill.launch.site_checks import check_cpu_jobs
 from megadistill.launch.site_policy import read_policy
@@ -346,7 +347,9 @@ def run_array_task(
     """
     # Jobs of earlier releases pass objects, which not every version of Python can unpickle.
     shards = [ShardFolder(Path(one)) if isinstance(one, str) else one for one in folders]
-    with stop_requests() as stop:
+    restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
+    job = os.environ.get("SLURM_JOB_ID", "local")
+    with stop_requests() as stop, take_over(shards[0].path, job, restarts, leads=True):
         try:
             Worker(slots=1, tries=tries, may_wait=True, stop=stop, grace_s=grace_s).work(shards)
         finally:

@@ -8,6 +8,7 @@ whose next start runs the command again.
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from megadistill.launch.runtime.node_context import NodeContext, requeue, slurm_
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import DONE, FAILED, STOPPED, StopRequest, stop_requests
 from megadistill.launch.runtime.supervisor import Timeouts
+from megadistill.launch.runtime.takeover import take_over
 from megadistill.launch.sbatch_options import clear_scratch
 from megadistill.launch.workflow.allocation.assignments import POLL_S, Inbox, launch_directory
 from megadistill.launch.workflow.allocation.worker import NodeWorker
@@ -64,8 +66,11 @@ def allocation_task(
 ) -> int:
     """Work for the pipeline until its command has ended. Every task of the job calls this."""
     shard = Path(shard)
-    with stop_requests() as stop:
+    with stop_requests() as stop, ExitStack() as stack:
         context = slurm_context()
+        assert context.job_id is not None
+        leads = context.node == 0
+        stack.enter_context(take_over(shard, context.job_id, context.restarts, leads=leads))
         if context.restarts > max_attempts:  # Slurm also requeues the job, as when a node fails.
             raise ValueError(f"cluster.max_attempts: the job was requeued {context.restarts} times")
         launch = launch_directory(shard, context)

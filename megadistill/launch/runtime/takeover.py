@@ -1,0 +1,60 @@
+"""Lets a requeued job take over from an earlier start of it that Slurm was unable to end.
+
+A node that is cut off from the controller keeps running, and may still reach the file system. Slurm
+restarts the job on other nodes meanwhile. Two files in a directory of the job's work settle this:
+
+    job-7.restarts   the restart count of job 7's latest start; earlier starts exit when it rises
+    job-7.lock       held by the first node of a start, so that the next one can wait for its end
+"""
+
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from megadistill.launch.runtime.processes import say
+from megadistill.launch.runtime.stopping import STOPPED
+from megadistill.support.atomic import write_atomic
+from megadistill.support.locks import held_lock
+
+POLL_S = 2.0
+WAIT_S = 240.0
+"""How long to wait for the earlier start's lock. A file server needs minutes to release the locks
+of a client that it has lost. The other nodes wait for the first one for 300 seconds.
+"""
+
+
+@contextmanager
+def take_over(directory: Path, job_id: str, restarts: int, *, leads: bool) -> Iterator[None]:
+    """End this process if Slurm starts its job again during the block.
+
+    The node that `leads` first ends the job's earlier starts, and waits for them.
+    """
+    file = directory / f"job-{job_id}.restarts"
+    finished = threading.Event()
+
+    def watch(initial: int) -> None:
+        while not finished.wait(POLL_S):
+            # An unchanged count may be that of another job, since Slurm reuses IDs.
+            if (latest := _read_count(file)) > restarts and latest != initial:
+                with suppress(OSError):
+                    say(f"Slurm has restarted job {job_id} elsewhere, so this process exits.")
+                os._exit(STOPPED)  # Saving would race with that start. The children die with us.
+
+    with ExitStack() as stack:
+        stack.callback(finished.set)
+        if leads:
+            # The work's own locks and writes report a holder that stays, or a full disk.
+            with suppress(ValueError, OSError):
+                write_atomic(file, str(restarts), sync=False)
+                stack.enter_context(held_lock(file.with_suffix(".lock"), WAIT_S if restarts else 0))
+        threading.Thread(target=watch, args=(_read_count(file),), daemon=True).start()
+        yield
+
+
+def _read_count(file: Path) -> int:
+    try:
+        return int(file.read_text(encoding="utf-8"))
+    except (OSError, ValueError):
+        return 0
