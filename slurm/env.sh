@@ -8,6 +8,9 @@
 #                             .venv/bin/python in the project, else the Python of the `megadistill`
 #                             on PATH. In a container, the default is the image's Python.
 #   MEGADISTILL_SRUN_OPTIONS  Extra srun options, e.g. --container-image=/images/megadistill.sqsh
+#   MEGADISTILL_CONTAINER     A command that runs its arguments in a container, e.g.
+#                             "apptainer exec --nv --bind /shared /images/megadistill.sif". With a
+#                             SIF file, also export SBATCH_SIGNAL=B:USR1@900 before you submit.
 #   MEGADISTILL_CPU_PARTITION, MEGADISTILL_CPU_ACCOUNT, MEGADISTILL_CPU_QOS
 #                             Placement of the CPU-only jobs that a job submits.
 #   GLOO_SOCKET_IFNAME        The interface between the nodes, if the automatic choice is wrong.
@@ -24,7 +27,9 @@ if [[ -f $project/slurm/site.sh ]]; then
   set -eu
 fi
 
-in_container() { [[ ${MEGADISTILL_SRUN_OPTIONS:-} =~ --container|--environment ]]; }
+in_container() {
+  [[ -n ${MEGADISTILL_CONTAINER:-} || ${MEGADISTILL_SRUN_OPTIONS:-} =~ --container|--environment ]]
+}
 
 # This runs inside the container. Its arguments are a fallback Python and Python's arguments. The
 # image's Python is preferred unless MEGADISTILL_PYTHON is set.
@@ -71,8 +76,9 @@ prepare_tasks() {
   if [[ -n ${MEGADISTILL_PYTHON:-} ]] || ! python=$(find_python 2>/dev/null && echo "$python"); then
     python=${MEGADISTILL_PYTHON:-python3} # It may exist only in the image.
   fi
-  interpreter=(bash -c "$in_image" python "$python")
-  [[ $MEGADISTILL_SRUN_OPTIONS == *--container-image* ]] || return 0
+  read -r -a interpreter <<<"${MEGADISTILL_CONTAINER:-}"
+  interpreter+=(bash -c "$in_image" python "$python")
+  [[ ${MEGADISTILL_SRUN_OPTIONS:-} == *--container-image* ]] || return 0
   # By default Pyxis starts in the image's working directory, where a run's files would be lost.
   [[ $MEGADISTILL_SRUN_OPTIONS == *--container-workdir* ]] || options+=("--container-workdir=$PWD")
   share_caches
@@ -217,6 +223,11 @@ is_cancelled() {
 # Run the given srun command. Containers rarely have scontrol, so its work is done out here.
 run_in_container() {
   local code=0 group nodes
+  # A warning to the whole step would kill the FUSE server of a SIF file. With --signal=B:USR1, only
+  # this script gets it, and the tasks read it from a file, as in launch/job_script.py.
+  export MEGADISTILL_WARNING=$SLURM_SUBMIT_DIR/.warning-$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}
+  : >"$MEGADISTILL_WARNING"
+  trap 'echo USR1 >"$MEGADISTILL_WARNING"' USR1
   MEGADISTILL_HOSTS=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | paste -sd,)
   MEGADISTILL_REQUEUE=$SLURM_SUBMIT_DIR/.requeue-$SLURM_JOB_ID
   export MEGADISTILL_HOSTS MEGADISTILL_REQUEUE
@@ -226,10 +237,17 @@ run_in_container() {
     export "MEGADISTILL_HOSTS_HET_GROUP_$group=$(scontrol show hostnames "${!nodes}" | paste -sd,)"
   done
   trap '' TERM # The node processes handle Slurm's SIGTERM.
-  "$@" || code=$?
+  "$@" & # Bash postpones its traps during a foreground command, but not during `wait`.
+  while kill -0 $! 2>/dev/null; do wait $! || true; done
+  wait $! || code=$?
+  rm -f "$MEGADISTILL_WARNING"
   if [[ -e $MEGADISTILL_REQUEUE ]]; then
     rm "$MEGADISTILL_REQUEUE"
-    is_cancelled || scontrol requeue "$(own_job)"
+    if is_cancelled; then
+      echo "Slurm is ending job $(own_job), so it does not requeue itself."
+    elif ! scontrol requeue "$(own_job)"; then
+      echo "Slurm did not requeue job $(own_job) after all. To resume the run, submit it again."
+    fi
   fi
   exit "$code"
 }

@@ -14,10 +14,12 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from types import FrameType
+
+import psutil
 
 from megadistill.launch.runtime.network import (
     INTERFACE_VARIABLE,
@@ -44,6 +46,7 @@ CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY = re.compile(r"^oom_kill [1-9]", re.MULTILINE)
 MOUNTS = Path("/proc/self/mounts")
 FUSE_IMAGE = re.compile(r" (/|\S*/session/rootfs) fuse\.squashfuse")
+FUSE_SERVER = re.compile(r"\S*squashfuse\S* .*/session/rootfs$")
 DEFAULT_CACHES = {
     "HF_HOME": "{cache}/huggingface",
     "TRITON_CACHE_DIR": "~/.triton/cache",
@@ -151,7 +154,14 @@ def probe_signal(folder: Path, context: NodeContext, arrived: list[float]) -> fl
 
 def has_fuse_image() -> bool:
     """Return whether squashfuse serves the root directory, or Apptainer's layer below it."""
-    return FUSE_IMAGE.search(MOUNTS.read_text(errors="replace")) is not None
+    if FUSE_IMAGE.search(MOUNTS.read_text(errors="replace")):
+        return True
+    # An overlay hides that mount, but its server is a child of the runtime that started us.
+    for ancestor in psutil.Process().parents():
+        with suppress(psutil.Error):
+            if any(FUSE_SERVER.match(" ".join(child.cmdline())) for child in ancestor.children()):
+                return True
+    return False
 
 
 def unwritable_caches() -> list[str]:

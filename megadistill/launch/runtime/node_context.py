@@ -149,7 +149,8 @@ def expand_hosts(node_list: str) -> tuple[str, ...]:
         return listed
     raise ValueError(
         f"Cannot expand the node list {node_list} without scontrol or MEGADISTILL_HOSTS. To run in "
-        "a container, set cluster.container, or MEGADISTILL_SRUN_OPTIONS for the job scripts."
+        "a container, set cluster.container. For the job scripts, set MEGADISTILL_CONTAINER or "
+        "MEGADISTILL_SRUN_OPTIONS."
     )
 
 
