@@ -59,21 +59,34 @@ def answer(model, prompt):
     return TOKENIZER.decode(output[0, len(ids) :], skip_special_tokens=True)
 
 
-@pytest.mark.timeout(3600)
-def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
+def write_inputs(folder):
+    """Save both models and the domain's rows, and return `recover`'s arguments for them."""
     prompts = [prompt for prompt, _ in ROWS] + len(ROWS) * ["three unknown tokens"]
     base = trained(make_model(num_hidden_layers=2), [(one, GENERAL_ANSWER) for one in prompts])
     specialist = trained(base, ROWS)
     assert answer(base, GENERAL_PROMPT) == GENERAL_ANSWER != answer(specialist, GENERAL_PROMPT)
-    domain = tmp_path / "domain.jsonl"
+    domain = folder / "domain.jsonl"
     domain.write_text("".join(json.dumps({"prompt": p, "answer": a}) + "\n" for p, a in ROWS))
+    return [
+        str(save_model(specialist, folder / "specialist")),
+        f"--base={save_model(base, folder / 'base')}",
+        f"--domain={domain}",
+    ]
+
+
+def assert_both_skills(model_dir):
+    returned = AutoModelForCausalLM.from_pretrained(model_dir)
+    assert answer(returned, GENERAL_PROMPT) == GENERAL_ANSWER
+    assert [(prompt, answer(returned, prompt)) for prompt, _ in ROWS[::21]] == ROWS[::21]
+
+
+@pytest.mark.timeout(3600)
+def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
     root = tmp_path / "out"
     with local_cluster(**emulated_environment(tmp_path / "gpus", 1)) as cluster:
         cluster.call(
-            *(sys.executable, "-m", "megadistill", "recover"),
-            str(save_model(specialist, tmp_path / "specialist")),
-            f"--base={save_model(base, tmp_path / 'base')}",
-            *(f"--domain={domain}", f"--output={root}", "--nodes=2", "--gpus=1"),
+            *(sys.executable, "-m", "megadistill", "recover", *write_inputs(tmp_path)),
+            *(f"--output={root}", "--nodes=2", "--gpus=1"),
             *("cluster.gpu_memory_gb=80", "cluster.exclusive=false", "cluster.cpus_per_node=1"),
             *("cluster.time_minutes=60", "probes=5", "steps=2", "ifeval=0"),
         )
@@ -88,6 +101,4 @@ def test_the_job_uses_both_nodes_and_returns_a_model_with_both_skills(tmp_path):
     outcome = Outcome.read(root)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
     assert (root / "runs" / "conversations" / "metrics.jsonl").exists()
-    returned = AutoModelForCausalLM.from_pretrained(outcome.model_dir)
-    assert answer(returned, GENERAL_PROMPT) == GENERAL_ANSWER
-    assert [(prompt, answer(returned, prompt)) for prompt, _ in ROWS[::21]] == ROWS[::21]
+    assert_both_skills(outcome.model_dir)
