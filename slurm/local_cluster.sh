@@ -234,6 +234,20 @@ boot() { # NODE_NUMBER
   remember "node$1" "${children%% *}"
 }
 
+# slurmctld listens at the address of the host's name, which Debian and Ubuntu make 127.0.1.1.
+# Unless it is 127.0.0.1, the controller gets a mount namespace with a node's hosts file.
+spawn_controller() {
+  local address prefix=()
+  address=$(getent ahostsv4 "$(hostname)" | sed -n '1s/ .*//p') || true
+  if [[ $address != 127.0.0.1 ]]; then
+    prefix=(unshare --mount --propagation private)
+    ((UID == 0)) || prefix+=(--user --map-current-user --keep-caps)
+    # shellcheck disable=SC2016
+    prefix+=(sh -c 'mount --bind "$0" /etc/hosts && exec "$@"' "$state/hosts.1")
+  fi
+  spawn slurmctld "${prefix[@]}" slurmctld -D -i
+}
+
 has_children() {
   local children=
   read -r children 2>/dev/null <"/proc/$1/task/$1/children" || true
@@ -268,7 +282,7 @@ start() {
     until_true 10 munge_up || fail "munged is not responding: $(tail -n 5 "$state/log/munged.out")"
   fi
   if gone slurmctld; then
-    spawn slurmctld slurmctld -D -i
+    spawn_controller
     until_true 15 controller_up ||
       fail "slurmctld is not responding: $(tail -n 5 "$state/log/slurmctld.log")"
   fi
