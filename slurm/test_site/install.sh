@@ -27,7 +27,7 @@ mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p
 work=$target/work
 rm -rf "$work" "$target/root"
 mkdir -p "$work"/{lists/partial,archives/partial,empty,root}
-echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror unstable main" >"$work/sources.list"
+echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror sid main" >"$work/sources.list"
 : >"$work/status" # With nothing installed, apt fetches every library, including the C library.
 # apt's hooks would update this host's caches.
 printf '#clear %s;\n' APT::Update::{Pre-Invoke,Post-Invoke,Post-Invoke-Success} >"$work/apt.conf"
