@@ -10,6 +10,7 @@
 #   slurm/local_cluster.sh kill N     Simulate a power failure: kill node N's slurmd and jobs.
 #   slurm/local_cluster.sh node N     Boot node N again.
 #   slurm/local_cluster.sh stop       Cancel all jobs and stop the daemons.
+#   slurm/local_cluster.sh site       List the commands of a second, more realistic cluster.
 #
 # Run it as root, or as any user if user namespaces are allowed. Environment variables:
 #   MEGADISTILL_SLURM           State directory (default: ${TMPDIR:-/tmp}/megadistill-slurm-$UID).
@@ -21,6 +22,7 @@
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
+[[ ${1:-} != site ]] || exec "$here/test_site/control.sh" "${@:2}"
 state=${MEGADISTILL_SLURM:-${TMPDIR:-/tmp}/megadistill-slurm-$UID}
 port=${MEGADISTILL_SLURM_PORT:-17817}
 nodes=${MEGADISTILL_SLURM_NODES:-4}
@@ -136,7 +138,17 @@ write_files() {
     head -c 1024 /dev/urandom >"$state/munge/key"
     chmod 400 "$state/munge/key"
   fi
+  echo "CgroupPlugin=$(idle_cgroup_plugin)" >"$state/cgroup.conf"
   write_slurm_conf >"$SLURM_CONF"
+}
+
+# The cluster uses no cgroups, but on a cgroup v2 host slurmd would not start without one from systemd.
+# Slurm before 24.05 cannot disable them, so it gets the v1 plugin, which does nothing until used.
+idle_cgroup_plugin() {
+  local version
+  version=$(slurmd -V)
+  version=${version##* }
+  if ((${version%%.*} >= 24)); then echo disabled; else echo cgroup/v1; fi
 }
 
 write_slurm_conf() {
@@ -222,6 +234,20 @@ boot() { # NODE_NUMBER
   remember "node$1" "${children%% *}"
 }
 
+# slurmctld listens at the address of the host's name, which Debian and Ubuntu make 127.0.1.1.
+# Unless it is 127.0.0.1, the controller gets a mount namespace with a node's hosts file.
+spawn_controller() {
+  local address prefix=()
+  address=$(getent ahostsv4 "$(hostname)" | sed -n '1s/ .*//p') || true
+  if [[ $address != 127.0.0.1 ]]; then
+    prefix=(unshare --mount --propagation private)
+    ((UID == 0)) || prefix+=(--user --map-current-user --keep-caps)
+    # shellcheck disable=SC2016
+    prefix+=(sh -c 'mount --bind "$0" /etc/hosts && exec "$@"' "$state/hosts.1")
+  fi
+  spawn slurmctld "${prefix[@]}" slurmctld -D -i
+}
+
 has_children() {
   local children=
   read -r children 2>/dev/null <"/proc/$1/task/$1/children" || true
@@ -256,7 +282,7 @@ start() {
     until_true 10 munge_up || fail "munged is not responding: $(tail -n 5 "$state/log/munged.out")"
   fi
   if gone slurmctld; then
-    spawn slurmctld slurmctld -D -i
+    spawn_controller
     until_true 15 controller_up ||
       fail "slurmctld is not responding: $(tail -n 5 "$state/log/slurmctld.log")"
   fi
