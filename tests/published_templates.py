@@ -95,6 +95,13 @@ FAMILIES = {
 }
 
 
+def published_template(name):
+    """Read one of TRL's templates, or skip the test if TRL is missing."""
+    if (trl := find_spec("trl")) is None:
+        pytest.skip("trl, which ships the published chat templates, is not installed")
+    return (Path(trl.origin).parent / "chat_templates" / f"{name}.jinja").read_text("utf-8")
+
+
 def make_published_tokenizer(name):
     """Build the tokenizer of one of `FAMILIES`, or skip the test if its files are missing."""
     family = FAMILIES[name]
@@ -108,9 +115,6 @@ def make_published_tokenizer(name):
             if tokenizer.chat_template:
                 return tokenizer
         pytest.skip(f"{family.source} is cached without the tokenizer that tools/test.sh downloads")
-    if (trl := find_spec("trl")) is None:
-        pytest.skip("trl, which ships the published chat templates, is not installed")
-    file = Path(trl.origin).parent / "chat_templates" / f"{family.source}.jinja"
     backend = make_backend(family.kind)
     backend.add_special_tokens([AddedToken(text, normalized=False) for text in family.special])
     backend.add_tokens([AddedToken(text, normalized=False) for text in family.words])
@@ -118,7 +122,7 @@ def make_published_tokenizer(name):
         tokenizer_object=backend,
         bos_token=family.bos,
         eos_token=family.eos or family.answer_end,
-        chat_template=file.read_text(encoding="utf-8"),
+        chat_template=published_template(family.source),
     )
 
 

@@ -15,7 +15,7 @@ from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.encoding import Encoder, Encoding, num_common
 from megadistill.data.tokens.targets import Chat, Span, first_target
-from megadistill.data.tokens.template import CALLS, ChatTemplate, Turns, parts_in
+from megadistill.data.tokens.template import CALLS, REASONING, ChatTemplate, Turns, parts_in
 from megadistill.data.tokens.tokenizer import chat_options
 from megadistill.types import ChatOptions, Int32Array
 
@@ -77,7 +77,9 @@ class RecordExamples:
     is_shortened: bool = False
     """Whether the oldest turns were removed from a prompt."""
     leaves_prompt: bool = False
-    """Whether an answer's rendering does not begin with the generation prompt."""
+    """Whether an answer's rendering does not begin with the generation prompt, or has a thought
+    although that prompt turns thinking off.
+    """
 
 
 def read_examples(
@@ -143,6 +145,8 @@ class _Rendering:
     num_chars: int = 0
     is_direct: bool = False
     """Whether `data.keep_thinking` changed the text before the answer."""
+    has_second_thought: bool = False
+    """Whether the answer begins with a thought after the prompt's empty one."""
 
 
 class _Conversation:
@@ -161,6 +165,7 @@ class _Conversation:
         self._first = 1 if self._messages[0]["role"] == "system" else 0
         self._indices = self._select_turns()
         self._chat: Chat | None = None
+        self._inlines_reasoning = False
         self._submitted: dict[int, _Rendering] = {}
 
     def submit(self) -> int:
@@ -185,6 +190,8 @@ class _Conversation:
         outcome.ignored |= self._template.ignored.intersection(
             parts_in(self._messages, answers, self._options)
         )
+        if self._inlines_reasoning:
+            outcome.ignored.discard(REASONING)
         return outcome
 
     def _without_unsupported_calls(self, record: Record) -> Record:
@@ -261,6 +268,7 @@ class _Conversation:
             example = replace(example, answered_ids=ids, spans=(span,))
             if not rendering.is_direct:
                 outcome.leaves_prompt |= rendering.context is not rendering.prompt
+            outcome.leaves_prompt |= rendering.has_second_thought
         outcome.examples.append(example)
 
     def _fits(self, prompt: Encoding | None) -> bool:
@@ -273,6 +281,7 @@ class _Conversation:
         chat = self._chat
         history: Turns = chat.turns[: self._first] + chat.turns[start:index]
         text = chat.prompt(history)
+        self._inlines_reasoning = self._template.inlines_reasoning(text)
         prompt = self._submit(text, self._settings.data.max_prompt_tokens)
         limit = self._settings.max_answered
         if prompt is None or limit is None or index == len(chat.turns):
@@ -280,12 +289,14 @@ class _Conversation:
         keep_thinking = self._settings.data.keep_thinking
         direct = chat.answered_directly(history, index, text) if keep_thinking else None
         context, whole = direct or chat.answered(history, index, text)
+        has_thought = whole.startswith("<think>", len(context))
         return _Rendering(
             prompt=prompt,
             context=prompt if context is text else self._submit(context, limit),
             whole=self._submit(whole, limit),
             num_chars=len(whole),
             is_direct=direct is not None,
+            has_second_thought=has_thought and self._template.repeats_thought(text),
         )
 
     def _submit(self, text: str, max_tokens: float) -> Encoding | None:

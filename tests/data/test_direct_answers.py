@@ -11,6 +11,7 @@ from megadistill.pipelines.specialize import texts
 from tests.chat_templates import QWEN3, QWEN3_FORCED, chat_tokenizer, make_chat_tokenizer
 from tests.data.test_targets import CALL, assistant, build, user
 from tests.pipelines.test_domain import write
+from tests.published_templates import published_template
 
 EMPTY = "<think>\n\n</think>\n\n"
 SYSTEM_SWITCH = r"""
@@ -82,6 +83,48 @@ def test_nothing_changes_outside_a_thinking_mode(template, thinking):
     rows = [[*QUESTION, assistant("at noon")]]
     kept = build(rows, tokenizer, enable_thinking=thinking, keep_thinking=True)
     assert kept.train == build(rows, tokenizer, enable_thinking=thinking).train
+
+
+@pytest.mark.parametrize("keep_thinking", [False, True])
+@pytest.mark.parametrize("use", ["sft", "raft"])
+def test_a_template_without_a_reasoning_field_gets_the_thought_inline(use, keep_thinking, caplog):
+    tokenizer = with_template(SYSTEM_SWITCH)
+    first = [*QUESTION, assistant("noon", reasoning_content="moon")]
+    chat = [*first, *QUESTION, assistant("dawn", reasoning_content="sun")]
+    pool = build([chat], tokenizer, use=use, keep_thinking=keep_thinking)
+    # The earlier thought stays out of the history, as it does when the model is served.
+    assert trained(pool, tokenizer) == [
+        (prompt_text(tokenizer), "<think>\nmoon\n</think>\nnoon<|im_end|>"),
+        (prompt_text(tokenizer, chat[:-1]), "<think>\nsun\n</think>\ndawn<|im_end|>"),
+    ]
+    assert not caplog.text
+
+
+def test_olmo_3_think_is_trained_to_close_the_thought_that_its_prompt_opens(caplog):
+    tokenizer = with_template(published_template("olmo3_think"))
+    pool = build([[*QUESTION, assistant("noon", reasoning_content="moon")]], tokenizer)
+    ((prompt, answer),) = trained(pool, tokenizer)
+    assert prompt == prompt_text(tokenizer)
+    assert answer.startswith("\nmoon\n</think>\nnoon")
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("answer", "target", "warning"),
+    [
+        (assistant(EMPTY + "noon"), "noon", ""),
+        (assistant("noon", reasoning_content="moon"), "noon", "reasoning"),
+        (assistant("<think>moon</think>noon"), "<think>moon</think>noon", "thinking is off"),
+    ],
+    ids=["empty", "field", "inline"],
+)
+def test_with_thinking_off_no_second_thought_is_trained_silently(answer, target, warning, caplog):
+    tokenizer = with_template(SYSTEM_SWITCH)
+    pool = build([[*QUESTION, answer]], tokenizer, enable_thinking=False)
+    before = prompt_text(tokenizer, enable_thinking=False)
+    assert trained(pool, tokenizer) == [(before, f"{target}<|im_end|>")]
+    assert warning in caplog.text
+    assert bool(caplog.text) == bool(warning)
 
 
 @pytest.mark.parametrize("has_own_template", [False, True])

@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 
 from megadistill.config.rows import Message
+from megadistill.data.tokens.template import EMPTY_THOUGHT
 from megadistill.inference.thoughts import split_thought
 from megadistill.types import ChatOptions
 
@@ -11,7 +12,6 @@ DIRECT = "is_direct"
 """The key in `answer_fields` that marks such an answer, if thinking is on for its prompt."""
 CLOSING = re.compile(r"\s*</(?:\w+:)?think>\s*")
 """The rest of an empty thought that the generation prompt opened."""
-_EMPTY_THOUGHT = re.compile(r"\A\s*<think>\s*</think>\s*")
 
 
 def direct_text(answer: Message) -> str | None:
@@ -19,7 +19,7 @@ def direct_text(answer: Message) -> str | None:
     text = answer["content"]
     if (answer.get("reasoning_content") or "").strip() or split_thought(text).is_thinking:
         return None
-    return _EMPTY_THOUGHT.sub("", text)
+    return EMPTY_THOUGHT.sub("", text)
 
 
 def thinking_off(options: ChatOptions) -> ChatOptions:

@@ -65,7 +65,8 @@ class Chat:
         """
         if self._template.omits_answers:
             raise UnreadableTextError("the chat template leaves out the text of answers")
-        whole = self._through_turn_end(self._render([*history, self.turns[index]]))
+        answer = self._template.answer_after(prompt, self.turns[index])
+        whole = self._through_turn_end(self._render([*history, answer]))
         if whole.startswith(prompt):
             return prompt, whole
         return whole[: self._answer_start(history, prompt, whole)], whole

@@ -33,6 +33,8 @@ _PROBE = "megadistill"
 _USER = {"role": "user", "content": "?"}
 _ANSWER = {"role": "assistant", "content": "!"}
 _NO_OPTIONS = ChatOptions()
+EMPTY_THOUGHT = re.compile(r"\A\s*<think>\s*</think>\s*")
+"""Matches an empty thought at the start of an answer."""
 
 
 def template_of(tokenizer: PreTrainedTokenizerBase) -> ChatTemplate:
@@ -112,6 +114,30 @@ class ChatTemplate:
         if options.date is not None:
             arguments["strftime_now"] = options.date.strftime
         return arguments
+
+    def answer_after(self, prompt: str, turn: dict[str, Any]) -> dict[str, Any]:
+        """Return an answer's turn with its thought as the model writes it after `prompt`."""
+        if self.repeats_thought(prompt):
+            return turn | {"content": EMPTY_THOUGHT.sub("", turn["content"])}
+        reasoning = (turn.get("reasoning_content") or "").strip()
+        if reasoning and self.inlines_reasoning(prompt) and "</think>" not in turn["content"]:
+            return turn | {"content": f"<think>\n{reasoning}\n</think>\n{turn['content']}"}
+        return turn
+
+    def inlines_reasoning(self, prompt: str) -> bool:
+        """Return whether `answer_after` moves an answer's reasoning field into its text."""
+        return self._reads_only_inline_thoughts and not _closes_thought(prompt)
+
+    def repeats_thought(self, prompt: str) -> bool:
+        """Return whether a thought in an answer's text would follow an empty one in `prompt`."""
+        return _closes_thought(prompt) and self._reads_only_inline_thoughts
+
+    @cached_property
+    def _reads_only_inline_thoughts(self) -> bool:
+        """Whether the model thinks, but its template has no reasoning field, as with SmolLM3."""
+        # `ignored` cannot tell, since a template may read the field only with thinking on.
+        has_field = self._reasoning_keys or "reasoning_content" in self._source
+        return "<think>" in self._source and not has_field and INLINE_THOUGHT not in self.ignored
 
     @cached_property
     def ending(self) -> tuple[str, str]:
@@ -232,6 +258,10 @@ def probe_tool(name: str) -> dict[str, Any]:
     parameters = {"type": "object", "properties": properties, "required": ["x"]}
     function = {"name": name, "description": ".", "parameters": parameters}
     return {"type": "function", "function": function}
+
+
+def _closes_thought(prompt: str) -> bool:
+    return prompt.rstrip().endswith("</think>")
 
 
 def _call(name: str, text: str = "") -> dict[str, Any]:
