@@ -56,6 +56,19 @@ def test_cpu_affinity_is_set_before_a_role_starts(
     assert os.sched_getaffinity(0) == every
 
 
+def test_the_leak_report_of_tritons_bindings_does_not_hide_the_error(tmp_path: Path) -> None:
+    report = [
+        "nanobind: leaked 513 functions!",
+        *[' - leaked function "set_attr"'] * processes.TAIL_LINES,
+        " - ... skipped remainder",
+        "nanobind: this is likely caused by a reference counting issue in the binding code.",
+        "See https://nanobind.readthedocs.io/en/latest/refleaks.html",
+    ]
+    log = tmp_path / "engine.log"
+    log.write_text("\n".join(["[rank0]: TypeError: no", *report]))
+    assert processes.last_lines(log) == ["[rank0]: TypeError: no"]
+
+
 def test_exits_are_reported_in_order_with_the_log_tail(tmp_path: Path) -> None:
     processes = Processes()
     go = tmp_path / "go"

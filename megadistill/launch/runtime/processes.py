@@ -27,6 +27,8 @@ STACKS = signal.SIGQUIT
 SHIELDED = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGTERM, signal.SIGHUP, STACKS)
 TAIL_LINES = 20
 TAIL_BYTES = 32768
+EXIT_NOISE = ("nanobind: ", " - leaked ", " - ... skipped remainder", "See https://nanobind.")
+"""The starts of the 30 lines that Triton's bindings may print at exit, after the real error."""
 UNKILLABLE_S = 60.0
 MISTAKE = 2
 """Exit code of a role after a user error. Its log ends with `ERROR_PREFIX` and the message."""
@@ -60,7 +62,8 @@ def last_lines(log: Path) -> list[str]:
     """Return the last lines of a log without reading the whole file."""
     with log.open("rb") as stream:
         stream.seek(max(0, log.stat().st_size - TAIL_BYTES))
-        return stream.read().decode(errors="replace").splitlines()[-TAIL_LINES:]
+        lines = stream.read().decode(errors="replace").splitlines()
+    return [line for line in lines if not line.startswith(EXIT_NOISE)][-TAIL_LINES:]
 
 
 @dataclass(slots=True)
