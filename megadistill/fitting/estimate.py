@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from megadistill.config.fit import FitConfig
 from megadistill.convert.model_spec import ModelSpec
 from megadistill.convert.shapes import projections
-from megadistill.planning.estimate import ENGINE_BYTES, GIB, forward_flops
+from megadistill.planning.estimate import ENGINE_BYTES, GIB, cpu_engine_values, forward_flops
 from megadistill.planning.hardware import CPU_SHARES, Hardware
 
 CHUNK_TOKENS = {"cpu": 1024, "cuda": 8192}
@@ -187,7 +187,7 @@ def gpu_engine_bytes(spec: ModelSpec, tp: int) -> float:
 
 def cpu_engine_bytes(spec: ModelSpec) -> float:
     """Estimate the memory of an fp32 engine on the CPU, with its KV cache."""
-    return 4 * spec.num_parameters + GIB + 2 * CPU_SHARES["process_bytes"]
+    return 4 * cpu_engine_values(spec) + GIB + 2 * CPU_SHARES["process_bytes"]
 
 
 def engine_gpus(spec: ModelSpec, memory: float) -> int:

@@ -100,6 +100,11 @@ class PlannedJob:
         """Bytes per parameter."""
         return 4 if self.config.precision == "fp32" else 2
 
+    @property
+    def engine_value_bytes(self) -> int:
+        """Bytes per parameter in a rollout engine, whose dtype can differ from the trainer's."""
+        return self.hardware.engine_value_bytes(self.student, self.config.precision)
+
 
 def step_seconds(job: PlannedJob) -> dict[str, float]:
     """Estimate the seconds of each phase of a step.
@@ -387,14 +392,14 @@ def engine_model(job: PlannedJob) -> EngineModel:
     bandwidth = hardware.bandwidth * hardware.decode_share * width
     overhead_s = hardware.decode_s + (rollout.tp > 1) * 2 * spec.num_layers * hardware.reduce_s
     reduced = 4 * spec.num_layers * (rollout.tp - 1) / rollout.tp * spec.hidden_size
-    reduce_s = reduced * job.weight_bytes / hardware.node_link
+    reduce_s = reduced * job.engine_value_bytes / hardware.node_link
     experts = expert_parameters(spec)
     read_bytes: float = cache_bytes(job)
     if rollout.kv_cache_dtype == "fp8":
-        read_bytes *= job.weight_bytes * FP8_CACHE_READ
+        read_bytes *= job.engine_value_bytes * FP8_CACHE_READ
     return EngineModel(
-        fixed_s=overhead_s + (spec.num_parameters - experts) * job.weight_bytes / bandwidth,
-        experts_s=experts * job.weight_bytes / bandwidth,
+        fixed_s=overhead_s + (spec.num_parameters - experts) * job.engine_value_bytes / bandwidth,
+        experts_s=experts * job.engine_value_bytes / bandwidth,
         routed=spec.mixture.top_k / spec.mixture.num_experts if spec.mixture else 0.0,
         sequence_s=forward_flops(spec, 1, 1) / flops + reduce_s,
         cached_token_s=read_bytes / bandwidth,
@@ -405,12 +410,17 @@ def engine_model(job: PlannedJob) -> EngineModel:
     )
 
 
+def cpu_engine_values(spec: ModelSpec) -> int:
+    """Count a CPU engine's weights, with vLLM's packed copies of the embedding and the LM head."""
+    return spec.num_parameters + 2 * spec.vocab_size * spec.hidden_size
+
+
 def cache_bytes(job: PlannedJob) -> int:
     """Return the KV cache bytes per token over all layers. Each GPU holds at least one KV head."""
     spec = job.student
     rollout = job.config.rollout
     assert rollout is not None
-    value_bytes = 1 if rollout.kv_cache_dtype == "fp8" else job.weight_bytes
+    value_bytes = 1 if rollout.kv_cache_dtype == "fp8" else job.engine_value_bytes
     # Gated DeltaNet keeps an fp32 state per sequence, which is spread over its tokens here.
     state_bytes = (
         4 * spec.delta_net.state_size * _num_delta_net_layers(spec) if spec.delta_net else 0
@@ -426,7 +436,7 @@ def cache_tokens(job: PlannedJob) -> float:
     if job.hardware.cores:
         return rollout.kv_cache_gib * GIB / cache_bytes(job)
     available = rollout.tp * (rollout.memory_fraction * job.hardware.memory - ENGINE_BYTES)
-    return (available - job.student.num_parameters * job.weight_bytes) / cache_bytes(job)
+    return (available - job.student.num_parameters * job.engine_value_bytes) / cache_bytes(job)
 
 
 def trainer_memory(job: PlannedJob) -> dict[str, float]:

@@ -47,8 +47,16 @@ class Hardware:
     """A trainer's memory overhead in bytes: libraries, buffers and fragmentation."""
     cores: int = 0
     """The number of CPU cores of this machine, or 0 for a GPU."""
+    has_bf16: bool = True
+    """Whether it has bf16 matmul instructions. Without them, engines run in fp32."""
     provenance: str = ""
     """Which of a GPU's rates were measured, and where. It is empty if all are assumed."""
+
+    def engine_value_bytes(self, spec: ModelSpec, precision: Precision) -> int:
+        """Return the size of a value in an engine's weights and KV cache; see `vllm_arguments`."""
+        if spec.delta_net:
+            return 2
+        return 4 if precision == "fp32" or not self.has_bf16 else 2
 
 
 H100 = Hardware(
@@ -112,6 +120,7 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
         node_link=bandwidth / 12,  # Gloo reduces through the loopback device
         network=1e9,
         cores=cores,
+        has_bf16=multiplies_bf16(),
         decode_s=CPU_DECODE_S[precision != "fp32" and multiplies_bf16()],
         provenance="",
         **CPU_SHARES,

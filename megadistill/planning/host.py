@@ -11,7 +11,13 @@ from megadistill.config.distillation import (
     JsdLoss,
     TopKLoss,
 )
-from megadistill.planning.estimate import GIB, PlannedJob, teacher_parameters, trainer_memory
+from megadistill.planning.estimate import (
+    GIB,
+    PlannedJob,
+    cpu_engine_values,
+    teacher_parameters,
+    trainer_memory,
+)
 from megadistill.planning.served import cpu_server_memory
 
 TOKEN_BYTES = 128
@@ -62,10 +68,11 @@ def engine_memory(job: PlannedJob) -> float:
     rollout = job.config.rollout
     if rollout is None:
         return 0.0
-    weights = job.student.num_parameters * job.weight_bytes
     if job.hardware.cores:
+        weights = cpu_engine_values(job.student) * job.engine_value_bytes
         return weights + rollout.kv_cache_gib * GIB + job.hardware.process_bytes
     # A sleeping engine keeps its weights on the host.
+    weights = job.student.num_parameters * job.engine_value_bytes
     return rollout.tp * GPU_PROCESS_BYTES + (rollout.placement == "colocated") * weights
 
 

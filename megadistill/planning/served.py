@@ -3,14 +3,16 @@
 from collections.abc import Iterator
 
 from megadistill.config.teachers import TeacherServerConfig
-from megadistill.planning.estimate import ENGINE_BYTES, GIB, PlannedJob, served_s
+from megadistill.planning.estimate import ENGINE_BYTES, GIB, PlannedJob, cpu_engine_values, served_s
 
 
 def weight_bytes(job: PlannedJob, name: str) -> float:
     """Return the size of a served teacher's weights, or 0 if its architecture is unknown."""
+    if (spec := job.served.get(name)) is None:
+        return 0
     precision = job.config.teachers[name].precision or job.config.precision
-    spec = job.served.get(name)
-    return spec.num_parameters * (4 if precision == "fp32" else 2) if spec else 0
+    values = cpu_engine_values(spec) if job.hardware.cores else spec.num_parameters
+    return values * job.hardware.engine_value_bytes(spec, precision)
 
 
 def cpu_server_memory(job: PlannedJob, name: str, server: TeacherServerConfig) -> float:

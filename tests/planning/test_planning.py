@@ -14,10 +14,11 @@ from transformers import AutoConfig, LlamaForCausalLM
 
 from megadistill.cli.check import problem_of
 from megadistill.config import RunConfig, parse
+from megadistill.config.inference import EngineConfig
 from megadistill.convert.families import ModelSpec, parse_spec
 from megadistill.data.sources import read_pool
 from megadistill.launch.layout import layout
-from megadistill.planning import utilisation
+from megadistill.planning import served, utilisation
 from megadistill.planning.estimate import (
     GIB,
     Lengths,
@@ -29,9 +30,11 @@ from megadistill.planning.estimate import (
     trainer_memory,
 )
 from megadistill.planning.hardware import GPUS, product_rate
+from megadistill.planning.host import engine_memory
 from megadistill.planning.plan import _phases, show_plan
 from megadistill.planning.suggest import differences, problems, process_counts, quickest
 from megadistill.planning.utilisation import Utilisation
+from megadistill.rollout.backend import vllm_arguments
 from megadistill.types import Sample, TokenSpan
 from tests.test_cli import run_cli
 from tests.tiny import Tree, camopd_tree, write_model, write_model_config
@@ -381,3 +384,23 @@ def test_plan_names_a_layout_that_the_model_does_not_support(capsys):
     unsupported = job(1, 8, parallel={"tp": 2})
     show_plan(replace(unsupported, student=replace(unsupported.student, num_kv_heads=1)))
     assert "Not supported: parallel.tp: found 2" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("has_bf16", [False, True])
+def test_a_cpu_engine_is_planned_in_the_dtype_that_vllm_gets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_bf16: bool
+) -> None:
+    monkeypatch.setattr(vllm_arguments, "multiplies_bf16", lambda: has_bf16)
+    (tmp_path / "config.json").write_text(json.dumps(LLAMA_8B))
+    settings = vllm_arguments.EngineSettings(
+        model=tmp_path, precision="bf16", max_model_len=128, gpu=False, limits=EngineConfig()
+    )
+    value_bytes = getattr(torch, vllm_arguments.vllm_arguments(settings)["dtype"]).itemsize
+    cpu = replace(GPUS["h100"], name="cpu", cores=2, has_bf16=has_bf16)
+    planned = replace(job(1, 2), hardware=cpu, served={"general": parse_spec(LLAMA_8B)})
+    packed_copies = 2 * LLAMA_8B["vocab_size"] * LLAMA_8B["hidden_size"]
+    weights = (planned.student.num_parameters + packed_copies) * value_bytes
+    assert planned.weight_bytes == 2
+    assert engine_memory(planned) == weights + GIB + cpu.process_bytes
+    assert served.weight_bytes(planned, "general") == weights
+    assert cache_bytes(planned) == 2 * 32 * 8 * 128 * value_bytes
