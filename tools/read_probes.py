@@ -36,8 +36,8 @@ def main() -> None:
         kind="serve", path=options.model, max_model_len=suite.context, engine=engine
     )
     shard = suite.shard("model", model)
-    # A shard looks for reusable answers in the directories of its siblings.
-    directory = options.output.absolute() / "shards" / "model" / "output"
+    # This is the layout of a stage, which the shard function expects.
+    directory = options.output.absolute() / "shards" / shard.key / "output"
     directory.mkdir(parents=True, exist_ok=True)
     probe_model(directory, shard.arguments)
     for name, scores in read_scores(directory).items():
