@@ -126,11 +126,13 @@ def main() -> None:
 
     reference_T = measure(transformers_logprobs, 1, "fp32")
     print(f"{len(reference_T)} tokens, with a mean log-prob of {reference_T.mean():.3f}\n")
-    print("| Implementation | Mean difference, nats | Largest |\n| --- | --- | --- |", flush=True)
+    print("| Implementation | Mean difference, nats | Largest | At token |", flush=True)
+    print("| --- | --- | --- | --- |", flush=True)
 
     def report(name: str, logprobs_T: FloatArray) -> None:
         differences_T = np.abs(logprobs_T - reference_T)
-        print(f"| {name} | {differences_T.mean():.1e} | {differences_T.max():.1e} |", flush=True)
+        figures = f"{differences_T.mean():.1e} | {differences_T.max():.1e}"
+        print(f"| {name} | {figures} | {differences_T.argmax()} |", flush=True)
 
     if options.precision != "fp32":
         report("transformers", measure(transformers_logprobs, 1, options.precision))
