@@ -1,4 +1,4 @@
-"""Model CaMOPD for an 8B student on 8 to 128 H100s, and print the tables of docs/scaling.md.
+"""Model CaMOPD for an 8B student on 8 to 128 H100s, and print the tables that the docs show.
 
 `python tools/scaling.py scaling.png` also writes a plot to the given file.
 """

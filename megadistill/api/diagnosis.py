@@ -92,13 +92,19 @@ def diagnose(  # noqa: PLR0913 - each is an option of the command
         overrides=overrides,
     )
     config = diagnose_config(request, abilities, probes)
-    if config.domain is not None:
-        if config.domain.documents is not None:
-            raise ValueError(f"domain.documents: `diagnose` needs prompts. {DOCUMENTS_ADVICE}")
-        for key, source in (("source", config.domain.source), ("test", config.domain.test)):
-            if source is not None:
-                reject_documents(source, f"domain.{key}", config.prompt_format)
+    require_prompts(config)
     return run_diagnosis(config, wait=wait, read_domain=read_domain, as_trained=as_trained)
+
+
+def require_prompts(config: DiagnosisConfig) -> None:
+    """Raise `ValueError` if the domain consists of documents."""
+    if config.domain is None:
+        return
+    if config.domain.documents is not None:
+        raise ValueError(f"domain.documents: `diagnose` needs prompts. {DOCUMENTS_ADVICE}")
+    for key, source in (("source", config.domain.source), ("test", config.domain.test)):
+        if source is not None:
+            reject_documents(source, f"domain.{key}", config.prompt_format)
 
 
 def domain_settings(

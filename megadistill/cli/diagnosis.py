@@ -90,7 +90,12 @@ def diagnose(  # noqa: PLR0913 - each is an option
     and otherwise 0. Under Slurm, add --wait to get it, since submitting the jobs exits with 0.
     """
     with _errors_as_value_errors():
-        from megadistill.api.diagnosis import diagnose_config, domain_settings, read_domain
+        from megadistill.api.diagnosis import (
+            diagnose_config,
+            domain_settings,
+            read_domain,
+            require_prompts,
+        )
         from megadistill.diagnosis.report import print_report
         from megadistill.diagnosis.running import driver_of, run_diagnosis
         from megadistill.pipelines.preparation.inputs import ClusterOptions, PipelineRequest
@@ -105,6 +110,7 @@ def diagnose(  # noqa: PLR0913 - each is an option
             overrides=overrides or (),
         )
         config = diagnose_config(request, abilities or None, probe or ())
+        require_prompts(config)
         diagnosis = run_diagnosis(config, wait=wait, read_domain=read_domain, as_trained=as_trained)
         if diagnosis is None:
             echo(f"get the result with: megadistill diagnose {shell_word(config.root)} --wait")

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 import megadistill
 from megadistill.api import pipelines
-from megadistill.cli import app
+from megadistill.cli import app, main
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines import delivery, documents
@@ -164,11 +164,13 @@ def test_too_few_sentences_are_reported_before_any_work(engine, recover_settings
         megadistill.recover(**settings, domain="docs", method="fit", dry_run=True)
 
 
-def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine, tmp_path):
+def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine, tmp_path, capsys):
     path = source_of(tmp_path, [{"text": PROSE}]).path
     for domain in (path, "docs"):
         with pytest.raises(ValueError, match="data questions"):
             megadistill.diagnose("base", base="base", domain=domain)
+        assert main(["diagnose", "base", "--base", "base", "--domain", domain]) == 2
+        assert "data questions" in capsys.readouterr().err
     request = PipelineRequest(
         target="base", settings={"base": "base", "domain.source": file_source(path)}
     )
