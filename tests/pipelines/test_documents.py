@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 import megadistill
 from megadistill.api import pipelines
-from megadistill.cli import app, main
+from megadistill.cli import app
 from megadistill.config import RecoverConfig, SpecializeConfig, kind_of
 from megadistill.inference.requests import BatchResponse
 from megadistill.pipelines import delivery, documents
@@ -27,6 +27,7 @@ from tests.launch.in_process import shards_in_process
 from tests.pipelines.findings import specialization
 from tests.pipelines.simulation import TWO_CORES
 from tests.prepare.test_documents import PROSE, source_of
+from tests.test_cli import run_cli
 from tests.tiny import write_model
 
 
@@ -169,7 +170,7 @@ def test_diagnose_rejects_documents_and_older_work_keeps_them_as_prompts(engine,
     for domain in (path, "docs"):
         with pytest.raises(ValueError, match="data questions"):
             megadistill.diagnose("base", base="base", domain=domain)
-        assert main(["diagnose", "base", "--base", "base", "--domain", domain]) == 2
+        assert run_cli("diagnose", "base", "--base", "base", "--domain", domain) == 2
         assert "data questions" in capsys.readouterr().err
     request = PipelineRequest(
         target="base", settings={"base": "base", "domain.source": file_source(path)}

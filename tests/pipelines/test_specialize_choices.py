@@ -75,7 +75,7 @@ def test_every_length_of_run_gets_its_number_of_exports(count):
 
 
 def test_only_a_large_base_model_rewrites_its_own_answers(monkeypatch):
-    monkeypatch.setattr(specialize_refining, "resolve", lambda *_: None)
+    monkeypatch.setattr(specialize_refining, "resolve", lambda *_, **__: None)
     assert choose_rewriter(settings(), F1, 1_700_000_000).path == "org/base"
     assert choose_rewriter(settings(refine=False), F1, 1_700_000_000).path is None
     assert choose_rewriter(settings(rewriter="org/large"), F1, 135_000_000).path == "org/large"

@@ -12,6 +12,6 @@ systems:
   recovered-Q8_0: {<<: *server, model: recovered-Q8_0}
   recovered-Q4_0: {<<: *server, model: recovered-Q4_0}
 benchmarks:
-  exact_match: {path: ./runs/fit_proof/domain_validation.jsonl, limit: 300, max_tokens: 16}
+  exact_match: {path: ./runs/fit_proof/domain_validation.jsonl, limit: 200, max_tokens: 16}
   probe_format: {limit: 48}
   probe_multi_turn: {limit: 48}

@@ -16,7 +16,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.fitting.rows import num_shared
-from megadistill.resolve import ADAPTER_CONFIG, resolve
+from megadistill.resolve import resolve
+from megadistill.support.model_files import ADAPTER_CONFIG
 from tools.fit_proof.rows import (
     ROOT,
     SPECIALIST,

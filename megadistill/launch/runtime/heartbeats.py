@@ -179,13 +179,6 @@ def own_launch(run: RunDir, context: NodeContext) -> Launch | None:
     return launch if launch is not None and launch.launch_id == context.launch_id else None
 
 
-def await_launch(run: RunDir, context: NodeContext, timeout_s: float) -> Launch:
-    """Wait until node 0 of this job starts its launch."""
-    launch = join_launch(run, context, timeout_s, lambda: False)
-    assert launch is not None
-    return launch
-
-
 def join_launch(
     run: RunDir, context: NodeContext, timeout_s: float, is_done: Callable[[], bool]
 ) -> Launch | None:

@@ -16,7 +16,7 @@ from pathlib import Path
 from megadistill.launch.runtime.processes import say
 from megadistill.launch.runtime.stopping import STOPPED
 from megadistill.support.atomic import write_atomic
-from megadistill.support.locks import held_lock
+from megadistill.support.locks import held_lock, is_locked
 
 POLL_S = 2.0
 WAIT_S = 240.0
@@ -48,7 +48,10 @@ def take_over(directory: Path, job_id: str, restarts: int, *, leads: bool) -> It
             # The work's own locks and writes report a holder that stays, or a full disk.
             with suppress(ValueError, OSError):
                 write_atomic(file, str(restarts), sync=False)
-                stack.enter_context(held_lock(file.with_suffix(".lock"), WAIT_S if restarts else 0))
+                lock = file.with_suffix(".lock")
+                if restarts and lock.exists() and is_locked(lock):
+                    say(f"Waiting up to {WAIT_S:.0f} s for the last start of job {job_id} to end.")
+                stack.enter_context(held_lock(lock, WAIT_S if restarts else 0))
         threading.Thread(target=watch, args=(_read_count(file),), daemon=True).start()
         yield
 
