@@ -41,7 +41,7 @@ class FitConfig(Config):
     """
     tokens: PositiveInt | None = None
     """Calibration tokens per model in the first round. By default, ten for each input of the widest
-    layer, and at least 12,000. Reasoning raises that, and GPUs get enough for 2,048 answers.
+    layer, and at least 12,000. Reasoning raises that, and GPUs get at least 100 for each input.
     """
     answer_tokens: PositiveInt | None = None
     """Tokens that are read of each answer. The default is 128 on CPUs and 1,024 on GPUs, plus room

@@ -5,15 +5,15 @@ import math
 from megadistill.convert.model_spec import ModelSpec
 
 GPU_PROMPTS = 2048
-"""The answered prompts per model that a fit on GPUs has tokens for. This is an assumption, not a
-measured optimum. With 0, GPUs get the rule of CPUs.
-"""
+"""The fewest answered prompts per model that a fit on GPUs has tokens for, by assumption."""
 USUAL_PROMPT = 128
 USUAL_ANSWER = 384
 """The assumed tokens of a prompt in its context, and of an answer without its thought."""
 ANSWER_TOKENS = {False: 128, True: 1024}
 """The length limit of an answer without its thought, by whether the fit runs on GPUs."""
 TOKENS_PER_INPUT = 10
+GPU_TOKENS_PER_INPUT = 100
+"""The most that has been measured, at which the fit was still improving (results/fit)."""
 MIN_TOKENS = 12_000
 MAX_THOUGHT_FACTOR = 2.5
 """The largest factor by which thoughts raise the tokens that the solver needs."""
@@ -24,15 +24,20 @@ WORDY_MARGIN = 32
 
 def default_tokens(spec: ModelSpec) -> int:
     """Return enough tokens per model to determine the layer with the most inputs."""
+    return max(MIN_TOKENS, TOKENS_PER_INPUT * _widest_inputs(spec))
+
+
+def gpu_tokens(spec: ModelSpec, response_tokens: float = 0.0) -> int:
+    """Return the tokens per model that GPUs aim at, given the mean response if it is long."""
+    for_prompts = round(GPU_PROMPTS * (USUAL_PROMPT + max(USUAL_ANSWER, response_tokens)))
+    return max(for_prompts, GPU_TOKENS_PER_INPUT * _widest_inputs(spec))
+
+
+def _widest_inputs(spec: ModelSpec) -> int:
     widest = max(max(layer.ffn_size, layer.hidden_size) for layer in spec.layer_specs)
     if spec.mixture is not None:  # An expert receives only its share of the tokens.
         widest = max(widest, spec.hidden_size * spec.mixture.num_experts // spec.mixture.top_k)
-    return max(MIN_TOKENS, TOKENS_PER_INPUT * widest)
-
-
-def gpu_tokens(response_tokens: float = 0.0) -> int:
-    """Return the tokens per model for `GPU_PROMPTS` rows, given the mean response if it is long."""
-    return round(GPU_PROMPTS * (USUAL_PROMPT + max(USUAL_ANSWER, response_tokens)))
+    return widest
 
 
 def thought_factor(answer_tokens: int, *, gpu: bool) -> float:
@@ -53,7 +58,7 @@ def wanted_tokens(
     Scratch space is slow, so GPUs raise the number only up to the `in_memory` that need none.
     """
     factor = thought_factor(ANSWER_TOKENS[gpu] + thought_room, gpu=gpu)
-    raised = min(gpu_tokens(response_tokens), in_memory) if gpu else 0
+    raised = min(gpu_tokens(spec, response_tokens), in_memory) if gpu else 0
     return int(max(round(factor * default_tokens(spec)), raised))
 
 

@@ -155,7 +155,8 @@ def fit_tokens(
         # The square lets the lowest efforts reach the few tokens that the solver needs.
         scale = min(effort**2, math.sqrt(effort), TOKEN_FACTORS[1])
         response = max(lengths.response_mean, lengths.general.mean + USUAL_ANSWER)
-        raised = min(added * scale * gpu_tokens(response), _tokens_in_memory(machine))
+        wanted = gpu_tokens(machine.student, response)
+        raised = min(added * scale * wanted, _tokens_in_memory(machine))
         factor = max(factor, raised / default)
     limit = HOST_SHARE * (machine.host_memory or math.inf)
     # Scratch space is too slow for tokens that the solver does not need.

@@ -1,7 +1,7 @@
 """Measures fits and adapters of the Banking77 specialist. results/fit/README.md has the setup.
 
 python -m tools.fit_proof curve 0.3 1 3 10    fit on these multiples of the default tokens
-python -m tools.fit_proof measure NAME MODEL  measure a model or an adapter
+python -m tools.fit_proof measure NAME=MODEL  measure models, adapters or GGUF files
 python -m tools.fit_proof adapter 1 64        compare that fit's adapter of rank 64 with an SVD
 python -m tools.fit_proof table               print the stored results
 """
@@ -53,8 +53,9 @@ def main() -> None:
             model, sizes = fit(factor)
             store(model.name, str(model), sizes)
     elif arguments.action == "measure":
-        name, path = arguments.words
-        store(name, path, {})
+        for word in arguments.words:
+            name, _, path = word.partition("=")
+            store(name, path, {})
     elif arguments.action == "adapter":
         multiple, rank = arguments.words
         for adapter in adapters(float(multiple), int(rank)):

@@ -21,7 +21,7 @@ from megadistill.fitting.sizes import default_tokens
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.resolve import resolve
 from tools.adapter_svd import write_plain_svd
-from tools.fit_proof.rows import ROOT, SPECIALIST, write_domain_files
+from tools.fit_proof.rows import ROOT, SPECIALIST, training_file
 from tools.recover_proof.arms import BASE, DATE
 
 LARGEST_FACTOR = 10
@@ -31,7 +31,7 @@ ANSWER_TOKENS = 64
 
 def rows_of(factor: float, specialist: str = SPECIALIST) -> Calibration:
     """Choose the rows for this multiple of the default tokens, as `megadistill fit` does."""
-    domain = FileSource(path=str(write_domain_files()))
+    domain = FileSource(path=str(training_file()))
     config = FitConfig(
         specialists=[SpecialistConfig(path=specialist, domain=domain)],
         base=BASE,

@@ -1,4 +1,4 @@
-"""Measures a model or a PEFT adapter on the validation rows, with transformers alone.
+"""Measures a model, a PEFT adapter or a GGUF file on the validation rows, with transformers alone.
 
 Shape legend: B rows of a batch, T tokens of a row, N answer tokens, H hidden size, V vocabulary.
 """
@@ -12,7 +12,7 @@ from typing import Any
 import peft
 import torch
 from torch import Tensor
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, GgufConfig
 
 from megadistill.evaluate.conversations.style import DomainStyle
 from megadistill.fitting.rows import num_shared
@@ -47,8 +47,15 @@ class Model:
     @staticmethod
     def load(path: str) -> "Model":
         is_adapter = (Path(path) / ADAPTER_CONFIG).exists()
-        directory = resolve("model", BASE if is_adapter else path)
-        module: Any = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
+        is_gguf = path.endswith(".gguf")
+        directory = resolve("model", BASE if is_adapter or is_gguf else path)
+        source = directory
+        options: dict[str, Any] = {}
+        if is_gguf:
+            source = Path(path).parent
+            options["gguf_file"] = Path(path).name
+            options["quantization_config"] = GgufConfig(dequantize=True)
+        module: Any = AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32, **options)
         if is_adapter:
             module = peft.PeftModel.from_pretrained(module, path).merge_and_unload()
         return Model(module, AutoTokenizer.from_pretrained(directory))

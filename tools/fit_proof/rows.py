@@ -25,16 +25,16 @@ def domain_records(*, heldout: bool) -> list[Record]:
     return sorted(side, key=lambda one: stable_hash(f"fit_proof/{one.id}"))
 
 
-def write_domain_files() -> Path:
-    """Write the rows of both sides, and return the file of those that are not held out."""
+def training_file() -> Path:
+    """Write the rows that are not held out, and return their file."""
+    file = ROOT / "domain_train.jsonl"
+    rows = (
+        json.dumps({"prompt": one.messages[-1]["content"], "answer": one.answer}) + "\n"
+        for one in domain_records(heldout=False)
+    )
     ROOT.mkdir(parents=True, exist_ok=True)
-    for name, heldout in (("train", False), ("validation", True)):
-        rows = (
-            json.dumps({"prompt": one.messages[-1]["content"], "answer": one.answer}) + "\n"
-            for one in domain_records(heldout=heldout)
-        )
-        write_atomic(ROOT / f"domain_{name}.jsonl", "".join(rows))
-    return ROOT / "domain_train.jsonl"
+    write_atomic(file, "".join(rows))
+    return file
 
 
 def general_prompts() -> list[str]:
