@@ -33,6 +33,7 @@ ANSWER_TOKENS = 40
 OPENING_TOKENS = 8
 """Enough of an answer to tell a label from a sentence."""
 BATCH_ROWS = 50
+HEAD_ROWS = 256
 
 Ids = list[int]
 
@@ -166,8 +167,8 @@ def _compared(
     assert answers is not None
     lengths = [len(answer) for answer in answers]
     states = zip(
-        torch.cat(model.states(prompts, answers)).split(256),
-        torch.cat(wanted).split(256),
+        torch.split(torch.cat(model.states(prompts, answers)), HEAD_ROWS),
+        torch.split(torch.cat(wanted), HEAD_ROWS),
         strict=True,
     )
     greedy, divergences = [], []
@@ -176,6 +177,6 @@ def _compared(
         teacher_NV = (teacher_NH @ head_VH.T).log_softmax(-1)
         greedy.append(own_NV.argmax(-1))
         divergences.append((teacher_NV.exp() * (teacher_NV - own_NV)).sum(-1))
-    pairs = zip(torch.cat(greedy).split(lengths), answers, strict=True)
+    pairs = zip(torch.split(torch.cat(greedy), lengths), answers, strict=True)
     is_right = [float(found.tolist() == answer) for found, answer in pairs]
-    return is_right, [float(part.mean()) for part in torch.cat(divergences).split(lengths)]
+    return is_right, [float(part.mean()) for part in torch.split(torch.cat(divergences), lengths)]
