@@ -13,7 +13,7 @@ ANSWER_TOKENS = {False: 128, True: 1024}
 """The length limit of an answer without its thought, by whether the fit runs on GPUs."""
 TOKENS_PER_INPUT = 10
 GPU_TOKENS_PER_INPUT = 100
-"""The most that has been measured, at which the fit was still improving (results/fit)."""
+"""The most that has been measured. It halved the domain KL of the default; see results/fit."""
 MIN_TOKENS = 12_000
 MAX_THOUGHT_FACTOR = 2.5
 """The largest factor by which thoughts raise the tokens that the solver needs."""

@@ -1,6 +1,6 @@
 """Measures fits and adapters of the Banking77 specialist. results/fit/README.md has the setup.
 
-python -m tools.fit_proof curve 0.3 1 3 10    fit on these multiples of the default tokens
+python -m tools.fit_proof curve 0.3 1 10      fit on these multiples of the default tokens
 python -m tools.fit_proof measure NAME=MODEL  measure models, adapters or GGUF files
 python -m tools.fit_proof adapter 1 64        compare that fit's adapter of rank 64 with an SVD
 python -m tools.fit_proof table               print the stored results
