@@ -149,7 +149,7 @@ def test_the_default_tokens_on_gpus_grow_only_while_they_need_no_scratch_space(
         tokens = int(re.search(r"reads ([\d,]+) tokens", text)[1].replace(",", ""))
         plans[gib] = (tokens, float(re.search(r"scratch space +(\S+)", text)[1]) > 0)
     assert plans[1] == (10 * QWEN3_8B["intermediate_size"], True)
-    assert plans[1][0] < plans[64][0] < plans[1024][0] == 2048 * 512
+    assert plans[1][0] < plans[64][0] < plans[1024][0] == 100 * QWEN3_8B["intermediate_size"]
     assert not plans[64][1]
 
 
