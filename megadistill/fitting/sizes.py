@@ -5,7 +5,7 @@ import math
 from megadistill.convert.model_spec import ModelSpec
 
 GPU_PROMPTS = 2048
-"""The fewest answered prompts per model that a fit on GPUs has tokens for, by assumption."""
+"""The minimum number of answered prompts per model on GPUs. It is assumed, not measured."""
 USUAL_PROMPT = 128
 USUAL_ANSWER = 384
 """The assumed tokens of a prompt in its context, and of an answer without its thought."""
@@ -13,7 +13,7 @@ ANSWER_TOKENS = {False: 128, True: 1024}
 """The length limit of an answer without its thought, by whether the fit runs on GPUs."""
 TOKENS_PER_INPUT = 10
 GPU_TOKENS_PER_INPUT = 100
-"""The most that has been measured. It halved the domain KL of the default; see results/fit."""
+"""Calibration tokens per input of the widest layer on GPUs, the most measured in results/fit."""
 MIN_TOKENS = 12_000
 MAX_THOUGHT_FACTOR = 2.5
 """The largest factor by which thoughts raise the tokens that the solver needs."""

@@ -51,7 +51,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> RunDir:
 
 
 def measured(run: RunDir, *words: str) -> dict[str, float]:
-    """What `megadistill gradients` finds and keeps, without the names' beginning."""
+    """Run `megadistill gradients`, and return its stored metrics without their prefix."""
     assert run_cli("gradients", str(run.path), "--samples=5", *words) == 0
     return kept(run, 3)
 

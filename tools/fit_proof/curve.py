@@ -26,7 +26,7 @@ from tools.recover_proof.arms import BASE, DATE
 
 LARGEST_FACTOR = 10
 ANSWER_TOKENS = 64
-"""What `recover` reads of an answer on CPUs, at the default number of tokens."""
+"""The answer length limit, in tokens. It equals that of `recover`'s default fit on CPUs."""
 
 
 def rows_of(factor: float, specialist: str = SPECIALIST) -> Calibration:

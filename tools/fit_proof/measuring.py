@@ -31,7 +31,7 @@ DOMAIN_ROWS = 300
 GENERAL_ROWS = 48
 ANSWER_TOKENS = 40
 OPENING_TOKENS = 8
-"""Enough of an answer to tell a label from a sentence."""
+"""The number of generated tokens from which an answer is classified as a label."""
 BATCH_ROWS = 50
 HEAD_ROWS = 256
 

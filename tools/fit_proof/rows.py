@@ -13,7 +13,7 @@ from tools.recover_proof.arms import DATA, DOMAINS
 SPECIALIST = str(DOMAINS["banking77"].specialist)
 ROOT = Path("runs/fit_proof").absolute()
 HELDOUT_FRACTION = 0.1
-"""The same as in the specialist's config, and in `recover`."""
+"""The held-out fraction, which must equal that of the specialist's config."""
 MAX_TASK_CHARACTERS = 200
 
 
