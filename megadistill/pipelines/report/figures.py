@@ -249,8 +249,9 @@ def adapter_headlines(series: Mapping[str, MetricSeries], model: str) -> dict[st
         if ratio is None:
             note = f"The full model has no clear gain. {note}"
         parent_name = "base model" if parent == "base" else parent
+        note += f" Gains are measured from the {parent_name}."
         headlines[f"adapter_{name}_kept"] = Headline(
-            title=f"Its gain over the {parent_name} that the adapter keeps: {one.metric.title}",
+            title=f"Gain kept by the adapter: {one.metric.title}",
             figure=_figure(ratio, "ratio", len(value_I), note),
         )
     return headlines
