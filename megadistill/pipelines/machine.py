@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
 from typing import Any, Self
 
 from megadistill.config import RunConfig, parse
@@ -107,7 +108,7 @@ def detect_hardware(config: PipelineConfig, model: str) -> DetectedHardware:
     return DetectedHardware(hardware=hardware, bf16=bf16)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Machine:
     """A pipeline's hardware together with its models."""
 
@@ -184,7 +185,7 @@ class Machine:
         """The modeled time to write one weight average."""
         return MERGE_S + 2 * self.student.num_parameters / MERGE_BYTES_PER_S
 
-    @property
+    @cached_property
     def engine(self) -> EngineConfig:
         """The resources of an engine that runs by itself: as few GPUs as its weights need."""
         if not self.on_gpu:
@@ -208,7 +209,7 @@ class Machine:
         fitting = int(0.8 * self.hardware.memory // engine_bytes)
         return max(1, min(self.hardware.cores, fitting, MAX_MODELS))
 
-    @property
+    @cached_property
     def weight_bytes(self) -> int:
         """The size of the larger model in an engine."""
         parameters = max(self.student.num_parameters, self.base.num_parameters)
@@ -266,19 +267,8 @@ class Machine:
         """Estimate the time in which `engines` engines answer `count` prompts between them."""
         if not count:
             return 0.0
-        tree = {
-            "name": "estimate",
-            "steps": 1,
-            "precision": self.precision,
-            "student": {"path": "model"},
-            "teachers": {"model": {"path": "model"}},
-            "algorithm": {"kind": "mopd", "branches": {"all": {"pool": "all", "teacher": "model"}}},
-            "data": {"pools": {"all": {"sources": []}}},
-            "batch": {"size": count},
-            "rollout": self.engine.model_dump() | {"engines": min(engines, count)},
-        }
-        job = self._job(parse(RunConfig, tree), lengths, self.hardware)
-        return step_seconds(job)["rollout"]
+        rollout = self.engine.model_dump() | {"engines": min(engines, count)}
+        return _sampling_s(self.student, self.hardware, self.precision, count, lengths, **rollout)
 
     def reading_s(self, count: int, tokens: float) -> float:
         """Estimate the time in which one engine scores `count` texts of this length."""
@@ -373,6 +363,38 @@ class Machine:
 def shard_maker(machine: Machine) -> ShardMaker:
     """Return the maker of shards that each have one engine's share of the machine."""
     return ShardMaker(gpu=machine.on_gpu, threads=machine.engine.threads)
+
+
+@lru_cache(maxsize=4096)  # The search for a plan repeats its estimates many times.
+def _sampling_s(
+    model: ModelSpec,
+    hardware: Hardware,
+    precision: str,
+    count: int,
+    lengths: Lengths,
+    **rollout: float,
+) -> float:
+    """Estimate the rollout time of a training step with `count` prompts."""
+    tree = {
+        "name": "estimate",
+        "steps": 1,
+        "precision": precision,
+        "student": {"path": "model"},
+        "teachers": {"model": {"path": "model"}},
+        "algorithm": {"kind": "mopd", "branches": {"all": {"pool": "all", "teacher": "model"}}},
+        "data": {"pools": {"all": {"sources": []}}},
+        "batch": {"size": count},
+        "rollout": rollout,
+    }
+    job = PlannedJob(
+        config=parse(RunConfig, tree),
+        student=model,
+        teachers={"model": model},
+        lengths=lengths,
+        hardware=hardware,
+        layout=ONE_PROCESS,
+    )
+    return step_seconds(job)["rollout"]
 
 
 def _layout_settings(config: RunConfig) -> dict[str, Any]:
