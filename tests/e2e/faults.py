@@ -30,6 +30,7 @@ from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import finish, make_models, start, train_command, write_run
 from tests.e2e import faulty_tools
 from tests.e2e.local_slurm import ASK_EVERY_S, LOCAL_CLUSTER, Cluster, wait_until
+from tests.forking.processes import working_process
 from tests.tiny import Tree
 
 PATIENCE_S = 840.0
@@ -144,7 +145,7 @@ class Disturbed:
                 if kind != "trainer" or process.environ().get("RANK") == index:
                     found.append(process)
         assert found, f"{role} does not run: {self.tail()}"
-        return min(found, key=lambda process: float(process.info["create_time"]))
+        return working_process(min(found, key=lambda process: float(process.info["create_time"])))
 
     @contextmanager
     def held(self) -> Iterator[None]:

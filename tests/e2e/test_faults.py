@@ -36,7 +36,7 @@ from tests.e2e.local_slurm import Cluster, local_cluster, used_here
 from tests.tiers import runs_all
 
 pytestmark = [
-    pytest.mark.cold,
+    *([pytest.mark.cold] if runs_all() else []),
     pytest.mark.slurm,
     pytest.mark.vllm,
     pytest.mark.megatron,

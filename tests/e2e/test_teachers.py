@@ -17,7 +17,7 @@ from megadistill.rundir import RunDir, is_whole
 from megadistill.verify.small_run import finish, losses, start, train_command
 from tests.e2e.faults import MODULES, same_rollouts
 from tests.e2e.local_slurm import shared_cluster, wait_until
-from tests.forking.proxy import COLD
+from tests.forking.processes import working_process
 from tests.trainer.teacher_world import logprobs, run_tree, save
 from tests.trainer.test_teachers import PARITY
 from tests.vocabularies import TEXTS, byte_level
@@ -108,14 +108,13 @@ def test_rewarded_groups_stay_whole_while_other_responses_are_carried_alone(loca
 def test_a_slurm_job_whose_teacher_dies_resumes_exactly(folder, local):
     run = RunDir(folder / "slurm")
     log = folder / "job.log"
-    cold = {COLD: MODULES["teacher"]}  # Suspending a proxy would not stop its fork.
-    with shared_cluster(MEGADISTILL_PYTHON=sys.executable, **cold) as cluster:
+    with shared_cluster(MEGADISTILL_PYTHON=sys.executable) as cluster:
         job = cluster.call(
             *("sbatch", "--parsable", "--nodes=2", f"--output={log}", "--open-mode=append"),
             *("slurm/camopd_medical.sh", str(write_config(folder, "slurm"))),
         )
         wait_until(lambda: run.teacher_file(0).exists(), log.read_text, 800)
-        teacher = min(
+        proxy = min(
             (
                 process
                 for process in psutil.process_iter(["cmdline"])
@@ -123,6 +122,7 @@ def test_a_slurm_job_whose_teacher_dies_resumes_exactly(folder, local):
             ),
             key=psutil.Process.create_time,
         )
+        teacher = working_process(proxy)
         wait_until(lambda: run.read_progress().step >= 3, log.read_text, 800)
         teacher.suspend()
         wait_until(lambda: any(map(is_whole, run.checkpoints())), log.read_text, 800)

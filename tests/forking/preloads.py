@@ -59,6 +59,7 @@ def transformers():
     with quick_imports("sklearn"):
         import_module("transformers.models.auto.modeling_auto")
         import_module("transformers.modeling_utils")
+    import_module("megadistill.pipelines.fits")
 
 
 def trainer():
@@ -75,6 +76,7 @@ def megatron():
     import_module("megadistill.megatron.engine")
     import_module("megadistill.evaluate.probe_runs")
     import_module("megadistill.pipelines.general_kl")
+    import_module("transformers.models.auto.tokenization_auto")
 
 
 def engine():
@@ -87,8 +89,19 @@ def engine():
         import_module("megadistill.rollout.backend.cpu_cache")
         import_module("megadistill.rollout.backend.vllm_engine")
         import_module("vllm.v1.worker.cpu_worker")
+        import_module("vllm.model_executor.layers.quantization.online.base")
+        import_module("vllm.model_executor.models.qwen3")
+        import_module("vllm.v1.core.sched.scheduler")
     import_module("megadistill.cli")
     import_module("megadistill.pipelines.measuring")
+    _override_kernels_once()
+
+
+def _override_kernels_once():
+    """Install vLLM's CPU kernels now, since that searches every attribute of every module."""
+    platform = type(import_module("vllm.platforms").current_platform)
+    platform.register_triton_kernel_overrides()
+    platform.register_triton_kernel_overrides = staticmethod(lambda: None)
 
 
 def random_generator():

@@ -31,7 +31,7 @@ def main():
     set_by_imports = dict(os.environ.items() - before.items())
     sys.stdout.flush()
     output_of_imports = os.pread(2, MAX_BYTES, 0)
-    gc.freeze()
+    _freeze_imports()
 
     request, (descriptor, stdin, stdout, stderr, lifeline, *namespaces) = _fork_per_request()
     with socket.socket(fileno=descriptor) as connection:
@@ -49,6 +49,18 @@ def main():
         connection.send(b"started %d" % os.getpid())
     os.write(2, output_of_imports)
     runpy._run_module_as_main(request["argv"][2])  # The function behind `python -m`.
+
+
+def _freeze_imports():
+    """Hide the server's objects from the garbage collector for good, but none of a fork's.
+
+    vLLM's shutdown and `run_alone` unfreeze and scan all objects, so a fork would copy its heap.
+    """
+    gc.freeze()
+    gc.freeze = gc.unfreeze = lambda: None
+    get_objects = gc.get_objects
+    # `run_alone` flushes the files among them.
+    gc.get_objects = lambda generation=None: [*get_objects(generation), sys.stdout, sys.stderr]
 
 
 def _fork_per_request():

@@ -7,12 +7,14 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import psutil
 import pytest
 
 from megadistill.launch.runtime.processes import pinned, slurm_signals_blocked
 from tests.e2e.local_slurm import shared_cluster
 from tests.forking.broker import running_broker
 from tests.forking.preloads import MODULES, SHARDS
+from tests.forking.processes import working_process
 from tests.forking.proxy import ADDRESS, COLD, ROOT
 
 pytestmark = pytest.mark.integration
@@ -75,6 +77,19 @@ def test_the_proxy_exits_as_the_fork_did(line, code, last_error):
     assert (process.returncode, errors.splitlines()[-1:]) == (code, last_error)
 
 
+def test_a_fork_that_skips_its_teardown_loses_no_output(tmp_path, monkeypatch):
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    line = (
+        "import gc; from megadistill.support.own_process import _flush_files; "
+        "log = open('log', 'w'); log.write('one'); print('two'); "
+        "gc.freeze(); _flush_files(); os._exit(0)"
+    )
+    with started(cwd=tmp_path) as (process, forked):
+        output, _ = process.communicate(line)
+    assert forked["is_preloaded"]
+    assert ((tmp_path / "log").read_text(), output) == ("one", "two\n")
+
+
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM, signal.SIGKILL])
 def test_a_signal_to_the_proxy_ends_the_fork(number):
     with started() as (process, forked):
@@ -82,6 +97,13 @@ def test_a_signal_to_the_proxy_ends_the_fork(number):
         process.send_signal(number)
         assert process.wait() == -number
         assert process.stdout.read() == ""  # A surviving fork would keep the pipe open.
+
+
+@pytest.mark.parametrize("cold", ["tests", "nothing"])
+def test_the_process_that_runs_a_command_is_found(cold, monkeypatch):
+    monkeypatch.setenv(COLD, cold)
+    with started(), started() as (process, description):
+        assert working_process(psutil.Process(process.pid)).pid == description["pid"]
 
 
 def test_a_command_starts_cold_without_a_broker(tmp_path, monkeypatch):
