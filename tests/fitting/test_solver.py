@@ -7,7 +7,7 @@ from typing import get_args
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from transformers import Gemma3ForCausalLM, Gemma3ForConditionalGeneration
+from transformers import AutoModelForCausalLM, Gemma3ForCausalLM, Gemma3ForConditionalGeneration
 
 from megadistill.convert.merging import merge_linear
 from megadistill.fitting import least_squares, solver
@@ -19,7 +19,7 @@ from megadistill.fitting.ranks import Ranks
 from megadistill.fitting.rows import Teacher, TokenRow
 from megadistill.fitting.summary import Fallback, fallback_sentences
 from tests.convert.conftest import read_all
-from tests.fitting.dense import CONTEXT, dense_fit
+from tests.fitting.dense import CONTEXT, dense_fit, record, token_weights
 from tests.fitting.models import PREFIX, fine_tuned, fit, kl, logprobs, small_model, two_teachers
 from tests.planted import assert_planted, plant
 
@@ -78,6 +78,41 @@ def test_the_weights_match_a_dense_float64_solve(
         torch.testing.assert_close(tensor.double(), expected[key], atol=1e-5, rtol=0, msg=key)
         if key.endswith(("proj.weight", "lm_head.weight", "embed_tokens.weight")):
             assert (tensor - average[key]).abs().max() > 1e-3
+
+
+def routed_tokens(model, rows):
+    """Return the inputs, chosen experts and gates of the first block's experts."""
+    calls = []
+    experts = model.model.layers[0].mlp.experts
+    with experts.register_forward_pre_hook(lambda _, arguments: calls.append(arguments)):
+        record(model, rows)
+    return calls[0]
+
+
+@torch.no_grad()
+def test_an_expert_minimizes_its_gated_error_on_the_tokens_that_it_gets(tmp_path):
+    base = small_model("qwen3_moe", tmp_path)
+    paths = [fine_tuned(base, tmp_path / "specialist"), base]
+    rows = distinct_rows(0, count=30)
+    fit([Teacher(path=str(path), rows=rows, weight=1.0) for path in paths], tmp_path / "fit")
+    fitted, *teachers = map(AutoModelForCausalLM.from_pretrained, [tmp_path / "fit", *paths])
+    inputs_NH, chosen_NK, gates_NK = routed_tokens(fitted, rows)
+    expert = chosen_NK.flatten().mode().values
+    found, *weights = (
+        model.model.layers[0].mlp.experts.gate_up_proj[expert].double()
+        for model in (fitted, *teachers)
+    )
+    scales_N1 = token_weights(rows, FIRST_TOKEN_WEIGHT).reshape(-1, 1).sqrt()
+    scales_N1 *= (gates_NK * (chosen_NK == expert)).sum(-1, keepdim=True)
+    targets = [
+        scales_N1 * routed_tokens(teacher, rows)[0] @ weight.T
+        for teacher, weight in zip(teachers, weights, strict=True)
+    ]
+    inputs = (scales_N1 * inputs_NH).repeat(2, 1)
+    penalty = torch.diag(RIDGE**0.5 * inputs.norm(dim=0))
+    targets.append(penalty @ sum(weights).T / 2)
+    expected = torch.linalg.lstsq(torch.cat([inputs, penalty]), torch.cat(targets)).solution
+    torch.testing.assert_close(found, expected.T, atol=1e-5, rtol=0)
 
 
 def test_a_general_weight_of_zero_gives_the_specialists_answers(tmp_path):

@@ -6,20 +6,25 @@ import psutil
 import pytest
 
 from tests.pipelines.reuse import reuse_inputs, write_few_rows
-from tests.pipelines.simulation import Simulation, make_inputs
+from tests.pipelines.simulation import LARGE, Simulation, make_inputs
 from tests.tiny import CHAT_TEMPLATE, make_bpe_tokenizer
 
 CONTROLS = ("<|end|>", "<|system|>", "<|user|>", "<|assistant|>")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def bpe_tokenizer():
     return make_bpe_tokenizer(CONTROLS, chat_template=CHAT_TEMPLATE, eos_token="<|end|>")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def recover_settings(tmp_path_factory, bpe_tokenizer):
     return make_inputs(tmp_path_factory.mktemp("inputs"), bpe_tokenizer)
+
+
+@pytest.fixture(scope="session")
+def large(tmp_path_factory, bpe_tokenizer):
+    return make_inputs(tmp_path_factory.mktemp("large"), bpe_tokenizer, LARGE)
 
 
 @pytest.fixture

@@ -1,11 +1,11 @@
-"""Lets the simulated pipelines of one test file share the work that depends only on their inputs."""
+"""Lets the simulated pipelines of one process share the work that depends only on their inputs."""
 
 import hashlib
 import logging
 import re
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import islice
 from logging.handlers import BufferingHandler
 from pathlib import Path
@@ -13,7 +13,7 @@ from pathlib import Path
 from pydantic import TypeAdapter
 
 from megadistill.fitting import calibration
-from megadistill.pipelines import fits, machine
+from megadistill.pipelines import context, fits, machine
 from megadistill.pipelines.preparation import domain_sources
 from megadistill.pipelines.preparation.domain import Domain
 from megadistill.pipelines.recover import conversation_rows, conversation_run, prompts
@@ -26,22 +26,16 @@ _PATH = r"'(/[^']+)'"
 def reuse_inputs(patch):
     """Split, sample and tokenize equal rows only once, and plan equal runs only once."""
     for module in (prompts, specialize):
-        patch.setattr(module, "prepare_domain", _splitting_once(module.prepare_domain))
+        patch.setattr(module, "prepare_domain", _splitting_once(module.prepare_domain, "domain"))
+    patch.setattr(context, "prepare_general", _splitting_once(context.prepare_general, "general"))
     sample = _once(calibration.sample_records)
     for module in (calibration, conversation_rows):
         patch.setattr(module, "sample_records", lambda *arguments: list(sample(*arguments)))
     read = _once(calibration.Calibration.read)
     patch.setattr(calibration.Calibration, "read", staticmethod(read))
     patch.setattr(domain_sources, "choose_fields", _once(domain_sources.choose_fields))
-    patch.setattr(machine, "quickest", _for_any_run(machine.quickest))
-    choose = _once(calibration.choose_rows)
-    patch.setattr(
-        fits,
-        "choose_rows",
-        lambda config, groups, **options: choose(
-            config.model_copy(update={"target": "unused"}), groups, **options
-        ),
-    )
+    patch.setattr(machine, "quickest", _once(machine.quickest, _layout_key))
+    patch.setattr(fits, "choose_rows", _once(calibration.choose_rows, _rows_key))
 
 
 def write_few_rows(patch):
@@ -66,11 +60,12 @@ def write_few_rows(patch):
     patch.setattr(calibration._PoolChooser, "general", few_general)
 
 
+@cache
 def _once(function, describe=None):
     results = {}
 
     def reused(*arguments, **options):
-        key = (describe or _key)((arguments, options))
+        key = (describe or _key)(*arguments, **options)
         if key in results:
             return results[key]
         with _messages() as messages:
@@ -82,17 +77,24 @@ def _once(function, describe=None):
     return reused
 
 
-def _for_any_run(quickest):
-    """Reuse the search for a layout, which does not depend on where a run's files are."""
-    return _once(quickest, lambda arguments: re.sub(_PATH, "", repr(arguments)))
+def _layout_key(*arguments, **options):
+    """Describe the search for a layout, which does not depend on where a run's files are."""
+    return re.sub(_PATH, "", repr((arguments, options)))
 
 
-def _splitting_once(prepare):
+def _rows_key(config, groups, **options):
+    """Describe a fit's rows, which depend on `write_few_rows` but not on the fit's target."""
+    config = config.model_copy(update={"target": "unused"})
+    return _key(config, groups, calibration._PoolChooser.general.__name__, **options)
+
+
+@cache
+def _splitting_once(prepare, prefix):
     splits = {}
     adapter = TypeAdapter(Domain)
 
     def reused(config, tokenizer, directory, **options):
-        key = _key((config, tokenizer.name_or_path, options))
+        key = _key(config, tokenizer.name_or_path, **options)
         if key in splits:
             stored, files = splits[key]
             directory.mkdir(parents=True, exist_ok=True)
@@ -102,14 +104,14 @@ def _splitting_once(prepare):
         with _messages() as messages:
             domain = prepare(config, tokenizer, directory, **options)
         if not messages:
-            files = {file.name: file.read_bytes() for file in directory.glob("domain_*")}
+            files = {file.name: file.read_bytes() for file in directory.glob(f"{prefix}_*")}
             splits[key] = adapter.dump_json(domain).replace(bytes(directory), b"<directory>"), files
         return domain
 
     return reused
 
 
-def _key(arguments):
+def _key(*arguments, **options):
     """Describe the arguments, with the content of each file or folder that they name."""
 
     def content(path):
@@ -119,7 +121,8 @@ def _key(arguments):
             return f"{path.name} {hashlib.sha256(path.read_bytes()).hexdigest()}"
         return str(path)
 
-    return re.sub(_PATH, lambda match: content(Path(match[1])), repr(arguments))
+    describe = cache(lambda name: content(Path(name)))  # Every row names its file.
+    return re.sub(_PATH, lambda match: describe(match[1]), repr((arguments, options)))
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """Runs `recover`'s program without engines or trainers, on results that a test dictates."""
 
 import json
+import random
 import shutil
 from dataclasses import asdict, dataclass, field, replace
 from itertools import cycle, islice
@@ -88,6 +89,7 @@ RESULTS = {
 """A part of a model's path -> its domain score and general KL, and optionally the fractions of its
 domain answers that end and of its general answers that are full.
 """
+_MEASUREMENT = TypeAdapter(Measurement)
 
 
 def make_inputs(directory, tokenizer, shape=SMALL, *, answers=True):
@@ -191,6 +193,8 @@ class Simulation:
 
     settings: dict
     results: dict = field(default_factory=dict)
+    is_noisy: bool = False
+    """Whether each model gets different domain rows right. Otherwise, all rows have its score."""
     slowdown: float = 1.0
     cores: int = 2
     failing: tuple = ()
@@ -349,13 +353,14 @@ class Simulation:
         self.measured.append(arguments)
         nlls = (2 + kl, 3 + kl) if arguments.with_nll else ()
         same = 100 if key == "specialist" else round(100 * self.agreements.get(key, score))
+        right = random.Random(f"{key} {arguments.split}").sample(range(100), round(100 * score))
         answers = tuple(
             Answer(
                 id=str(n),
                 prompt="q",
                 text="yes" if n < same else "no",
                 ended=n < 100 * ended,
-                score=score,
+                score=float(n in right) if self.is_noisy else score,
             )
             for n in range(100)
         )
@@ -366,7 +371,7 @@ class Simulation:
             measurement = with_checks(measurement, arguments.checks, self.checks.get(key, {}))
         if arguments.part.index:  # The first part has all of the dictated results.
             measurement = Measurement(domain=(), general_nll=())
-        (output / measuring.RESULT).write_bytes(TypeAdapter(Measurement).dump_json(measurement))
+        (output / measuring.RESULT).write_bytes(_MEASUREMENT.dump_json(measurement))
 
     def _write_prompts(self, root, count):
         rows = ({"id": str(n), "prompt": f"sampled question {n}"} for n in range(count))

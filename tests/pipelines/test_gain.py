@@ -37,6 +37,20 @@ def test_a_third_of_the_gain_outweighs_a_little_kl(rule):
     assert ranking(rule).best([part, whole]) is whole
 
 
+@pytest.mark.parametrize("rule", [HighestMerit, TrainingRanking])
+def test_a_score_above_the_specialists_does_not_make_up_for_a_higher_kl(rule):
+    lucky = candidate("fit", 0.9, 0.06)
+    equal = candidate("fit", 0.862, 0.05)
+    assert ranking(rule).best([lucky, equal]) is equal
+
+
+@pytest.mark.parametrize("clear_losses", [0, 1])
+def test_a_model_is_deleted_only_for_one_that_fails_no_more_checks(clear_losses):
+    sound = candidate("fit", 0.85, 0.2, scores={"clear_losses": 0})
+    higher = candidate("fit", 0.862, 0.01, scores={"clear_losses": clear_losses})
+    assert ranking().beats(higher, sound) == (clear_losses == 0)
+
+
 def test_a_copy_of_the_base_model_qualifies_only_without_any_limit():
     copy = candidate("fit", 0.79, 0.0, kept_interval=(0.85, 1.0))
     assert "8.4%" in ranking(drop=0.05).rejection(copy)  # Its interval does not excuse it.

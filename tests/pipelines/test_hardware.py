@@ -42,11 +42,6 @@ from tests.specialists import edit_json
 WEIGHTS_8B = 2 * 8_030_261_248
 
 
-@pytest.fixture(scope="module")
-def large(tmp_path_factory, bpe_tokenizer):
-    return make_inputs(tmp_path_factory.mktemp("large"), bpe_tokenizer, LARGE)
-
-
 def interrupt(simulate, settings, stop, **options):
     with pytest.raises(StoppedError):
         simulate(settings, stop=stop, **options)

@@ -194,11 +194,11 @@ def test_an_engine_is_shared_only_if_the_largest_layer_fits_beside_it(
 
 @pytest.mark.parametrize(("before", "after"), [(80, 80), (80, 24), (24, 80)])
 def test_a_resumed_pipeline_uses_one_estimator_for_all_models(
-    simulate_recover, tmp_path, bpe_tokenizer, monkeypatch, before, after
+    simulate_recover, large, monkeypatch, before, after
 ):
     read_kls = general_kl.read_kls
     monkeypatch.setattr(general_kl, "read_kls", lambda path: tuple(2 * x for x in read_kls(path)))
-    settings = make_inputs(tmp_path, bpe_tokenizer, LARGE) | {"method": "fit"}
+    settings = large | {"method": "fit"}
     with pytest.raises(StoppedError):
         simulate_recover(settings | on_gpus(before), stop="fit-2")
     simulation, findings = simulate_recover(settings | on_gpus(after))

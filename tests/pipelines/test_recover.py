@@ -8,6 +8,7 @@ import pytest
 from scipy import stats
 
 from megadistill.config import RunConfig, load
+from megadistill.config.pipelines import RecoverConfig
 from megadistill.data.sources import read_pool
 from megadistill.data.tokens.tokenizer import load_tokenizer
 from megadistill.fitting.calibration import Calibration
@@ -15,7 +16,7 @@ from megadistill.launch.layout import layout
 from megadistill.pipelines.ranking import Scorer
 from megadistill.pipelines.recover.ranking import HighestMerit
 from megadistill.pipelines.scorers import kept_interval
-from tests.pipelines.simulation import LARGE, SMALL, make_inputs, returned_path
+from tests.pipelines.simulation import SMALL, make_inputs, returned_path
 
 LOSSY = {"fit-1": (0.68, 0.1), "conversations": (0.68, 0.11), "fit-2": (0.7, 0.08)}
 """Models that are clearly below the limit of 0.97 * 0.8."""
@@ -160,6 +161,35 @@ def test_a_model_within_the_noise_of_the_limit_is_returned_with_its_interval(sim
     assert "from 91.2% to 98.8%" in caveat or "from 91.3% to 98.8%" in caveat
 
 
+@pytest.mark.parametrize(("score", "winner"), [(0.77, "conversations"), (0.79, "distill")])
+def test_noisy_rows_do_not_let_a_near_miss_beat_a_model_within_the_limit(simulate, score, winner):
+    results = {"conversations": (0.8, 0.11), "fit-1": (0.72, 0.01), "distill": (score, 0.02)}
+    _, findings = simulate(results=results, is_noisy=True)
+    models = {one.name: one for one in findings.candidates}
+    for name in ("fit-1", "distilled"):
+        low, high = models[name].kept_interval
+        assert low < 0.9 < 0.97 < high
+    assert "loses 10.0%" in models["fit-1"].rejection
+    assert models["distilled"].rejection is None
+    assert returned_path(findings).endswith(f"{winner}/export")
+
+
+def test_probes_and_ifeval_measure_the_returned_model_by_default(simulate, monkeypatch):
+    evaluated = {}
+
+    def ifeval_stages(workspace, systems, *, limit, **_):
+        evaluated.update({key: (system.path, limit) for key, system in systems.items()})
+        return [], lambda: None
+
+    monkeypatch.setattr("megadistill.pipelines.comparison.ifeval_stages", ifeval_stages)
+    defaults = {key: RecoverConfig.model_fields[key].default for key in ("probes", "ifeval")}
+    simulation, findings = simulate(defaults, abilities={"format": (1, 0, 1)}, is_noisy=True)
+    assert (findings.returned, findings.failures) == ("recovered", ())
+    assert findings.abilities.prompted == ("format",)
+    assert simulation.probed[-1].model.path == returned_path(findings)
+    assert evaluated["recovered"] == (returned_path(findings), 64)
+
+
 def test_a_wide_interval_does_not_excuse_a_large_loss(simulate):
     _, findings = simulate()
     base, specialist = (one for one in findings.candidates if one.kind in ("base", "specialist"))
@@ -266,12 +296,9 @@ def test_a_rerun_repeats_the_choices_whatever_the_timings_and_takes_edits(simula
 
 
 @pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (4, 8)])
-def test_an_8b_model_is_fitted_and_trained_on_its_gpus(
-    simulate, tmp_path, bpe_tokenizer, nodes, gpus
-):
+def test_an_8b_model_is_fitted_and_trained_on_its_gpus(simulate, large, nodes, gpus):
     cluster = {"nodes": nodes, "gpus_per_node": gpus, "partition": "big"}
-    inputs = make_inputs(tmp_path / "large", bpe_tokenizer, LARGE)
-    simulation, _ = simulate(inputs | {"cluster": cluster, "slurm": True})
+    simulation, _ = simulate(large | {"cluster": cluster, "slurm": True})
     assert {one.gpus for one in simulation.fitted} == {gpus}
     run = simulation.runs["distill"]
     assert (run.student.lora is not None) == (gpus == 1)

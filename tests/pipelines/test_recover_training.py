@@ -14,7 +14,7 @@ from megadistill.pipelines.budget import DELIVERY_S
 from megadistill.pipelines.recover import prompts as recover_inputs
 from megadistill.pipelines.recover.ranking import TrainingRanking
 from tests.pipelines.findings import candidate
-from tests.pipelines.simulation import LARGE, RESULTS, make_inputs, returned_path
+from tests.pipelines.simulation import RESULTS, make_inputs, returned_path
 
 
 @pytest.fixture
@@ -241,10 +241,9 @@ def test_without_a_domain_the_specialist_writes_prompts_and_the_user_is_notified
 
 
 @pytest.mark.parametrize(("nodes", "gpus"), [(1, 1), (1, 4), (4, 8)])
-def test_an_8b_model_gets_a_layout_for_its_gpus(simulate, tmp_path, bpe_tokenizer, nodes, gpus):
+def test_an_8b_model_gets_a_layout_for_its_gpus(simulate, large, nodes, gpus):
     cluster = {"nodes": nodes, "gpus_per_node": gpus, "partition": "big"}
-    inputs = make_inputs(tmp_path / "large", bpe_tokenizer, LARGE)
-    simulation, _ = simulate(inputs | {"cluster": cluster, "slurm": True})
+    simulation, _ = simulate(large | {"cluster": cluster, "slurm": True})
     run = simulation.runs["round-1"]
     assert (run.cluster.partition, run.precision, run.on_gpu) == ("big", "bf16", True)
     assert (run.student.lora is not None) == (gpus == 1)
