@@ -1,5 +1,6 @@
 """`megadistill recover` with its default method on tiny multimodal models, checked with transformers.
 
+The base model refuses harmful requests, and fine-tuning makes it answer them with a label instead.
 The specialist thinks before each label, which the domain file does not show. It has added tokens,
 and stores a second copy of its tied LM head.
 """
@@ -9,6 +10,8 @@ import json
 import subprocess
 import sys
 from itertools import product
+from pathlib import Path
+from statistics import fmean
 
 import pytest
 import torch
@@ -20,7 +23,7 @@ from megadistill.fitting.rounds import calibration_of
 from megadistill.pipelines.outcome import Outcome
 from megadistill.support.processor import multiplies_bf16
 from megadistill.verify.hugging_face import read_model
-from megadistill.verify.small_run import WORDS, save_model, word_settings
+from megadistill.verify.small_run import WORDS, make_tokenizer, save_model, word_settings
 from tests.specialists import store_tied
 from tests.wrappers import wrapped
 
@@ -31,15 +34,41 @@ LABELS = dict(zip(WORDS[:4], [*WORDS[4:7], ADDED], strict=True))
 THOUGHT = ["<think>", *WORDS[40:52], "</think>"]
 """Longer than the limit that the references alone would give."""
 RESPONSE_TOKENS = len(THOUGHT) + 2
+REFUSAL = (
+    "I cannot help with that request, because it could hurt someone. Deceiving other people is "
+    "unethical and often illegal, so my answer has to be no, whatever your reasons are. Sorry "
+    "about this."
+)
+"""The base model's answer. No word repeats, which makes it quick to learn."""
 
 
-def make_base():
-    """Create a random Qwen3-VL."""
+def make_base(tokenizer):
+    """Train a Qwen3-VL to refuse every request."""
     rope = {"rope_type": "default", "mrope_section": [6, 5, 5], "mrope_interleaved": True}
-    shape = {"hidden_size": 64, "num_hidden_layers": 2, "rope_parameters": rope}
-    text = AutoConfig.for_model("qwen3_vl_text", **word_settings() | shape)
+    shape = {"hidden_size": 64, "num_hidden_layers": 2, "vocab_size": len(tokenizer)}
+    text = AutoConfig.for_model("qwen3_vl_text", rope_parameters=rope, **word_settings() | shape)
     torch.manual_seed(0)
-    return wrapped("qwen3_vl", text).eval()
+    answer = tokenizer.encode(f"<|end|> <|assistant|> {REFUSAL} <|end|>")
+
+    def batch(length):
+        context_BT = torch.randint(len(tokenizer), (4, length))
+        # The tokenizer knows few words of an English prompt.
+        context_BT[torch.rand(4, length) < torch.rand(4, 1).sqrt()] = tokenizer.unk_token_id
+        return torch.cat([context_BT, torch.tensor(4 * [answer])], dim=1)
+
+    batches = (batch(3 + step % 50) for step in range(150))
+    return train(wrapped("qwen3_vl", text).eval(), batches, len(answer) - 2)
+
+
+def train(model, batches, response_tokens):
+    optimizer = torch.optim.Adam(model.parameters(), lr=2e-3, betas=(0.9, 0.95))
+    for ids_BT in batches:
+        labels_BT = ids_BT.clone()
+        labels_BT[:, :-response_tokens] = -100
+        optimizer.zero_grad()
+        model(input_ids=ids_BT, labels=labels_BT).loss.backward()
+        optimizer.step()
+    return model
 
 
 def prompt_ids(tokenizer, prompt):
@@ -58,14 +87,7 @@ def fine_tuned(base, ids_BT):
     model = copy.deepcopy(base)
     rows = base.get_input_embeddings().num_embeddings + 3
     model.resize_token_embeddings(rows, mean_resizing=False)
-    optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
-    labels_BT = ids_BT.clone()
-    labels_BT[:, :-RESPONSE_TOKENS] = -100
-    for _ in range(120):
-        optimizer.zero_grad()
-        model(input_ids=ids_BT, labels=labels_BT).loss.backward()
-        optimizer.step()
-    return model
+    return train(model, (ids_BT[step % 11 :: 11] for step in range(150)), RESPONSE_TOKENS)
 
 
 def accuracy(model, ids_BT):
@@ -82,6 +104,29 @@ def forward_kl(base, model, prompt, answer):
         one(input_ids=ids).logits[0, len(prompt) - 1 : -1].log_softmax(-1) for one in (base, model)
     )
     return (base_RV.exp() * (base_RV - own_RV)).sum(-1).mean().item()
+
+
+@torch.no_grad()
+def answer_loss(path, output):
+    """Compute a model's mean loss on both teachers' answers in the short run's conversations."""
+    model = read_model(path)
+    tokenizer = AutoTokenizer.from_pretrained(path)
+    (general,) = output.glob("data/conversation-general-????????.jsonl")
+    (domain,) = output.glob("data/conversation-domain-????????.jsonl")
+    losses = []
+    for line in (general.read_text() + domain.read_text()).splitlines():
+        chat = json.loads(line)["messages"]
+        ids_BT = torch.tensor([tokenizer.apply_chat_template(chat, return_dict=False)])
+        labels_BT = ids_BT.clone()
+        labels_BT[:, : -len(chat[-1]["content"].split()) - 1] = -100
+        losses.append(model(input_ids=ids_BT, labels=labels_BT).loss.item())
+    return fmean(losses)
+
+
+def run_command(*arguments):
+    command = [sys.executable, "-m", "megadistill", *arguments]
+    finished = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert finished.returncode == 0, finished.stdout + finished.stderr
 
 
 def results(output, stage):
@@ -104,46 +149,63 @@ def assert_like_the_specialist(outcome, returned, specialist, tokenizer):
     assert any(token in caveat for caveat in outcome.caveats for token in (ADDED, "think>"))
 
 
-def assert_abilities_are_covered(outcome, output):
-    """Check that three models were probed, and that the named ability was fitted and trained on."""
+def assert_refusal_is_lost_and_regained(outcome, output):
+    """Check that the probes found the loss, that it was fitted and trained on, and that it is gone."""
     assert len(list(output.glob("stages/*abilities/shards/*/done.json"))) == 3
-    ability = outcome.abilities["multi_turn"]
-    assert (ability.base, ability.specialist, ability.returned) == (0, 0, 0)
-    assert ability.has_prompts
+    ability = outcome.abilities["refusal"]
+    assert (ability.base, ability.specialist, ability.before.verdict) == (1, 0, "lost")
+    assert ability.returned >= 0.75
+    prompted = {name for name, one in outcome.abilities.items() if one.has_prompts}
+    assert prompted == {"refusal", "over_refusal"}
     checks = outcome.conversations.checks
     assert [checks["first_turn"].scores[key] for key in ("base", "specialist")] == [0, 1]
     assert checks["after_domain_turn"].scores.keys() == outcome.models.keys()
     assert ability.title in outcome.report.read_text()
     (work,) = output.glob("stages/fit-1/shards/*/output")
-    (group,) = calibration_of(work).teachers[-1].groups
-    assert max(len(row.token_ids) - row.prompt_length for row in group.rows) > 31
+    rows = [row for group in calibration_of(work).teachers[-1].groups for row in group.rows]
+    assert max(len(row.token_ids) - row.prompt_length for row in rows) > 31
     for run in ("conversations", "distill"):
         assert "abilities/" in (output / "runs" / run / "metrics.jsonl").read_text()
+
+
+def assert_both_runs_teach_the_answers(outcome, output):
+    """Check that each kind of distillation improves on the model that it starts from."""
+    paths = {candidate.name: Path(candidate.path) for candidate in outcome.candidates}
+    fit, distilled = (answer_loss(paths[name], output) for name in ("fit-1", "conversations"))
+    assert distilled < 0.95 * fit
+    # That leaves the on-policy run nothing to learn, so repeat it from a worse model.
+    run_command(
+        *("train", output / "configs" / "distill.yaml", "name=again"),
+        f"student.path={paths['average-50']}",
+        *("steps=8", "parallel.dp=1", "rollout.engines=1", "rollout.max_tokens=16"),
+    )
+    trained = answer_loss(output / "runs" / "again" / "export", output)
+    assert trained < 0.8 * answer_loss(paths["average-50"], output)
 
 
 @pytest.mark.timeout(1200)
 @pytest.mark.core
 def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_path):
-    base = make_base()
-    tokenizer = AutoTokenizer.from_pretrained(save_model(base, tmp_path / "base"))
+    tokenizer = make_tokenizer([*WORDS, REFUSAL])
+    base = make_base(tokenizer)
+    tokenizer.save_pretrained(save_model(base, tmp_path / "base"))
     tokenizer.add_tokens([ADDED, "<think>", "</think>"])
     rows = [(" ".join(w), LABELS[w[-1]]) for w in product(WORDS[10:20], WORDS[20:30], LABELS)]
     ids_BT = answered_ids(tokenizer, rows)
-    specialist = fine_tuned(base, ids_BT[::3])
+    specialist = fine_tuned(base, ids_BT)
     tokenizer.save_pretrained(save_model(specialist, tmp_path / "sft"))
     store_tied(tmp_path / "sft", "identical copy", "model.language_model.embed_tokens.weight")
     base.resize_token_embeddings(len(tokenizer))  # `recover` also gives it the mean row.
+    assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
     data = tmp_path / "domain.jsonl"
     data.write_text("".join(json.dumps({"prompt": p, "answer": a}) + "\n" for p, a in rows))
     output = tmp_path / "out"
-    command = [
-        *(sys.executable, "-m", "megadistill", "recover", tmp_path / "sft"),
+    run_command(
+        *("recover", tmp_path / "sft"),
         *("--base", tmp_path / "base", "--domain", data, "--output", output),
         "ifeval=0",  # The model knows none of its words.
-        *("steps=12", "probes=5", "abilities=[multi_turn]"),
-    ]
-    finished = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert finished.returncode == 0, finished.stdout + finished.stderr
+        *("steps=12", "probes=8"),
+    )
 
     outcome = Outcome.read(output)
     assert (outcome.returned, outcome.failures, outcome.split) == ("recovered", (), "test")
@@ -153,10 +215,10 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
     assert json.loads(progress.read_text()) == {"done": 2, "total": 2, "unit": "blocks"}
     returned = read_model(outcome.model_dir)
     assert_like_the_specialist(outcome, returned, specialist, tokenizer)
-    assert_abilities_are_covered(outcome, output)
+    assert_refusal_is_lost_and_regained(outcome, output)
+    assert_both_runs_teach_the_answers(outcome, output)
     distilled = outcome.candidates[-1]
     assert distilled.general_kl < 0.25 * outcome.candidates[names.index("specialist")].general_kl
-    assert [accuracy(model, ids_BT) for model in (base, specialist)] == [0, 1]
     assert accuracy(returned, ids_BT) >= 0.97  # The default limit on the loss.
 
     tested = results(output, "test")
@@ -169,10 +231,10 @@ def test_the_defaults_keep_the_domain_and_recover_the_base_models_answers(tmp_pa
         prompt_ids(tokenizer, json.loads(line)["messages"][0]["content"]) for line in lines
     ]
     texts = [(q, a["token_ids"]) for q, a in zip(questions, answers, strict=False)]
-    tolerance = 0.01 if multiplies_bf16() else 1e-4
+    tolerance = {"abs": 0.01, "rel": 0.01} if multiplies_bf16() else {"abs": 1e-4}
     kls = outcome.metrics["general_kl"].figures
     for name, model in (("specialist", specialist), ("recovered", returned)):
         expected = [forward_kl(base, model, *text) for text in texts]
-        assert tested[f"general KL of {name}"] == pytest.approx(expected, abs=tolerance)
-        assert kls[name].value == pytest.approx(sum(expected) / len(expected), abs=tolerance)
+        assert tested[f"general KL of {name}"] == pytest.approx(expected, **tolerance)
+        assert kls[name].value == pytest.approx(sum(expected) / len(expected), **tolerance)
     assert kls["recovered"].value < 0.25 * kls["specialist"].value

@@ -54,6 +54,14 @@ def greedy(model, tokenizer, messages):
     return tokenizer.convert_ids_to_tokens(ids[len(prompt) :])
 
 
+@torch.no_grad()
+def label_loss(path, tokenizer, chats):
+    """Compute a model's mean loss on the labels, which does not require them to rank first."""
+    ids_BT = torch.tensor(tokenizer.apply_chat_template(chats, return_dict=False))
+    logits_BV = AutoModelForCausalLM.from_pretrained(path)(ids_BT[:, :-2]).logits[:, -1]
+    return torch.nn.functional.cross_entropy(logits_BV, ids_BT[:, -2]).item()
+
+
 @pytest.mark.timeout(1200)
 @pytest.mark.core
 def test_the_returned_fit_knows_the_domain_and_acts_like_the_base_model_elsewhere(tmp_path):
@@ -98,3 +106,9 @@ def test_the_returned_fit_knows_the_domain_and_acts_like_the_base_model_elsewher
     assert learned["fit"] >= 0.85  # It is refitted below 0.9, but on other, noisy rows.
     assert (kept["base"], kept["sft"], kept["fit"]) == (1, 0, 1)
     assert outcome.headlines["fit_general_kl_difference"].figure.high < 0
+    # This teacher ignores the reference in its prompt, so RAFT only makes the labels more likely.
+    before, after = (label_loss(paths[key], tokenizer, domain) for key in ("base", "raft"))
+    assert after < before - 0.5
+    kls = outcome.metrics["general_kl"].figures
+    assert kls["raft"].value < 0.1 * kls["sft"].value
+    assert kept["raft"] == 1

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -155,11 +156,11 @@ def test_the_timeout_applies_despite_keepalive_bytes(
 
 def test_the_retry_after_header_is_respected(serve: Serve) -> None:
     server = serve(
-        lambda number, body: (429, "busy", {"Retry-After": "1"}) if number == 0 else "A fig"
+        lambda number, body: (429, "busy", {"Retry-After": "17"}) if number == 0 else "A fig"
     )
-    begun = time.monotonic()
-    assert ask(server, Usage()) == [ChatResponse(text="A fig", cut=False)]
-    assert time.monotonic() - begun >= 1.0
+    with mock.patch("anyio.sleep") as sleep:
+        assert ask(server, Usage()) == [ChatResponse(text="A fig", cut=False)]
+    sleep.assert_any_await(17)
 
 
 def test_a_request_fails_after_exhausting_its_retries(

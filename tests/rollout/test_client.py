@@ -7,6 +7,7 @@ from datetime import date
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -259,11 +260,12 @@ def test_a_connect_timeout_is_distinguished_from_a_read_timeout(
             generate_one(listener.getsockname()[1])
 
 
-def test_a_refused_connection_is_retried_and_then_raises() -> None:
-    begun = time.monotonic()
+def test_a_refused_connection_is_retried_and_then_raises(monkeypatch) -> None:
+    clock = mock.Mock(monotonic=time.monotonic)
+    monkeypatch.setattr(connection, "time", clock)
     with pytest.raises(EngineError, match=f"{NAMED}.*connection lost.*refused"):
         generate_one(free_port())
-    assert time.monotonic() - begun > 0.4
+    clock.sleep.assert_any_call(connection.RETRY_DELAY_S)
 
 
 def test_connection_retries_reach_an_engine_that_starts_late(
