@@ -194,9 +194,12 @@ if [[ $kind == cpu && -n $dev ]]; then
   "${pip[@]}" install --no-compile --no-deps --target="$venv/emulator" -r "$emulator"
 fi
 if [[ -n $dev ]] && "$venv/bin/python" -c 'import sys; sys.exit(sys.version_info >= (3, 12))'; then
-  # The tests also cover the Megatron-Core of newer Pythons. It runs on 3.11, although it declares otherwise.
+  # The tests also cover the Megatron-Core of newer Pythons. All that it lacks on 3.11 is typing.override.
   newest=$(sed -n "s/^\(megatron-core==[^ ]*\) ; python_version >= '3.12'$/\1/p" "$root/requirements/cpu.txt")
-  "${pip[@]}" install --no-deps --ignore-requires-python --upgrade --target="$venv/newest" "$newest"
+  rm -rf "$venv/newest"
+  "${pip[@]}" install --no-deps --ignore-requires-python --target="$venv/newest" "$newest"
+  sed -i 's/^from typing import /from typing_extensions import /' \
+    "$venv/newest/megatron/core/optimizer/fully_sharded_optimizer.py"
 fi
 
 # Byte-compiling every module takes a minute, so compile only what the trainer and the engine import.

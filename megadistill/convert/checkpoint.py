@@ -7,7 +7,6 @@ at any tensor-, pipeline- and expert-parallel size. The vocabulary is stored unp
 loader adds the padding. Layers that differ in shape are not stacked, and keep their numbers.
 """
 
-import io
 import json
 import math
 from collections import Counter
@@ -19,34 +18,33 @@ from pathlib import Path
 from pickle import UnpicklingError
 
 import torch
-from torch.distributed.checkpoint.default_planner import (
-    DefaultLoadPlanner,
-    DefaultSavePlanner,
-    create_default_global_save_plan,
-)
-from torch.distributed.checkpoint.filesystem import FileSystemWriter
+from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
 from torch.distributed.checkpoint.metadata import (
     ChunkStorageMetadata,
     MetadataIndex,
-    TensorProperties,
     TensorStorageMetadata,
 )
 from torch.distributed.checkpoint.planner import (
     BytesIOWriteData,
     LoadPlan,
-    ReadItem,
     SavePlan,
-    TensorWriteData,
     WriteItem,
     WriteItemType,
 )
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
 from megadistill.convert.adapters import PART
+from megadistill.convert.chunks import (
+    ChunkLoadPlanner,
+    ItemData,
+    LazySavePlanner,
+    chunk_item,
+    serialized,
+)
 from megadistill.convert.hf_files import SafetensorsReader
 from megadistill.convert.mapping import Entry, entries, merged
 from megadistill.convert.model_spec import ModelSpec
-from megadistill.convert.safe_metadata import SafeFileSystemReader
+from megadistill.convert.safe_metadata import PortableFileSystemWriter, SafeFileSystemReader
 from megadistill.convert.text_model import TextModelReader
 
 _CONFIG = {
@@ -98,8 +96,9 @@ def write_checkpoint(
         sources[item.index] = entry
         items.append(item)
 
-    def resolve(item: WriteItem) -> torch.Tensor:
-        assert item.tensor_data is not None
+    def resolve(item: WriteItem) -> ItemData:
+        if item.tensor_data is None:
+            return serialized(None)
         full = merged(spec, sources[item.index], reader).to(item.tensor_data.properties.dtype)
         advance(full.nbytes)
         return full.reshape(item.tensor_data.chunk.sizes)
@@ -109,9 +108,9 @@ def write_checkpoint(
         for group in _split_into_files([*items, *_fp8_state_items(spec)], max_file_bytes)
     ]
     plans, metadata = create_default_global_save_plan(plans)
-    writer = FileSystemWriter(directory, overwrite=False)
+    writer = PortableFileSystemWriter(directory, overwrite=False)
     writer.set_up_storage_writer(is_coordinator=True)
-    planner = _LazyPlanner(resolve)
+    planner = LazySavePlanner(resolve)
     results = [
         writer.write_data(plan, planner).wait() for plan in writer.prepare_global_plan(plans)
     ]
@@ -179,7 +178,7 @@ class CheckpointReader:
                 f"{self.directory}: {name}: found {num_stored} elements, expected {target.numel()}"
             )
         with self._reporting_corruption():
-            self._storage.read_data(LoadPlan(items), _IntoTensor(target)).wait()
+            self._storage.read_data(LoadPlan(items), ChunkLoadPlanner({key: [target]})).wait()
         return target.view(shape)
 
     def check_only(self, names: Iterable[str]) -> None:
@@ -231,39 +230,6 @@ class CheckpointReader:
         return key, stored, stack_index
 
 
-class _LazyPlanner(DefaultSavePlanner):
-    """A save planner that materializes each tensor only when the storage writer requests it."""
-
-    def __init__(self, resolve: Callable[[WriteItem], torch.Tensor]) -> None:
-        super().__init__()
-        self._resolve = resolve
-
-    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
-        if write_item.type != WriteItemType.BYTE_IO:
-            return self._resolve(write_item)
-        stream = io.BytesIO()
-        torch.save([None], stream)
-        return stream
-
-
-class _IntoTensor(DefaultLoadPlanner):
-    """A load planner that copies the stored chunks into a single tensor."""
-
-    def __init__(self, target: torch.Tensor) -> None:
-        super().__init__()
-        self._target = target
-
-    def resolve_tensor(self, read_item: ReadItem) -> torch.Tensor:
-        piece = self._target
-        ranges = zip(read_item.dest_offsets, read_item.lengths, strict=True)
-        for dim, (start, length) in enumerate(ranges):
-            piece = piece.narrow(dim, start, length)
-        return piece
-
-    def commit_tensor(self, read_item: ReadItem, tensor: torch.Tensor) -> None:
-        """Do nothing, because `tensor` is already a view of the target."""
-
-
 def _stacked_key(name: str, *, by_layer: bool) -> tuple[str, tuple[int, ...]]:
     """Return the key of the stacked tensor that holds a parameter, and its layer/expert index."""
     if not name.startswith(_LAYERS):
@@ -284,13 +250,7 @@ def _tensor_item(spec: ModelSpec, entry: Entry, dtype: torch.dtype) -> WriteItem
     sizes = (*[1] * len(stack_index), *shape)
     offsets = (*stack_index, *[0] * len(shape))
     chunk = ChunkStorageMetadata(offsets=torch.Size(offsets), sizes=torch.Size(sizes))
-    return WriteItem(
-        index=MetadataIndex(key, offsets),
-        type=WriteItemType.SHARD,
-        tensor_data=TensorWriteData(
-            chunk=chunk, properties=TensorProperties(dtype=dtype), size=torch.Size((*stack, *shape))
-        ),
-    )
+    return chunk_item(key, chunk, (*stack, *shape), dtype)
 
 
 def _stack_shape(spec: ModelSpec) -> tuple[int, ...]:

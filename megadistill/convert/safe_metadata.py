@@ -1,5 +1,6 @@
-"""Unpickles a distributed checkpoint's `.metadata` file without executing arbitrary code."""
+"""Reads and writes a distributed checkpoint's `.metadata` file with only allowlisted classes."""
 
+import copyreg
 import pathlib
 import pickle
 from collections.abc import Mapping
@@ -27,6 +28,18 @@ class SafeFileSystemReader(filesystem.FileSystemReader):
                     f"{file}: found {info.relative_path!r}, expected a plain file name"
                 )
         return loaded
+
+
+class PortableFileSystemWriter(filesystem.FileSystemWriter):
+    """A writer whose metadata passes Megatron-Core's allowlist, whichever Python wrote it."""
+
+    def storage_meta(self) -> metadata.StorageMeta:
+        """Leave out the directory, because Python 3.13 pickles paths under a private module."""
+        return metadata.StorageMeta(save_id=self.save_id)
+
+
+# Python 3.11.2 (Debian 12) would pickle this enum as a `getattr` call, which Megatron-Core rejects.
+copyreg.pickle(metadata._MEM_FORMAT_ENCODING, lambda member: (type(member), (member.value,)))
 
 
 class _Opaque:
@@ -95,5 +108,6 @@ _ALLOWED: Mapping[tuple[str, str], Any] = {
     ("torch", "Size"): torch.Size,
     ("torch.serialization", "_get_layout"): torch.serialization._get_layout,
     ("pathlib", "PosixPath"): pathlib.PurePosixPath,
+    ("pathlib._local", "PosixPath"): pathlib.PurePosixPath,  # Python 3.13
     ("pathlib", "PurePosixPath"): pathlib.PurePosixPath,
 }

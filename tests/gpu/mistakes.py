@@ -6,13 +6,12 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 from megatron.core import parallel_state
-from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
 from megatron.core.distributed import DistributedDataParallel
 
 from megadistill.megatron import engine as engine_module
 from megadistill.megatron import loading as models
 from megadistill.megatron import offload, schedule, world
-from megadistill.megatron.checkpoint import saving
+from megadistill.megatron.checkpoint import shards
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.weight_sync import checksum
 from tests.megatron.ranks import nll, run_config
@@ -71,15 +70,7 @@ def _gradients_not_restored(engine, directory):
 
 
 def _copy_to_host_in_the_forked_writer(engine, directory):
-    preload, write = FileSystemWriterAsync.preload_tensors, saving._write_files
-
-    def preload_and_write(plan):
-        return write(replace(plan, buckets=preload(plan.buckets, non_blocking=False)))
-
-    with (
-        patch.object(FileSystemWriterAsync, "preload_tensors", lambda buckets, **_: buckets),
-        patch.object(saving, "_write_files", preload_and_write),
-    ):
+    with patch.object(shards, "_on_host", lambda tensor: tensor):
         engine.save(directory / "never-written", {})
         engine.await_save(wait=True)
 

@@ -12,7 +12,6 @@ from megadistill.verify.layers import BF16_SHARE, gaps
 from megadistill.verify.parity import measure_engine
 from megadistill.verify.small_run import make_model, save_model
 from megadistill.weight_sync.checksum import checksum
-from tests.emulator.environment import NEWEST_MEGATRON
 from tests.gpu import jobs
 from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
@@ -232,14 +231,11 @@ def test_dropout_resumes_with_the_same_random_numbers(measured):
 
 
 @pytest.mark.needs("from cpu")
-def test_a_checkpoint_moves_from_cpus_to_gpus_and_back(measured, models, monkeypatch):
+def test_a_checkpoint_moves_from_cpus_to_gpus_and_back(measured, models):
+    """On Python 3.11, it also moves to a newer Megatron-Core and back."""
     second, third = measured["from cpu"]
     assert second == pytest.approx(read_reference(models, "qwen3_untied").losses[1], abs=1e-5)
-    if NEWEST_MEGATRON.exists():  # the GPUs' Megatron-Core is newer than this one
-        with pytest.raises(ValueError, match=r"gpu\.checkpoint.*Python 3\.12"):
-            jobs.continue_on_cpu(models)
-        monkeypatch.syspath_prepend(NEWEST_MEGATRON)
-    assert run_world(jobs.continue_on_cpu, 1, models, fresh=True) == pytest.approx(third, abs=1e-5)
+    assert jobs.continue_on_cpu(models) == pytest.approx(third, abs=1e-5)
 
 
 @pytest.mark.needs("converted")

@@ -27,7 +27,7 @@ def check_written(file: Path, sizes: list[int]) -> None:
             content += (part := random.bytes(size))
             assert stream.write(part) == size
             assert stream.tell() == len(content)
-        assert int(stream.finish(), 16) == zlib.crc32(content)
+    assert int(stream.crc32, 16) == zlib.crc32(content)
     assert file.read_bytes() == content
 
 

@@ -1,7 +1,6 @@
 """Checkpoints of the student's weights, optimizer and RNG states, loadable in any layout."""
 
 import json
-import queue
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -9,26 +8,21 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from megatron.core import __version__ as megatron_version
 from megatron.core import dist_checkpointing
 from megatron.core.dist_checkpointing.mapping import (
     LocalNonpersistentObject,
     ShardedObject,
     ShardedStateDict,
 )
-from megatron.core.dist_checkpointing.serialization import get_default_save_sharded_strategy
-from megatron.core.dist_checkpointing.strategies import filesystem_async
-from megatron.core.dist_checkpointing.strategies.async_utils import AsyncRequest
-from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
 from megatron.core.dist_checkpointing.strategies.fully_parallel import (
     FullyParallelSaveStrategyWrapper,
 )
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-from packaging.version import Version
 
 from megadistill.convert.adapters import PART
 from megadistill.megatron.checkpoint.optimizer_state import owned_state
 from megadistill.megatron.checkpoint.saving import RankSavePlan
+from megadistill.megatron.checkpoint.shards import StagingStrategy, read_state
 from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.layers.adapters import sharded_adapters
 from megadistill.megatron.training import Student
@@ -53,32 +47,18 @@ def plan(student: Student, directory: Path, extra: Extra) -> RankSavePlan:
     state = _sharded_state(student, is_loading=False)
     state["extra"] = shared[1]
     state["random_states"] = _gather_random_states(student.world)
-    # Otherwise Megatron starts a process for its own writer's queue, which is not used here.
-    filesystem_async._results_queue = filesystem_async._results_queue or queue.SimpleQueue()
-    strategy = get_default_save_sharded_strategy()
-    strategy.thread_count = 1  # This is also the number of files per rank.
-    captured: list[Any] = []
-
-    def capture(writer: FileSystemWriterAsync, planned: Any, *_: Any) -> AsyncRequest:
-        """Capture the write plan at the point where Megatron would start writing."""
-        captured.extend((writer, planned[1]))
-        return AsyncRequest(None, (), [])
-
-    strategy._get_save_and_finalize_callbacks = capture
+    strategy = StagingStrategy()
     # Data-parallel ranks hold copies of the same weights, so each writes a share of them.
     parallel_strategy = FullyParallelSaveStrategyWrapper(strategy, student.world.groups.dp_cp)
     dist_checkpointing.save(
         state, shared[0], parallel_strategy, content_metadata=_stored_metadata()
     )
-    writer, metadata = captured
-    buckets = FileSystemWriterAsync.preload_tensors(writer.write_buckets, non_blocking=False)
     return RankSavePlan(
         directory=Path(shared[0]),
         rank=student.world.rank,
         num_ranks=student.world.size,
-        buckets=buckets,
-        writer=writer,
-        metadata=metadata,
+        items=strategy.items,
+        data=strategy.data,
     )
 
 
@@ -95,13 +75,7 @@ def load(student: Student, directory: Path) -> dict[str, Any]:
         raise ValueError(
             f"{directory}: there is no metadata.json, so this is not a Megatron checkpoint."
         )
-    if not (directory / "common.pt").is_file() and Version(megatron_version) < Version("0.19"):
-        raise ValueError(
-            f"{directory} was written by a newer Megatron-Core than the installed one, which is "
-            "the last for Python 3.11. Open it in an environment with Python 3.12 or later."
-        )
-    template = _sharded_state(student, is_loading=True)
-    state = dist_checkpointing.load(template, str(directory))
+    state = read_state(_sharded_state(student, is_loading=True), directory)
     # A LoRA checkpoint holds only the adapters, and the frozen weights stay as they are.
     has_adapters = any(PART in name for name in state["model"])
     student.model.load_state_dict(state["model"], strict=not has_adapters)
@@ -128,6 +102,8 @@ def _fill_group_defaults(optimizer: torch.optim.Optimizer | None) -> None:
 
 def _sharded_state(student: Student, *, is_loading: bool) -> ShardedStateDict:
     metadata = {**_stored_metadata(), "dp_cp_group": student.world.groups.dp_cp}
+    # Megatron-Core 0.21 warns without a version. The keys of our format do not depend on it.
+    metadata["checkpoint_version"] = 3.1
     model: ShardedStateDict = sharded_adapters(student.model, student.world.groups)
     if not model:
         model = student.model.sharded_state_dict(metadata=metadata)

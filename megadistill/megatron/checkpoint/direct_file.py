@@ -10,9 +10,12 @@ import io
 import mmap
 import os
 import zlib
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+
+from torch.distributed.checkpoint.filesystem import FileSystem
 
 BLOCK_BYTES = 16 << 20
 """The size of one write: a multiple of all disk block sizes and of common file system stripes."""
@@ -46,16 +49,19 @@ class DirectFile(io.RawIOBase):
                 self._put(self._block)
         return len(view)
 
-    def finish(self) -> str:
-        """Flush and sync the file, and return its CRC-32 as eight hexadecimal digits."""
-        self._put(self._block[: self._size % BLOCK_BYTES])
-        os.fsync(self._file)
+    @property
+    def crc32(self) -> str:
+        """The closed file's CRC-32, as eight hexadecimal digits."""
         return f"{self._crc32:08x}"
 
     def close(self) -> None:
-        """Close the file, discarding buffered data unless `finish` was called."""
-        self._file.close()
+        """Flush, sync and close the file."""
+        if self.closed:
+            return
         super().close()
+        with self._file:
+            self._put(self._block[: self._size % BLOCK_BYTES])
+            os.fsync(self._file)
 
     def _put(self, part: memoryview) -> None:
         self._crc32 = zlib.crc32(part, self._crc32)
@@ -69,3 +75,19 @@ class DirectFile(io.RawIOBase):
                 fcntl.fcntl(self._file, fcntl.F_SETFL, 0)
                 count = self._file.write(part)
             part = part[count:]
+
+
+class DirectFileSystem(FileSystem):
+    """A file system for PyTorch's checkpoint writer that creates `DirectFile`s."""
+
+    def __init__(self) -> None:
+        self.crc32: dict[str, str] = {}
+        """The CRC-32 of each finished file, by name."""
+
+    @contextmanager
+    def create_stream(self, path: str | os.PathLike[str], mode: str) -> Iterator[io.IOBase]:
+        """Open a new file for writing, and record its checksum when it is complete."""
+        assert mode == "wb"
+        with DirectFile(Path(path)) as stream:
+            yield stream
+        self.crc32[Path(path).name] = stream.crc32

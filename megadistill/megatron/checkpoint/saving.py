@@ -12,18 +12,20 @@ import pickle
 import platform
 import time
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from multiprocessing import connection, get_context
 from pathlib import Path
-from typing import Any
 
 import torch
-from megatron.core.dist_checkpointing.strategies.filesystem_async import FileSystemWriterAsync
-from torch.distributed.checkpoint.filesystem import SerializationFormat, _write_item
+from torch.distributed.checkpoint import FileSystemWriter, SavePlan, WriteItem
+from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
+from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.storage import WriteResult
 
-from megadistill.convert.safe_metadata import MetadataUnpickler
-from megadistill.megatron.checkpoint.direct_file import DirectFile
+from megadistill.convert.chunks import ItemData, LazySavePlanner
+from megadistill.convert.safe_metadata import MetadataUnpickler, PortableFileSystemWriter
+from megadistill.megatron.checkpoint.direct_file import DirectFileSystem
 from megadistill.support.atomic import atomic_file
 
 Complete = Callable[[Mapping[str, str]], None]
@@ -39,11 +41,9 @@ class RankSavePlan:
     directory: Path
     rank: int
     num_ranks: int
-    buckets: Sequence[Any]
-    """Megatron's write buckets: the path, name and contents of each file."""
-    writer: FileSystemWriterAsync
-    metadata: Any
-    """The metadata of the whole checkpoint, on rank 0 only."""
+    items: list[WriteItem]
+    data: Mapping[MetadataIndex, ItemData]
+    """The contents of each item, in host memory."""
 
     def receipt(self, rank: int) -> Path:
         return self.directory / f".written-{rank}"
@@ -102,23 +102,22 @@ def _release_free_heap() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def _write_files(plan: RankSavePlan) -> tuple[list[Any], dict[str, str]]:
-    """Write the files, and return PyTorch's result for each item and each file's CRC-32."""
-    write_results = []
-    crc32 = {}
-    for path, name, (byte_items, tensors) in plan.buckets:
-        with DirectFile(Path(path)) as stream:
-            for item, data in (*byte_items, *tensors):
-                result = _write_item(
-                    plan.writer.transforms, stream, data, item, name, SerializationFormat.TORCH_SAVE
-                )
-                write_results.append(result)
-            crc32[name] = stream.finish()
-    return write_results, crc32
+def _write_files(plan: RankSavePlan) -> tuple[SavePlan, list[WriteResult], dict[str, str]]:
+    """Write this rank's file, and return its items, their places in it, and its CRC-32 by name."""
+    files = DirectFileSystem()
+    # `DirectFile` syncs itself, and copying ahead would use CUDA, which does not survive a fork.
+    writer = FileSystemWriter(plan.directory, sync_files=False, per_thread_copy_ahead=0)
+    writer.fs = files
+    writer.set_up_storage_writer(plan.rank == 0, rank=plan.rank, use_collectives=False)
+    local_plan = writer.prepare_local_plan(SavePlan(plan.items))
+    planner = LazySavePlanner(lambda item: plan.data[item.index])
+    results = writer.write_data(local_plan, planner).wait()
+    return local_plan, results, files.crc32
 
 
 def _finish(plan: RankSavePlan, complete: Complete) -> None:
     """Wait for the other ranks' writers, then write the metadata that completes the checkpoint."""
+    local_plans = []
     results = []
     crc32 = {}
     trainer_pid = os.getppid()
@@ -128,10 +127,12 @@ def _finish(plan: RankSavePlan, complete: Complete) -> None:
                 raise RuntimeError("the trainer exited before all ranks had written their files")
             time.sleep(POLL_S)
         with plan.receipt(rank).open("rb") as stream:
-            written, rank_crc32 = MetadataUnpickler(stream, plan.receipt(rank)).load()
+            local_plan, written, rank_crc32 = MetadataUnpickler(stream, plan.receipt(rank)).load()
+        local_plans.append(local_plan)
         results.append(written)
         crc32.update(rank_crc32)
-    plan.writer.finish(plan.metadata, results)
+    _, metadata = create_default_global_save_plan(local_plans, rewrite_index_hints=False)
+    PortableFileSystemWriter(plan.directory).finish(metadata, results)
     for rank in range(plan.num_ranks):
         plan.receipt(rank).unlink()
     complete(crc32)

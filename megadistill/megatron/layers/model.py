@@ -5,17 +5,19 @@ The last pipeline stage returns hidden states, not logits. Log-probs come from t
 """
 
 import importlib.util
-import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+from megatron.core.models.common.embeddings.rope_utils import get_pos_emb_on_this_cp_rank
+from megatron.core.models.common.embeddings.rotary_pos_embedding import RotaryEmbedding
 from megatron.core.models.gpt import GPTModel
 from megatron.core.tensor_parallel.layers import ColumnParallelLinear
 from megatron.core.transformer.transformer_config import TransformerConfig
 from torch import Tensor
+from torch.distributed import ProcessGroup
 from torch.nn import functional
 
 from megadistill.config.schema import ParallelConfig, Precision
@@ -44,12 +46,7 @@ class OutputWeight(ColumnParallelLinear):  # type: ignore[misc]
     scale = 1.0
     """The model's multiplier for the logits, which is cheaper to apply to the hidden states."""
 
-    def forward(
-        self,
-        hidden: Tensor,
-        weight: Tensor | None = None,
-        runtime_gather_output: bool | None = None,
-    ) -> tuple[Tensor, None]:
+    def forward(self, hidden: Tensor, **unused: Any) -> tuple[Tensor, None]:
         """Return the hidden states, and no bias."""
         return hidden if self.scale == 1 else hidden * self.scale, None
 
@@ -224,9 +221,21 @@ def _configure_rope(model: GPTModel, spec: ModelSpec) -> None:
     """Concatenate the frequencies of all rotary embeddings. Each layer selects its own."""
     rope = model.rotary_pos_emb
     rope.inv_freq = torch.cat([frequencies(rotary, spec.max_positions) for rotary in spec.rotaries])
-    # Bypass Megatron's cache, which keeps the angles of the last 32 lengths on the GPU. Nearly
-    # every micro-batch has a new length, and its angles take only one outer product.
-    rope.forward = partial(inspect.unwrap(type(rope).forward), rope)
+    rope.forward = partial(_uncached_angles, rope)
+
+
+def _uncached_angles(
+    rope: RotaryEmbedding, length: int, *, packed_seq: bool, cp_group: ProcessGroup | None
+) -> Tensor:
+    """Compute this rank's RoPE angles, bypassing Megatron's GPU cache of the last 32 lengths.
+
+    Nearly every micro-batch has a new length, and its angles take only one outer product.
+    """
+    angles: Tensor = rope.get_emb(length)
+    group = rope.cp_group if cp_group is None else cp_group
+    if group.size() > 1 and not packed_seq:
+        angles = get_pos_emb_on_this_cp_rank(angles, 0, group)
+    return angles
 
 
 def _scale_embeddings(

@@ -28,22 +28,20 @@ SBHD = NVTE_QKV_Format.NVTE_SBHD
 HOPPER = (9, 0)
 
 
-def get_fused_attn_backend(
-    is_training, q_dtype, kv_dtype, qkv_layout, bias_type, attn_mask_type, softmax_type, p_dropout,
-    num_attn_heads, num_gqa_groups, max_seqlen_q, max_seqlen_kv, head_dim_qk, head_dim_v,
-    window_size_left, window_size_right, return_max_logit, cuda_graph, deterministic,
-):  # fmt: skip
-    """Apply those of the real conditions that megadistill's models can violate."""
-    is_packed = qkv_layout.name.startswith("NVTE_T")
+def get_fused_attn_backend(fused_attn_params):
+    """Apply those of cuDNN's conditions that megadistill's models can violate."""
+    params = fused_attn_params
+    is_packed = params.qkv_layout.name.startswith("NVTE_T")
     capability = torch.cuda.get_device_capability()
-    max_head_dim = 256 if capability == HOPPER or not is_training else 128
-    supported = (
-        int(q_dtype) in (DType.kFloat16, DType.kBFloat16)
-        and all(size % 8 == 0 and size <= max_head_dim for size in (head_dim_qk, head_dim_v))
-        and (not is_packed or ("PADDING" in attn_mask_type.name and capability >= HOPPER))
-    )
-    backends = NVTE_Fused_Attn_Backend
-    return backends.NVTE_F16_arbitrary_seqlen if supported else backends.NVTE_No_Backend
+    max_head_dim = 256 if capability == HOPPER or not params.is_training else 128
+    head_dims = (params.head_dim_qk, params.head_dim_v)
+    if (
+        int(params.qkv_dtype) in (DType.kFloat16, DType.kBFloat16)
+        and all(size % 8 == 0 and size <= max_head_dim for size in head_dims)
+        and (not is_packed or ("PADDING" in params.attn_mask_type.name and capability >= HOPPER))
+    ):
+        return NVTE_Fused_Attn_Backend.NVTE_F16_arbitrary_seqlen, ""
+    return NVTE_Fused_Attn_Backend.NVTE_No_Backend, "The emulated cuDNN has no such kernel."
 
 
 @kernel

@@ -1,4 +1,4 @@
-"""The enumerations of the compiled module, with the values of Transformer Engine 2.17."""
+"""The enumerations of the compiled module, with the values of Transformer Engine 2.21."""
 
 from enum import IntEnum
 
@@ -9,7 +9,9 @@ __all__ = [
     "DType",
     "FP8BwdTensors",
     "FP8FwdTensors",
+    "NVTEQBHistogramMode",
     "NVTERoutingMapFormat",
+    "NVTEScalingMode",
     "NVTE_Bias_Type",
     "NVTE_Fused_Attn_Backend",
     "NVTE_Mask_Type",
@@ -33,7 +35,9 @@ DType = IntEnum(
         "kBFloat16": 6,
         "kFloat8E4M3": 7,
         "kFloat8E5M2": 8,
+        "kFloat8E8M0": 9,
         "kFloat4E2M1": 10,
+        "kFloat8UE5M3": 11,
     },
 )
 TORCH_DTYPES = {
@@ -73,10 +77,22 @@ NVTE_QKV_Layout = _numbered(
     SBHD_BSHD_BSHD BSHD_SBHD_SBHD THD_BSHD_BSHD THD_SBHD_SBHD
     Paged_KV_BSHD_BSHD_BSHD Paged_KV_BSHD_SBHD_SBHD Paged_KV_SBHD_BSHD_BSHD
     Paged_KV_SBHD_SBHD_SBHD Paged_KV_THD_BSHD_BSHD Paged_KV_THD_SBHD_SBHD
-    BHSD_BHSD_BHSD
+    BHSD_BHSD_BHSD QKV_Layout_NOT_SET
     """,
     "NVTE_",
 )
+NVTEScalingMode = IntEnum(
+    "NVTEScalingMode",
+    {
+        "NVTE_DELAYED_TENSOR_SCALING": 0,
+        "NVTE_MXFP8_1D_SCALING": 1,
+        "NVTE_BLOCK_SCALING_1D": 2,
+        "NVTE_BLOCK_SCALING_2D": 3,
+        "NVTE_NVFP4_1D_SCALING": 4,
+        "NVTE_INVALID_SCALING": 100,
+    },
+)
+NVTEQBHistogramMode = _numbered("NVTEQBHistogramMode", "TWO_KERNEL FUSED_ATOMIC")
 NVTERoutingMapFormat = _numbered("NVTERoutingMapFormat", "BYTEMAP BITMAP_U8")
 CommOverlapType = _numbered("CommOverlapType", "RS AG")
 FP8FwdTensors = IntEnum(
