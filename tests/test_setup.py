@@ -138,7 +138,7 @@ def test_the_emulator_shadows_no_package_of_the_environment(python: str) -> None
     assert not pins(python, "emulator").keys() & pins(python, "torch", "cpu", "dev").keys()
 
 
-@pytest.mark.parametrize(("python", "megatron"), [("3.11", "0.16.1"), ("3.13", "0.19.2")])
+@pytest.mark.parametrize(("python", "megatron"), [("3.11", "0.16.1"), ("3.13", "0.21.0")])
 def test_megatron_is_pinned_to_the_newest_release_for_each_python_version(
     python: str, megatron: str
 ) -> None:
