@@ -1,4 +1,4 @@
-"""Which layers get Transformer Engine's attention, by the conditions in its version 2.17.1."""
+"""Which layers get Transformer Engine's attention, by the conditions in its version 2.20.2."""
 
 from types import SimpleNamespace
 

@@ -12,29 +12,25 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _IGNORED_WARNINGS = (
-    # Checkpoints use PyTorch's ShardedTensor, which emits a deprecation warning on every use.
-    "Please use DTensor instead",
     # With fp32 parameters the optimizer's shards are views, and it clears their gradients itself.
     "The .grad attribute of a Tensor that is not a leaf Tensor is being accessed",
     # Megatron calls collectives by the names that they had before PyTorch 2.13.
     "`torch.distributed.",
-    # A single process correctly loads a checkpoint without collectives.
-    "torch.distributed is disabled, unavailable or uninitialized",
-    "The argument order of load has been changed",
     # Megatron frees and restores the gradient buffers through PyTorch's old storage API.
     "TypedStorage is deprecated",
     # One of Megatron's own config defaults is deprecated.
     "full scope is deprecated",
+    # The optimizer imports multimodal models, which we do not use.
+    "MimoModelConfig is experimental",
 )
 _IGNORED_LOG_MESSAGES = {
     "megatron.core.models.gpt.gpt_model": "GPTModel IS DEPRECATED",
     "megatron.core.transformer.transformer_layer": "Rewrapping ModuleSpec",
     "megatron.core.distributed.distributed_data_parallel": "full_param_layout not provided",
-    "megatron.core.dist_checkpointing.strategies.torch": "async save is deprecated",
     # The directory is new. What Megatron finds there are the pending rollouts.
     "megatron.core.dist_checkpointing.serialization": "Overwriting old incomplete",
 }
-"""Megatron-Core 0.19 warnings that users cannot act on, by logger name."""
+"""Megatron-Core 0.21 warnings that users cannot act on, by logger name."""
 
 
 def _is_for_users(record: logging.LogRecord) -> bool:

@@ -1,4 +1,4 @@
-"""The enumerations of the compiled module, with the values of Transformer Engine 2.21."""
+"""The enumerations of the compiled module, with the values of Transformer Engine 2.20."""
 
 from enum import IntEnum
 
@@ -35,9 +35,7 @@ DType = IntEnum(
         "kBFloat16": 6,
         "kFloat8E4M3": 7,
         "kFloat8E5M2": 8,
-        "kFloat8E8M0": 9,
         "kFloat4E2M1": 10,
-        "kFloat8UE5M3": 11,
     },
 )
 TORCH_DTYPES = {
