@@ -129,6 +129,19 @@ def test_metadata_may_use_getattr_only_for_enum_members(tmp_path: Path) -> None:
         SafeFileSystemReader(tmp_path).read_metadata()
 
 
+def test_metadata_with_a_path_from_python_3_13_is_read(tmp_path):
+    stored = Metadata({}, planner_data=Path("step-2"), storage_data={})
+    pickled = pickle.dumps(stored, protocol=2).replace(b"cpathlib\n", b"cpathlib._local\n")
+    (tmp_path / ".metadata").write_bytes(pickled)
+    assert str(SafeFileSystemReader(tmp_path).read_metadata().planner_data) == "step-2"
+
+
+def test_written_metadata_has_nothing_that_depends_on_the_python_version(models, tmp_path):
+    pickled = (write(models["llama-tied"], tmp_path / "checkpoint") / ".metadata").read_bytes()
+    assert b"pathlib" not in pickled
+    assert b"getattr" not in pickled
+
+
 def test_metadata_paths_cannot_escape_the_directory(
     models: dict[str, Path], tmp_path: Path
 ) -> None:

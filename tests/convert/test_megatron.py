@@ -25,7 +25,13 @@ MODELS = (
 
 @pytest.mark.megatron
 @pytest.mark.multi
-@pytest.mark.parametrize("megatron", [pytest.param("installed", marks=pytest.mark.core), "newest"])
+@pytest.mark.parametrize(
+    "megatron",
+    [
+        pytest.param("installed", marks=pytest.mark.core),
+        pytest.param("newest", marks=pytest.mark.extended),
+    ],
+)
 def test_megatron_loads_and_saves_what_we_convert(
     megatron: str, models: dict[str, Path], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -41,7 +47,8 @@ def test_megatron_loads_and_saves_what_we_convert(
     pairs = [
         (models[name], hf_to_megatron(models[name], tmp_path / "ours" / name)) for name in models
     ]
-    assert run_world(load_everywhere, 2, LAYOUTS, pairs, tmp_path / "theirs") == []
+    fresh = megatron == "newest"  # The fork server has already imported the installed one.
+    assert run_world(load_everywhere, 2, LAYOUTS, pairs, tmp_path / "theirs", fresh=fresh) == []
     for name in models:
         back = tmp_path / "back" / name
         megatron_to_hf(tmp_path / "theirs" / name, back, model=models[name])

@@ -9,7 +9,7 @@ from typing import Any
 
 import megatron.core
 
-from tests.megatron import sharded
+from tests.megatron import sharded, stored_checkpoint
 from tests.megatron.adapting import compare_adapted, resume_adapted
 from tests.megatron.passes import compare_passes
 from tests.megatron.ranks import Layout, compare, overlapped, select
@@ -168,4 +168,5 @@ def run_newest(directory: Path) -> dict[str, Any]:
         "version": megatron.core.__version__.partition("+")[0],
         "parity": compare(directory, cases),
         "resuming": save_then_load_all(directory, NEWEST_RESUMING),
+        "stored": stored_checkpoint.resume(directory / "stored", {"tp": 2}),
     }

@@ -1,14 +1,17 @@
 """Training resumes exactly from a checkpoint. `test_layout_checkpoints` covers several processes."""
 
+import warnings
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 import torch
+from megatron.core import dist_checkpointing
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from megadistill.megatron import checkpoint
 from megadistill.megatron.engine import Engine
-from tests.megatron import resuming
+from tests.megatron import resuming, stored_checkpoint
 from tests.megatron.ranks import run_config
 
 pytestmark = [pytest.mark.megatron, pytest.mark.timeout(1200)]
@@ -47,6 +50,31 @@ def test_checkpoints_are_portable_between_cpu_and_gpu(models: Path, tmp_path: Pa
     checkpoint._restore_random_states(engine.world, [state])
     assert get_cuda_rng_tracker().get_states().keys() == tracker.keys()
     engine.close()
+
+
+def test_a_checkpoint_of_megatron_core_0_19_continues_as_it_did(tmp_path):
+    expected = stored_checkpoint.unpack(tmp_path)
+    assert stored_checkpoint.resume(tmp_path, {}) == pytest.approx(expected, abs=1e-5)
+
+
+def test_megatrons_own_loader_reads_our_checkpoint(tmp_path, monkeypatch):
+    expected = stored_checkpoint.unpack(tmp_path)
+    with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
+        engine.save(tmp_path / "ours", engine.load(tmp_path / "checkpoint"))
+    monkeypatch.setattr(checkpoint, "read_state", dist_checkpointing.load)
+    with closing(Engine(run_config(tmp_path / "model", {}))) as engine:
+        with warnings.catch_warnings(action="ignore"):  # It calls deprecated PyTorch functions.
+            assert engine.load(tmp_path / "ours") == {"step": 2}
+        assert stored_checkpoint.two_steps(engine) == pytest.approx(expected, abs=1e-5)
+
+
+def test_a_checkpoint_of_another_model_is_rejected(models, tmp_path):
+    stored_checkpoint.unpack(tmp_path)
+    with (
+        closing(Engine(run_config(models / "llama_tied", {}))) as engine,
+        pytest.raises(ValueError, match=r"decoder\.layers\..* \(2, 8, 16\)"),
+    ):
+        engine.load(tmp_path / "checkpoint")
 
 
 def test_a_directory_without_checkpoint_is_rejected(models: Path, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.megatron import stored_checkpoint
 from tests.megatron.conftest import write_references
 from tests.megatron.jobs import (
     NEWEST,
@@ -24,6 +25,7 @@ def test_the_latest_megatron_passes_the_parity_and_resume_checks(
     models: Path, newest_megatron: str
 ) -> None:
     write_references(models, [model for _, model in NEWEST])
+    stored_losses = stored_checkpoint.unpack(models / "stored")
     found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
     assert found["parity"].keys() == set(NEWEST)
@@ -33,3 +35,4 @@ def test_the_latest_megatron_passes_the_parity_and_resume_checks(
     ((same, other),) = found["resuming"].values()
     assert set(same.values()) == {0.0}
     assert max(other.values()) <= 2e-6
+    assert found["stored"] == pytest.approx(stored_losses, abs=1e-5)
