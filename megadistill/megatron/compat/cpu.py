@@ -137,6 +137,7 @@ _STAND_INS: tuple[tuple[Any, str, Any], ...] = (
     (torch.cuda, "current_device", _current_device),
     (torch.cuda, "synchronize", _no_op),
     (torch.cuda, "empty_cache", _no_op),
+    (torch.cuda, "is_current_stream_capturing", lambda: False),
     (torch.cuda, "Stream", _Stream),
     (torch.cuda, "Event", _Stream),
     (torch.cuda, "current_stream", _Stream),
