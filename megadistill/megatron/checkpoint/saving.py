@@ -18,9 +18,10 @@ from multiprocessing import connection, get_context
 from pathlib import Path
 
 import torch
-from torch.distributed.checkpoint import FileSystemWriter, SavePlan, WriteItem
 from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
+from torch.distributed.checkpoint.filesystem import FileSystemWriter
 from torch.distributed.checkpoint.metadata import MetadataIndex
+from torch.distributed.checkpoint.planner import SavePlan, WriteItem
 from torch.distributed.checkpoint.storage import WriteResult
 
 from megadistill.convert.chunks import ItemData, LazySavePlanner
