@@ -361,7 +361,15 @@ NAMES: dict[str, dict[str, str]] = {
         "computed": "launch.workflow.run_stage:computed",
         "submit": "api.launching:submit",
     },
-    "launch.node_checks": {"Probe": "NodeProbe"},
+    "launch.node_checks": {
+        "NodeProbe": "NodeReport",
+        "Probe": "NodeReport",
+        "probe_all_reduce": "check_all_reduce",
+        "probe_network": "check_network",
+        "probe_node": "check_node",
+        "probe_signal": "time_signal",
+        "probe_task": "check_task",
+    },
     "launch.runtime.attempt_log": {"KEPT_S": "RETENTION_S", "left_by": "reconstruct_attempt"},
     "launch.runtime.attempts": {"NodeSign": "NodeStatus", "last_sign": "last_activity_time"},
     "launch.runtime.heartbeats": {

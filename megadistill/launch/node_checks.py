@@ -58,7 +58,7 @@ DEFAULT_CACHES = {
 
 
 @dataclass(slots=True, kw_only=True)
-class NodeProbe:
+class NodeReport:
     """The results of one node's checks; None if a value could not be measured."""
 
     host: str
@@ -87,13 +87,13 @@ class NodeProbe:
     """The last line of the bandwidth test: its result on node 0, or its error."""
 
 
-def probe_task(folder: str | Path) -> int:
+def check_task(folder: str | Path) -> int:
     """Run the checks in one task of the job. submitit calls this on every node."""
-    probe_node(Path(folder), slurm_context())
+    check_node(Path(folder), slurm_context())
     return 0
 
 
-def probe_node(folder: Path, context: NodeContext) -> None:
+def check_node(folder: Path, context: NodeContext) -> None:
     """Run all checks on this node. Every node must run them in the same order."""
     arrived: list[float] = []
 
@@ -101,28 +101,28 @@ def probe_node(folder: Path, context: NodeContext) -> None:
         arrived.append(time.monotonic())
 
     signal.signal(signal.SIGUSR1, handle_signal)
-    probe = NodeProbe(host=context.host)
+    report = NodeReport(host=context.host)
     start = time.monotonic()
     with (folder / f"lock-{context.node}").open("w") as lock_file:
         try_lock(lock_file.fileno())
         canary = folder / f"canary-{context.node}"
         canary.touch()
-        probe.skew_s = time.time() - canary.stat().st_mtime
+        report.skew_s = time.time() - canary.stat().st_mtime
         nodes = range(context.num_nodes)
         if await_all([folder / f"canary-{node}" for node in nodes]):
-            probe.canary_s = time.monotonic() - start
-            probe.locks = all(is_locked(folder / f"lock-{node}") for node in nodes)
-        probe.gpus = gpu_lines()
-        probe.compiler_problem = compiler_problem()
-        probe.unwritable_caches = unwritable_caches()
-        probe.has_fuse_image = has_fuse_image()
-        probe.can_signal = shutil.which("scancel") is not None and not probe.has_fuse_image
-        if context.job_id is not None and probe.can_signal:
-            probe.signal_s = probe_signal(folder, context, arrived)
+            report.canary_s = time.monotonic() - start
+            report.locks = all(is_locked(folder / f"lock-{node}") for node in nodes)
+        report.gpus = gpu_lines()
+        report.compiler_problem = compiler_problem()
+        report.unwritable_caches = unwritable_caches()
+        report.has_fuse_image = has_fuse_image()
+        report.can_signal = shutil.which("scancel") is not None and not report.has_fuse_image
+        if context.job_id is not None and report.can_signal:
+            report.signal_s = time_signal(folder, context, arrived)
         # This waits for all nodes, so none releases its lock before the others have tested it.
-        if probe_network(folder, context, probe):
-            probe_all_reduce(folder, context, probe)
-    write_atomic(folder / f"node-{context.node}.json", json.dumps(asdict(probe)), sync=False)
+        if check_network(folder, context, report):
+            check_all_reduce(folder, context, report)
+    write_atomic(folder / f"node-{context.node}.json", json.dumps(asdict(report)), sync=False)
 
 
 def await_all(files: list[Path]) -> bool:
@@ -140,7 +140,7 @@ def await_true(happened: Callable[[], bool]) -> bool:
     return True
 
 
-def probe_signal(folder: Path, context: NodeContext, arrived: list[float]) -> float | None:
+def time_signal(folder: Path, context: NodeContext, arrived: list[float]) -> float | None:
     """Time the delivery of SIGUSR1, Slurm's time limit warning, which node 0 requests."""
     (folder / f"ready-{context.node}").touch()
     start = time.monotonic()
@@ -213,7 +213,7 @@ def ran_out_of_memory() -> bool:
     return False
 
 
-def probe_network(folder: Path, context: NodeContext, probe: NodeProbe) -> bool:
+def check_network(folder: Path, context: NodeContext, report: NodeReport) -> bool:
     """Test connections between the addresses that a run would use; return whether all worked.
 
     Runs connect in both directions: ranks to the store on node 0, and rank 0 to the engines.
@@ -228,18 +228,18 @@ def probe_network(folder: Path, context: NodeContext, probe: NodeProbe) -> bool:
             family = socket.AF_INET6 if ":" in address.ip else socket.AF_INET
             server = stack.enter_context(socket.create_server((address.ip, 0), family=family))
             endpoint = {"ip": address.ip, "port": server.getsockname()[1]}
-            probe.address = f"{address.ip} on {address.interface}"
+            report.address = f"{address.ip} on {address.interface}"
         except (ValueError, OSError) as error:
-            probe.network_problem = str(error)
+            report.network_problem = str(error)
         write_atomic(listening[context.node], json.dumps(endpoint), sync=False)
         await_all(listening)
         for file in listening if context.node == 0 else listening[:1]:
-            if (peer := read_json(file)) and not probe.network_problem:
-                probe.network_problem = connection_problem(
+            if (peer := read_json(file)) and not report.network_problem:
+                report.network_problem = connection_problem(
                     peer["ip"], peer["port"], must_listen=True
                 )
         write_atomic(
-            results[context.node], json.dumps({"ok": not probe.network_problem}), sync=False
+            results[context.node], json.dumps({"ok": not report.network_problem}), sync=False
         )
         return await_all(results) and all((read_json(file) or {}).get("ok") for file in results)
 
@@ -252,7 +252,7 @@ def own_address(folder: Path, context: NodeContext) -> NodeAddress:
     return node_address(context, (read_json(first) or {}).get("ip", ""))
 
 
-def probe_all_reduce(folder: Path, context: NodeContext, probe: NodeProbe) -> None:
+def check_all_reduce(folder: Path, context: NodeContext, report: NodeReport) -> None:
     """All-reduce a tensor over one process per node, with the store and addresses of training."""
     rendezvous_file = folder / "meeting.json"
     address = own_address(folder, context)
@@ -285,11 +285,11 @@ def probe_all_reduce(folder: Path, context: NodeContext, probe: NodeProbe) -> No
             timeout=ALL_REDUCE_S,
         )
     except subprocess.TimeoutExpired:
-        probe.all_reduce = f"timed out after {ALL_REDUCE_S:.0f} s"
+        report.all_reduce = f"timed out after {ALL_REDUCE_S:.0f} s"
         return
     lines = (result.stdout if result.returncode == 0 else result.stderr).strip().splitlines()
-    probe.all_reduce = lines[-1] if lines else ""
+    report.all_reduce = lines[-1] if lines else ""
 
 
 if __name__ == "__main__":
-    probe_task(sys.argv[1])
+    check_task(sys.argv[1])

@@ -18,7 +18,7 @@ from megadistill.config.cluster import ClusterConfig
 from megadistill.launch.findings import Finding as Finding
 from megadistill.launch.findings import Verdict as Verdict
 from megadistill.launch.findings import judge as judge
-from megadistill.launch.node_checks import probe_node, probe_task
+from megadistill.launch.node_checks import check_node, check_task
 from megadistill.launch.placement import SBATCH_CHOICES, placement_of
 from megadistill.launch.runtime.network import ADVICE
 from megadistill.launch.runtime.node_context import command_output, complaint_of, local_context
@@ -70,7 +70,7 @@ def examine(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
         advice = "install Slurm's commands, or run on one machine with `megadistill train`"
         yield judge("Slurm", False, "no sbatch on PATH", advice, otherwise="warn")
         with tempfile.TemporaryDirectory(dir=shared) as name:
-            probe_node(Path(name), local_context())
+            check_node(Path(name), local_context())
             yield from judge_nodes(
                 Path(name), cluster.model_copy(update={"nodes": 1}), in_job=False
             )
@@ -234,7 +234,7 @@ def check_job(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
     with tempfile.TemporaryDirectory(dir=shared, prefix=".doctor-") as name:
         folder = Path(name)
         try:
-            wait_for(submit_task(batch_executor("doctor", tiny, folder), probe_task, name))
+            wait_for(submit_task(batch_executor("doctor", tiny, folder), check_task, name))
         except Exception as error:  # noqa: BLE001 - any failure is reported as a finding
             advice = "try a small job with sbatch; check the partition, account, QOS and limits"
             yield judge("tiny job", False, " ".join(str(error).split())[:300], advice)

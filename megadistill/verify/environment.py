@@ -12,7 +12,7 @@ from pathlib import Path
 import torch
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.node_checks import gpu_lines, probe_node
+from megadistill.launch.node_checks import check_node, gpu_lines
 from megadistill.launch.runtime.node_context import command_output, local_context
 from megadistill.planning.hardware import H100
 from megadistill.rollout.backend.vllm_arguments import has_flashinfer_kernels
@@ -108,7 +108,7 @@ def flashinfer_kernels() -> Finding:
 def check_nodes(folder: Path, nodes: int) -> None:
     """Run the node checks on every node of the job, or locally, writing results to `folder`."""
     if nodes == 1:
-        probe_node(folder, local_context())
+        check_node(folder, local_context())
         return
     command = ["srun", "--ntasks-per-node=1", "--cpu-bind=none", "--export=ALL", "--overlap"]
     module = [sys.executable, "-m", "megadistill.launch.node_checks", str(folder)]

@@ -1,7 +1,7 @@
 """A node whose roles open every listener of a run, without models: `python -m tests.launch.network_node ...`.
 
 node CONFIG NUMBER     node process NUMBER of two, named node1 and node2
-probe FOLDER NUMBER    the doctor's network check there
+check FOLDER NUMBER    the doctor's network check there
 trainer RUN INDEX      sums over all ranks; rank 0 then streams weights to the engine
 engine RUN INDEX       the real engine server around an engine without a model
 """
@@ -53,16 +53,16 @@ def main(verb: str, path: Path, number: int) -> int:
     if verb in ("trainer", "engine"):
         {"trainer": trainer, "engine": engine}[verb](RunDir(path), number)
         return 0
-    from megadistill.launch.node_checks import NodeProbe, probe_network
+    from megadistill.launch.node_checks import NodeReport, check_network
     from megadistill.launch.runtime.node import run_node
     from megadistill.launch.runtime.node_context import NodeContext
     from tests.launch.fake_node import QUICK
 
     context = NodeContext(node=number, num_nodes=2, hosts=("node1", "node2"), launch_id="test")
-    if verb == "probe":
-        probe = NodeProbe(host=context.host)
-        passed = probe_network(path, context, probe)
-        sys.stdout.write(probe.network_problem or probe.address)
+    if verb == "check":
+        report = NodeReport(host=context.host)
+        passed = check_network(path, context, report)
+        sys.stdout.write(report.network_problem or report.address)
         return 0 if passed else 1
 
     def command(run, role):

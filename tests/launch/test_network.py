@@ -119,9 +119,9 @@ def test_the_doctor_tests_the_addresses_that_a_run_would_use(
     nodes: list[int], tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     # `lo`, as a shell that was set up for local runs has it, leaves the choice to the routes.
-    passed = on_both(nodes, "probe", tmp_path_factory.mktemp("probe"), interface="lo")
+    passed = on_both(nodes, "check", tmp_path_factory.mktemp("check"), interface="lo")
     assert passed == [(0, f"{ip} on fabric") for ip in FABRIC]
-    failed = on_both(nodes, "probe", tmp_path_factory.mktemp("probe"), interface="mgmt")
+    failed = on_both(nodes, "check", tmp_path_factory.mktemp("check"), interface="mgmt")
     for (code, output), peer in zip(failed, reversed(MANAGEMENT), strict=True):
         assert code == 1
         assert f"cannot reach {peer}" in output

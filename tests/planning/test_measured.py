@@ -6,7 +6,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.node_checks import NodeProbe
+from megadistill.launch.node_checks import NodeReport
 from megadistill.planning import plan
 from megadistill.planning.estimate import engine_model, publish_s
 from megadistill.planning.hardware import GPUS
@@ -34,9 +34,9 @@ FIGURES = {
 def write_report(tmp_path, monkeypatch):
     def write(device="cuda", gpus=(A100, A100), quick=False, backend="nccl", **edits):
         monkeypatch.setattr(results, "gpu_lines", lambda: [f"{gpu}, 81920 MiB, 0" for gpu in gpus])
-        probe = NodeProbe(host="a", all_reduce=json.dumps({"backend": backend, "gb_per_s": 12}))
+        checked = NodeReport(host="a", all_reduce=json.dumps({"backend": backend, "gb_per_s": 12}))
         findings = (
-            *judge_node(asdict(probe), ClusterConfig(nodes=2), in_job=True),
+            *judge_node(asdict(checked), ClusterConfig(nodes=2), in_job=True),
             *(figure(*item) for item in FIGURES.items()),
         )
         outcome = StageResult(stage="engines", seconds=1, findings=findings)

@@ -7,7 +7,7 @@ from dataclasses import asdict
 import pytest
 
 from megadistill.config.cluster import ClusterConfig
-from megadistill.launch.node_checks import NodeProbe
+from megadistill.launch.node_checks import NodeReport
 from megadistill.verify import results
 from megadistill.verify.doctor import judge, judge_node
 from megadistill.verify.findings import at_most
@@ -29,14 +29,14 @@ def test_no_name_path_token_or_prompt_reaches_the_bug_report(tmp_path, monkeypat
     for rank in range(2):
         log = "".join(f"[rank{rank}]: {line}\n" for line in lines)
         (tmp_path / f"trainer-{rank}.0.log").write_text(log)
-    probe = NodeProbe(
+    checked = NodeReport(
         host="gpu17.example.org",
         address="10.1.2.3 on ib0",
         compiler_problem=MESSAGE,
         unwritable_caches=["HF_HOME=/home/alice/.cache"],
         all_reduce=MESSAGE,
     )
-    node = judge_node(asdict(probe), ClusterConfig(nodes=2, gpus_per_node=1), in_job=True)
+    node = judge_node(asdict(checked), ClusterConfig(nodes=2, gpus_per_node=1), in_job=True)
     loop = (
         at_most("split: KL", 2.0, 1.0, MESSAGE),
         judge("the stage", False, f"exit code 1: {MESSAGE}", MESSAGE),

@@ -66,7 +66,7 @@ def test_gpus_are_read_from_the_gres(
     assert verdicts(check_partition(cluster)) == {"partition": "pass", "GPUs": verdict}
 
 
-def test_node_probe_results_get_the_expected_verdicts() -> None:
+def test_node_check_results_get_the_expected_verdicts() -> None:
     good = {
         "host": "n1",
         "canary_s": 0.2,

@@ -122,9 +122,9 @@ def _source_address(host: str) -> str | None:
     routes = []
     for family, kind, _, _, target in candidates:
         try:
-            with socket.socket(family, kind) as probe:
-                probe.connect(target)  # This only selects a route. No packet is sent.
-                source: str = probe.getsockname()[0]
+            with socket.socket(family, kind) as sock:
+                sock.connect(target)  # This only selects a route. No packet is sent.
+                source: str = sock.getsockname()[0]
         except OSError:
             continue
         # An address that this node also has, such as a container bridge's, does not lead to the

@@ -283,18 +283,18 @@ def rendezvous_port(context: NodeContext, attempt: int) -> int:
 
 def free_port() -> int:
     """Return an unused port on this machine."""
-    with socket.socket() as probe:
-        probe.bind((LOCALHOST, 0))
-        port: int = probe.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind((LOCALHOST, 0))
+        port: int = sock.getsockname()[1]
         return port
 
 
 def is_free(port: int) -> bool:
     """Return whether `port` can be bound on all interfaces."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(("", port))
+            sock.bind(("", port))
         except OSError:
             return False
         return True

@@ -302,8 +302,8 @@ def _end_of_log(stage: StageRecord, job: str) -> Iterator[str]:
 def _lack_of_space(root: Path) -> str:
     """Report a full disk or an exceeded quota, on which a job cannot even record its error."""
     try:
-        with tempfile.TemporaryFile(dir=root) as probe:
-            probe.write(bytes(io.DEFAULT_BUFFER_SIZE))
+        with tempfile.TemporaryFile(dir=root) as file:
+            file.write(bytes(io.DEFAULT_BUFFER_SIZE))
     except OSError as error:
         if error.errno in NO_SPACE:
             return f"{root}: {error.strerror}. Free some space before you resume."
