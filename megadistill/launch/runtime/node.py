@@ -95,7 +95,10 @@ def run_node(
         if context.job_id is not None and context.may_requeue:
             control = run.path / "control"
             leads = context.node == 0
-            stack.enter_context(take_over(control, context.job_id, context.restarts, leads=leads))
+            takeover = take_over(control, context.job_id, context.restarts, stop, leads=leads)
+            if not stack.enter_context(takeover):
+                show(f"[node 0] stopped ({stop.reason}); {resume(run, config, context)}\n")
+                return STOPPED
         if context.node == 0:
             check_restarts(config, context)
             stack.enter_context(sole_owner(run, timeouts.lock_s))
@@ -192,6 +195,28 @@ def check_restarts(config: RunConfig, context: NodeContext) -> None:
             f"cluster.max_attempts: job {context.job_id} is on restart {context.restarts}, but the "
             f"limit is {config.cluster.max_attempts}. Submit the run again to resume it."
         )
+
+
+def resume(run: RunDir, config: RunConfig, context: NodeContext) -> str:
+    """Requeue the job and return a message, which says how to resume if that was impossible."""
+    problem = ask_for_requeue(config, context)
+    if problem is None:
+        return f"job {context.job_id} is requeued"
+    hint = f"to resume, submit it again or run `megadistill train {shell_word(run.path)}`"
+    return f"{problem}; {hint}" if problem else hint
+
+
+def ask_for_requeue(config: RunConfig, context: NodeContext) -> str | None:
+    """Requeue the job; return None on success, or the reason (empty without its own job)."""
+    if not context.may_requeue:
+        return ""
+    assert context.job_id is not None
+    limit = config.cluster.max_attempts
+    if context.restarts >= limit:
+        return f"not requeued because cluster.max_attempts ({limit}) was reached"
+    if problem := requeue(context.job_id):
+        return f"Slurm did not requeue job {context.job_id} ({problem})"
+    return None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -337,7 +362,7 @@ class Node:
             self.exports.finish(EXPORTS_WAIT_S)
         if self.context.node == 0:
             if end.status == "stopped":
-                self.say(f"{end.message}; {self.resume()}")
+                self.say(f"{end.message}; {resume(self.run, self.config, self.context)}")
             elif end.failure is not None:
                 end = self.conclude_failure(end, end.failure)
             else:
@@ -346,7 +371,8 @@ class Node:
         elif end.status == "failed":
             self.say(f"exiting: {end.message}")
             if self.context.node == 1 and self.heartbeats.read_outcome() is None:
-                self.say(self.resume())  # Node 0 normally does this, but it is gone.
+                # Node 0 normally does this, but it is gone.
+                self.say(resume(self.run, self.config, self.context))
         return {"done": DONE, "stopped": STOPPED, "failed": FAILED}[end.status]
 
     def conclude_failure(self, end: AttemptOutcome, failure: AttemptFailure) -> AttemptOutcome:
@@ -366,30 +392,9 @@ class Node:
                 "not requeued because this error would repeat; fix it and submit the run again"
             )
             return end
-        problem = self.ask_for_requeue()
+        problem = ask_for_requeue(self.config, self.context)
         self.say(problem or f"job {self.context.job_id} is requeued")
         return end if problem else replace(end, status="stopped")
-
-    def resume(self) -> str:
-        """Requeue the job and return a message, which says how to resume if that was impossible."""
-        problem = self.ask_for_requeue()
-        if problem is None:
-            return f"job {self.context.job_id} is requeued"
-        command = f"megadistill train {shell_word(self.run.path)}"
-        hint = f"to resume, submit it again or run `{command}`"
-        return f"{problem}; {hint}" if problem else hint
-
-    def ask_for_requeue(self) -> str | None:
-        """Requeue the job; return None on success, or the reason (empty without its own job)."""
-        if not self.context.may_requeue:
-            return ""
-        assert self.context.job_id is not None
-        limit = self.config.cluster.max_attempts
-        if self.context.restarts >= limit:
-            return f"not requeued because cluster.max_attempts ({limit}) was reached"
-        if problem := requeue(self.context.job_id):
-            return f"Slurm did not requeue job {self.context.job_id} ({problem})"
-        return None
 
     def follow(self) -> None:
         if self.follower is not None:

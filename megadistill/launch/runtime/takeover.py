@@ -9,12 +9,13 @@ restarts the job on other nodes meanwhile. Two files in a directory of the job's
 
 import os
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from megadistill.launch.runtime.processes import say
-from megadistill.launch.runtime.stopping import STOPPED
+from megadistill.launch.runtime.stopping import STOPPED, StopRequest
 from megadistill.support.atomic import write_atomic
 from megadistill.support.locks import held_lock, is_locked
 
@@ -26,10 +27,14 @@ of a client that it has lost. The other nodes wait for the first one for 300 sec
 
 
 @contextmanager
-def take_over(directory: Path, job_id: str, restarts: int, *, leads: bool) -> Iterator[None]:
+def take_over(
+    directory: Path, job_id: str, restarts: int, stop: StopRequest, *, leads: bool
+) -> Iterator[bool]:
     """End this process if Slurm starts its job again during the block.
 
-    The node that `leads` first ends the job's earlier starts, and waits for them.
+    The node that `leads` first ends the job's earlier starts, and waits for them. If `stop` cuts
+    that wait short, this yields False: the block must start no work, and the other nodes exit
+    after it.
     """
     file = directory / f"job-{job_id}.restarts"
     finished = threading.Event()
@@ -39,21 +44,39 @@ def take_over(directory: Path, job_id: str, restarts: int, *, leads: bool) -> It
             # An unchanged count may be that of another job, since Slurm reuses IDs.
             if (latest := _read_count(file)) > restarts and latest != initial:
                 with suppress(OSError):
-                    say(f"Slurm has restarted job {job_id} elsewhere, so this process exits.")
+                    say(f"Job {job_id} was stopped or restarted elsewhere, so this process exits.")
                 os._exit(STOPPED)  # Saving would race with that start. The children die with us.
 
+    if leads:
+        _write_count(file, restarts)
+    watcher = threading.Thread(target=watch, args=(_read_count(file),), daemon=True)
+    watcher.start()
+    may_work = True
     with ExitStack() as stack:
         stack.callback(finished.set)
         if leads:
-            # The work's own locks and writes report a holder that stays, or a full disk.
-            with suppress(ValueError, OSError):
-                write_atomic(file, str(restarts), sync=False)
-                lock = file.with_suffix(".lock")
+            lock = file.with_suffix(".lock")
+            with suppress(ValueError, OSError):  # The work's own locks report a holder that stays.
                 if restarts and lock.exists() and is_locked(lock):
                     say(f"Waiting up to {WAIT_S:.0f} s for the last start of job {job_id} to end.")
-                stack.enter_context(held_lock(lock, WAIT_S if restarts else 0))
-        threading.Thread(target=watch, args=(_read_count(file),), daemon=True).start()
-        yield
+                    _wait_for_release(lock, stop)
+                    may_work = stop.reason is None
+                stack.enter_context(held_lock(lock, wait_s=0))
+        yield may_work
+    if not may_work:
+        watcher.join()
+        _write_count(file, restarts + 1)
+
+
+def _wait_for_release(lock: Path, stop: StopRequest) -> None:
+    deadline = time.monotonic() + WAIT_S
+    while stop.reason is None and time.monotonic() < deadline and is_locked(lock):
+        time.sleep(POLL_S)
+
+
+def _write_count(file: Path, count: int) -> None:
+    with suppress(OSError):  # The work's own writes report a full disk.
+        write_atomic(file, str(count), sync=False)
 
 
 def _read_count(file: Path) -> int:

@@ -363,6 +363,8 @@ class Worker:
 
     def work(self, folders: Sequence[ShardFolder]) -> None:
         """Run until every shard is done or has used up its tries, or until a stop is requested."""
+        if self.stop.reason is not None:  # An earlier start of the job may still hold the locks.
+            return
         waiting = deque(folder for folder in folders if folder.has_work(self.tries))
         with ExitStack() as stack:
             for folder in waiting:

@@ -349,7 +349,7 @@ def run_array_task(
     shards = [ShardFolder(Path(one)) if isinstance(one, str) else one for one in folders]
     restarts = int(os.environ.get("SLURM_RESTART_COUNT", "0"))
     job = os.environ.get("SLURM_JOB_ID", "local")
-    with stop_requests() as stop, take_over(shards[0].path, job, restarts, leads=True):
+    with stop_requests() as stop, take_over(shards[0].path, job, restarts, stop, leads=True):
         try:
             Worker(slots=1, tries=tries, may_wait=True, stop=stop, grace_s=grace_s).work(shards)
         finally:

@@ -70,7 +70,7 @@ def allocation_task(
         context = slurm_context()
         assert context.job_id is not None
         leads = context.node == 0
-        stack.enter_context(take_over(shard, context.job_id, context.restarts, leads=leads))
+        stack.enter_context(take_over(shard, context.job_id, context.restarts, stop, leads=leads))
         if context.restarts > max_attempts:  # Slurm also requeues the job, as when a node fails.
             raise ValueError(f"cluster.max_attempts: the job was requeued {context.restarts} times")
         launch = launch_directory(shard, context)
