@@ -22,6 +22,7 @@ from typing import Any, Literal
 
 from megadistill.config import cache_dir, resolve_path
 from megadistill.config.schema import TeacherConfig
+from megadistill.support.hub_pins import pinned_commit, remember_snapshot
 from megadistill.support.locks import held_lock
 from megadistill.support.model_files import ADAPTER_CONFIG, ADAPTER_WEIGHTS, read_settings
 from megadistill.support.tokenizer_location import has_tokenizer, tokenizer_home
@@ -312,7 +313,10 @@ def locate(
     if kind not in _HUB_PATTERNS or not HUB_NAME.fullmatch(repository):
         expanded = "" if path == Path(name) else f" ({path})"
         raise ValueError(f"{where}{expanded}, which does not exist")
+    full_name = f"{kind}:{repository}@{revision or 'main'}"
+    revision = pinned_commit(full_name) or revision
     snapshot = _snapshot(kind, repository, revision, files, download=download, where=where)
+    remember_snapshot(full_name, snapshot)
     return _checked(kind, snapshot, files, where)
 
 

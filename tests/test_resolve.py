@@ -1,13 +1,16 @@
 """Names of models on the hub: their revisions, and what the cache has."""
 
+import os
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from huggingface_hub import snapshot_download
 
 from megadistill.convert.model_card import Origin, model_card
+from megadistill.launch import slurm
 from megadistill.resolve import resolve
 from tests.prepare import mock_hub
 from tests.prepare.published import Repository
@@ -90,6 +93,27 @@ def test_a_job_uses_the_cached_snapshot_without_asking_the_hub(tmp_path, monkeyp
         assert resolve("model", MODEL.name) == submitted
         monkeypatch.delenv("SLURM_JOB_ID")
         assert resolve("model", MODEL.name).name == SECOND
+
+
+@pytest.mark.parametrize("cache", ["shared", "cleaned", "other"])
+def test_a_job_keeps_the_commit_of_its_submission_if_its_cache_has_it(tmp_path, monkeypatch, cache):
+    monkeypatch.delenv("SLURM_JOB_ID", raising=False)
+    monkeypatch.setattr(slurm, "make_sacct_usable", lambda: None)
+    with mock_hub.serve([MODEL], tmp_path / "hub") as hub:
+        submitted = resolve("model", MODEL.name)
+        with slurm.submission():
+            job_variables = os.environ | {"SLURM_JOB_ID": "7"}
+        hub.repositories[MODEL.name] = replace(MODEL, commit=SECOND)
+        assert resolve("model", MODEL.name).name == SECOND
+        if cache == "cleaned":
+            shutil.rmtree(submitted)
+        job_cache = tmp_path / ("other" if cache == "other" else "hub")
+        with (
+            patch.dict(os.environ, job_variables),
+            patch("huggingface_hub.constants.HF_HUB_CACHE", str(job_cache)),
+        ):
+            commit = resolve("model", MODEL.name).name
+    assert commit == (submitted.name if cache == "shared" else SECOND)
 
 
 @pytest.mark.parametrize("has_listing", [True, False])

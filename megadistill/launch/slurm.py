@@ -31,6 +31,7 @@ from megadistill.launch.sbatch_options import python_words, sbatch_parameters
 from megadistill.launch.site_policy import USUAL_QOS as USUAL_QOS
 from megadistill.launch.site_policy import read_policy
 from megadistill.launch.site_policy import slurm_settings as slurm_settings
+from megadistill.support.hub_pins import exported_pins
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +121,7 @@ def submission() -> Iterator[None]:
     """
     make_sacct_usable()
     # submitit also prints the errors that it raises, so discard its stderr.
-    with job_environment(SBATCH_CHOICES), redirect_stderr(io.StringIO()):
+    with job_environment(SBATCH_CHOICES), exported_pins(), redirect_stderr(io.StringIO()):
         try:
             yield
         except FailedJobError as error:
