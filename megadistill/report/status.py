@@ -18,6 +18,7 @@ from megadistill.launch.runtime.attempts import (
     last_activity_time,
     last_error,
     last_writes,
+    queue_backoff,
     queue_state,
     read_attempts,
     read_nodes,
@@ -100,7 +101,7 @@ def watch(
     nothing for `give_up_s` seconds while it is not queued.
     """
     waiting_since = time.time()
-    with _screen(run, console or plain_console()) as update:
+    with queue_backoff(), _screen(run, console or plain_console()) as update:
         while not run.read_progress().done:
             update()
             state, _ = run_state(run)

@@ -4,6 +4,7 @@ import json
 import os
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +14,7 @@ from megadistill.launch.runtime.attempt_log import LOST
 from megadistill.launch.runtime.attempts import (
     last_error,
     last_writes,
+    queue_state,
     read_attempts,
     read_nodes,
     run_state,
@@ -21,6 +23,7 @@ from megadistill.launch.runtime.node import begin_launch
 from megadistill.launch.runtime.node_context import local_context
 from megadistill.launch.workflow.on_export import read_evaluations
 from megadistill.launch.workflow.stages import StageRecord
+from megadistill.report import status
 from megadistill.rundir import RunDir
 from tests.report.runs import make_run, write_end
 from tests.tiny import camopd_tree
@@ -203,3 +206,30 @@ def test_evaluation_progress_is_reported_per_export(tmp_path: Path) -> None:
         "step-000010: shards done: 1 of 1",
         "step-000012: shards done: 0 of 1",
     ]
+
+
+def test_watching_a_queued_run_slows_down_to_one_query_a_minute(tmp_path, monkeypatch):
+    now = 0
+    queries = []
+
+    def sleep(seconds):
+        nonlocal now
+        now += seconds
+        if now > 3600:
+            raise TimeoutError
+
+    def squeue(*_):
+        queries.append(now)
+        return "PENDING (Priority)"
+
+    clock = SimpleNamespace(time=lambda: now, monotonic=lambda: now, sleep=sleep)
+    monkeypatch.setattr(status, "time", clock)
+    monkeypatch.setattr("megadistill.launch.runtime.attempts.time", clock)
+    monkeypatch.setattr("megadistill.launch.runtime.attempts.command_output", squeue)
+    (tmp_path / "jobs" / "first").mkdir(parents=True)
+    (tmp_path / "jobs" / "first" / "7_submitted.pkl").touch()
+    with pytest.raises(TimeoutError):
+        status.watch(RunDir(tmp_path), interval_s=10, give_up_s=60)
+    assert (queries[:2], queries[-2:]) == ([0, 10], [3540, 3600])
+    queue_state(RunDir(tmp_path))
+    assert queries[-1] == 3610

@@ -6,6 +6,9 @@ exist yet are not an error.
 
 import re
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
@@ -39,6 +42,10 @@ START_PATIENCE_S = 1800.0
 LAST_STEPS = 5
 SQUEUE_TIMEOUT_S = 5
 QUEUE_EVERY_S = 10.0
+MAX_QUEUE_EVERY_S = 60.0
+BACKOFF_STEP_S = 600.0
+"""Under `queue_backoff`, the interval grows by `QUEUE_EVERY_S` whenever this much time passes."""
+_backoff_start: ContextVar[float] = ContextVar("backoff_start")
 
 State = Literal[
     "not started",
@@ -165,11 +172,23 @@ def queue_state(run: RunDir) -> str:
     job, has_begun = _newest_job(run)
     if job == 0:
         return ""
-    state = _ask_queue(job, int(time.monotonic() / QUEUE_EVERY_S))
+    now = time.monotonic()
+    steps = 1 + (now - _backoff_start.get(now)) // BACKOFF_STEP_S
+    state = _ask_queue(job, int(now / min(steps * QUEUE_EVERY_S, MAX_QUEUE_EVERY_S)))
     waiting_states = ["PENDING", "CONFIGURING", "REQUEUE"]
     if not has_begun:
         waiting_states.append("RUNNING")
     return f"job {job} is {state}" if state.startswith(tuple(waiting_states)) else ""
+
+
+@contextmanager
+def queue_backoff() -> Iterator[None]:
+    """Query Slurm less often as the block goes on, because every squeue burdens the controller."""
+    token = _backoff_start.set(time.monotonic())
+    try:
+        yield
+    finally:
+        _backoff_start.reset(token)
 
 
 @lru_cache(maxsize=1)
