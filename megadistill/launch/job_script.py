@@ -44,7 +44,10 @@ DELAY_DEPENDENTS = r"""delay_dependents() {
   queue=$(squeue --noheader --all --me --states=PENDING,COMPLETING --format="%F %E") || code=1
   while read -r job needs; do
     [[ $job != "$new" && $needs =~ (afterok|afterany):$old(,|$) ]] || continue
-    scontrol update "JobId=$job" "Dependency=$needs,${BASH_REMATCH[1]}:$new" || code=1
+    needs+=,${BASH_REMATCH[1]}:$new
+    # This job may still time out, which must not cancel them. An array's other tasks must succeed.
+    [[ -n ${SLURM_ARRAY_TASK_ID-} ]] || needs=${needs//afterok:$old,/afterany:$old,}
+    scontrol update "JobId=$job" "Dependency=$needs" || code=1
   done < <(sed -E 's/(_\*)?\([a-z]*\)//g' <<<"$queue" | sort -u)
   rmdir "$lock"
   return $code
@@ -58,11 +61,20 @@ SUBMIT_SUCCESSOR = """\
 restarts_file=$job_folder/restarts-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}
 export MEGADISTILL_REQUEUE_COUNT=$(cat "$restarts_file" 2>/dev/null || echo 0)
 export SLURM_RESTART_COUNT=$MEGADISTILL_REQUEUE_COUNT
+submit() {
+  local errors=$MEGADISTILL_REQUEUE.err deadline=$((SECONDS + 120))
+  cd "$SLURM_SUBMIT_DIR" && forget_job || return
+  until sbatch --parsable "$@" 2>"$errors"; do
+    cat "$errors" >&2
+    # After another error, such as a timeout, Slurm may have accepted the job.
+    grep -q "connect failure" "$errors" && ((SECONDS < deadline)) || return
+    sleep 2
+  done
+}
 requeue() {
   local task=${SLURM_ARRAY_TASK_ID-} after new
   after=afterany:$1$(<"$MEGADISTILL_REQUEUE")
-  new=$(cd "$SLURM_SUBMIT_DIR" && forget_job &&
-    sbatch --parsable --dependency="$after" ${task:+"--array=$task"} "$0") || exit
+  new=$(submit --dependency="$after" ${task:+"--array=$task"} "$0") || exit
   new=${new##*$'\\n'}  # A site's wrapper may print notices first.
   new=${new%%;*}
   echo $((MEGADISTILL_REQUEUE_COUNT + 1)) >"$job_folder/restarts-$new" || exit
