@@ -21,7 +21,8 @@ class PacedSft(Sft):
     """The directory in which it creates `waiting-ATTEMPT`, and the test creates `release`."""
 
     def samples(self, answers):
-        if next(_steps) >= FREE_STEPS:
+        # The other ranks wait for this one. On a caching mount, they would see the request late.
+        if next(_steps) >= FREE_STEPS and os.environ["RANK"] == "0":
             signals = Path(self.signals)
             (signals / f"waiting-{os.environ['MEGADISTILL_ATTEMPT']}").touch()
             while not ((signals / "release").exists() or Path(self.run, "control/stop").exists()):

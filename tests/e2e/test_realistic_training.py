@@ -146,12 +146,17 @@ def _empty_queue(site):
 
 
 @pytest.mark.parametrize(
-    ("launcher", "in_image"),
-    [("sbatch", True), ("submitit", False)],
-    ids=["sbatch-apptainer", "submitit-bare"],
+    "setup",
+    [
+        pytest.param({"launcher": "sbatch"}, id="sbatch-bare"),
+        pytest.param({"launcher": "sbatch", "in_image": True}, id="sbatch-apptainer"),
+        pytest.param({"launcher": "submitit"}, id="submitit-bare"),
+        pytest.param({"launcher": "submitit", "in_image": True}, id="submitit-apptainer"),
+        pytest.param({"launcher": "submitit", "runs": "cached"}, id="caching-mount"),
+    ],
 )
-def test_a_run_survives_every_fault_and_resumes_bitwise(site, undisturbed, launcher, in_image):
-    training = Training(site, launcher, in_image)
+def test_a_run_survives_every_fault_and_resumes_bitwise(site, undisturbed, setup):
+    training = Training(site, **setup)
     training.submit(requeue=False)
     first = training.wait_for_attempt(0)
     reach_time_limit(site, first)
