@@ -1,4 +1,4 @@
-"""`megadistill recover` on two nodes of the test site, bare and then in Apptainer, with faults."""
+"""`megadistill recover` on two nodes of the test site, bare and in Apptainer, with faults."""
 
 import json
 import sys
@@ -38,7 +38,10 @@ def site():
 
 
 @pytest.mark.timeout(3600)
-def test_the_pipeline_survives_every_fault_and_returns_a_model_with_both_skills(site):
+@pytest.mark.parametrize("order", [("bare", "apptainer"), ("apptainer", "bare")], ids="-".join)
+def test_the_pipeline_survives_every_fault_and_returns_a_model_with_both_skills(site, order):
+    containers = {"bare": None, "apptainer": site.container}
+    initial, later = (f"cluster.container={json.dumps(containers[name])}" for name in order)
     root = site.home / "out"
     recover = (*MEGADISTILL, "recover", *write_inputs(site.home), f"--output={root}", *SETTINGS)
     site.give(site.home)
@@ -54,21 +57,22 @@ def test_the_pipeline_survives_every_fault_and_returns_a_model_with_both_skills(
         (job,) = site.queue("%A", "--states=RUNNING")
         return job
 
-    site.run(*recover, "cluster.partition=no-requeue", "cluster.requeue=false")
+    site.run(*recover, "cluster.partition=no-requeue", "cluster.requeue=false", initial)
     first = wait_for_start(1)
     reach_time_limit(site, first)
     assert wait_for_start(2) != first
     site.run(*MEGADISTILL, "cancel", root)
     wait_for(site, lambda: not site.queue("%A"))
 
-    container = f"cluster.container={json.dumps(site.container)}"
-    site.run(*recover, "cluster.partition=main", "cluster.requeue=true", container)
+    site.run(*recover, "cluster.partition=main", "cluster.requeue=true", later)
     job = wait_for_start(3)
     with first_node_cut_off(site, job):
         wait_for_start(4)
+    wait_for(site, lambda: any(root.glob("stages/fit-1/**/try-*.log")), patience_s=2400)
     reach_time_limit(site, job)
     restore_time_limit(site, job)
     wait_for_start(5)
+    wait_for(site, lambda: any(root.glob("runs/*/logs/trainer-0.*.log")), patience_s=2400)
     preempt(site)
     wait_for_start(6)
     wait_for(site, lambda: not site.queue("%A"), patience_s=2400)
