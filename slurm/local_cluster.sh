@@ -222,11 +222,17 @@ boot() { # NODE_NUMBER
   finish "unshare$1" KILL 5 # An interrupted start may have left it behind.
   mkdir -p "$state/spool/node$1"
   # bash is the namespace's init: it reaps zombies, and its death kills every process of the node.
+  # Each node has its own munged. A shared one takes a step's credential on its second node for a
+  # replay, which only a Slurm built with --enable-multiple-slurmd tolerates.
   # shellcheck disable=SC2016
   spawn "unshare$1" unshare "${namespaces[@]}" bash -c '
     hostname "$1" && mount --bind "$2" /etc/hosts || exit 1
+    own=$3/munge/$1
+    munged --force --key-file="$3/munge/key" --socket="$own.socket" --pid-file="$own.pid" \
+      --log-file="$own.log" --seed-file="$own.seed" || exit 1
+    mount --bind "$own.socket" "$3/munge.socket" || exit 1
     slurmd -D -N "$1" &
-    wait $!' "$0" "node$1" "$state/hosts.$1"
+    wait $!' "$0" "node$1" "$state/hosts.$1" "$state"
   local parent children=
   parent=$!
   until_true 5 has_children "$parent" || fail "node$1 did not start: $(cat "$state/log/unshare$1.out")"

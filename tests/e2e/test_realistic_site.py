@@ -132,11 +132,11 @@ def test_the_simple_cluster_starts_on_cgroup_v2_without_systemd(site, slurm):
         trap '{LOCAL_CLUSTER} stop' EXIT
         {LOCAL_CLUSTER} start
         eval "$({LOCAL_CLUSTER} env)"
-        sbatch --quiet --wait --nodelist=node4 --output={site.state}/out --wrap='srun hostname'
-        cat {site.state}/out
+        sbatch --quiet --wait -N2 -w node3,node4 --output={site.state}/out --wrap='srun hostname'
+        sort {site.state}/out
     """
     command = ["unshare", "--mount", "--cgroup", "bash", "-ec", script]
     if slurm == "site":
-        assert site.control("admin", *command) == "node4"
+        assert site.control("admin", *command) == "node3\nnode4"
     else:
-        assert subprocess.check_output(command, text=True) == "node4\n"
+        assert subprocess.check_output(command, text=True) == "node3\nnode4\n"
