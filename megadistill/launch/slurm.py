@@ -307,5 +307,5 @@ def make_sacct_usable() -> None:
     command = ["sacct", "--noheader", "--parsable2", "--format=JobID", "--jobs=1"]
     try:
         run_slurm_command(command)
-    except (FileNotFoundError, subprocess.SubprocessError):
+    except (OSError, subprocess.SubprocessError):
         os.environ["PATH"] = f"{NO_ACCOUNTING}{os.pathsep}{os.environ['PATH']}"

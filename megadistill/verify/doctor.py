@@ -5,6 +5,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
@@ -231,11 +232,15 @@ def check_job(cluster: ClusterConfig, shared: Path) -> Iterator[Finding]:
             "signal_seconds": 60,
         }
     )
-    with tempfile.TemporaryDirectory(dir=shared, prefix=".doctor-") as name:
+    with ExitStack() as cleanup:
+        name = tempfile.mkdtemp(dir=shared, prefix=".doctor-")
+        cleanup.callback(shutil.rmtree, name)
         folder = Path(name)
         try:
             wait_for(submit_task(batch_executor("doctor", tiny, folder), check_task, name))
         except Exception as error:  # noqa: BLE001 - any failure is reported as a finding
+            if folder.name in str(error):  # Keep the log that the message refers to.
+                cleanup.pop_all()
             advice = "try a small job with sbatch; check the partition, account, QOS and limits"
             yield judge("tiny job", False, " ".join(str(error).split())[:300], advice)
             return
@@ -333,7 +338,9 @@ def timed(
 
 def table(findings: list[Finding]) -> Table:
     """Format findings as a table for the terminal or a job log."""
-    result = Table("", "check", "found", "what to do", box=None, pad_edge=False)
+    result = Table(box=None, pad_edge=False)
+    for heading in ("", "check", "found", "what to do"):
+        result.add_column(heading, overflow="fold")
     for finding in findings:
         verdict = plain_text(finding.verdict, style=COLOURS[finding.verdict])
         result.add_row(

@@ -7,6 +7,7 @@ import sys
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from packaging.utils import canonicalize_name
@@ -250,3 +251,18 @@ def test_a_profile_can_be_checked_on_its_own(tmp_path):
     assert problem_of(str(profile), with_models=True) is None
     problem = problem_of(str(profile), ["cluster.gpu_type=gpu:h100:8"], with_models=False)
     assert re.search(r"gpu_type: .*'gpu:h100:8'", problem)
+
+
+def test_a_missing_nvidia_smi_is_no_error_with_an_unreadable_directory_on_the_path(monkeypatch):
+    monkeypatch.setattr("subprocess.run", Mock(side_effect=PermissionError))
+    assert node_checks.gpu_lines() is None
+
+
+def test_the_log_of_a_failed_job_is_kept(tmp_path, monkeypatch):
+    def fail(_executor, _task, folder):
+        Path(folder, "log").write_text("the cause")
+        raise RuntimeError(f"See {folder}/log")
+
+    monkeypatch.setattr(doctor, "submit_task", fail)
+    (finding,) = doctor.check_job(ClusterConfig(), tmp_path)
+    assert Path(finding.found.removeprefix("See ")).read_text() == "the cause"
