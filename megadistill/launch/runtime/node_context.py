@@ -180,7 +180,7 @@ def command_output(command: Sequence[str], timeout_s: float = 60.0) -> str:
     """Return the output of a Slurm command, or "" if it fails or is not installed."""
     try:
         return run_slurm_command(command, timeout_s=timeout_s).stdout
-    except (FileNotFoundError, subprocess.SubprocessError):
+    except (OSError, subprocess.SubprocessError):
         return ""
 
 
@@ -283,18 +283,18 @@ def rendezvous_port(context: NodeContext, attempt: int) -> int:
 
 def free_port() -> int:
     """Return an unused port on this machine."""
-    with socket.socket() as probe:
-        probe.bind((LOCALHOST, 0))
-        port: int = probe.getsockname()[1]
+    with socket.socket() as sock:
+        sock.bind((LOCALHOST, 0))
+        port: int = sock.getsockname()[1]
         return port
 
 
 def is_free(port: int) -> bool:
     """Return whether `port` can be bound on all interfaces."""
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind(("", port))
+            sock.bind(("", port))
         except OSError:
             return False
         return True
