@@ -70,6 +70,8 @@ submit() {
     grep -q "connect failure" "$errors" && ((SECONDS < deadline)) || return
     sleep 2
   done
+  cat "$errors" >&2
+  rm -f "$errors"
 }
 requeue() {
   local task=${SLURM_ARRAY_TASK_ID-} after new
