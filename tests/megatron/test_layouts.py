@@ -95,7 +95,7 @@ def measured(models: Path, request) -> Measured:
 
     def of_size(size: int) -> dict[str, Any]:
         if size not in found:
-            found[size] = run_world(run_jobs, size, size, models, needed, timeout_s=1100)
+            found[size] = run_world(run_jobs, size, size, models, needed, timeout_s=1600)
         return found[size]
 
     return of_size

@@ -33,7 +33,7 @@ def reuse_inputs(patch):
         patch.setattr(module, "sample_records", lambda *arguments: list(sample(*arguments)))
     read = _once(calibration.Calibration.read)
     patch.setattr(calibration.Calibration, "read", staticmethod(read))
-    patch.setattr(domain_sources, "choose_fields", _once(domain_sources.choose_fields))
+    patch.setattr(domain_sources, "choose_fields", _once(domain_sources.choose_fields, _path_key))
     patch.setattr(machine, "quickest", _once(machine.quickest, _layout_key))
     patch.setattr(fits, "choose_rows", _once(calibration.choose_rows, _rows_key))
 
@@ -75,6 +75,11 @@ def _once(function, describe=None):
         return result
 
     return reused
+
+
+def _path_key(*arguments, **options):
+    """Describe the arguments of a function whose result includes their paths."""
+    return repr((arguments, options)), _key(*arguments, **options)
 
 
 def _layout_key(*arguments, **options):
