@@ -44,6 +44,7 @@ NEVER = re.compile(
 )
 INSIDE_THE_SANDBOX = {"evaluate/benchmarks/livecodebench_driver.py"}
 BETWEEN_TRAINER_RANKS = {"megatron/transport.py", "algorithms/peers.py"}
+WEIGHTS_ONLY = {"convert/chunks.py", "megatron/checkpoint/shards.py"}
 FROM_THE_PARENT_PROCESS = {"fitting/ranks.py"}
 
 
@@ -55,4 +56,8 @@ def test_pickle_and_exec_are_used_only_where_the_security_page_says() -> None:
         for line in file.read_text(encoding="utf-8").splitlines()
         if NEVER.search(line.replace("model.eval()", ""))
     }
-    assert found == INSIDE_THE_SANDBOX | BETWEEN_TRAINER_RANKS | FROM_THE_PARENT_PROCESS
+    trusted = INSIDE_THE_SANDBOX | BETWEEN_TRAINER_RANKS | FROM_THE_PARENT_PROCESS
+    assert found == trusted | WEIGHTS_ONLY
+    for name in WEIGHTS_ONLY:
+        lines = (package / name).read_text(encoding="utf-8").splitlines()
+        assert all("weights_only=True" in line for line in lines if NEVER.search(line))
