@@ -183,7 +183,7 @@ def queue_state(run: RunDir) -> str:
 
 @contextmanager
 def queue_backoff() -> Iterator[None]:
-    """Query Slurm less often as the block goes on, because every squeue burdens the controller."""
+    """Query Slurm less often over time, because every squeue burdens the controller."""
     token = _backoff_start.set(time.monotonic())
     try:
         yield

@@ -37,9 +37,9 @@ from megadistill.convert.chunks import ChunkLoadPlanner, ItemData, chunk_item, s
 from megadistill.convert.safe_metadata import SafeFileSystemReader
 
 COMMON_FILE = "common.pt"
-"""Where Megatron-Core 0.16 stores everything that is not sharded."""
+"""The file of the unsharded state in checkpoints of Megatron-Core 0.16."""
 COMMON_KEY = "common_state/shard_0_1"
-"""Where Megatron-Core 0.19 and later store it."""
+"""The key of the unsharded state in checkpoints of Megatron-Core 0.19 and later."""
 
 
 class StagingStrategy(TorchDistSaveShardedStrategy):  # type: ignore[misc]
