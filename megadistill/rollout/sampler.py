@@ -4,6 +4,9 @@
 
 The engines work in rounds, between which they get new weights. The exception is continuous
 sampling with `dispatch: queue`, where a single batch stays open for the whole run.
+With `round_robin`, an engine ends a round of continuous sampling once it has finished its share of
+the next step. A checkpoint has no KV cache, so every round prefills the unfinished sequences again,
+which lets a CPU run resume bitwise.
 """
 
 import logging

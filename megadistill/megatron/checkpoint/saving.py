@@ -3,7 +3,8 @@
 Each rank forks a writer. The two share their pages copy-on-write, so the writer runs at normal
 priority: it should finish before the next optimizer step makes the trainer copy them. Each writer
 leaves a receipt file when it is done. Rank 0's writer waits for all receipts and then writes the
-metadata that completes the checkpoint, so the trainers need no further collective.
+metadata that completes the checkpoint, so the trainers need no further collective. One
+checkpoint is written at a time.
 """
 
 import ctypes

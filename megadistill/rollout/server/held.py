@@ -1,4 +1,7 @@
-"""The sequences that an engine holds until a trainer releases them."""
+"""The sequences that an engine holds until a trainer releases them.
+
+Each takes 12 bytes of host memory per response token, plus its prompt and any MoE routing.
+"""
 
 import itertools
 import threading
