@@ -1,7 +1,8 @@
 """Fixed answers in a distillation branch: which prompts use them, their weights and their loss.
 
 No policy sampled a fixed answer, so it has no importance weight, advantage, reward or token rule,
-and selection never drops it.
+and selection never drops it. It cannot test the engines either, so their log-probs are compared
+with the trainer's at the first step that samples, unless that step's responses are already stale.
 
 Shape suffixes: R answer tokens.
 """

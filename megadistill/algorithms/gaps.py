@@ -54,6 +54,9 @@ def importance_weights(
     - `sequence`: rho_t, or 0 for the whole response if the geometric mean is out of bounds.
     - `none`: 1.
 
+    The default bounds come from slime's mismatch example, and those of `icepop` and `sequence` from
+    NeMo RL.
+
     Returns the weights and a mask of the tokens that count toward the response length, both float32
     `[R]`. The mask is all ones, except that `mis` excludes the tokens that it drops.
     """

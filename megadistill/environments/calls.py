@@ -1,4 +1,8 @@
-"""Checks a model's tool calls against the tools' definitions."""
+"""Checks a model's tool calls against the tools' definitions, which TRL does not do.
+
+The rules are those of JSON Schema, and cover the items of lists and dictionaries. `null` needs an
+optional type or a default of None.
+"""
 
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat

@@ -2,6 +2,10 @@
 
 Nothing is stored, so the warnings survive resuming and also show for runs of earlier releases.
 docs/reference/metrics.md lists the thresholds, and results/defaults.md their calibration.
+
+A signal's baseline is the branch's first step, or the teacher's held-out responses if the student
+starts as that teacher. A held-out metric counts for a branch unless it uses another branch's pool
+or another teacher. A warning clears once every signal that raised it is below `CLEAR_BELOW`.
 """
 
 import math

@@ -2,6 +2,9 @@
 
 Only a process can be stopped reliably: math-verify's own time limit works in the main thread only,
 and a regular expression or a big integer can ignore any signal handler.
+
+Each call scores one response, so that a timeout affects only that response and no result depends on
+the parallel layout.
 """
 
 import os
