@@ -1,4 +1,8 @@
-"""Checks a dataset's files before the `datasets` library, which has no limits, converts them."""
+"""Checks a dataset's files before the `datasets` library, which has no limits, converts them.
+
+Text files are checked for row size, nesting and expansion, and Parquet files by their footers. The
+other limits apply to the rows that the library returns.
+"""
 
 import bz2
 import gzip

@@ -1,4 +1,8 @@
-"""Opens text files, whatever their encoding and compression, and reads lines of bounded length."""
+"""Opens text files, whatever their encoding and compression, and reads lines of bounded length.
+
+Only UTF-8, UTF-16 and UTF-32 are read. A code page, as in Excel's plain CSV, cannot be detected
+reliably.
+"""
 
 import codecs
 import io

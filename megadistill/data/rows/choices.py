@@ -57,7 +57,10 @@ def read_options(value: Any) -> dict[str, str]:
 
 
 def take_options(cells: Cells, names: FieldNames) -> dict[str, str]:
-    """Read the options in one field, or in several fields with one option each."""
+    """Read the options in one field, or in several fields with one option each.
+
+    One field may hold a mapping, a list of texts or of `{key, value}`, or lines such as `A. text`.
+    """
     values = [cells.take(name) for name in field_names(names)]
     if len(values) == 1:
         return read_options(values[0])

@@ -209,7 +209,11 @@ def _with_turns(draft: Draft, rendered: Rendered, answers: list[Turn], cells: Ce
 
 
 def _is_example(rendered: Rendered, draft: Draft, cells: Cells) -> bool:
-    """Tell a formatted example from a prompt that quotes a dialogue, such as one to rate."""
+    """Tell a formatted example from a prompt that quotes a dialogue, such as one to rate.
+
+    Token markers always make it an example, and so do unambiguous headings in a `text`. Otherwise,
+    a different answer, label or summary beside the text shows that it is only quoted.
+    """
     is_text = draft.name.lower() in TEXTS
     if rendered.markup == "tokens" or (rendered.is_certain and is_text):
         return True

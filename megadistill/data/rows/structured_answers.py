@@ -80,6 +80,7 @@ def _members(value: dict[str, Any], *, is_answer: bool) -> list[Any] | None:
 
 
 def _is_wrong(option: dict[str, Any]) -> bool:
+    """Return whether an option is marked as incorrect, and so is not a reference."""
     keys = ("correct", "is_correct", "isCorrect", "isAnswer")
     return any(as_scalar(option.get(key)) == 0 for key in keys)
 
