@@ -1,7 +1,11 @@
 """Shortening of text that does not fit the context window of a judge or a simulated speaker.
 
 An endpoint's tokenizer and context length are unknown, so callers try the full text first and then
-smaller fractions of it until the model accepts one.
+smaller fractions of it until the model accepts one. This is needed because the papers allow
+answers of 32K tokens, which is also their verifier's entire context.
+
+All of a judge's requests about an answer, such as Arena-Hard's two games, get the same fraction.
+Style control, transcripts and rule-based scorers always get the full answer.
 """
 
 from collections.abc import Iterator

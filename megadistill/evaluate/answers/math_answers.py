@@ -2,7 +2,9 @@ r"""Finds the result in a response or a reference, and has math-verify compare t
 
 math-verify reads LaTeX between delimiters, and numbers that follow a space. It takes any other word
 for a product of variables, so `\boxed{36 dollars}` is not 36. Results are therefore rewritten as
-plain LaTeX first, in the same way on both sides.
+plain LaTeX first, in the same way on both sides. That removes a final period, a currency sign, a
+unit and a trailing remark. A unit that could be a variable is optional, so `2 N` equals `2N` and
+`2`. A box takes precedence over an `<answer>` tag that has only words.
 """
 
 import logging
