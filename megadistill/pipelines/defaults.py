@@ -1,6 +1,6 @@
 """The default sizes of a pipeline's work, which a time budget scales.
 
-docs/reference/pipeline-rules.md gives the reasons for them.
+Those for GPUs are assumptions. docs/reference/pipeline-rules.md summarizes the rules for users.
 """
 
 from dataclasses import dataclass

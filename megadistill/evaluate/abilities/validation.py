@@ -1,4 +1,7 @@
-"""The items on which candidates' abilities are compared, which leaves the probes for the test."""
+"""The items on which candidates' abilities are compared, which leaves the probes for the test.
+
+They are model-written, and share no wording with the probes or the training prompts.
+"""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

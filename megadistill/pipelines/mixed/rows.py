@@ -1,7 +1,8 @@
 """Collects the hinted teacher's answers in two rounds, and stores those that pass the checks.
 
 Which tasks a model can do, and where it heeds a hint, depends on the model. So the first round
-tries them all, and the second asks for more of what worked.
+tries them all, and the second asks for more of what worked. A hint goes in the system prompt,
+before the request, or after a packaged example of the task.
 """
 
 import json

@@ -46,7 +46,11 @@ _NOT_PROSE = re.compile(r"\A\w+[_:/][^\W\d]\w+\Z|[{}=|`]|\w\(|\s--?[a-z]|[?\uff1
 
 
 def kind_of(sample: Sequence[Record]) -> Kind:
-    """Classify a domain by a random sample of its answered rows."""
+    """Classify a domain by a random sample of its answered rows.
+
+    Facts are short questions without a passage, options or tools, whose answers are not labels or
+    code. The result is `unsure` if the answers are long, or if few rows have a name or a number.
+    """
     if not sample or not _mostly(map(_may_be_fact, sample[:INSPECTED_ROWS])):
         return "skill"
     questions = [last_question(row.messages) for row in sample]

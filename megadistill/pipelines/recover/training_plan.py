@@ -1,6 +1,6 @@
 """The plan of a recovery by training: the size of every phase.
 
-docs/reference/pipeline-rules.md gives the reasons for the defaults.
+docs/reference/pipeline-rules.md summarizes the rules for users.
 """
 
 import math
