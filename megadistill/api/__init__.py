@@ -1,1 +1,1 @@
-"""The Python API: check, start and follow training runs. Import its names from `megadistill`."""
+"""The Python API: diagnoses, pipelines, fits and training runs. Import it from `megadistill`."""
