@@ -71,7 +71,7 @@ class RowsSource(SourceConfig, SidecarConfig):
 
 
 class FileSource(RowsSource):
-    """Prompts from .jsonl, .json, .parquet or .csv files. Text formats may be .gz or .zst."""
+    """Rows of JSON, CSV, TSV, Excel, Parquet or Arrow files. Text formats may be .gz or .zst."""
 
     kind: Literal["file"] = "file"
     path: str

@@ -194,8 +194,8 @@ class TopKLoss(DivergenceLoss):
     """KL divergence restricted to the K most probable tokens of the teacher or the student."""
 
     kind: Literal["top_k"] = "top_k"
-    """The number of tokens, K."""
     size: PositiveInt = 32
+    """The number of tokens, K."""
     side: Literal["teacher", "student"] = "teacher"
     """The model whose top K tokens are used."""
     direction: Literal["forward", "reverse"] = "reverse"
@@ -300,7 +300,8 @@ class BranchConfig(Config):
     role: Literal["recover", "preserve"] = "recover"
     """How responses are scored for selection. `recover` uses the mean absolute gap, so any
     disagreement counts (CaMOPD Eq. 6). `preserve` uses the mean positive gap, so only tokens that
-    the teacher prefers count (Eq. 7).
+    the teacher prefers count (Eq. 7). The `counteraction` schedule and the report's warnings also
+    depend on the role.
     """
     mass: Fraction | None = None
     """Fraction of the branch's total score that the selected samples must cover; rho_b in Eq. (8).
