@@ -358,3 +358,12 @@ def test_torch_comes_from_the_index_that_the_user_names(tmp_path: Path) -> None:
         .endswith(f"-r {tmp_path}/requirements/torch.txt --index-url=https://index.example/cpu")
     )
     assert "--index-url" not in "".join(log.read_text().splitlines()[1:])
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("option", "code"), [("--help", 0), ("--cuda", 2)])
+def test_the_setup_script_prints_its_usage(option, code):
+    command = [ROOT / "tools/setup_env.sh", option]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode == code
+    assert "[--gpu] [--dev]" in (result.stderr if code else result.stdout)

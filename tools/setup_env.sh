@@ -18,12 +18,17 @@ venv=$root/.venv
 kind=
 dev=
 [[ ! -f $venv/.dev ]] || dev=yes
+usage() { sed -n '2,/^set -/{/^set -/d;s/^# \{0,1\}//;p}' "${BASH_SOURCE[0]}"; }
 for option in "$@"; do
   case $option in
     --gpu) kind=gpu ;;
     --dev) dev=yes ;;
+    -h | --help)
+      usage
+      exit
+      ;;
     *)
-      sed -n '2,/^set -/{/^set -/d;s/^# \{0,1\}//;p}' "${BASH_SOURCE[0]}" >&2
+      usage >&2
       exit 2
       ;;
   esac
