@@ -40,7 +40,6 @@ def tensor_shapes(spec: ModelSpec) -> dict[str, Shape]:
 
 
 @lru_cache
-@lru_cache
 def count_parameters(spec: ModelSpec) -> int:
     """Count the trainable parameters."""
     count = spec.vocab_size * spec.hidden_size + sum(map(math.prod, _outer_shapes(spec).values()))
