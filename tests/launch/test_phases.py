@@ -497,6 +497,16 @@ def test_a_canceled_pipeline_does_not_continue_after_its_stopped_stage(tmp_path,
     assert [phase.failure for phase in PipelineRecord.read(tmp_path).phases] == [""]
 
 
+def test_a_finished_pipeline_is_still_done_after_a_move(tmp_path, capsys):
+    root = tmp_path / "old"
+    root.mkdir()
+    driver(root).run(two_phases(root))
+    code, text = cli(capsys, "status", root.rename(tmp_path / "new"))
+    assert code == 0
+    assert text.split().count("done") == 2
+    assert "stopped" not in text
+
+
 def test_status_names_a_full_disk(tmp_path, queue, monkeypatch):
     driver(tmp_path, ONE_JOB).run(two_phases(tmp_path))
     queue.clear()

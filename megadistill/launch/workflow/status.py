@@ -161,7 +161,11 @@ class WorkflowState:
             for stage in phase.stages:
                 state = stage.state(self.live)
                 status = idle if state.status == "not submitted" else state.status
-                cells = (*heading, state.name, status, state.job, state.progress)
+                progress = state.progress
+                if status == "stopped" and self.is_finished and not phase.failure:
+                    status = "done"  # Its files have since been moved or deleted.
+                    progress = ""
+                cells = (*heading, state.name, status, state.job, progress)
                 rows.add_row(*map(plain_text, cells))
                 heading = ["", ""]
         if record.allocation is not None and not record.is_finished:
