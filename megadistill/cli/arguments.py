@@ -23,7 +23,7 @@ WorkDirectory = Annotated[
     ),
 ]
 Wait = Annotated[bool, Option("--wait", help="Wait for the submitted Slurm jobs to end.")]
-Local = Annotated[bool, Option("--local", help="Run on this machine, even if Slurm is available.")]
+Local = Annotated[bool, Option("--local", help="Run on this machine instead of under Slurm.")]
 AdapterRank = Annotated[
     int | None,
     Option(

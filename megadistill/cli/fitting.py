@@ -68,7 +68,7 @@ def fit(  # noqa: PLR0913 - each is an option
     prompt_format: PromptFormat = None,
     tokens: Annotated[
         int | None,
-        Option(metavar="N", help="Calibration tokens per model. The default grows with its width."),
+        Option(metavar="N", help="Calibration tokens per model. Wider models get more by default."),
     ] = None,
     answer_tokens: Annotated[
         int | None,

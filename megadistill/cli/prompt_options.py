@@ -16,7 +16,7 @@ PromptFormat = Annotated[
     str | None,
     Option(
         metavar="FORMAT",
-        help="The format that it was trained on: a name such as alpaca or chatml, a text with "
+        help="The model's training format: a name such as alpaca or chatml, a text with "
         "{prompt}, a Jinja file, own for its chat template, or base for the base model's. By "
         "default, it follows from its trainer's files and the domain rows.",
     ),

@@ -90,5 +90,6 @@ def size_lines(machine: Machine, needs: Needs, layout: TrainingLayout | None) ->
         if size:
             yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
     if needs.fit_host and machine.host_memory is None:
-        yield "With less than twice the fit's host memory, it uses scratch space, which is slower."
+        least_gib = 2 * needs.fit_host / GIB
+        yield f"On nodes with less than {least_gib:.0f} GiB, the fit uses slower scratch space."
         yield "Set cluster.memory_gib to model that."

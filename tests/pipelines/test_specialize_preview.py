@@ -21,6 +21,9 @@ def test_a_dry_run_shows_the_runs_the_rows_and_the_costs(command, tmp_path, caps
     assert run_cli(f"{command} --system-prompt Label. steps=7") == 0
     text = capsys.readouterr().out
     assert re.search(r"SFT trains all weights for 7 steps.*\nRAFT trains .* 7 steps", text)
+    batch, epochs = re.search(r"7 steps of (\d+) rows \((\S+) epochs", text).groups()
+    rows = int(re.search(r"has (\S+) training", text)[1].replace(",", ""))
+    assert float(epochs) == pytest.approx(7 * int(batch) / rows, abs=0.01)
     assert re.search(r"system: 'Label.'\n  user: 'question \d+'\n  assistant: 'label_\d'", text)
     assert re.search(r"(?s)train sft .*fit 1 .*train raft .*total .*disk, at most", text)
     assert not (tmp_path / "out").exists()

@@ -99,7 +99,7 @@ def describe_recovery(config: RecoverConfig) -> list[str]:
         *assumption_lines(context, "recovery"),
         *_ability_lines(probes, context),
         choice,
-        *([f"The base model writes {prompts:,} general prompts for it."] if prompts else []),
+        *([f"The base model writes {prompts:,} general prompts."] if prompts else []),
         *_mixed_use_lines(config, context, obstacle),
         measurement_line(config, sizes),
         *rows,

@@ -92,7 +92,8 @@ def _work_lines(
     for method, layout in plan.layouts.items():
         size = plan.size(method)
         weights = "LoRA adapters" if layout.has_adapters else "all weights"
-        length = f"{size.steps:,} steps of {size.batch_size} rows"
+        epochs = size.steps * size.batch_size / context.domain.train.count
+        length = f"{size.steps:,} steps of {size.batch_size} rows ({epochs:.2f} epochs)"
         yield f"{method.upper()} trains {weights} for {length}."
     if plan.fit_rounds:
         yield f"The SFT model and the base model are fitted in {plan.fit_rounds} round(s)."
