@@ -17,8 +17,6 @@ TOLERATED_SLOWDOWN = 2.0
 """The slowdown at which a plan must still be able to shrink enough."""
 DELIVERY_S = 20.0
 """The time outside all phases: to start Python, and to write the model and the report."""
-UNPLANNED_S = 1800.0
-"""The assumed duration of a pipeline without a budget, until it has been planned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,9 +38,9 @@ class Step:
         return replace(self, seconds=seconds, optional_s=max(0.0, seconds - least_s))
 
 
-def unplanned_s(config: PipelineConfig) -> float:
-    """Return the assumed duration of a pipeline's work, until it has been planned."""
-    return UNPLANNED_S if config.minutes is None else 60 * config.minutes
+def unplanned_s(config: PipelineConfig) -> float | None:
+    """Return the duration to expect before there is a plan, which is unknown without a budget."""
+    return None if config.minutes is None else 60 * config.minutes
 
 
 @dataclass(frozen=True, kw_only=True)

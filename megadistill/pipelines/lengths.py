@@ -114,7 +114,7 @@ def sample_lengths(
     machine: Machine,
     domain: Domain,
     general: Domain,
-    later_s: float,
+    later_s: float | None,
     reasoning: Path | None = None,
 ) -> Generator[Phase, None, SampledLengths]:
     """Let each model answer a few validation rows. Raises `ValueError` if most thoughts are cut.

@@ -507,6 +507,16 @@ def test_a_finished_pipeline_is_still_done_after_a_move(tmp_path, capsys):
     assert "stopped" not in text
 
 
+def test_there_is_no_eta_until_the_later_phases_are_planned(tmp_path, queue):
+    def unplanned():
+        yield Phase("Looking", [items_stage(tmp_path, 2)], seconds=60, later_seconds=None)
+
+    driver(tmp_path, SHARED).run(unplanned())
+    line = PipelineRecord.read(tmp_path).progress_line()
+    assert "elapsed" in line
+    assert "ETA" not in line
+
+
 def test_status_names_a_full_disk(tmp_path, queue, monkeypatch):
     driver(tmp_path, ONE_JOB).run(two_phases(tmp_path))
     queue.clear()

@@ -30,8 +30,8 @@ class PhaseRecord:
     stages: tuple[StageRecord, ...] = ()
     seconds: float = 0.0
     """The pipeline's estimate of the phase's duration."""
-    later_seconds: float = 0.0
-    """Its estimate for all later phases together."""
+    later_seconds: float | None = 0.0
+    """Its estimate for all later phases together, or None if they are not planned yet."""
     spent_s: float = 0.0
     """Working time so far, without queue time and pauses."""
     jobs: tuple[str, ...] = ()
@@ -129,9 +129,11 @@ class PipelineRecord:
         fraction, text = phase.progress()
         phase_s = phase.spent_s + (job_seconds(phase.stages) if phase.jobs else 0.0)
         elapsed = self.spent_s - phase.spent_s + phase_s
+        line = f"{phase.title}: {text}; {duration(elapsed)} elapsed"
+        if phase.later_seconds is None:
+            return line
         left = 0.0 if phase.is_done else remaining_s(phase.seconds, phase_s, fraction)
-        eta = duration(left + phase.later_seconds)
-        return f"{phase.title}: {text}; {duration(elapsed)} elapsed, ETA {eta}"
+        return f"{line}, ETA {duration(left + phase.later_seconds)}"
 
 
 def remaining_s(estimate_s: float, spent_s: float, fraction: float) -> float:

@@ -76,8 +76,8 @@ class Phase:
     """The stages in dependency order. Their `needs` refer to stages of this phase."""
     seconds: float
     """The estimated duration of this phase."""
-    later_seconds: float
-    """The estimated duration of all later phases together."""
+    later_seconds: float | None
+    """The estimated duration of all later phases together, or None before they are planned."""
     side_by_side: int = 1
     """How many of the stages may run at once on this machine."""
     may_fail: bool = False

@@ -61,7 +61,7 @@ def reasoning_prompts(config: RecoverConfig, workspace: Workspace, machine: Mach
 
 
 def diagnose(
-    config: RecoverConfig, context: Context, later_s: float, spare_s: Callable[[], float]
+    config: RecoverConfig, context: Context, later_s: float | None, spare_s: Callable[[], float]
 ) -> Generator[Phase, None, Context]:
     """Probe both models, show the table, and add prompts for what the specialist has lost."""
     workspace = context.workspace
@@ -76,7 +76,7 @@ def diagnose(
         if probes.items:
             stage = probes.inputs_stage()
             seconds = probes.seconds(2)
-            if config.minutes is not None:
+            if later_s is not None:
                 later_s = max(later_s - seconds, 0.0)
             yield Phase(TITLE, [stage], seconds, later_s)
             diagnosis = compare(*scores_of(stage), model_name="specialist")

@@ -194,7 +194,11 @@ def _prompts_config(
 
 
 def _with_sampled_answers(
-    config: RecoverConfig, workspace: Workspace, machine: Machine, domain: Domain, later_s: float
+    config: RecoverConfig,
+    workspace: Workspace,
+    machine: Machine,
+    domain: Domain,
+    later_s: float | None,
 ) -> Generator[Phase, None, Domain]:
     """Take the metric and the answer lengths from a few of the specialist's answers."""
     thoughts = stored_lengths(workspace).domain
