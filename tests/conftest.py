@@ -142,6 +142,14 @@ def small_models() -> list[Path]:
         pytest.skip(f"{error}; or `megadistill download`")
 
 
+@pytest.fixture(autouse=True)
+def _one_thread():
+    """Undo a test's change of torch's thread count, which would slow and perturb later tests."""
+    yield
+    if (torch := sys.modules.get("torch")) and torch.get_num_threads() != 1:
+        torch.set_num_threads(1)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _private_cache(tmp_path_factory: pytest.TempPathFactory) -> None:
     """`cache_dir()` is empty and temporary in tests and in the processes they start."""

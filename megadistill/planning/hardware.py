@@ -108,14 +108,20 @@ def measured_cpu(spec: ModelSpec, precision: Precision, tokens: int) -> Hardware
     import torch  # noqa: PLC0415 - only needed to plan for a CPU
 
     cores = len(os.sched_getaffinity(0))
+    threads = torch.get_num_threads()
     torch.set_num_threads(cores)
-    source = torch.ones(64 << 20, dtype=torch.float32)
-    target = torch.empty_like(source)
-    bandwidth = 2 * source.nbytes / min(_seconds(lambda: target.copy_(source), time.process_time))
+    try:
+        source = torch.ones(64 << 20, dtype=torch.float32)
+        target = torch.empty_like(source)
+        copy_s = min(_seconds(lambda: target.copy_(source), time.process_time))
+        flops = product_rate(spec, precision, tokens)
+    finally:
+        torch.set_num_threads(threads)
+    bandwidth = 2 * source.nbytes / copy_s
     return Hardware(
         name="cpu",
         memory=psutil.virtual_memory().total,
-        flops=product_rate(spec, precision, tokens),
+        flops=flops,
         bandwidth=bandwidth,
         node_link=bandwidth / 12,  # Gloo reduces through the loopback device
         network=1e9,

@@ -1,14 +1,28 @@
-"""Measuring a CPU whose process time advances in coarse ticks."""
+"""Measuring a CPU, also if its process time advances in coarse ticks."""
 
 import math
+import os
 import time
 
 import pytest
+import torch
 
 from megadistill.convert.families import read_spec
-from megadistill.planning.hardware import product_rate
+from megadistill.planning import hardware
+from megadistill.planning.hardware import measured_cpu, product_rate
 from megadistill.support import stopwatch
 from tests.tiny import write_model_config
+
+
+def test_all_cores_are_measured_and_the_caller_keeps_its_thread_count(tmp_path, monkeypatch):
+    threads = []
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    monkeypatch.setattr(
+        hardware, "seconds_of", lambda *_: threads.append(torch.get_num_threads()) or 1.0
+    )
+    measured_cpu(read_spec(write_model_config(tmp_path)), "fp32", 64)
+    assert set(threads) == {2}
+    assert torch.get_num_threads() == 1
 
 
 def test_work_is_repeated_until_the_clock_ticks(monkeypatch):
