@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, Gemma3ForCausalLM, Gemma3ForConditionalGeneration
 
 from megadistill.convert.merging import merge_linear
-from megadistill.fitting import least_squares, solver
+from megadistill.fitting import chunks, least_squares, solver
 from megadistill.fitting.chunks import FIRST_TOKEN_WEIGHT
 from megadistill.fitting.embeddings import PRIOR_COUNT
 from megadistill.fitting.estimate import CHUNK_TOKENS
@@ -22,6 +22,11 @@ from tests.convert.conftest import read_all
 from tests.fitting.dense import CONTEXT, dense_fit, record, token_weights
 from tests.fitting.models import PREFIX, fine_tuned, fit, kl, logprobs, small_model, two_teachers
 from tests.planted import assert_planted, plant
+
+ROUNDING = 3e-5
+"""The sums are in float32, with condition numbers of up to 4,300. That moves weights by up to 1e-5,
+depending on the order in which the CPU adds. A ridge that is off by 1% moves them by 1e-3.
+"""
 
 
 def distinct_rows(seed, count=14):
@@ -54,7 +59,8 @@ def in_context(row, length):
 def test_the_weights_match_a_dense_float64_solve(
     tmp_path, monkeypatch, name, weights, corrects_stream, has_contexts
 ):
-    monkeypatch.setitem(CHUNK_TOKENS, "cpu", 100)
+    monkeypatch.setitem(CHUNK_TOKENS, "cpu", 128)
+    monkeypatch.setattr(chunks, "PACKED_TOKENS", 64)  # Otherwise all rows fit in one chunk.
     monkeypatch.setattr(least_squares, "SOLVED_ROWS", 50)
     base = small_model(name, tmp_path)
     paths = [*(fine_tuned(base, tmp_path / f"s{n}", seed=n) for n in range(len(weights) - 1)), base]
@@ -75,7 +81,7 @@ def test_the_weights_match_a_dense_float64_solve(
     ).state_dict()
     average = read_all(merge_linear(paths, tmp_path / "average", weights))
     for key, tensor in read_all(tmp_path / "fit").items():
-        torch.testing.assert_close(tensor.double(), expected[key], atol=1e-5, rtol=0, msg=key)
+        assert (tensor - expected[key]).abs().max().item() < ROUNDING, key
         if key.endswith(("proj.weight", "lm_head.weight", "embed_tokens.weight")):
             assert (tensor - average[key]).abs().max() > 1e-3
 
