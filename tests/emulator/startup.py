@@ -75,6 +75,8 @@ def install():
             after_import("torch", _part(name, "install"))
         after_import("triton.runtime.interpreter", _part("triton_kernels", "check_launches"))
         after_import("triton.runtime.autotuner", _part("triton_kernels", "skip_autotuning"))
+        swiglu = "megatron.core.fusions.fused_swiglu_triton"
+        after_import(swiglu, _part("triton_kernels", "widen_swiglu_tiles"))
         after_import("transformer_engine.common", _part("extension", "install"))
     for plugin in filter(None, os.environ.get(PLUGINS, "").split(",")):
         importlib.import_module(plugin)

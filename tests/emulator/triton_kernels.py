@@ -72,6 +72,17 @@ def compute_in_bf16(interpreter):
     builder.create_dot = lambda self, a, b, *rest: dot(self, widened(a), widened(b), *rest)
 
 
+def widen_swiglu_tiles(swiglu):
+    """Give each program of Megatron's SwiGLU more rows, since the interpreter's cost is per program."""
+    choose = swiglu._mr_config
+
+    def choose_wider(num_columns):
+        rows, *others = choose(num_columns)
+        return 8 * rows, *others
+
+    swiglu._mr_config = choose_wider
+
+
 def skip_autotuning(autotuner):
     """Take each kernel's first configuration, because timing the others needs a driver."""
     create = autotuner.Autotuner.__init__

@@ -11,7 +11,6 @@ from pathlib import Path
 import megatron.core
 
 from megadistill.megatron.engine import Engine
-from megadistill.verify.small_run import make_model
 from tests.compat import support
 from tests.megatron.ranks import nll, run_config
 from tests.megatron.reference import VOCAB_SIZE, random_samples
@@ -38,6 +37,7 @@ def resume(directory, layout):
 
 
 def regenerate():
+    from megadistill.verify.small_run import make_model  # Every rank would import transformers.
     from tests.compat.regenerate import pack
 
     assert megatron.core.__version__.startswith("0.19.2")

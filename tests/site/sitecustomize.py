@@ -8,9 +8,12 @@ import atexit
 import gc
 import marshal
 import os
+import posix
 import sys
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import source_hash
+from io import BufferedWriter, FileIO
 from pathlib import Path
 
 _CACHE = Path(__file__).with_name("__pycache__")
@@ -25,10 +28,23 @@ def _skip_final_collections():
 
 
 def _store(cache, value):
-    if os.access(cache.parent, os.W_OK):
-        partial = cache.with_suffix(f".{os.urandom(8).hex()}")
-        partial.write_bytes(marshal.dumps(value))
-        partial.replace(cache)
+    """Write a value if possible. Tests patch `os` and pathlib, so this uses neither to write."""
+    partial = f"{cache}.{os.urandom(8).hex()}"
+    with suppress(OSError):
+        with BufferedWriter(FileIO(partial, "w")) as stream:
+            stream.write(marshal.dumps(value))
+        posix.replace(partial, cache)
+
+
+def _stored(cache, compute):
+    """Read a value from a file, or compute it and write it there."""
+    try:
+        with FileIO(cache) as stream:
+            return marshal.loads(stream.read())
+    except OSError:
+        value = compute()
+    _store(cache, value)
+    return value
 
 
 def _cache_docstrings(extraction):
@@ -66,13 +82,31 @@ def _cache_scan(import_utils):
     def cached_scan(path):
         if Path(path) not in (models, models / "__init__.py"):
             return scan(path)
-        if cache.exists():
-            return marshal.loads(cache.read_bytes())
-        structure = scan(path)
-        _store(cache, structure)
-        return structure
+        return _stored(cache, lambda: scan(path))
 
     import_utils.create_import_structure_from_path = cached_scan
+
+
+def _cache_distributions(metadata):
+    """Store which distribution provides each package, which transformers asks when imported."""
+    read = metadata.packages_distributions
+
+    def cached_read():
+        installed = sorted(str(one) for path in sys.path for one in Path(path).glob("*-info"))
+        cache = _CACHE / f"distributions-{source_hash(repr(installed).encode()).hex()}.marshal"
+        return _stored(cache, read)
+
+    metadata.packages_distributions = cached_read
+
+
+def _cache_generated_methods(dataclasses):
+    """Store the bytecode of the methods that `dataclass` generates, thousands for torch alone."""
+
+    def cached_exec(source, *namespaces):
+        cache = f"{_CACHE}/method-{source_hash(source.encode()).hex()}.marshal"
+        exec(_stored(cache, lambda: compile(source, "<string>", "exec")), *namespaces)
+
+    dataclasses.exec = cached_exec
 
 
 def _patch_language_once(interpreter):
@@ -99,6 +133,8 @@ def _patch_language_once(interpreter):
 
 
 _PATCHES = {
+    "dataclasses": _cache_generated_methods,
+    "importlib.metadata": _cache_distributions,
     "pydantic._internal._docs_extraction": _cache_docstrings,
     "transformers.utils.import_utils": _cache_scan,
     "triton.runtime.interpreter": _patch_language_once,
