@@ -91,5 +91,5 @@ def size_lines(machine: Machine, needs: Needs, layout: TrainingLayout | None) ->
             yield f"  {part:<{WIDTH}}{size / GIB:>9.1f}"
     if needs.fit_host and machine.host_memory is None:
         least_gib = 2 * needs.fit_host / GIB
-        yield f"On nodes with less than {least_gib:.0f} GiB, the fit uses slower scratch space."
+        yield f"On nodes with less than {least_gib:.0f} GiB, the fit may use slower scratch space."
         yield "Set cluster.memory_gib to model that."

@@ -81,6 +81,7 @@ def test_the_weights_match_a_dense_float64_solve(
     ).state_dict()
     average = read_all(merge_linear(paths, tmp_path / "average", weights))
     for key, tensor in read_all(tmp_path / "fit").items():
+        assert tensor.shape == expected[key].shape, key
         assert (tensor - expected[key]).abs().max().item() < ROUNDING, key
         if key.endswith(("proj.weight", "lm_head.weight", "embed_tokens.weight")):
             assert (tensor - average[key]).abs().max() > 1e-3

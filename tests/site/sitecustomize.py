@@ -41,7 +41,7 @@ def _stored(cache, compute):
     try:
         with FileIO(cache) as stream:
             return marshal.loads(stream.read())
-    except OSError:
+    except (OSError, EOFError, ValueError, TypeError):  # It is missing or damaged.
         value = compute()
     _store(cache, value)
     return value

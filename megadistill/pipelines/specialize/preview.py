@@ -89,10 +89,11 @@ def _work_lines(
     context: Context, plan: SpecializationPlan, rewriter: RewriterChoice
 ) -> Iterator[str]:
     """Describe each run, the fit, the refinement and mixed use."""
+    rows = context.domain.train.count - context.domain.num_unanswered
     for method, layout in plan.layouts.items():
         size = plan.size(method)
         weights = "LoRA adapters" if layout.has_adapters else "all weights"
-        epochs = size.steps * size.batch_size / context.domain.train.count
+        epochs = size.steps * size.batch_size / rows
         length = f"{size.steps:,} steps of {size.batch_size} rows ({epochs:.2f} epochs)"
         yield f"{method.upper()} trains {weights} for {length}."
     if plan.fit_rounds:
