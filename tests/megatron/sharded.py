@@ -81,10 +81,7 @@ def compare_models(engine, num_spans, look):
 
 
 def host_growth(directory, layout):
-    """Return each job's host bytes per scored token of the replica, on the rank with the most.
-
-    Run it after other jobs: in a new process, the first collectives also allocate lasting memory.
-    """
+    """Return each job's host bytes per scored token of the replica, on the rank with the most."""
     engine = open_engine(directory, layout)
     jobs = {name: partial(distill, engine, name) for name in LOSSES}
     jobs["divergences"] = partial(compare_models, engine)

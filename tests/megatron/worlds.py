@@ -18,8 +18,10 @@ STORE = "TEST_WORLD_STORE"
 """Names the file in which the ranks meet next."""
 
 FORKED = "forkserver"
-"""The start method whose processes need not import torch and Megatron-Core again."""
-multiprocessing.set_forkserver_preload(["megadistill.megatron.engine"])
+"""The start method whose processes need not import torch, Megatron-Core and PEFT again."""
+multiprocessing.set_forkserver_preload(
+    ["megadistill.megatron.engine", "transformers.modeling_utils", "peft", "pytest"]
+)
 
 
 def run_world(
@@ -68,6 +70,8 @@ def _meet() -> None:
 
 def _join(store: str, function: Callable[..., Any], args: Sequence[Any]) -> Any:
     os.environ[STORE] = store
+    # torch's flight recorder grows with each collective until it is full, which looks like a leak.
+    os.environ["TORCH_FR_BUFFER_SIZE"] = "0"
     _meet()
     result = function(*args)
     dist.barrier()
