@@ -6,8 +6,10 @@ import inspect
 import pickle
 import subprocess
 import sys
+from functools import cache
 
 import pytest
+import typer.main
 
 from megadistill.cli.application import check_words
 from megadistill.compat.aliases import ADAPTERS, MODULES, NAMES
@@ -128,7 +130,9 @@ def test_an_unknown_name_is_still_an_attribute_error():
         _ = head.typo
 
 
-def test_every_command_line_still_parses(version):
+def test_every_command_line_still_parses(version, monkeypatch):
+    # Typer would build all commands again for every line.
+    monkeypatch.setattr(typer.main, "get_command", cache(typer.main.get_command))
     for line in snapshot(version, "interface")["commands"]:
         check_words(line, line.split())
 

@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slurm
 
 FAKE_ROLES = """
 import sys
+import tests.site.sitecustomize
 if "megadistill.launch.workflow.allocation.training" in sys.orig_argv:
     from tests.launch.fake_node import QUICK, fake_command, run_node
     run_node.__kwdefaults__.update(command=fake_command, timeouts=QUICK)

@@ -25,7 +25,9 @@ STAGES = ("rewrite", "filter", "fusion", "result")
 SHARED = {"exclusive": False, "cpus_per_node": 1, "time_minutes": 30, "signal_seconds": 60}
 SCRIPTED = """
 import sys
-if sys.orig_argv[-2:-1] == ["shard"] and "/stages/result/" not in sys.orig_argv[-1]:
+import tests.site.sitecustomize
+shard = sys.orig_argv[-1] if sys.orig_argv[-2:-1] == ["shard"] else ""
+if "/stages/rewrite/" in shard or "/stages/filter/" in shard:
     from megadistill.data.tokens.tokenizer import load_tokenizer
     from megadistill.refine import rewriting, similarity
     from tests.inference.scripted import ScriptedEngine

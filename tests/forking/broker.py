@@ -24,6 +24,8 @@ READ_AFTER_IMPORT = (
     *("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_", "GLOO_SOCKET_IFNAME"),
     *("GPU_DEVICE_ORDINAL", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK", "ENVIRONMENT", "HOSTNAME"),
     *("PATH", "PWD", "OLDPWD", "SHLVL", "TMPDIR"),
+    # Megatron-Core sets these in every test process that builds a model.
+    *("NVTE_FLASH_ATTN", "NVTE_FUSED_ATTN", "NVTE_UNFUSED_ATTN"),
 )
 """Prefixes of the variables in which the forks of one server may differ."""
 

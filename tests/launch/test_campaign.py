@@ -28,10 +28,12 @@ from megadistill.launch.workflow.status import read_states
 from megadistill.support import hashing
 from tests.launch.configs import make_config, settings
 from tests.launch.test_submit import REFUSED, make_command
+from tests.tiers import TESTS
 
 CRASHES = """
 import json, os, sys
 from pathlib import Path
+import tests.site.sitecustomize
 words = sys.orig_argv
 if words[-2:-1] == ["shard"]:
     here = Path(words[-1])
@@ -52,7 +54,8 @@ def make_crashing_site(directory: Path) -> dict[str, str]:
     (directory / "site" / "sitecustomize.py").write_text(CRASHES)
     ledger = directory / "ledger"
     ledger.touch()
-    return {"PYTHONPATH": str(directory / "site"), "MEGADISTILL_TEST_LEDGER": str(ledger)}
+    path = f"{directory}/site:{TESTS.parent}"
+    return {"PYTHONPATH": path, "MEGADISTILL_TEST_LEDGER": str(ledger)}
 
 
 def write_campaign(directory: Path, **changed: Any) -> Path:
