@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import threading
+from itertools import cycle, islice, product
 from pathlib import Path
 
 import pytest
@@ -66,6 +67,13 @@ def in_tiers(cases, *, core=(), extended=()):
         pytest.param(*(case if isinstance(case, tuple) else [case]), marks=marks.get(case, ()))
         for case in cases
     ]
+
+
+def each_once(first, second):
+    """Pair all values of two parameters. CI runs just enough of the pairs to use every value."""
+    pairs = list(product(first, second))
+    in_ci = islice(zip(cycle(first), cycle(second)), max(len(first), len(second)))
+    return in_tiers(pairs, extended=set(pairs) - set(in_ci))
 
 
 def runs_all():

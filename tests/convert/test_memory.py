@@ -16,6 +16,7 @@ from megadistill.convert.conversion import hf_to_megatron, megatron_to_hf
 from megadistill.convert.families import parse_spec
 from megadistill.convert.hf_files import writing_model
 from megadistill.convert.mapping import entries
+from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
 
@@ -77,7 +78,7 @@ def convert_and_back(model: Path, folder: Path) -> None:
     (folder / "grown").write_text(json.dumps([growth(way) for way in ways]))
 
 
-@pytest.mark.parametrize("name", SHAPES)
+@pytest.mark.parametrize("name", in_tiers(SHAPES, extended=["Llama-3.3-70B"]))
 def test_memory_does_not_grow_with_the_model(name: str, tmp_path: Path) -> None:
     spec = parse_spec(SHAPES[name])
     (tmp_path / "config.json").write_text(json.dumps(SHAPES[name]))

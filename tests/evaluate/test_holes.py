@@ -19,6 +19,7 @@ from megadistill.report import stats
 from tests.evaluate.test_coser import act, direct, scene_row
 from tests.evaluate.test_evaluation import World, medqa_row
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
+from tests.tiers import each_once
 
 pytestmark = pytest.mark.integration
 
@@ -202,19 +203,19 @@ def says(kind: str) -> Script:
     return direct if kind == "coser" else lambda *_: "<decision>yes</decision>"
 
 
-@pytest.mark.parametrize("kind", JUDGED)
-@pytest.mark.parametrize(
-    ("said", "message"),
-    [
-        ("I would rather not.", "8 .*'I would rather not"),
-        ('{"error": "busy"}', '8 .*{"error": "busy"}'),
-        ("<think>yes", "8 .*'<think>yes'"),
-        ((400, "bad effort"), "8 .*400.*bad effort"),
-    ],
-)
+UNUSABLE = [
+    ("I would rather not.", "8 .*'I would rather not"),
+    ('{"error": "busy"}', '8 .*{"error": "busy"}'),
+    ("<think>yes", "8 .*'<think>yes'"),
+    ((400, "bad effort"), "8 .*400.*bad effort"),
+]
+
+
+@pytest.mark.parametrize(("kind", "reply"), each_once(JUDGED, UNUSABLE))
 def test_an_unusable_judge_aborts_the_run_which_resumes_once_it_is_fixed(
-    tmp_path: Path, serve: Serve, kind: str, said: Any, message: str
+    tmp_path: Path, serve: Serve, kind: str, reply: tuple[Any, str]
 ) -> None:
+    said, message = reply
     system = serve(act if kind == "coser" else lambda *_: "I say so")
     judge = serve(lambda n, body: said if is_critic(body) else direct(n, body))
     world = judged(tmp_path, kind, system, judge)

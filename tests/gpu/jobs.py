@@ -32,13 +32,13 @@ from tests.megatron.reference import random_samples, random_spans
 from tests.megatron.worlds import renew_world
 
 
-def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases):
+def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed):
     """Run the needed jobs in one world, because starting it costs more than most of them."""
     unfused = {
         "fp32": lambda: compare(directory, fp32_cases),
         "fp8": lambda: {name: measure(directory, *case) for name, case in fp8_cases.items()},
         "fp8 matmuls": lambda: fp8_matmuls(directory),
-        "fp8 resumed": lambda: resuming.save_then_load_all(directory, [FP8_RESUMING]),
+        "fp8 resumed": lambda: resuming.save_then_load_all(directory, fp8_resumed),
     }
     fused = {
         "bf16": lambda: {name: measure(directory, *case) for name, case in bf16_cases.items()},
@@ -70,7 +70,6 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases):
 SP = {"tp": 2, "sequence_parallel": True}
 WIDE_SAMPLES = random_samples((30, 19))
 CONVERTED = ("qwen3_untied", "qwen2_moe")
-FP8_RESUMING = ("qwen2_moe", "fp8_current", (SP | {"ep": 2},))
 
 
 @contextlib.contextmanager

@@ -56,6 +56,7 @@ FP8 = {
 }
 # Every dimension of this model holds whole blocks, so the sequence is gathered in FP8.
 FP8["qwen3 blockwise"] = ("whole_blocks", SP, {"precision": "fp8_blockwise"}, SAMPLES)
+FP8_RESUMED = {"qwen2_tied": SP, "qwen2_moe": SP | {"ep": 2}}
 ON_CPU = {"fp8_current": "fp8_emulated", "fp8_blockwise": "fp8_emulated_blockwise"}
 
 
@@ -69,12 +70,14 @@ def write_wide_heads(models):
 def measured(models, tmp_path_factory, request):
     needed = needed_jobs(request)
     names = {job: [one["name"] for one in needed.get(job, ())] for job in ("fp32", "bf16", "fp8")}
+    resumed = [one["model"] for one in needed.get("fp8 resumed", ())]
     cases = (
         [case for case in FP32 if case[0] in names["fp32"]],
         {name: BF16[name] for name in names["bf16"]},
         {name: FP8[name] for name in names["fp8"]},
+        [(model, "fp8_current", (FP8_RESUMED[model],)) for model in resumed],
     )
-    write_references(models, [jobs.FP8_RESUMING[0], *(model for *_, model in cases[0])])
+    write_references(models, [*resumed, *(model for *_, model in cases[0])])
     shape = {"vocab_size": VOCAB_SIZE, "num_hidden_layers": 1}
     save_model(make_model("qwen3_moe", **shape), models / "one_moe_layer")
     blocks = {"hidden_size": 256, "intermediate_size": 256, "head_dim": 64}
@@ -96,7 +99,10 @@ def test_no_workaround_for_cpus_is_active(measured):
     assert measured["cpu workarounds"] == []
 
 
-@pytest.mark.parametrize(("name", "model"), [(name, model) for name, _, model in FP32])
+@pytest.mark.parametrize(
+    ("name", "model"),
+    in_tiers([(name, model) for name, _, model in FP32], extended=[("tp2 sp ep2", "qwen2_moe")]),
+)
 @pytest.mark.needs("fp32")
 def test_fp32_agrees_with_transformers(name, model, measured):
     found = measured["fp32"][name, model]
@@ -120,7 +126,7 @@ def assert_close_in_bf16(found, model_dir, samples):
 
 
 @pytest.mark.parametrize(
-    "name", in_tiers(FP8, extended=set(FAMILIES) - {"qwen2_tied", "gemma3_tied", "qwen3_moe"})
+    "name", in_tiers(FP8, extended=set(FAMILIES) - {"qwen2_tied", "qwen3_moe"})
 )
 @pytest.mark.needs("fp8")
 def test_fp8_is_about_as_far_from_fp32_as_rounding_in_plain_torch(name, measured, models):
@@ -213,9 +219,10 @@ def test_a_rank_with_one_kv_head_scores_no_token_or_one(measured):
     np.testing.assert_allclose(scores["alone"], scores["packed"], atol=0.02)
 
 
+@pytest.mark.parametrize("model", in_tiers(FP8_RESUMED, extended=["qwen2_moe"]))
 @pytest.mark.needs("fp8 resumed")
-def test_an_fp8_run_resumes_bit_for_bit(measured):
-    (differences,) = measured["fp8 resumed"].values()
+def test_an_fp8_run_resumes_bit_for_bit(model, measured):
+    differences = measured["fp8 resumed"][model, "fp8_current"]
     assert differences == [{"weights": 0.0, "losses": 0.0, "final": 0.0}]
 
 

@@ -20,6 +20,8 @@ from tests.fitting.chat_models import SINGLE_PROMPTS, divergence, questions, wri
 from tests.fitting.models import fine_tuned, fit, kl, logprobs, small_model, two_teachers
 from tests.gpu.conftest import emulated_gpus
 from tests.megatron.worlds import run_world
+from tests.shared_jobs import needed_jobs
+from tests.tiers import in_tiers
 
 pytestmark = [pytest.mark.emulated, pytest.mark.multi, pytest.mark.slow, pytest.mark.timeout(1500)]
 
@@ -53,13 +55,13 @@ def peak_bytes(directory, count, device):
     return torch.cuda.max_memory_allocated()
 
 
-def fit_on_gpus(directory):
+def fit_on_gpus(directory, families):
     ranks = Ranks(dist.get_rank(), 2, torch.device("cuda", dist.get_rank()))
     CHUNK_TOKENS["cuda"] = chunks.PACKED_TOKENS = 32
     peaks = [peak_bytes(directory, count, ranks.device) for count in (8, 80)]
     CHUNK_TOKENS["cuda"] = 96
     divergences = {}
-    for name in FAMILIES:
+    for name in families:
         specialist, base = teachers_of(directory, name)
         fit([specialist, base], directory / "gpu" / name, ranks)
         divergences[name] = largest_divergences(specialist.path, directory / name, base.rows, ranks)
@@ -67,16 +69,18 @@ def fit_on_gpus(directory):
 
 
 @pytest.fixture(scope="module")
-def fitted(tmp_path_factory):
+def fitted(tmp_path_factory, request):
+    families = [one["name"] for one in needed_jobs(request).get("families", ())]
     directory = tmp_path_factory.mktemp("fit")
     for name, changes in (FAMILIES | {DENSE: {}}).items():
         base = small_model(name, directory, torch.bfloat16, **changes)
         fine_tuned(base, directory / f"{name}-tuned")
     with emulated_gpus(directory / "gpus", 2):
-        return directory, *run_world(fit_on_gpus, 2, directory, timeout_s=1200)
+        return directory, *run_world(fit_on_gpus, 2, directory, families, timeout_s=1200)
 
 
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", in_tiers(FAMILIES, extended=["qwen3_5", "gemma4_shared"]))
+@pytest.mark.needs("families")
 def test_two_gpus_in_bf16_fit_as_well_as_a_cpu_in_fp32(fitted, name):
     directory, _, divergences = fitted
     specialist, base = teachers_of(directory, name)

@@ -71,12 +71,8 @@ _IN_CI = [
     ("one recomputed", "qwen2_tied"),
     ("one selective", "llama3_untied"),
     ("tp2", "llama_tied"),
-    ("tp2 sp", "gemma4_shared"),
     ("tp2 sp ep2", "qwen3_5_moe"),
-    ("pp2", "gemma3_tied"),
     ("tp2 pp2 sp recomputed", "qwen2_tied"),
-    ("pp2 dp2 ep2 recomputed", "qwen3_moe"),
-    ("tp2 cp2 sp", "olmo3_untied"),
 ]
 EXTENDED_PARITY = [case for case in PARITY if case not in _IN_CI]
 
@@ -161,9 +157,9 @@ def run_resuming(directory, jobs, taking_over):
     }
 
 
-def run_newest(directory: Path) -> dict[str, Any]:
+def run_newest(directory: Path, parity) -> dict[str, Any]:
     """Some of the jobs of two ranks, for another Megatron-Core than the installed one, and its version."""
-    cases = [(name, LAYOUTS[name][0], model) for name, model in NEWEST]
+    cases = [(name, LAYOUTS[name][0], model) for name, model in parity]
     return {
         "version": megatron.core.__version__.partition("+")[0],
         "parity": compare(directory, cases),

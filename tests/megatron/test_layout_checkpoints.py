@@ -20,6 +20,7 @@ from tests.tiers import in_tiers
 
 Measured = Callable[[int], dict[str, Any]]
 CORE = "gemma4_shared"
+EXTENDED = ("qwen3_untied", "qwen3_moe")
 
 pytestmark = [
     pytest.mark.megatron,
@@ -71,7 +72,12 @@ def gaps_of(measured: Measured, model: str, precision: Precision) -> list[dict[s
 
 
 @pytest.mark.parametrize(
-    ("model", "precision"), in_tiers([job[:2] for job in RESUMING], core=[(CORE, "fp32")])
+    ("model", "precision"),
+    in_tiers(
+        [job[:2] for job in RESUMING],
+        core=[(CORE, "fp32")],
+        extended=[(model, "fp32") for model in EXTENDED],
+    ),
 )
 @pytest.mark.needs("resuming")
 def test_resuming_in_the_same_layout_is_bitwise_identical(
@@ -81,7 +87,8 @@ def test_resuming_in_the_same_layout_is_bitwise_identical(
 
 
 @pytest.mark.parametrize(
-    "model", in_tiers([job[0] for job in RESUMING if job[1] == "fp32"], core=[CORE])
+    "model",
+    in_tiers([job[0] for job in RESUMING if job[1] == "fp32"], core=[CORE], extended=EXTENDED),
 )
 @pytest.mark.needs("resuming")
 def test_resuming_in_a_different_layout_matches_within_tolerance(

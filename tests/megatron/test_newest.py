@@ -12,6 +12,7 @@ from tests.megatron.jobs import (
 )
 from tests.megatron.test_layouts import LIMITS, LOOSER
 from tests.megatron.worlds import run_world
+from tests.tiers import runs_all
 
 pytestmark = [
     pytest.mark.megatron,
@@ -24,11 +25,13 @@ pytestmark = [
 def test_the_latest_megatron_passes_the_parity_and_resume_checks(
     models: Path, newest_megatron: str
 ) -> None:
-    write_references(models, [model for _, model in NEWEST])
+    # The emulated GPUs use this version too, and cover tensor and pipeline parallelism.
+    parity = NEWEST if runs_all() else [("dp2 ep2", "qwen3_moe")]
+    write_references(models, [model for _, model in parity])
     stored_losses = stored_checkpoint.unpack(models / "stored")
-    found = run_world(run_newest, 2, models, timeout_s=1100, fresh=True)
+    found = run_world(run_newest, 2, models, parity, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
-    assert found["parity"].keys() == set(NEWEST)
+    assert found["parity"].keys() == set(parity)
     for (_, model), gaps in found["parity"].items():
         limits = LIMITS | LOOSER.get(model, {})
         assert not {what: gap for what, gap in gaps.items() if not gap <= limits[what]}

@@ -27,6 +27,7 @@ from megadistill.trainer import setup
 from megadistill.trainer.loop import train
 from megadistill.trainer.pools import read_pools
 from tests.test_methods import CONFIGS, HonestEngine
+from tests.tiers import in_tiers
 from tests.tiny import make_config, make_tokenizer
 from tests.trainer.test_loop import numbers
 
@@ -338,7 +339,7 @@ RESUMED = {
 }
 
 
-@pytest.mark.parametrize("name", RESUMED)
+@pytest.mark.parametrize("name", in_tiers(RESUMED, extended=["stale", "carried"]))
 def test_a_resumed_run_repeats_an_uninterrupted_one(name, files, start, tmp_path):
     algorithm, changes = RESUMED[name]
     # The made-up engine keeps reporting the initial student's log-probs.

@@ -38,6 +38,7 @@ from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import FloatArray, Prompt, Rollout, Sample, StepResult, TokenSpan
 from megadistill.weight_sync.checksum import checksum
 from tests.fake_engines import FakeRolloutEngine, FakeTrainingEngine
+from tests.tiers import in_tiers
 from tests.tiny import (
     Tree,
     camopd_tree,
@@ -421,7 +422,7 @@ AHEAD: Tree = {"rollout": {"max_staleness": 1}, "checks": {"max_skipped_steps": 
     ("learns", "max_staleness"),
     [*itertools.product(LEARNING, (0, 1)), ("camopd", 2), ("gap", 3)],
 )
-@pytest.mark.parametrize("stop_at", [1, 2, 4, 5])
+@pytest.mark.parametrize("stop_at", in_tiers([1, 2, 4, 5], extended=[2, 5]))
 def test_a_stopped_and_resumed_run_matches_an_uninterrupted_run(
     tmp_path: Path, stop_at: int, max_staleness: int, learns: str
 ) -> None:
