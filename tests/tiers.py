@@ -69,7 +69,7 @@ def in_tiers(cases, *, core=(), extended=()):
     ]
 
 
-def each_once(first, second):
+def covering_pairs(first, second):
     """Pair all values of two parameters. CI runs just enough of the pairs to use every value."""
     pairs = list(product(first, second))
     in_ci = islice(zip(cycle(first), cycle(second)), max(len(first), len(second)))

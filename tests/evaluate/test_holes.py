@@ -19,7 +19,7 @@ from megadistill.report import stats
 from tests.evaluate.test_coser import act, direct, scene_row
 from tests.evaluate.test_evaluation import World, medqa_row
 from tests.inference.scripted import Endpoint, completion, endpoint_tree
-from tests.tiers import each_once
+from tests.tiers import covering_pairs
 
 pytestmark = pytest.mark.integration
 
@@ -203,19 +203,19 @@ def says(kind: str) -> Script:
     return direct if kind == "coser" else lambda *_: "<decision>yes</decision>"
 
 
-UNUSABLE = [
-    ("I would rather not.", "8 .*'I would rather not"),
-    ('{"error": "busy"}', '8 .*{"error": "busy"}'),
-    ("<think>yes", "8 .*'<think>yes'"),
-    ((400, "bad effort"), "8 .*400.*bad effort"),
-]
+UNUSABLE = {
+    "refusal": ("I would rather not.", "8 .*'I would rather not"),
+    "busy": ('{"error": "busy"}', '8 .*{"error": "busy"}'),
+    "unfinished thought": ("<think>yes", "8 .*'<think>yes'"),
+    "HTTP 400": ((400, "bad effort"), "8 .*400.*bad effort"),
+}
 
 
-@pytest.mark.parametrize(("kind", "reply"), each_once(JUDGED, UNUSABLE))
+@pytest.mark.parametrize(("kind", "reply"), covering_pairs(JUDGED, UNUSABLE))
 def test_an_unusable_judge_aborts_the_run_which_resumes_once_it_is_fixed(
-    tmp_path: Path, serve: Serve, kind: str, reply: tuple[Any, str]
+    tmp_path: Path, serve: Serve, kind: str, reply: str
 ) -> None:
-    said, message = reply
+    said, message = UNUSABLE[reply]
     system = serve(act if kind == "coser" else lambda *_: "I say so")
     judge = serve(lambda n, body: said if is_critic(body) else direct(n, body))
     world = judged(tmp_path, kind, system, judge)

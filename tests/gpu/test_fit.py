@@ -72,8 +72,8 @@ def fit_on_gpus(directory, families):
 def fitted(tmp_path_factory, request):
     families = [one["name"] for one in needed_jobs(request).get("families", ())]
     directory = tmp_path_factory.mktemp("fit")
-    for name, changes in (FAMILIES | {DENSE: {}}).items():
-        base = small_model(name, directory, torch.bfloat16, **changes)
+    for name in (*families, DENSE):
+        base = small_model(name, directory, torch.bfloat16, **FAMILIES.get(name, {}))
         fine_tuned(base, directory / f"{name}-tuned")
     with emulated_gpus(directory / "gpus", 2):
         return directory, *run_world(fit_on_gpus, 2, directory, families, timeout_s=1200)

@@ -73,6 +73,7 @@ _IN_CI = [
     ("tp2", "llama_tied"),
     ("tp2 sp ep2", "qwen3_5_moe"),
     ("tp2 pp2 sp recomputed", "qwen2_tied"),
+    ("tp2 cp2 sp", "olmo3_untied"),
 ]
 EXTENDED_PARITY = [case for case in PARITY if case not in _IN_CI]
 

@@ -113,7 +113,7 @@ def test_engine_agrees_with_hugging_face(name: str, model: str, measured: Measur
     assert found.keys() == LIMITS.keys()
 
 
-@pytest.mark.parametrize("name", in_tiers(ADAPTED, extended=["one", "tp2"]))
+@pytest.mark.parametrize("name", in_tiers(ADAPTED, extended=["one", "tp2 sp"]))
 @pytest.mark.needs("adapted")
 def test_adapters_match_peft(name: str, measured: Measured) -> None:
     """And without them the student is its own teacher, to the bit."""

@@ -1,4 +1,4 @@
-"""Some layouts and a checkpoint with the Megatron-Core of newer Pythons."""
+"""Parity and checkpoints with the Megatron-Core of newer Pythons."""
 
 from pathlib import Path
 

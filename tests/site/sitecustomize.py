@@ -90,7 +90,8 @@ def _cache_scan(import_utils):
 def _speed_up_transformers(import_utils):
     _cache_scan(import_utils)
     # Only assisted decoding uses scikit-learn, whose import takes two seconds.
-    import_utils.is_sklearn_available = lambda: False
+    if not os.environ.get("_MEGADISTILL_ALL_TESTS"):
+        import_utils.is_sklearn_available = lambda: False
 
 
 def _cache_distributions(metadata):

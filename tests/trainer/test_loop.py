@@ -422,7 +422,7 @@ AHEAD: Tree = {"rollout": {"max_staleness": 1}, "checks": {"max_skipped_steps": 
     ("learns", "max_staleness"),
     [*itertools.product(LEARNING, (0, 1)), ("camopd", 2), ("gap", 3)],
 )
-@pytest.mark.parametrize("stop_at", in_tiers([1, 2, 4, 5], extended=[2, 5]))
+@pytest.mark.parametrize("stop_at", in_tiers([1, 2, 4, 5], extended=[1, 4]))
 def test_a_stopped_and_resumed_run_matches_an_uninterrupted_run(
     tmp_path: Path, stop_at: int, max_staleness: int, learns: str
 ) -> None:
