@@ -26,7 +26,7 @@ _FLAGS = {
     "fast": "run only the unit tests",
     "rest": "run what --full adds to the default tier",
     "full": "run the tests of CI",
-    "all": "also run every fault, family and layout",
+    "all": "also run further faults, families and other variations",
 }
 
 _ALL_VARIABLE = "_MEGADISTILL_ALL_TESTS"

@@ -5,7 +5,7 @@
 #   tools/test.sh --fast [pytest arguments]    unit tests only: no subprocesses, Slurm or downloaded models
 #   tools/test.sh --full [pytest arguments]    the tests of CI
 #   tools/test.sh --rest [pytest arguments]    what --full adds to the default
-#   tools/test.sh --all [pytest arguments]     also the extended tests: every fault, family and layout
+#   tools/test.sh --all [pytest arguments]     also the extended tests: further faults, families and other variations
 #
 # Installing Slurm needs root. Without Slurm, the tests marked `slurm` are skipped.
 set -euo pipefail
