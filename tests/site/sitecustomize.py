@@ -89,7 +89,8 @@ def _cache_scan(import_utils):
 
 def _speed_up_transformers(import_utils):
     _cache_scan(import_utils)
-    # Only assisted decoding uses scikit-learn, whose import takes two seconds.
+    # transformers needs scikit-learn, a two-second import, only for assisted decoding and its own
+    # metrics. `--all` keeps the real check, so that it covers the package's `quick_imports`.
     if not os.environ.get("_MEGADISTILL_ALL_TESTS"):
         import_utils.is_sklearn_available = lambda: False
 
