@@ -74,6 +74,10 @@ class PipelineConfig(Config):
     object or a tool call. `--mixed-use`, `{}` or any of its settings turns it on. By default,
     `recover` teaches it if the rows are facts, no model thinks and there is no time budget.
     """
+    refusals: bool = added_setting(True)
+    """Whether the model should refuse harmful requests as the base model does. If false, refusals
+    are neither trained nor measured, and play no part in choosing the model.
+    """
     enable_thinking: bool | None = None
     """Passed to chat templates that support a thinking mode."""
     date: datetime.date | None = None
@@ -125,8 +129,8 @@ class RecoverConfig(PipelineConfig):
     selects that method. 1 is the specialist itself. By default, it is chosen by validation.
     """
     probes: Annotated[int, Field(ge=0, le=240)] | None = added_setting(None)
-    """Number of items in each ability probe, or 0 to check no abilities. By default, it follows
-    from the budget.
+    """Number of items in each ability probe, or 0 for no probes. By default, it follows from the
+    budget. Refusals are measured even without probes.
     """
     abilities: list[AbilityName] | None = added_setting(None)
     """The abilities that get prompts in the fit and in distillation, which may be none. By default,
@@ -160,6 +164,8 @@ class RecoverConfig(PipelineConfig):
                 f"probes: found {self.probes}, expected 0 or at least {MIN_ITEMS}. With fewer "
                 "items, no loss can be significant."
             )
+        if not self.refusals and "refusal" in (self.abilities or ()):
+            yield "abilities: found 'refusal', but `refusals` is false. Remove one of them."
         if self.method == "camopd" and self.start not in (None, 1):
             yield f"start: found {self.start}, but method camopd starts from the specialist"
         if self.asks_for_mixed_use and not self.fits_first:
