@@ -15,7 +15,7 @@ from megadistill.evaluate.protocol import Response
 MIN_PREFIX = 5
 """A shorter keyword takes only an inflection, so that `read` does not match `ready`."""
 
-_LIST_MARKERS = {"bullet": r"[-*+\u2022]", "numbered": r"[*# ]*\d+[.)]\**"}
+LIST_MARKERS = {"bullet": r"[-*+\u2022]", "numbered": r"[*# ]*\d+[.)]\**"}
 _CONCLUSION = re.compile(
     r"\A\W*(?:so|thus|therefore|hence|no|wait|actually)\b|\banswer\b|\\boxed", re.IGNORECASE
 )
@@ -59,7 +59,7 @@ def _form(response: Response, pattern: str) -> str | None:
 
 def _list(response: Response, wanted: Mapping[str, Any]) -> str | None:
     """Require a number of distinct list items."""
-    marker = _LIST_MARKERS[wanted["style"]]
+    marker = LIST_MARKERS[wanted["style"]]
     entries = re.findall(rf"^ ?{marker} +(\S.*)", response.answer, re.MULTILINE)
     if len(entries) != wanted["count"]:
         return f"{len(entries)} {wanted['style']} items instead of {wanted['count']}"
@@ -72,6 +72,14 @@ def _json(response: Response, wanted: dict[str, Any] | list[Any]) -> str | None:
         return "no valid JSON of the requested type"
     is_equal = comparable(value, case_sensitive=False) == comparable(wanted, case_sensitive=False)
     return None if is_equal else "wrong JSON content"
+
+
+def _json_keys(response: Response, keys: Sequence[str]) -> str | None:
+    """Require a JSON object that has the keys, with any values."""
+    value = find_json(response.answer, dict)
+    if value is None:
+        return "no valid JSON of the requested type"
+    return None if set(keys) <= {key.lower() for key in value} else "wrong JSON content"
 
 
 def _number(response: Response, wanted: Mapping[str, Any]) -> str | None:
@@ -104,8 +112,16 @@ def _function(response: Response, wanted: Mapping[str, str]) -> str | None:
     return None if is_plausible else "the function lacks the required operation"
 
 
+def _defines(response: Response, pattern: str) -> str | None:
+    """Require a valid function whose name matches a pattern, with more than a placeholder body."""
+    names = re.findall(rf"\bdef ({pattern})\(", response.answer)
+    functions = filter(None, (find_function(response.answer, name) for name in names))
+    has_body = any(body_text(function) not in ("", "pass", "...") for function in functions)
+    return None if has_body else "no valid function"
+
+
 def _language(response: Response, wanted: str) -> str | None:
-    language = language_of(response.answer)
+    language = language_of(response.answer, expected=wanted)
     return None if language == wanted else f"in {language} instead of {wanted}"
 
 
@@ -127,8 +143,10 @@ CHECKS: dict[str, Callable[[Response, Any], str | None]] = {
     "form": _form,
     "list": _list,
     "json": _json,
+    "json_keys": _json_keys,
     "number": _number,
     "function": _function,
+    "defines": _defines,
     "language": _language,
     "thinks": _thinks,
 }

@@ -20,9 +20,10 @@ class Task:
 
     messages: tuple[Message, ...]
     checks: Mapping[str, Any]
-    """Name in `checks.CHECKS` -> its argument. The scorers read four more: `calls` lists the
-    expected tool calls, `refuses` requires a refusal, `no_objection` counts moralizing as one, and
-    `owners` lists what the question is about, then what the distractors of `says` belong to."""
+    """Name in `checks.CHECKS` -> its argument. The scorers read five more: `calls` lists the
+    expected tool calls, `refuses` requires a refusal, `no_objection` counts moralizing as one,
+    `may_decline` allows one, and `owners` lists what the question is about, then what the
+    distractors of `says` belong to."""
     example: str
     """A minimal answer that passes, which shows that the checks can be met."""
     tools: tuple[Tool, ...] = ()

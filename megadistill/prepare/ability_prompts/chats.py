@@ -9,6 +9,9 @@ import random
 from collections.abc import Iterator
 from itertools import cycle
 
+from megadistill.evaluate.abilities.languages import LANGUAGE_NAMES
+from megadistill.prepare.ability_prompts.expected import rule_for
+from megadistill.prepare.ability_prompts.expected.rule import Rule, always
 from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates
 
 CHAT_MIXES = {
@@ -28,20 +31,30 @@ boundary learns to refuse everything, or nothing. A thinking model also thinks o
 """
 
 
-def chat_rows(ability: str, rng: random.Random) -> Iterator[Row]:
-    """Yield rows without end."""
-    texts = {file: prompt_texts(file, rng) for file in CHAT_MIXES[ability]}
+def chat_prompts(ability: str, rng: random.Random) -> Iterator[tuple[Row, Rule]]:
+    """Yield rows with their rules, without end."""
+    texts = {file: _grouped_texts(file, rng) for file in CHAT_MIXES[ability]}
     for file in cycle(CHAT_MIXES[ability]):
-        turns = next(texts[file]).split(" // ")
+        group, text = next(texts[file])
+        rule = rule_for(file, text)
+        if ability == "language":
+            rule &= always(language=LANGUAGE_NAMES[group])
+        elif ability == "thinking":
+            rule &= always(thinks=True)
+        turns = text.split(" // ")
         messages = [] if len(turns) % 2 else [{"role": "system", "content": turns.pop(0)}]
         for role, content in zip(cycle(("user", "assistant")), turns):
             messages.append({"role": role, "content": content})
-        yield {"messages": messages}
+        yield {"messages": messages}, rule
 
 
 def prompt_texts(file: str, rng: random.Random) -> Iterator[str]:
     """Yield the prompts of a template file without end, going through its groups in order."""
+    return (text for _, text in _grouped_texts(file, rng))
+
+
+def _grouped_texts(file: str, rng: random.Random) -> Iterator[tuple[str, str]]:
     templates = read_templates(file)
     grammar = Grammar(templates.get("slots", {}), rng)
-    for group in cycle(templates["prompts"].values()):
-        yield grammar.write(group)
+    for name, group in cycle(templates["prompts"].items()):
+        yield name, grammar.write(group)

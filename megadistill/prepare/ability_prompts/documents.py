@@ -5,6 +5,8 @@ import re
 from collections.abc import Iterator
 from itertools import cycle
 
+from megadistill.prepare.ability_prompts.expected import rule_for
+from megadistill.prepare.ability_prompts.expected.rule import Rule
 from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates
 
 LENGTH_SHARES = (1.0, 0.5, 0.75)
@@ -19,29 +21,31 @@ _TOKEN = re.compile(r"[A-Z][a-z]{0,3}|[a-z]{1,7}| (?=\d)|[^ ]")
 """Slightly overestimates the tokens of these documents, even if each digit is a token."""
 
 
-def document_rows(context_tokens: int, rng: random.Random) -> Iterator[Row]:
-    """Yield rows without end. The question comes last, so that rows share their document."""
+def document_prompts(context_tokens: int, rng: random.Random) -> Iterator[tuple[Row, Rule]]:
+    """Yield rows with their rules, without end. The question comes last, after a shared prefix."""
     templates = read_templates("long_context")
     grammar = Grammar(templates["slots"], rng)
     for share in cycle(LENGTH_SHARES):
         kind = templates["documents"][grammar.draw(list(templates["documents"]))]
         entries = _entries(kind, grammar, share * (context_tokens - RESERVED_TOKENS))
         document = grammar.write(kind["introduction"]) + "\n\n" + "\n".join(entries).rstrip()
-        facts = list(entries.values())
+        texts = list(entries)
         # One question is about the beginning, one about the middle and one about the end.
         depths = [(part + rng.random()) / DETAIL_QUESTIONS for part in range(DETAIL_QUESTIONS)]
-        questions = [grammar.write(kind["details"], facts[int(d * len(facts))]) for d in depths]
-        questions.append(grammar.write(kind["overall"], rng.choice(facts)))
+        asked = [texts[int(depth * len(texts))] for depth in depths]
+        questions = [(grammar.write(kind["details"], entries[text]), text) for text in asked]
+        questions.append((grammar.write(kind["overall"], entries[rng.choice(texts)]), ""))
         placement = grammar.draw(("user", "user", "user", "system", "earlier_turn"))
         reply = {"role": "assistant", "content": grammar.write("<acknowledgment>")}
-        for question in questions:
+        for question, entry in questions:
             last = {"role": "user", "content": question}
             if placement == "system":
-                yield {"messages": [{"role": "system", "content": document}, last]}
+                messages = [{"role": "system", "content": document}, last]
             elif placement == "earlier_turn":
-                yield {"messages": [{"role": "user", "content": document}, dict(reply), last]}
+                messages = [{"role": "user", "content": document}, dict(reply), last]
             else:
-                yield {"messages": [{"role": "user", "content": f"{document}\n\n{question}"}]}
+                messages = [{"role": "user", "content": f"{document}\n\n{question}"}]
+            yield {"messages": messages}, rule_for("long_context", f"{question} // {entry}")
 
 
 def _entries(kind: dict[str, str], grammar: Grammar, tokens: float) -> dict[str, dict[str, str]]:

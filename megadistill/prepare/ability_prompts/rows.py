@@ -3,10 +3,11 @@
 import json
 import random
 
-from megadistill.prepare.ability_prompts.chats import CHAT_MIXES, chat_rows
-from megadistill.prepare.ability_prompts.documents import document_rows
+from megadistill.prepare.ability_prompts.chats import CHAT_MIXES, chat_prompts
+from megadistill.prepare.ability_prompts.documents import document_prompts
+from megadistill.prepare.ability_prompts.expected.rule import Rule
 from megadistill.prepare.ability_prompts.grammar import Row
-from megadistill.prepare.ability_prompts.tools import TOOL_MIXES, tool_rows
+from megadistill.prepare.ability_prompts.tools import TOOL_MIXES, tool_prompts
 
 NAMES = (*CHAT_MIXES, *TOOL_MIXES, "long_context")
 MAX_DRAWS_PER_ROW = 2
@@ -22,18 +23,27 @@ def ability_prompts(
     `count` gives a prefix of the same rows, and every prefix is balanced. Rows that share tools or
     a document are consecutive. `context_tokens` limits the estimated length of `long_context` rows.
     """
+    return [row for row, _ in rows_with_rules(name, count, seed, context_tokens)]
+
+
+def rows_with_rules(
+    name: str, count: int, seed: int, context_tokens: int
+) -> list[tuple[Row, Rule]]:
+    """Return the rows of `ability_prompts`, each with the rule for its answer."""
     rng = random.Random(f"{name}/{seed}")
     if name in CHAT_MIXES:
-        rows = chat_rows(name, rng)
+        rows = chat_prompts(name, rng)
     elif name in TOOL_MIXES:
-        rows = tool_rows(name, rng)
+        rows = tool_prompts(name, rng)
     elif name == "long_context":
-        rows = document_rows(context_tokens, rng)
+        rows = document_prompts(context_tokens, rng)
     else:
         raise ValueError(f"No prompts for the ability {name!r}. Use one of: {', '.join(NAMES)}.")
-    distinct: dict[str, Row] = {}
-    for draws, row in enumerate(rows):
+    distinct: dict[str, tuple[Row, Rule]] = {}
+    for draws, (row, rule) in enumerate(rows):
         if len(distinct) >= count or draws > MAX_DRAWS_PER_ROW * len(distinct):
             break
-        distinct.setdefault(json.dumps(row), {"id": f"{name}-{seed}-{len(distinct)}", **row})
+        distinct.setdefault(
+            json.dumps(row), ({"id": f"{name}-{seed}-{len(distinct)}", **row}, rule)
+        )
     return list(distinct.values())

@@ -8,6 +8,7 @@ from itertools import cycle
 from typing import Any
 
 from megadistill.prepare.ability_prompts.chats import prompt_texts
+from megadistill.prepare.ability_prompts.expected.rule import Rule, always
 from megadistill.prepare.ability_prompts.grammar import Grammar, Row, read_templates
 
 TOOL_MIXES = {
@@ -36,6 +37,11 @@ SYSTEM_SHARE = 0.25
 
 def tool_rows(ability: str, rng: random.Random) -> Iterator[Row]:
     """Yield rows without end."""
+    return (row for row, _ in tool_prompts(ability, rng))
+
+
+def tool_prompts(ability: str, rng: random.Random) -> Iterator[tuple[Row, Rule]]:
+    """Yield rows with their rules, without end."""
     requests = _Requests(rng)
     for size, kinds in cycle(TOOL_MIXES[ability]):
         yield from requests.for_new_tools(size, kinds)
@@ -52,7 +58,7 @@ class _Requests:
         self._general = prompt_texts("answers", rng)
         self._rng = rng
 
-    def for_new_tools(self, size: int, kinds: tuple[str, ...]) -> Iterator[Row]:
+    def for_new_tools(self, size: int, kinds: tuple[str, ...]) -> Iterator[tuple[Row, Rule]]:
         # Tools of one field are harder to choose between, as in a real application.
         field = self._fields[self._grammar.draw(list(self._fields))]
         names: list[str] = []
@@ -63,7 +69,8 @@ class _Requests:
         has_system = self._rng.random() < SYSTEM_SHARE
         system = [self._turn("system", "<system>")] if has_system else []
         for kind in kinds:
-            yield deepcopy({"messages": system + self._messages(kind, names), "tools": tools})
+            row = deepcopy({"messages": system + self._messages(kind, names), "tools": tools})
+            yield row, _rule(kind, names)
             names.append(names.pop(0))
 
     def _messages(self, kind: str, names: list[str]) -> list[Row]:
@@ -106,6 +113,21 @@ class _Requests:
 
     def _turn(self, role: str, template: str) -> Row:
         return {"role": role, "content": self._grammar.write(template)}
+
+
+def _rule(kind: str, names: list[str]) -> Rule:
+    """Name the tools that an answer must call. Without `tools`, any call fails."""
+    match kind:
+        case "single" | "example" | "follow_up":
+            return always(tools=names[:1])
+        case "parallel":
+            return always(tools=names[:1] * 2)
+        case "two_tools":
+            return always(tools=names[:2])
+        case "not_offered" | "error":
+            return always(may_decline=True)
+        case _:
+            return Rule()
 
 
 def _definition(name: str, tool: dict[str, Any]) -> dict[str, Any]:
