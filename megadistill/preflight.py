@@ -385,10 +385,10 @@ def check_heldout_sizes(config: RunConfig, sizes: Mapping[str, int]) -> None:
     `sizes` holds the number of held-out prompts by pool.
     """
     for key, section in heldout_sections(config).items():
-        if (available := sizes[section.pool]) < section.prompts:
+        if (available := sizes[section.pool]) < (section.prompts or 1):
             raise ConfigError(
-                f"{key}.prompts: found {section.prompts}, but pool {section.pool!r} holds out "
-                f"{available}. Raise data.heldout_fraction or ask for fewer prompts."
+                f"{key}.prompts: found {section.prompts or 'null'}, but pool {section.pool!r} "
+                f"holds out {available}. Raise data.heldout_fraction or ask for fewer prompts."
             )
 
 
@@ -562,6 +562,13 @@ def num_trained(spec: ModelSpec, lora: LoraConfig | None) -> int:
     return spec.num_parameters if lora is None else count_lora_parameters(spec, lora)
 
 
+def export_bytes(spec: ModelSpec, config: RunConfig) -> int:
+    """Estimate the size of an export of the student, whose `spec` this is."""
+    lora = config.student.lora
+    adapter = lora if lora is not None and lora.export == "adapter" else None
+    return num_trained(spec, adapter) * (4 if config.precision == "fp32" else 2)
+
+
 def _export_problems(config: RunConfig) -> list[str]:
     """Check that a new run's export directory does not exist yet."""
     export_dir = config.checkpoint.export_dir
@@ -592,9 +599,11 @@ def _disk_problems(specs: Mapping[str, ModelSpec], config: RunConfig) -> list[st
     checkpoints = CHECKPOINT_BYTES * (config.checkpoint.keep + 1)
     needed = specs["student"].num_parameters * weight * WEIGHT_COPIES
     needed += num_trained(specs["student"], config.student.lora) * checkpoints
+    if best := config.evaluate.best:  # The best models as of the last checkpoint stay too.
+        needed += 2 * (best.keep + len(best.metrics)) * export_bytes(specs["student"], config)
     used = sum(
         file.stat().st_size
-        for folder in ("checkpoints", "weights")
+        for folder in ("checkpoints", "weights", "best")
         for file in (run.path / folder).rglob("*")
         if file.is_file()
     )

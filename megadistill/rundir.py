@@ -8,6 +8,8 @@ checkpoints/       step-000010/ ..., each written atomically
 rollouts/          step-000010.parquet ..., every rollout with its scores
 weights/           weights that the trainer syncs to the engines through files
 metrics.jsonl      one line per step
+result.json        the validated steps and why the run ended, with `minutes` or `evaluate.best`
+best/              step-000010/ ..., the students that `evaluate.best` keeps
 logs/  report/  export/
 profile/           the time breakdown of a few steps, if `log.profile` is set
 exports/           step-000010/ ..., intermediate students in Hugging Face format
@@ -22,7 +24,7 @@ import time
 import zlib
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +34,7 @@ from megadistill.config.algorithm import DistillationConfig
 from megadistill.config.loading import with_released_split
 from megadistill.config.stored_reading import keep_reading
 from megadistill.config.stored_split import stored_split, with_split
+from megadistill.run_result import RunResult
 from megadistill.support.atomic import move_directory, sync_tree, write_atomic
 from megadistill.support.json_files import read_as
 from megadistill.support.user_files import (
@@ -102,7 +105,7 @@ class Progress:
     step: int = 0
     """Number of completed steps."""
     steps: int = 0
-    """Total number of steps, or 0 if it is not known yet."""
+    """Total number of steps, or 0 if it is not known yet. With `minutes`, it is an estimate."""
     done: bool = False
     phase: str = ""
     updated: float = 0.0
@@ -130,9 +133,9 @@ class RunDir:
 
         Only the owner of the run may call this (see `launch.runtime.heartbeats.sole_owner`).
 
-        On resume, the settings in `MAY_CHANGE` may differ from the stored ones. So may `steps`,
-        even for a finished run, if the run has not reached the new value and no schedule depends on
-        it. A run that has not logged any metrics accepts any change. Changes are recorded in
+        On resume, the settings in `MAY_CHANGE` may differ from the stored ones. So may `minutes`,
+        and `steps` if no step that may be repeated depends on it. Raising them reopens a finished
+        run. A run that has not logged any metrics accepts any change. Changes are recorded in
         `state/events.jsonl`.
 
         Raises `ValueError` if the directory holds a run with other settings.
@@ -153,7 +156,7 @@ class RunDir:
                 self.texts_file.unlink(missing_ok=True)
         keep_reading(self.path)
         write_format(self.path)
-        if "steps" in changed and self.read_progress().step:
+        if self._changes_length(changed, config) and self.read_progress().step:
             self._change_num_steps(config)
         if changed:
             self.note_event("settings changed", changed)
@@ -179,7 +182,9 @@ class RunDir:
         if not (self.read_progress().done and self.config_file.exists()):
             return False
         changed = changed_settings(self.load_config(), self.as_begun(config))
-        return "steps" not in changed and not self._forbidden_changes(changed, config)
+        if self._forbidden_changes(changed, config):
+            return False
+        return not self._changes_length(changed, config)
 
     def note_event(self, what: str, details: Mapping[str, Any]) -> None:
         """Append an event to `state/events.jsonl`."""
@@ -200,12 +205,30 @@ class RunDir:
             for key, change in changed.items()
             if not (key.startswith(MAY_CHANGE) or SCORING_RESOURCES.match(key))
         ]
-        if "steps" not in changed:
-            return forbidden
-        depends_on_steps = config.optimizer.decay != "constant" or config.algorithm.goes_by_steps
-        if not depends_on_steps and config.steps > self.read_progress().step:
+        if "minutes" in changed and config.minutes and self.load_config().minutes:
+            forbidden.remove(f"minutes: {changed['minutes']}")
+        if "steps" in changed and self._accepts_steps(config):
             forbidden.remove(f"steps: {changed['steps']}")
         return forbidden
+
+    def _accepts_steps(self, config: RunConfig) -> bool:
+        """Return whether a started run can change its `steps` to those of `config`."""
+        progress = self.read_progress()
+        if config.steps <= progress.step:
+            return False
+        if config.minutes is not None:  # Its schedules follow the recorded progress.
+            return True
+        # The progress already has the new length if `create` was interrupted while extending it.
+        has_finished = progress.done or progress.steps == config.steps
+        allows_decay = has_finished or config.optimizer.decay == "constant"
+        return allows_decay and not config.algorithm.goes_by_steps
+
+    def _changes_length(self, changed: Mapping[str, str], config: RunConfig) -> bool:
+        """Return whether `config` moves the end of the run."""
+        result = self.read_result()
+        if result is not None and result.ending is not None:
+            return not result.ending.holds_for(config)
+        return "steps" in changed
 
     def _change_num_steps(self, config: RunConfig) -> None:
         """Give a started run a new length, and turn its final export into an intermediate one.
@@ -222,12 +245,14 @@ class RunDir:
         # Otherwise, a directory at `export_dir` is someone else's.
         if export.exists() and (not export_dir or (has_exported and is_same_place)):
             self.exports.mkdir(mode=0o700, exist_ok=True)
-            target = self.step_export(progress.steps)
+            target = self.step_export(self.exported_step(progress.steps))
             if record.exists() and not target.exists():
                 write_atomic(self._export_record(target), record.read_text(encoding="utf-8"))
             move_directory(export, target)
             record.unlink(missing_ok=True)
         self.write_progress(asdict(progress) | {"steps": config.steps, "done": False})
+        if result := self.read_result():
+            self.write_result(replace(result, ending=None, export_step=None))
 
     @property
     def config_file(self) -> Path:
@@ -241,6 +266,16 @@ class RunDir:
     def progress_file(self) -> Path:
         """The JSON file that holds `Progress`."""
         return self.path / "state" / "progress.json"
+
+    @property
+    def result_file(self) -> Path:
+        """The JSON file that holds `RunResult`."""
+        return self.path / "result.json"
+
+    @property
+    def clock_file(self) -> Path:
+        """The record of every decision that depended on the time (see `trainer.pace`)."""
+        return self.path / "state" / "clock.jsonl"
 
     @property
     def data_file(self) -> Path:
@@ -282,11 +317,28 @@ class RunDir:
         """List the intermediate exports, oldest first."""
         return step_entries(self.exports)
 
+    @property
+    def best(self) -> Path:
+        """The directory of the exports that `evaluate.best` keeps."""
+        return self.path / "best"
+
+    def best_export(self, step: int) -> Path:
+        return self.best / f"step-{step:06d}"
+
+    def exported_step(self, default: int) -> int:
+        """Return the step of the final export, or `default` if no result names one."""
+        result = self.read_result()
+        return result.export_step if result and result.export_step else default
+
     def record_export(self, export: Path) -> None:
         """Record the files of a new export, so that deleting it spares those that are added."""
         record = self._export_record(export)
         record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(record, json.dumps(stamps(export)))
+
+    def forget_export(self, export: Path) -> None:
+        """Remove the record of an export that is being deleted."""
+        self._export_record(export).unlink(missing_ok=True)
 
     def exported_files(self, export: Path) -> IsOurs:
         """Build the test of whether the run wrote a file of one of its exports."""
@@ -296,7 +348,8 @@ class RunDir:
         return unchanged_since(export, recorded)
 
     def _export_record(self, export: Path) -> Path:
-        name = export.name if export.parent == self.exports else "final"
+        names = {self.exports: export.name, self.best: f"best-{export.name}"}
+        name = names.get(export.parent, "final")
         return self.path / "state" / "exports" / f"{name}.json"
 
     @property
@@ -377,6 +430,13 @@ class RunDir:
     def read_progress(self) -> Progress:
         """Return the last reported progress, or an empty one before the first report."""
         return read_as(Progress, self.progress_file) or Progress()
+
+    def write_result(self, result: RunResult) -> None:
+        write_atomic(self.result_file, json.dumps(asdict(result), indent=1))
+
+    def read_result(self) -> RunResult | None:
+        """Return the result so far, which only a run with `minutes` or `evaluate.best` has."""
+        return read_as(RunResult, self.result_file)
 
     def checkpoint(self, step: int) -> Path:
         return self.path / "checkpoints" / f"step-{step:06d}"

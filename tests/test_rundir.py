@@ -214,7 +214,6 @@ def test_a_run_of_an_older_version_resumes_with_the_defaults_of_newer_settings(
     [
         ({"step": 3, "done": False}, {"steps": 3}),  # already there
         ({"step": 1, "done": False}, {"steps": 9, "optimizer": {"decay": "cosine"}}),
-        ({"step": 4, "done": True}, {"steps": 9, "optimizer": {"decay": "linear"}}),
         ({"step": 4, "done": True}, {"steps": 9, "algorithm": EXPLORING}),
     ],
 )

@@ -43,7 +43,8 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
     """
     config = run.look_at_config()
     counts = _counts(config, requests)
-    stored = read_answers(run, config.steps)
+    steps = run.exported_step(config.steps)
+    stored = read_answers(run, steps)
     if stored is not None and (stored.counts, stored.max_tokens) == (counts, max_tokens):
         return stored
     export = _export(run, config)
@@ -58,7 +59,7 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
             f"data.heldout_fraction above {config.data.heldout_fraction:g}."
         )
     # An exported LoRA adapter resolves to its base model with the adapter merged in.
-    models = {"before": student, f"after {config.steps} steps": resolve("model", str(export))}
+    models = {"before": student, f"after {steps} steps": resolve("model", str(export))}
     token_ids = [prompt.token_ids for prompt in prompts]
     sys.stderr.write("Loading the student and its export to answer the held-out prompts.\n")
     engines = [_settings(config, model, token_ids, max_tokens) for model in models.values()]
@@ -76,7 +77,7 @@ def before_and_after(run: RunDir, requests: Sequence[str], max_tokens: int) -> S
         )
         for index, prompt in enumerate(prompts)
     )
-    answers = SideBySide(steps=config.steps, counts=counts, max_tokens=max_tokens, prompts=answered)
+    answers = SideBySide(steps=steps, counts=counts, max_tokens=max_tokens, prompts=answered)
     write_answers(run, answers)
     return answers
 

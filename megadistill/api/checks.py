@@ -181,7 +181,7 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
         if name in counted:
             sizes[name] = _count_heldout(config, name, columns=columns)
         if not sizes.get(name):
-            teacher_columns = config.algorithm.teacher_columns.get(name, ())
+            teacher_columns = config.teacher_columns.get(name, ())
             check_pool(
                 config.data.pools[name], name, columns=columns, teacher_columns=teacher_columns
             )
@@ -194,10 +194,10 @@ def _record_checks(config: RunConfig) -> Iterator[Check]:
 def _count_heldout(config: RunConfig, name: str, *, columns: bool) -> int:
     """Return an upper bound on a pool's held-out prompts, without tokenizing them."""
     pool = config.data.pools[name]
-    splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools)
+    splitter = Splitter(config.data, by_columns=name in config.algorithm.reset_pools, pool=name)
     count = 0
     key = f"data.pools.{name}"
-    teacher_columns = config.algorithm.teacher_columns.get(name, ())
+    teacher_columns = config.teacher_columns.get(name, ())
     for record in read_pool(pool, key, columns=columns, teacher_columns=teacher_columns):
         if splitter.holds_out(record, record.messages):
             is_weighted = any("weight" in turn for turn in record.conversation)

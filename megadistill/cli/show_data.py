@@ -181,11 +181,11 @@ def _passage(text: str, style: str = "", *, full: bool) -> Text:
 
 
 def _print_statistics(console: Console, pool: PromptPool) -> None:
-    train = pool.train
+    train = pool.train or pool.heldout
     assert isinstance(train, PromptTable)
     summary = (
-        f"\nPool {pool.name}: {pool.num_records:,} records give {len(train):,} training examples "
-        f"and {len(pool.heldout):,} held-out turns."
+        f"\nPool {pool.name}: {pool.num_records:,} records give {len(pool.train):,} training "
+        f"examples and {len(pool.heldout):,} held-out turns."
     )
     console.print(plain_text(summary, "bold"))
     table = Table("Tokens per example", box=None, pad_edge=False)

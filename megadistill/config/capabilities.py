@@ -139,6 +139,9 @@ def _needs_distribution(config: RunConfig, teacher: str, *, scores: bool) -> Ite
     for name, heldout in config.evaluate.heldout.items():
         if heldout.teacher == teacher:
             yield f"evaluate.heldout.{name}.teacher", teacher
+    for name, answers in config.evaluate.answers.items():
+        if answers.teacher == teacher:
+            yield f"evaluate.answers.{name}.teacher", teacher
     algorithm = config.algorithm
     if not scores or not isinstance(algorithm, DistillationConfig):
         return

@@ -136,6 +136,8 @@ class PoolConfig(Config):
     """
     shuffle: bool = added_setting(True)
     """Whether each epoch has a random order. Otherwise, prompts are drawn in the sources' order."""
+    heldout: bool = added_setting(False)
+    """Hold out the whole pool, as for a validation file, instead of `data.heldout_fraction`."""
 
 
 class DataConfig(Config):

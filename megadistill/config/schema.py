@@ -22,6 +22,7 @@ from megadistill.config.fields import (
 )
 from megadistill.config.lora import LoraConfig
 from megadistill.config.rollout import RolloutConfig
+from megadistill.config.teacher_context import TeacherContext
 from megadistill.config.teachers import TeacherEndpointConfig, TeacherServerConfig
 from megadistill.config.work import WorkConfig
 
@@ -183,7 +184,9 @@ class OptimizerConfig(Config):
     warmup_steps: NaturalInt = 0
     """Number of steps of linear warmup from 0 to `lr`."""
     decay: Literal["constant", "cosine", "linear"] = "constant"
-    """Schedule after warmup. A decaying learning rate reaches 0 one step after the last."""
+    """Schedule after warmup. A decaying learning rate reaches 0 one step after the last. With
+    `minutes`, even a `constant` one falls to 0 over the last fifth of the run.
+    """
 
 
 class HeldoutConfig(Config):
@@ -200,12 +203,41 @@ class HeldoutConfig(Config):
 
 
 class AnswersConfig(Config):
-    """The student's negative log-likelihood of the reference answers to held-out prompts."""
+    """The student's negative log-likelihood of held-out answers, or its KL to a teacher on them."""
 
     pool: str
     """Name of a pool in `data.pools` whose records have answers."""
-    prompts: PositiveInt = 32
-    """Number of held-out prompts."""
+    prompts: PositiveInt | None = 32
+    """Number of held-out prompts, or null for all of them."""
+    teacher: str | None = added_setting(None)
+    """Name of a teacher in `teachers`. If set, the full-vocabulary KL divergences to it replace the
+    negative log-likelihood. This needs no rollout engines.
+    """
+    teacher_context: TeacherContext | None = added_setting(None)
+    """The prompt that the teacher sees before the answer. If unset, it is that of the branch with
+    this pool and teacher, or else the student's.
+    """
+
+    def contradictions(self) -> Iterator[str]:
+        if self.teacher_context is not None and self.teacher is None:
+            yield f"teacher_context: found {self.teacher_context.kind}, but there is no teacher"
+
+
+class BestConfig(Config):
+    """Selection of the best steps by held-out metrics, and early stopping."""
+
+    metrics: dict[str, PositiveFloat] = Field(min_length=1)
+    """Weights of held-out metrics, such as `{general/forward_kl: 1, domain/nll: 2}`. Their weighted
+    sum is the guide, and the step with the lowest guide becomes the run's export.
+    """
+    keep: PositiveInt = 2
+    """Number of steps with the lowest guide whose models are kept in `RUN/best`. The best step by
+    each single metric is kept as well.
+    """
+    patience: PositiveInt | None = 3
+    """Number of consecutive evaluations without a lower guide after which the run ends, or null to
+    never end it early.
+    """
 
 
 class ProbeConfig(Config):
@@ -228,12 +260,15 @@ class HeldoutEvalConfig(Config):
 
     every: NaturalInt = 10
     """Steps between evaluations, which also run before the first step and after the last. 0
-    disables them.
+    disables them. With `minutes`, this is the minimum: evaluations are also a tenth of the run
+    apart, and further if they would take more than a tenth of its time.
     """
     heldout: dict[str, HeldoutConfig] = Field(default_factory=dict)
     """KL divergences to measure, by name."""
     answers: dict[str, AnswersConfig] = Field(default_factory=dict)
-    """Negative log-likelihoods to measure, by name. Names must differ from those in `heldout`."""
+    """Metrics on the pools' own answers, by name. Names must differ from those in `heldout`."""
+    best: BestConfig | None = added_setting(None)
+    """Keep the best steps, export the best one instead of the last, and stop when none improves."""
     texts: str | None = None
     """Directory for the teacher responses that `heldout` is measured on. Runs that share it use the
     same responses regardless of their seeds, and measure an identical starting model only once. By
@@ -243,18 +278,29 @@ class HeldoutEvalConfig(Config):
     """Gradient measurements during training. Alias: `gradients`."""
 
     @property
+    def teachers(self) -> dict[str, str]:
+        """The teacher of each metric that is a KL divergence, by the metric's name."""
+        sampled = {name: metric.teacher for name, metric in self.heldout.items()}
+        return sampled | {name: one.teacher for name, one in self.answers.items() if one.teacher}
+
+    @property
     def quantities(self) -> list[str]:
         """The names of all held-out metrics, as `NAME/QUANTITY`."""
         if not self.every:
             return []
         divergences = [
-            f"{name}/{kind}_kl" for name in self.heldout for kind in ("forward", "reverse")
+            f"{name}/{kind}_kl" for name in self.teachers for kind in ("forward", "reverse")
         ]
-        return [*divergences, *(f"{name}/nll" for name in self.answers)]
+        return divergences + [f"{name}/nll" for name in self.answers if name not in self.teachers]
 
     def contradictions(self) -> Iterator[str]:
         if duplicates := sorted(self.heldout.keys() & self.answers.keys()):
             yield f"answers: found {duplicates}, which `heldout` also uses; choose other names"
+        if self.best is not None and not self.quantities:
+            yield "best: needs a metric in `heldout` or `answers`, and `every` above 0"
+        elif self.best is not None:
+            for name in sorted(self.best.metrics.keys() - self.quantities):
+                yield f"best.metrics: found {name!r}, expected one of {self.quantities}"
 
 
 class CheckpointConfig(Config):
@@ -353,7 +399,11 @@ class RunConfig(Config):
     seed: Annotated[int, Field(ge=0, lt=2**32)] = 0
     """Random seed."""
     steps: PositiveInt
-    """Number of optimizer steps."""
+    """Number of optimizer steps. With `minutes` or `evaluate.best`, the run may end earlier."""
+    minutes: PositiveFloat | None = added_setting(None)
+    """Time budget in minutes, including startup, evaluations, checkpoints and the export. The
+    learning rate decays to 0 by then. Time in the queue or between attempts does not count.
+    """
     device: Literal["auto", "cpu", "cuda"] = "auto"
     """`auto` uses GPUs if `cluster.gpus_per_node` > 0 and PyTorch finds them."""
     precision: Precision = "bf16"
@@ -389,6 +439,20 @@ class RunConfig(Config):
         return self.rollout.max_model_len or needed
 
     @property
+    def may_end_early(self) -> bool:
+        """Whether the run may end before it has taken `steps` steps."""
+        return self.minutes is not None or self.evaluate.best is not None
+
+    @property
+    def teacher_columns(self) -> dict[str, list[str]]:
+        """The columns that teachers read in training or evaluation, by the name of their pool."""
+        columns = self.algorithm.teacher_columns
+        for metric in self.evaluate.answers.values():
+            if context := metric.teacher_context:
+                columns[metric.pool] = sorted({*columns.get(metric.pool, ()), *context.columns})
+        return columns
+
+    @property
     def trainer_teachers(self) -> dict[str, TeacherConfig]:
         """The teachers that the trainer loads, by name. The others are served."""
         return {name: teacher for name, teacher in self.teachers.items() if not teacher.is_served}
@@ -417,9 +481,7 @@ class RunConfig(Config):
         return self.on_gpu and self.rollout.placement == "colocated"
 
     def contradictions(self) -> Iterator[str]:
-        for key, name, known in self._references():
-            if name not in known:
-                yield f"{key}: found {name!r}, expected one of {sorted(known)}"
+        yield from self._reference_problems()
         algorithm = self.algorithm
         if algorithm.needs_rollouts and self.rollout is None:
             yield f"rollout: this section is missing, and {algorithm.kind} needs it"
@@ -447,6 +509,14 @@ class RunConfig(Config):
                 f"steps = {self.steps}, or there would be no intermediate exports"
             )
 
+    def _reference_problems(self) -> Iterator[str]:
+        for key, name, known in self._references():
+            if name not in known:
+                yield f"{key}: found {name!r}, expected one of {sorted(known)}"
+        for key, name in self.algorithm.pools.items():
+            if name in self.data.pools and self.data.pools[name].heldout:
+                yield f"algorithm.{key}: found {name!r}, a held-out pool. Train on another."
+
     def _references(self) -> Iterator[tuple[str, str, Mapping[str, object]]]:
         """Yield each reference to a pool or teacher as (key, name, valid names)."""
         pools, teachers = self.data.pools, self.teachers
@@ -459,6 +529,8 @@ class RunConfig(Config):
             yield f"evaluate.heldout.{name}.teacher", heldout.teacher, teachers
         for name, answers in self.evaluate.answers.items():
             yield f"evaluate.answers.{name}.pool", answers.pool, pools
+            if answers.teacher is not None:
+                yield f"evaluate.answers.{name}.teacher", answers.teacher, teachers
 
 
 def scores_student(config: RunConfig) -> bool:

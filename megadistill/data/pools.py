@@ -191,7 +191,7 @@ class _PoolBuilder:
         self._settings = settings
         self._is_supervised = is_supervised
         self._splitter = Splitter(
-            settings.data, released.heldout if released else None, by_columns=by_columns
+            settings.data, released.heldout if released else None, by_columns=by_columns, pool=name
         )
         self._released_fingerprint = released.fingerprint if released else None
         self._train = TableBuilder(name, needs_answers=settings.needs_answers)
@@ -236,7 +236,7 @@ class _PoolBuilder:
             shuffle=shuffle,
         )
         self._warn()
-        if not pool.train:
+        if not (pool.heldout if self._settings.data.pools[self._name].heldout else pool.train):
             raise ValueError(self._why_empty(pool))
         return pool
 

@@ -47,8 +47,10 @@ class Splitter:
         released: Mapping[str, bool] | None = None,
         *,
         by_columns: bool = False,
+        pool: str | None = None,
     ) -> None:
         self._by_columns = by_columns
+        self._holds_all = pool is not None and config.pools[pool].heldout
         self._released = released or {}
         self._fraction = config.heldout_fraction
         self._by_id = config.split == "id"
@@ -61,6 +63,8 @@ class Splitter:
 
         `prompt` is the record's last prompt, after it was shortened to the length limit.
         """
+        if self._holds_all:
+            return True
         if record.id in self._released:
             return self._released[record.id]
         return is_heldout(self.key(record, prompt), self._fraction)

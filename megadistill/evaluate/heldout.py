@@ -1,8 +1,8 @@
 """Held-out metrics on fixed texts, used during training, by evaluations and by pipelines.
 
 There are two kinds, both in nats per token: the full-vocabulary KL divergence between a student and
-a teacher, on answers sampled once from the teacher, and the negative log-likelihood (NLL) of given
-answers.
+a teacher, on given answers or on those sampled once from the teacher, and the negative
+log-likelihood (NLL) of given answers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from megadistill.config.inference import ServedConfig
 from megadistill.config.schema import AnswersConfig, HeldoutConfig
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.targets import answered_ids
-from megadistill.data.tokens.teacher_view import TeacherViews
+from megadistill.data.tokens.teacher_view import TeacherViews, paired
 from megadistill.resolve import resolve
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_as
@@ -38,6 +38,7 @@ from megadistill.types import (
 if TYPE_CHECKING:
     from transformers import PreTrainedTokenizerBase
 
+    from megadistill.evaluate.teacher_states import TeacherStates
     from megadistill.megatron.frozen import FrozenModels
 
 Texts = dict[str, list[TokenSpan]]
@@ -111,6 +112,8 @@ class Heldout:
     """Metric name -> the teacher for its KL. Metrics not listed here measure the NLL."""
     start_file: Path | None = None
     """Cache of the metrics before the first step, shared by runs with the same starting point."""
+    states: Mapping[str, TeacherStates] = field(default_factory=dict)
+    """Metric name -> its teacher's hidden states. Other teachers run at every measurement."""
 
     def measure(
         self, engine: TrainingEngine, file: Path | None = None, *, at_start: bool = False
@@ -134,7 +137,11 @@ class Heldout:
         metrics: dict[str, float] = {}
         of_texts: dict[str, list[float]] = {}
         for name, spans in self.texts.items():
-            quantities = measure_texts(engine, "student", self.teachers.get(name), spans)
+            quantities: Mapping[str, FloatArray | npt.NDArray[np.float64]]
+            if name in self.states:
+                quantities = self.states[name].measure()
+            else:
+                quantities = measure_texts(engine, "student", self.teachers.get(name), spans)
             for quantity, values in quantities.items():
                 key = f"heldout/{name}/{quantity}"
                 error = values.std(ddof=1) / np.sqrt(len(values)) if len(values) > 1 else 0.0
@@ -179,14 +186,22 @@ def answer_texts(
     configs: Mapping[str, AnswersConfig],
     pools: Mapping[str, PromptPool],
     tokenizer: PreTrainedTokenizerBase,
+    views: TeacherViews | None = None,
 ) -> Texts:
     """Build texts from the prompts and their reference answers, as the template renders them."""
+    views = views or TeacherViews(student=tokenizer)
+
+    def text(config: AnswersConfig, prompt: Prompt) -> TokenSpan:
+        prompt, answer = answered_ids(prompt, tokenizer)
+        span = text_span([*prompt.token_ids, *answer], len(answer))
+        if config.teacher is None:
+            return span
+        context = config.teacher_context or views.heldout_context(config.teacher, config.pool)
+        shown = views.prompt(config.teacher, prompt, context, is_fixed=True)
+        return paired(span, text_span([*shown.token_ids, *answer], len(answer)))
+
     return {
-        name: [
-            text_span([*context.token_ids, *answer], len(answer))
-            for prompt in pools[config.pool].heldout[: config.prompts]
-            for context, answer in [answered_ids(prompt, tokenizer)]
-        ]
+        name: [text(config, prompt) for prompt in pools[config.pool].heldout[: config.prompts]]
         for name, config in configs.items()
     }
 

@@ -112,7 +112,9 @@ def _heldout_records(config: EvaluateConfig, pool: str) -> list[Record]:
         released = released_pool(pool, data, load_tokenizer(served[0].path), None).heldout
     played = [b.environment for b in config.benchmarks.values() if b.environment and b.pool == pool]
     # As in training, a row's other fields decide its side only if a `reset` reads them.
-    splitter = Splitter(data, released, by_columns=any(one.import_path for one in played))
+    splitter = Splitter(
+        data, released, by_columns=any(one.import_path for one in played), pool=pool
+    )
     records = read_pool(data.pools[pool], key, columns=bool(played))
     heldout = [record for record in records if splitter.holds_out(record, record.messages)]
     if not heldout:

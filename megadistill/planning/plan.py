@@ -271,6 +271,8 @@ def _median(run: RunDir, key: str) -> float:
 def _totals(job: PlannedJob, step_s: float, price: float | None) -> str:
     lengths = job.lengths
     steps = job.config.steps
+    if job.config.minutes is not None:
+        steps = min(steps, max(int(60 * job.config.minutes / step_s), 1))
     tokens = job.sequences * (lengths.response or lengths.answer)
     gpus = 0 if job.hardware.cores else allocated_gpus(job.config)
     hours = steps * step_s / 3600

@@ -268,12 +268,15 @@ def _heldout_signals(config: RunConfig, name: str) -> Iterator[tuple[str, str, f
     branch = branches[name]
     # A pool that no branch trains on may be a test set of this domain. Another branch's is not.
     other_pools = {other.pool for other in branches.values()} - {branch.pool}
-    for metric, heldout in config.evaluate.heldout.items():
-        if heldout.teacher == branch.teacher and heldout.pool not in other_pools:
+    for metric, teacher in config.evaluate.teachers.items():
+        heldout = config.evaluate.heldout.get(metric) or config.evaluate.answers[metric]
+        if teacher == branch.teacher and heldout.pool not in other_pools:
             label = f"The held-out KL to its teacher ({metric})"
             yield f"heldout/{metric}/forward_kl", label, KL_RISE
     is_only_domain = sum(other.role == "preserve" for other in branches.values()) == 1
     for metric, answers in config.evaluate.answers.items():
+        if answers.teacher is not None:
+            continue
         if answers.pool == branch.pool or (is_only_domain and answers.pool not in other_pools):
             label = f"The NLL of the held-out answers ({metric})"
             yield f"heldout/{metric}/nll", label, NLL_RISE

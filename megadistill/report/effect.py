@@ -24,9 +24,12 @@ HEADS = ("held out", "nats per token", "before", "after", "change")
 def effects(run: RunDir) -> pd.DataFrame:
     """Tabulate the held-out metrics that the first and the last evaluation both have.
 
-    The table is empty until there has been a second evaluation to compare the first with.
+    The table is empty until there has been a second evaluation to compare the first with. If the
+    run has exported an earlier step as its best, that step takes the place of the last.
     """
     rows = measured_rows(read_metrics(run.metrics_file))
+    if exported := run.exported_step(0):
+        rows = [row for row in rows if row["step"] <= exported]
     columns = ["name", "direction", "before", "before_error", "after", "after_error"]
     records = [
         (name, label, *(row[f"{key}{part}"] for row in (rows[0], rows[-1]) for part in PARTS))

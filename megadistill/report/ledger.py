@@ -122,17 +122,16 @@ def save_seconds(run: RunDir, config: RunConfig, rows: Sequence[Row]) -> float |
     """
     seconds = []
     end_s = 0.0
+    steps = run.read_progress().steps or config.steps
     for directory in run.checkpoints():
         step = step_of(directory)
         if (times := save_times(run, step)) is None:
             continue
         started, unblocked, ended = times
         seconds += [unblocked - started] if unblocked >= started else []
-        end_s = max(ended - unblocked, 0.0) if step == config.steps else end_s
+        end_s = max(ended - unblocked, 0.0) if step == steps else end_s
     last = max((row["step"] for row in rows), default=0)
-    saves = last // config.checkpoint.every + (
-        last == config.steps and last % config.checkpoint.every > 0
-    )
+    saves = last // config.checkpoint.every + (last == steps and last % config.checkpoint.every > 0)
     return saves * sum(seconds) / len(seconds) + end_s if seconds else None
 
 

@@ -29,6 +29,7 @@ from megadistill.metrics import MetricFollower, Row, recent_metrics
 from megadistill.report.alarms import Alarm, closing_lines, counted
 from megadistill.report.metric_history import LAST_ROWS, History
 from megadistill.report.noise import noise_lines
+from megadistill.run_result import REASONS
 from megadistill.rundir import RunDir
 from megadistill.support.escaping import shell_word
 from megadistill.support.terminal import plain_console, plain_text
@@ -254,6 +255,9 @@ def _health(run: RunDir, history: History | None, num_warnings: int) -> list[Ren
         outcomes = ", ".join(f"{count} {outcome}" for outcome, count in ended.items())
         line.append(f"  attempts {len(attempts)}: {outcomes}")
     lines: list[RenderableType] = [line]
+    if (result := run.read_result()) and result.ending:
+        why = REASONS[result.ending.reason]
+        lines.append(plain_text(f"ended because {why}; its result is step {result.export_step}"))
     error = last_error(run)
     if error and state != "done":
         lines.append(plain_text(f"last error: {error}", style="red"))

@@ -14,13 +14,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from megadistill.launch.workflow.stages import BEGUN, StageRecord
-from megadistill.rundir import RunDir, drop_checkpoint, is_own_step
+from megadistill.rundir import RunDir, drop_checkpoint, is_own_step, step_entries
 from megadistill.study.results import read_heldout
 from megadistill.support.atomic import write_atomic
 from megadistill.support.json_files import read_json
 from megadistill.support.user_files import discard, is_real_directory, set_aside
 
-HEAVY = ("weights", "export", "exports", "rollouts", "checkpoints")
+HEAVY = ("best", "weights", "export", "exports", "rollouts", "checkpoints")
 """Large directories of a finished run that can be recreated, and are therefore deleted."""
 STEP_FILE = re.compile(r"\.?(version-\d+(\.\w+\.tmp)?/.+|step-\d+\.parquet(\.\w+\.tmp)?)")
 """Matches the files that a run writes to `weights` and `rollouts`, complete or not."""
@@ -50,8 +50,8 @@ def keep(stage: StageRecord, folder: Path) -> None:
         return
     if not has_saved_results(stage, folder):
         saved.mkdir(parents=True, exist_ok=True)
-        heldout_files = run.report.glob("heldout-step-*.json")
-        for file in (run.config_file, run.metrics_file, run.progress_file, *heldout_files):
+        results = [*run.report.glob("heldout-step-*.json"), *filter(Path.exists, [run.result_file])]
+        for file in (run.config_file, run.metrics_file, run.progress_file, *results):
             copy = saved / file.name
             if copy.is_symlink() or (copy.exists() and not filecmp.cmp(file, copy)):
                 set_aside(copy)
@@ -65,8 +65,8 @@ def _drop_heavy(run: RunDir) -> None:
     for folder in filter(is_real_directory, (run.path / name for name in HEAVY)):
         if folder == run.export:
             discard(folder, run.exported_files(folder), ignore_errors=True)
-        elif folder == run.exports:
-            for export in filter(is_own_step, run.step_exports()):
+        elif folder in (run.exports, run.best):
+            for export in filter(is_own_step, step_entries(folder)):
                 discard(export, run.exported_files(export), ignore_errors=True)
         elif folder.name == "checkpoints":
             for checkpoint in run.checkpoints():
@@ -96,6 +96,7 @@ def restore(stage: StageRecord, folder: Path) -> None:
     # new modification time would cause the run's report to be regenerated.
     for file in (
         *heldout_files,
+        *([run.result_file] if (saved / run.result_file.name).exists() else []),
         stage.root / BEGUN,
         run.metrics_file,
         run.config_file,

@@ -82,7 +82,7 @@ def described_runs(cells: Sequence[Cell], quantities: Sequence[str]) -> Iterator
             progress = run.read_progress()
             entry = {"cell": cell.name, "seed": seed, "step": progress.step, "path": str(run.path)}
             if progress.done:
-                values = results.read_values(run, progress.step)
+                values = results.read_values(run, run.exported_step(progress.step))
                 means = {
                     key: f"{values[key].mean():.4f}" if key in values else ABSENT
                     for key in quantities

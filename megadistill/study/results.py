@@ -58,7 +58,7 @@ class Cell:
         runs = list(self.done.values())
         if not runs:
             return {}
-        per_run = [read_values(run, run.read_progress().step) for run in runs]
+        per_run = [read_values(run, run.exported_step(run.read_progress().step)) for run in runs]
         for run, values in zip(runs, per_run, strict=True):
             _check_texts(run.path, values, runs[0].path, per_run[0])
         return {key: np.stack([values[key] for values in per_run]) for key in per_run[0]}
@@ -123,8 +123,7 @@ def _check_texts(
 def title_of(config: RunConfig, quantity: str) -> str:
     """Return the column title for `NAME/QUANTITY`."""
     name, _, kind = quantity.rpartition("/")
-    heldout = config.evaluate.heldout.get(name)
-    return TITLES[kind].format(name=name, teacher=heldout.teacher if heldout else "")
+    return TITLES[kind].format(name=name, teacher=config.evaluate.teachers.get(name, ""))
 
 
 def table_of(cells: Sequence[Cell], config: StudyConfig) -> Table:

@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import sys
+import time
 import traceback
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from megadistill.support.logs import escape_log_messages, start_log
 
 def main() -> int:
     """Set up the run, train, and return the exit code."""
+    started = time.monotonic()
     escape_log_messages()
     start_log(logging.INFO)
     for name in ("megatron", "httpx2"):  # At INFO they log every parameter and every request.
@@ -33,7 +35,7 @@ def main() -> int:
 
             # transformers would load the tokenizer's code on first use, after this block.
             importlib.import_module("transformers.models.auto.tokenization_auto")
-        parts, state = setup.assemble(run)
+        parts, state = setup.assemble(run, started)
         loop.train(parts, state)
         parts.close()
     except KeyboardInterrupt:  # The node interrupts all roles when one of them fails.

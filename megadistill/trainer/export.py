@@ -1,5 +1,6 @@
 """Export of the student in Hugging Face format, during a run and at its end."""
 
+import shutil
 from pathlib import Path
 
 from megadistill.config import resolve_path
@@ -11,43 +12,62 @@ from megadistill.preflight import export_conflict_message
 from megadistill.report.model_card import origin_of
 from megadistill.resolve import resolve
 from megadistill.rollout.backend.model_files import imitated_models
-from megadistill.support.atomic import atomic_directory, remove_incomplete
+from megadistill.support.atomic import atomic_directory, link_or_copy, remove_incomplete
+from megadistill.trainer.first_rank import from_first_rank
 from megadistill.trainer.parts import TrainerParts
+from megadistill.trainer.state import RunState
 
 
-def export_step(parts: TrainerParts, steps_taken: int) -> None:
+def export_step(parts: TrainerParts, state: RunState) -> None:
     """Export the student every `checkpoint.export_every` steps before the last.
 
     Must be called on all ranks.
     """
     every = parts.config.checkpoint.export_every
-    if every and steps_taken % every == 0 and 0 < steps_taken < parts.config.steps:
-        export(parts, parts.run.step_export(steps_taken))
+    if every and state.step and state.step % every == 0 and state.ending is None:
+        export(parts, parts.run.step_export(state.step))
 
 
 def export_final(parts: TrainerParts) -> None:
-    """Export the trained student, unless `checkpoint.export` is off.
+    """Export the best kept student or else the last, unless `checkpoint.export` is off.
 
     Must be called on all ranks.
     """
     checkpoint = parts.config.checkpoint
     if not checkpoint.export:
         return
+    result = from_first_rank(parts.engine, parts.run.read_result)
+    best = parts.run.best_export(result.kept[0].step) if result and result.kept else None
     target = parts.run.export
     if checkpoint.export_dir:
         target = Path(resolve_path(checkpoint.export_dir))
         if parts.engine.is_writer and target.exists():
-            check_own_export(parts, target)
-    export(parts, target)
+            check_own_export(parts, target, best)
+    if best is None:
+        export(parts, target)
+    elif parts.engine.is_writer and not target.exists():
+        remove_incomplete(target.parent, target.name)
+        with atomic_directory(target) as directory:
+            shutil.copytree(best, directory, copy_function=_link, dirs_exist_ok=True)
+        parts.run.record_export(target)
 
 
-def check_own_export(parts: TrainerParts, target: Path) -> None:
+def _link(source: str, target: str) -> None:
+    """Share the weights with the kept model, and copy the small files that a user may edit."""
+    place = link_or_copy if source.endswith(".safetensors") else shutil.copyfile
+    place(Path(source), Path(target))
+
+
+def check_own_export(parts: TrainerParts, target: Path, best: Path | None = None) -> None:
     """Raise `ValueError` unless this run wrote `target`, judging by its model card.
 
     A run finds its own export if it was killed after exporting but before it was marked as done.
     """
     card_file = target / CARD_FILE
-    expected = model_card(origin_of(parts.run, parts.config))
+    if best is None:
+        expected = model_card(origin_of(parts.run, parts.config))
+    else:
+        expected = (best / CARD_FILE).read_text(encoding="utf-8")
     if not card_file.is_file() or card_file.read_text(encoding="utf-8") != expected:
         raise ValueError(export_conflict_message(str(target)))
 
@@ -59,6 +79,11 @@ def export(parts: TrainerParts, target: Path) -> None:
 
     Must be called on all ranks.
     """
+    with parts.clock.pause("export"):
+        _write_student(parts, target)
+
+
+def _write_student(parts: TrainerParts, target: Path) -> None:
     student = parts.config.student
     adapter_only = student.lora is not None and student.lora.export == "adapter"
     tensors = parts.engine.adapter_tensors() if adapter_only else parts.engine.hf_tensors()

@@ -24,43 +24,47 @@ from megadistill.report.alarms import closing_lines, news
 from megadistill.report.metric_history import History
 from megadistill.report.profile import Recorder
 from megadistill.report.status import step_line
+from megadistill.run_result import REASONS
 from megadistill.rundir import is_whole
 from megadistill.trainer import startup
+from megadistill.trainer.best import keep_best
 from megadistill.trainer.collect import Batch
+from megadistill.trainer.deadline import Plan
 from megadistill.trainer.export import export_final, export_step
 from megadistill.trainer.fp8_check import check_first_scores, check_fp8_scores
 from megadistill.trainer.gradients import compare_gradients
 from megadistill.trainer.guard import Guard
+from megadistill.trainer.pace import Pace, start_pace
 from megadistill.trainer.parts import TrainerParts, make_room, shares_gpus
 from megadistill.trainer.pending import pending_share
 from megadistill.trainer.state import RunState, save
 from megadistill.trainer.teacher_setup import check_alignment
 from megadistill.trainer.timing import timed
+from megadistill.trainer.validation import resumed, with_ending, with_validation
 from megadistill.trainer.weight_sync import sync_weights
 from megadistill.types import Sample, Scored, StepResult, TokenScores
 
 log = logging.getLogger(__name__)
 
+COOLDOWN = 0.2
+"""The fraction of a run with a deadline over which a constant learning rate falls to 0."""
+
 
 def train(parts: TrainerParts, state: RunState) -> None:
-    """Train from `state` until the last step, or until the run is asked to stop.
+    """Train from `state` until the run ends, or until it is asked to stop.
 
     Must be called on all ranks.
     """
     config = parts.config
     engine = parts.engine
 
-    # A new run first evaluates the untrained student, as the baseline of every curve.
-    if state.step == 0:
-        log_start(parts, weight_memory(parts) | teacher_lengths(parts) | evaluate(parts, 0))
-    # A resumed run may have been killed between its checkpoint and that step's export.
-    export_step(parts, state.step)
-
+    state, pace = begin(parts, state)
     history = History(config, read_metrics(parts.run.metrics_file) if engine.is_writer else ())
     guard = Guard(config.checks, state.guard)
     profiler = Recorder(parts.run.profile, config.log.profile if engine.is_writer else 0)
 
-    for step in range(state.step, config.steps):
+    while state.ending is None:
+        step = state.step
         steps_taken = step + 1
         times: dict[str, float] = {}
         with timed(times, "time/step"):
@@ -74,7 +78,7 @@ def train(parts: TrainerParts, state: RunState) -> None:
             # passes, and update the weights. The guard skips the update if the loss or the
             # gradient norm spikes or is not finite.
             with timed(times, "time/train"):
-                lr = learning_rate(config.optimizer, step, config.steps)
+                lr = learning_rate(config.optimizer, step, config.steps, pace.progress)
                 accepts = partial(guard.accepts, batch.branch)
                 result = take_step(parts, batch.selection.samples, lr, accepts, state)
             metrics |= utilisation(parts, batch.selection.samples, times["time/train"])
@@ -85,32 +89,47 @@ def train(parts: TrainerParts, state: RunState) -> None:
                 sync_metrics = sync_weights(parts, steps_taken)
 
         # 4. Evaluate. Adaptive algorithms learn from the step's result and from the branches'
-        # gradients, so the state is captured after both. Then measure the held-out sets.
+        # gradients, so the state is captured after both. Then measure the held-out sets if that is
+        # due. The run ends when it is out of steps or time, or when they have stopped improving.
         algorithm_metrics = parts.algorithm.observe(result)
         metrics |= algorithm_metrics if result.taken else {"skipped": 1.0}
         metrics |= compare_gradients(parts, steps_taken)
         state = state.after(step, parts.collector.cursors, parts.algorithm.state(), guard.state())
         metrics["memory/trainer_gib"] = engine.memory_gib()
-        metrics |= evaluate(parts, steps_taken)
+        plan = pace.after_step(steps_taken)
+        state, heldout_metrics = validate(parts, state, plan)
+        metrics |= heldout_metrics
         prefetch_teacher(parts, steps_taken)  # Evaluation may have evicted the next teacher.
 
         # 5. Log. Each replica starts writing its rollouts in the background. Rank 0 writes the
         # metrics and the progress file.
-        log_step(parts, steps_taken, batch, result, metrics | times | sync_metrics, history)
+        log_step(parts, plan, batch, result, metrics | times | sync_metrics, history)
         profiler.step()
 
         # 6. Save. Checkpoints are written in the background while training continues. All ranks
         # follow rank 0's view of the stop file, so that they stop at the same step.
         stopping = engine.broadcast(parts.run.stop_file.exists())
-        if stopping or steps_taken % config.checkpoint.every == 0 or steps_taken == config.steps:
-            save_checkpoint(parts, state)
+        save_step(parts, state, plan, stopping=stopping)
         if stopping:
-            engine.await_save(wait=True)
+            pace.close()
             return
-        export_step(parts, steps_taken)
-        engine.await_save(wait=False)
 
-    finish(parts, history)
+    finish(parts, state, pace, history)
+
+
+def begin(parts: TrainerParts, state: RunState) -> tuple[RunState, Pace]:
+    """Prepare the first step of this attempt. Must be called on all ranks."""
+    # A new run first evaluates the untrained student, as the baseline of every curve.
+    if state.step == 0:
+        metrics = weight_memory(parts) | teacher_lengths(parts) | evaluate(parts, 0)
+        log_start(parts, metrics)
+        state = with_validation(parts.config, state, metrics)
+    state = resumed(parts.config, state)
+    pace = start_pace(parts, state)
+    # After a kill, the exports may be ahead of the checkpoint or behind it.
+    keep_best(parts, state)
+    export_step(parts, state)
+    return state, pace
 
 
 def collect(parts: TrainerParts, step: int) -> Batch:
@@ -134,13 +153,28 @@ def prefetch_teacher(parts: TrainerParts, step: int) -> None:
         parts.collector.prefetch(step)
 
 
-def learning_rate(config: OptimizerConfig, step: int, num_steps: int) -> float:
-    """Return the learning rate: linear warmup, then constant, or cosine or linear decay to 0."""
+def learning_rate(
+    config: OptimizerConfig, step: int, num_steps: int, progress: float | None = None
+) -> float:
+    """Return the learning rate: linear warmup, then constant, or cosine or linear decay to 0.
+
+    In a run with a deadline, the decay follows its `progress` and can cut the warmup short.
+    """
+    warming = config.lr * (step + 1) / (config.warmup_steps + 1)
+    if progress is not None:
+        return min(warming, decayed_rate(config, progress))
     if step < config.warmup_steps:
-        return config.lr * (step + 1) / (config.warmup_steps + 1)
+        return warming
     if config.decay == "constant":
         return config.lr
     progress = (step - config.warmup_steps) / max(num_steps - config.warmup_steps, 1)
+    return decayed_rate(config, progress)
+
+
+def decayed_rate(config: OptimizerConfig, progress: float) -> float:
+    """Return the learning rate of a schedule that reaches 0 at a `progress` of 1."""
+    if config.decay == "constant":
+        return config.lr * min((1 - progress) / COOLDOWN, 1)
     if config.decay == "linear":
         return config.lr * (1 - progress)
     return config.lr * 0.5 * (1 + math.cos(math.pi * progress))
@@ -236,16 +270,25 @@ def with_trained_logprobs(batch: Batch, result: StepResult) -> dict[int, Scored]
     }
 
 
-def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
-    """Compute held-out metrics every `evaluate.every` steps and after the last.
+def validate(parts: TrainerParts, state: RunState, plan: Plan) -> tuple[RunState, dict[str, float]]:
+    """Compute the held-out metrics if they are due, and decide whether the run ends here.
 
     Must be called on all ranks.
     """
-    every = parts.config.evaluate.every
-    if not parts.heldout.texts or (steps_taken % every and steps_taken != parts.config.steps):
+    metrics = evaluate(parts, state.step) if plan.validates else {}
+    state = with_validation(parts.config, state, metrics)
+    return with_ending(parts.config, state, is_last=plan.is_last), metrics
+
+
+def evaluate(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
+    """Compute the held-out metrics, if the run has any.
+
+    Must be called on all ranks.
+    """
+    if not parts.heldout.texts:
         return {}
     metrics: dict[str, float] = {}
-    with timed(metrics, "time/evaluate"):
+    with timed(metrics, "time/evaluate"), parts.clock.pause("evaluate"):
         file = parts.run.heldout_file(steps_taken) if parts.engine.is_writer else None
         metrics |= parts.heldout.measure(parts.engine, file, at_start=steps_taken == 0)
     return metrics
@@ -278,12 +321,12 @@ def log_start(parts: TrainerParts, measured: Mapping[str, float]) -> None:
     if parts.engine.is_writer:
         assert parts.metrics is not None
         parts.metrics.write(0, {"branch": "start", **parts.start_metrics, **measured})
-        report_progress(parts, 0, "start")
+        report_progress(parts, 0, parts.config.steps, "start")
 
 
 def log_step(
     parts: TrainerParts,
-    steps_taken: int,
+    plan: Plan,
     batch: Batch,
     result: StepResult,
     extra: Mapping[str, float],
@@ -293,6 +336,7 @@ def log_step(
 
     Must be called on all ranks.
     """
+    steps_taken = plan.step
     with shared_errors(parts.replica):
         if parts.rollout_log is not None:
             parts.rollout_log.write(steps_taken, batch)
@@ -311,19 +355,33 @@ def log_step(
         **batch.metrics,
         **extra,
     }
+    if parts.config.minutes is not None:
+        values |= {"progress": plan.progress, "time/used": parts.clock.seconds}
     row: dict[str, float | str] = {"branch": batch.branch, **values}
     parts.metrics.write(steps_taken, row)
-    report_progress(parts, steps_taken, batch.branch)
+    report_progress(parts, steps_taken, plan.total_steps, batch.branch)
     history.add({"step": steps_taken, **row})
     log.info("%s", step_line(parts.run, history.recent[-1], history.recent))
     for text in news(history.warnings.alarms, steps_taken):
         log.warning("%s", text)
 
 
-def report_progress(parts: TrainerParts, steps_taken: int, phase: str, done: bool = False) -> None:
+def report_progress(
+    parts: TrainerParts, steps_taken: int, steps: int, phase: str, done: bool = False
+) -> None:
     """Write the progress file that the launcher and `megadistill status` read."""
-    steps = parts.config.steps
     parts.run.write_progress({"step": steps_taken, "steps": steps, "phase": phase, "done": done})
+
+
+def save_step(parts: TrainerParts, state: RunState, plan: Plan, *, stopping: bool) -> None:
+    """Write the checkpoint and the exports that are due. Must be called on all ranks."""
+    if plan.validates:
+        keep_best(parts, state)
+    if plan.saves or stopping or state.ending:
+        save_checkpoint(parts, state)
+    if plan.saves and not stopping:
+        export_step(parts, state)
+    parts.engine.await_save(wait=stopping)
 
 
 def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
@@ -331,8 +389,12 @@ def save_checkpoint(parts: TrainerParts, state: RunState) -> None:
 
     Must be called on all ranks.
     """
-    flush_rollouts(parts)
-    save(parts.run, parts.engine, state, parts.config.checkpoint.keep, pending=pending_share(parts))
+    config = parts.config
+    with parts.clock.pause("save"):
+        flush_rollouts(parts)
+        save(parts.run, parts.engine, state, config.checkpoint.keep, pending=pending_share(parts))
+        if config.minutes is not None and "save" not in parts.clock.longest:
+            parts.engine.await_save(wait=True)  # This measures how long the last one will take.
 
 
 def flush_rollouts(parts: TrainerParts) -> None:
@@ -345,20 +407,26 @@ def flush_rollouts(parts: TrainerParts) -> None:
             parts.rollout_log.flush()
 
 
-def finish(parts: TrainerParts, history: History) -> None:
+def finish(parts: TrainerParts, state: RunState, pace: Pace, history: History) -> None:
     """Wait for the last checkpoint, export the student, and mark the run as done.
 
     The checkpoint comes first, so that no training is lost if the export fails.
 
     Must be called on all ranks.
     """
+    assert state.ending is not None
     parts.engine.await_save(wait=True)
     export_final(parts)
+    pace.close()
+    keep_best(parts, state)  # No earlier checkpoint needs its models any more.
     parts.engine.barrier()
     if parts.engine.is_writer:
         assert parts.metrics is not None
         parts.metrics.close()
         shutil.rmtree(parts.run.pools, ignore_errors=True)
-        report_progress(parts, parts.config.steps, "done", done=True)
+        report_progress(parts, state.step, state.step, "done", done=True)
+        if result := parts.run.read_result():
+            why = REASONS[state.ending.reason]
+            log.info("The run ended because %s. Its result is step %s.", why, result.export_step)
         for line in (*history.skip_lines(), *closing_lines(history.warnings.alarms)):
             log.warning("%s", line)

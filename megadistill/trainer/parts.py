@@ -16,6 +16,7 @@ from megadistill.rundir import RunDir
 from megadistill.trainer.collect import Collector
 from megadistill.trainer.rollout_log import RolloutLog
 from megadistill.trainer.teachers import Teachers
+from megadistill.trainer.timing import Clock
 from megadistill.trainer.whole_batch import WholeBatch
 from megadistill.types import Replica
 
@@ -45,6 +46,7 @@ class TrainerParts:
     rewarder: Rewarder | None = None
     start_metrics: Mapping[str, float] = field(default_factory=dict)
     """The measurements of the startup, which a new run logs as part of step 0."""
+    clock: Clock = field(default_factory=Clock)
 
     @property
     def replica(self) -> Replica:

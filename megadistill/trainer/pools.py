@@ -38,6 +38,7 @@ def read_pools(
     for name in used_pools(config) if names is None else names:
         # A branch that only samples keeps its prompts, however long their answers are.
         only_samples = isinstance(algorithm, DistillationConfig) and name not in answered
+        only_samples &= not config.data.pools[name].heldout
         pools |= make_pools(
             data_as_begun(config.data, RunDir.of(config).path),
             tokenizer,
@@ -48,7 +49,7 @@ def read_pools(
             supervised=() if algorithm.all_branches() else answered,
             with_columns=algorithm.pools_with_columns,
             split_by_columns=algorithm.reset_pools,
-            teacher_columns=algorithm.teacher_columns,
+            teacher_columns=config.teacher_columns,
         )
     return pools
 

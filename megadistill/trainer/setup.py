@@ -19,7 +19,9 @@ from megadistill.data.manifest import manifest
 from megadistill.data.pools import PromptPool
 from megadistill.data.tokens.teacher_view import TeacherViews
 from megadistill.evaluate.heldout import Heldout, Texts, answer_texts, as_rows, teacher_texts
+from megadistill.evaluate.teacher_states import MAX_CACHED_TOKENS, TeacherStates
 from megadistill.megatron.engine import Engine
+from megadistill.megatron.loading import precision_of
 from megadistill.megatron.timeouts import TEXTS_WAIT_S
 from megadistill.metrics import MetricWriter
 from megadistill.planning.utilisation import Utilisation
@@ -44,17 +46,21 @@ from megadistill.trainer.teacher_noise import measure_noise
 from megadistill.trainer.teacher_setup import open_teachers
 from megadistill.trainer.teachers import Teachers
 from megadistill.trainer.template_check import check_templates
+from megadistill.trainer.timing import Clock
 from megadistill.trainer.weight_sync import send_student
 from megadistill.trainer.whole_batch import replica_for
 from megadistill.types import Prompt, Rollout
 from megadistill.weight_sync.files import published_at
 
 
-def assemble(run: RunDir) -> tuple[TrainerParts, RunState]:
+def assemble(run: RunDir, started: float | None = None) -> tuple[TrainerParts, RunState]:
     """Load the data and models, connect to the engines, and restore the run.
+
+    `started` is the `time.monotonic()` from which the attempt counts against `minutes`.
 
     Must be called on all ranks.
     """
+    clock = Clock(started)
     config = run.load_config()
     tokenizer = startup.common_tokenizer(config)
     startup.check_models(config)
@@ -72,7 +78,7 @@ def assemble(run: RunDir) -> tuple[TrainerParts, RunState]:
         with shared_errors(parts.replica):
             parts.rewarder.wait_until_ready()
     engine.barrier()
-    return replace(parts, heldout=heldout, start_metrics=start_metrics), state
+    return replace(parts, heldout=heldout, start_metrics=start_metrics, clock=clock), state
 
 
 def _build(  # noqa: PLR0913 - everything that `assemble` has loaded
@@ -222,25 +228,45 @@ def _heldout(
     if not evaluate.every:
         return Heldout()
     texts = _teacher_texts(parts, pools, views) if evaluate.heldout else {}
-    texts |= answer_texts(evaluate.answers, pools, tokenizer)
-    teachers = {name: config.teacher for name, config in evaluate.heldout.items()}
-    return Heldout(texts=texts, teachers=teachers, start_file=start_file(parts.config, texts))
+    texts |= answer_texts(evaluate.answers, pools, tokenizer, views)
+    return Heldout(
+        texts=texts,
+        teachers=evaluate.teachers,
+        start_file=start_file(parts.config, texts),
+        states=_teacher_states(parts.engine, texts),
+    )
+
+
+def _teacher_states(engine: Engine, texts: Texts) -> dict[str, TeacherStates]:
+    """Run the teachers on the held-out answers whose hidden states can be kept."""
+    config = engine.config
+    models = config.student, *config.trainer_teachers.values()
+    if any(precision_of(config, model).startswith("fp8") for model in models):
+        return {}  # Scoring may fall back to bf16 at any step.
+    states = {}
+    room = MAX_CACHED_TOKENS * engine.replica.count
+    for name, metric in config.evaluate.answers.items():
+        num_tokens = sum(span.num_scored for span in texts[name])
+        if metric.teacher is not None and num_tokens <= room:
+            states[name] = TeacherStates(engine.replica, metric.teacher, texts[name])
+            room -= num_tokens
+    return states
 
 
 def start_file(config: RunConfig, texts: Texts) -> Path | None:
     """Return the file that caches step-0 metrics between runs sharing `texts`, or None.
 
     Its name hashes the models, the texts and every setting that affects rounding, so the contents
-    do not depend on which run writes it first.
+    do not depend on which run writes it first. A run with a deadline has to time them itself.
     """
-    if config.evaluate.texts is None:
+    if config.evaluate.texts is None or config.minutes is not None:
         return None
     rounding_keys = {"student", "teachers", "precision", "head", "parallel", "batch"}
     identity = [
         list(model_fingerprints(config).values()),
         config.model_dump(mode="json", include=rounding_keys),
         [__version__, config.on_gpu, config.context],
-        {name: heldout.teacher for name, heldout in config.evaluate.heldout.items()},
+        config.evaluate.teachers,
         as_rows(texts),
     ]
     return Path(resolve_path(config.evaluate.texts)) / f"start-{content_hash(identity)}.json"

@@ -132,7 +132,7 @@ def check_vocabularies(
 
     Must be called on all ranks.
     """
-    prompt = next(iter(pools.values())).train[0]
+    prompt = next(pool.train[0] for pool in pools.values() if pool.train)
     for name, size in _vocabulary_sizes(config).items():
         token_ids_N = np.asarray(prompt.token_ids, dtype=np.int32) % size
         span = TokenSpan(token_ids_N=token_ids_N, num_scored=1)
@@ -312,7 +312,7 @@ def describe_run(run: RunDir, pools: Mapping[str, PromptPool]) -> list[str]:
     """Return log lines that describe the run directory and the training data."""
     lines = [f"run directory {run.path}"]
     for pool in pools.values():
-        lengths = token_counts(pool.train)
+        lengths = token_counts(pool.train or pool.heldout)
         lines.append(
             f"pool {pool.name}: {len(pool.train)} prompts to train on, {len(pool.heldout)} held "
             f"out, {pool.num_dropped} too long; {np.mean(lengths):.0f} tokens on average, "

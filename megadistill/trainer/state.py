@@ -10,6 +10,7 @@ from megadistill.config import RunConfig
 from megadistill.preflight import model_paths
 from megadistill.resolve import resolve
 from megadistill.rollout.store import read_rollouts, write_rollouts
+from megadistill.run_result import Ending, Validation
 from megadistill.rundir import RunDir, damaged_files, is_whole, step_of, was_completed
 from megadistill.support.hashing import file_bytes, hash_of
 from megadistill.types import Rollout, TrainingEngine
@@ -33,6 +34,18 @@ class RunState:
     """False once FP8 scores have exceeded their error budget. FP8 models then score in bf16."""
     guard: Mapping[str, Any] = field(default_factory=dict)
     """The JSON state of `Guard`."""
+    validations: tuple[Validation, ...] = ()
+    """The held-out metrics so far, in a run that may end early."""
+    ending: Ending | None = None
+    extended_at: int = 0
+    """The step at which the run had ended when it was last given more steps or time."""
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> "RunState":
+        """Invert `asdict`."""
+        validations = tuple(Validation(**one) for one in values.get("validations", ()))
+        ending = Ending(**values["ending"]) if values.get("ending") else None
+        return replace(cls(**values), validations=validations, ending=ending)
 
     def after(
         self,
@@ -104,7 +117,7 @@ def restore(run: RunDir, engine: TrainingEngine, config: RunConfig) -> RunState:
     models = model_fingerprints(config)
     if directory is None:
         return RunState(models=models)
-    state = RunState(**engine.load(directory))
+    state = RunState.from_json(engine.load(directory))
     changed = [key for key, digest in models.items() if state.models.get(key) != digest]
     if changed:
         raise ValueError(

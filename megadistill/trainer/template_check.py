@@ -46,7 +46,8 @@ class _Reading:
     """The number of tokens that fit before the response, for each prompt."""
     remedy: str
     """The advice for prompts that are too long."""
-    is_heldout: bool = False
+    section: str = ""
+    """The config section that reads the prompts, if they are held out."""
 
     def shown(self) -> Iterator[Prompt]:
         """Yield the prompts as the teacher sees them."""
@@ -85,15 +86,23 @@ def check_templates(
 
 
 def _check_columns(config: RunConfig, pools: Mapping[str, PromptPool]) -> None:
-    """Report the columns of a context that no training row has, which are usually misspelled."""
+    """Report the columns of a context that none of its rows has, which are usually misspelled."""
     algorithm = config.algorithm
-    for name, context in algorithm.teacher_contexts.items():
-        pool = algorithm.all_branches()[name].pool
-        key = algorithm.context_key(name)
+    uses = [
+        (algorithm.context_key(name), context, algorithm.all_branches()[name].pool, "training")
+        for name, context in algorithm.teacher_contexts.items()
+    ]
+    uses += [
+        (f"evaluate.answers.{name}.teacher_context", one.teacher_context, one.pool, "held-out")
+        for name, one in config.evaluate.answers.items()
+        if one.teacher_context is not None
+    ]
+    for key, context, pool, side in uses:
+        prompts = pools[pool].train if side == "training" else pools[pool].heldout
         for column in context.columns:
-            if any(column in prompt.teacher_prompts for prompt in pools[pool].train):
+            if any(column in prompt.teacher_prompts for prompt in prompts):
                 continue
-            problem = f"no training row of pool {pool!r} has a value in {column_name(column)!r}"
+            problem = f"no {side} row of pool {pool!r} has a value in {column_name(column)!r}"
             if isinstance(context, TemplateContext):
                 raise ConfigError(
                     f"{key}.text: found {column}, but {problem}. Name one of its columns, or use "
@@ -147,7 +156,18 @@ def _trained(
 def _heldout(
     config: RunConfig, teacher: str, pools: Mapping[str, PromptPool], views: TeacherViews
 ) -> Iterator[_Reading]:
-    """Yield the held-out prompts that a teacher answers in the rollout engines."""
+    """Yield the held-out prompts that a teacher reads before stored answers, or answers itself."""
+    for answers in config.evaluate.answers.values():
+        if answers.teacher == teacher and config.evaluate.every:
+            heldout = pools[answers.pool].heldout
+            rooms = teacher_context(config, teacher) - answer_counts(heldout)
+            yield _Reading(
+                prompts=heldout[: answers.prompts],
+                context=answers.teacher_context or views.heldout_context(teacher, answers.pool),
+                rooms=rooms[: answers.prompts].tolist(),
+                remedy="If they are too long for this teacher, lower data.max_prompt_tokens.",
+                section="evaluate.answers",
+            )
     for metric in config.evaluate.heldout.values():
         if metric.teacher == teacher and config.evaluate.every:
             prompts = pools[metric.pool].heldout[: metric.prompts]
@@ -157,7 +177,7 @@ def _heldout(
                 rooms=[config.context - metric.max_tokens] * len(prompts),
                 remedy="If they are too long for the rollout engines, raise "
                 f"rollout.max_model_len above {config.context}.",
-                is_heldout=True,
+                section="evaluate.heldout",
             )
 
 
@@ -225,13 +245,13 @@ def _check_reading(
     """Require that a teacher can read each prompt, followed by a response."""
     context = reading.context
     shown: Iterable[tuple[Prompt, int]] = zip(reading.shown(), reading.rooms, strict=True)
-    if isinstance(context, AnswerContext) and not reading.is_heldout:
+    if isinstance(context, AnswerContext) and not reading.section:
         shown = _with_answers(config, tokenizer, reading, every=is_own)
     problem = _unreadable(shown, tokenizer, raw=is_raw(context))
     if problem is None:
         return
-    if reading.is_heldout:
-        problem = f"in evaluate.heldout, {problem}"
+    if reading.section:
+        problem = f"in {reading.section}, {problem}"
     if context is None:
         raise ConfigError(
             f"teachers.{name}.chat_template: found own, but {problem}. Edit or remove such "

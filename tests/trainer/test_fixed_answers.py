@@ -406,3 +406,68 @@ def test_the_plan_counts_only_the_passes_that_run(files, tmp_path):
     assert with_kl["train"] == replay["train"] > with_kl["score"] > 0
     assert all(mixed.values())
     assert [batch_memory(job)["teacher states"] > 0 for job in jobs] == [False, True, True]
+
+
+@pytest.mark.parametrize("is_cached", [True, False])
+def test_the_kl_on_a_validation_file_matches_transformers(
+    is_cached, files, start, tmp_path, monkeypatch
+):
+    """The cached case trains an adapter, and the other all weights."""
+    rows = [
+        {"prompt": f"w{n} w7", "teacher": f"w9 w8 w{n}", "answer": " ".join(WORDS[: n + 1])}
+        for n in range(7)
+    ]
+    write_rows(tmp_path / "validation.jsonl", rows)
+    pools = {
+        name: {"sources": [{"kind": "file", "path": str(folder / f"{name}.jsonl")}]}
+        for name, folder in (("domain", files), ("validation", tmp_path))
+    }
+    pools["validation"]["heldout"] = True
+    plain = {"pool": "validation", "prompts": None}
+    taught = plain | {"teacher": "base", "teacher_context": {"kind": "column", "name": "teacher"}}
+    lora = {"rank": 2, "alpha": 4, "dropout": 0.5, "export": "merged"} if is_cached else None
+    config = config_of(
+        files,
+        tmp_path,
+        {"branches": {"domain": DOMAIN}},
+        steps=2,
+        student={"path": str(files / "student"), "lora": lora},
+        data={"pools": pools},
+        batch={"size": 4, "micro_batch_tokens": 64, "share_prefixes": True},
+        evaluate={
+            "every": 1,
+            "answers": {"taught": taught, "plain": plain},
+            "best": {"metrics": {"taught/forward_kl": 1, "plain/nll": 0.5}},
+        },
+        checkpoint={},
+    )
+    if not is_cached:
+        monkeypatch.setattr(setup, "MAX_CACHED_TOKENS", 1)
+    parts, state = start(config)
+    passes = []
+    parts.engine._scorable("base").model.decoder.register_forward_hook(lambda *_: passes.append(1))
+    with closing(parts):
+        train(parts, state)
+    assert bool(passes) != is_cached
+
+    tokenizer = AutoTokenizer.from_pretrained(files / "student")
+
+    def logprobs(model, question, answer):
+        turns = [{"role": "user", "content": question}]
+        prompt = tokenizer.apply_chat_template(turns, add_generation_prompt=True)["input_ids"]
+        ids = torch.tensor([*prompt, *tokenizer.encode(answer, add_special_tokens=False)])
+        return model(ids[None]).logits[0, len(prompt) - 1 :].log_softmax(-1)
+
+    student, teacher = (
+        Qwen3ForCausalLM.from_pretrained(path, dtype=torch.float64)
+        for path in (parts.run.export, files / "base")
+    )
+    expected = []
+    for row in rows:
+        teacher_RV = logprobs(teacher, row["teacher"], row["answer"])
+        gap_RV = teacher_RV - logprobs(student, row["prompt"], row["answer"])
+        expected.append((teacher_RV.exp() * gap_RV).sum(-1).mean().item())
+    best = parts.run.read_result().kept[0]
+    by_row = json.loads(parts.run.heldout_file(best.step).read_text())
+    assert by_row["taught/forward_kl"] == pytest.approx(expected, rel=1e-5)
+    assert best.guide == pytest.approx(np.mean(expected) + np.mean(by_row["plain/nll"]) / 2, 1e-5)

@@ -77,6 +77,7 @@ def record_steps(source: str | Path, overrides: Sequence[str], count: int) -> Pa
         dir=run_path.parent, prefix=f".{run_path.name}.", ignore_cleanup_errors=True
     ) as folder:
         settings = [*overrides, f"log.profile={count}", "evaluate.every=0"]
+        settings += ["evaluate.best=null", "minutes=null"]
         with trial(file, settings, Path(folder)) as running:
             running.until(running.run.profile.exists)
         discard(profile_dir, lambda name: (running.run.profile.parent / name).exists())

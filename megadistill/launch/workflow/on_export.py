@@ -196,7 +196,7 @@ def step_of(run: RunDir, export: Path) -> int:
     """Return the number of optimizer steps after which an export was written."""
     if export.parent == run.exports:
         return int(export.name.removeprefix("step-"))
-    return run.load_config().steps
+    return run.exported_step(run.load_config().steps)
 
 
 def main() -> int:

@@ -53,20 +53,21 @@ class PhaseRecord:
 
     def progress(self) -> tuple[float, str]:
         """Return the finished fraction of the phase, and a short description of its progress."""
-        runs = [(s, RunDir(s.run).read_progress().step) for s in self.stages if s.run is not None]
+        reports = [(s, RunDir(s.run).read_progress()) for s in self.stages if s.run is not None]
+        runs = [(s.name, report.step, report.steps or s.steps) for s, report in reports]
         sharded = [stage for stage in self.stages if stage.keys]
         done = [sum(folder.done_file.exists() for folder in _folders(s)) for s in sharded]
         if not runs and len(sharded) == 1 and (own := _own_progress(sharded[0])):
             return own.done / own.total, str(own)
-        parts = [f"{s.name} step {step} of {s.steps}" for s, step in runs if 0 < step < s.steps]
-        finished_runs = sum(step >= stage.steps for stage, step in runs)
+        parts = [f"{name} step {step} of {steps}" for name, step, steps in runs if 0 < step < steps]
+        finished_runs = sum(step >= steps for _, step, steps in runs)
         if len(runs) > 1:
             parts.append(f"{finished_runs} of {len(runs)} runs done")
         elif runs:
-            parts = [f"step {runs[0][1]} of {runs[0][0].steps}"]
+            parts = [f"step {runs[0][1]} of {runs[0][2]}"]
         if sharded:
             parts.append(f"{sum(done)} of {sum(len(s.keys) for s in sharded)} shards done")
-        finished = sum(min(1.0, step / stage.steps) for stage, step in runs)
+        finished = sum(min(1.0, step / steps) for _, step, steps in runs)
         finished += SHARDED_WEIGHT * sum(
             n / len(s.keys) for n, s in zip(done, sharded, strict=True)
         )

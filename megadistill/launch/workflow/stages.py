@@ -124,7 +124,7 @@ class StageRecord:
 
     def _run_progress(self, run: RunDir) -> tuple[Status, str, str]:
         progress = run.read_progress()
-        text = f"step {progress.step} of {self.steps}"
+        text = f"step {progress.step} of {progress.steps or self.steps}"
         begun = read_json(self.root / BEGUN)
         if progress.done and begun in (None, {"digest": self.digest}):
             return "done", text, ""
