@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from megadistill.config.data import DataConfig
+from megadistill.config.rows import TeacherPrompt
 from megadistill.data.records import TURN, Record, trainable_turns
+from megadistill.data.shortening import without_lost_turns
 from megadistill.data.tokens.controls import UnreadableTextError
 from megadistill.data.tokens.direct_answers import DIRECT
 from megadistill.data.tokens.encoding import Encoder, Encoding, num_common
@@ -61,6 +63,8 @@ class TrainingExample:
     """The history and the answer, if answers are tokenized."""
     spans: tuple[Span, ...] = ()
     """The trained parts of `answered_ids`."""
+    given_prompts: Mapping[str, TeacherPrompt] = field(default_factory=dict)
+    """The record's `teacher_prompts` before any shortening, which stored fingerprints cover."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -244,14 +248,17 @@ class _Conversation:
         record = (
             self._record if index == len(self._record.messages) else self._record.at_turn(index)
         )
+        given = record.teacher_prompts
         if start != self._first:
             outcome.is_shortened = True
-            history = self._messages[: self._first] + self._messages[start:index]
-            record = replace(record, prompt=history)
+            record = self._shortened(record, start, index)
         if rendering.is_direct:
             record = replace(record, answer_fields={**record.answer_fields, DIRECT: True})
         example = TrainingExample(
-            record=record, options=self._options, prompt_ids=rendering.prompt.ids
+            record=record,
+            options=self._options,
+            prompt_ids=rendering.prompt.ids,
+            given_prompts=given,
         )
         if (limit := self._settings.max_answered) is not None and record.answer is not None:
             if (
@@ -270,6 +277,16 @@ class _Conversation:
                 outcome.leaves_prompt |= rendering.context is not rendering.prompt
             outcome.leaves_prompt |= rendering.has_second_thought
         outcome.examples.append(example)
+
+    def _shortened(self, record: Record, start: int, index: int) -> Record:
+        """Remove the turns before `start` from the student's prompt and from the teachers'."""
+        lost = self._messages[self._first : start]
+        kept = self._messages[start:index]
+        shown = {
+            name: without_lost_turns(prompt, lost, kept)
+            for name, prompt in record.teacher_prompts.items()
+        }
+        return replace(record, prompt=self._messages[: self._first] + kept, teacher_prompts=shown)
 
     def _fits(self, prompt: Encoding | None) -> bool:
         return prompt is not None and len(prompt.ids) <= self._settings.data.max_prompt_tokens

@@ -128,6 +128,8 @@ class TableBuilder:
             values["columns"] = dict(record.columns)
         if record.teacher_prompts:
             values["teacher_prompts"] = dict(record.teacher_prompts)
+        if example.given_prompts and example.given_prompts != record.teacher_prompts:
+            values["given_prompts"] = dict(example.given_prompts)
         if record.is_structured and not self._needs_answers:
             values["omits_answer"] = True
         ids = example.answered_ids if spans else example.prompt_ids
@@ -155,6 +157,8 @@ def _hashed_values(record: str) -> dict[str, Any]:
     answer, fields = hashed_answer(
         values["answer"], values["answer_fields"], is_omitted="omits_answer" in values
     )
+    if "given_prompts" in values:
+        values["teacher_prompts"] = values["given_prompts"]
     return values | {"answer": answer, "answer_fields": fields}
 
 

@@ -82,11 +82,10 @@ class TimedPace(Pace):
         self._budget_s = 60 * self._config.minutes
         self._clock = parts.clock
         self._assumed = assumed_seconds(self._config)
-        self._ticks: list[Tick] = []
-        """The tick of every step so far, starting with step 0."""
         self._recorded: dict[int, Tick] = {}
         """Rank 0's ticks of earlier attempts, by step."""
-        self._ticks = from_first_rank(parts.engine, partial(self._restore, state))
+        self._ticks = list(from_first_rank(parts.engine, partial(self._restore, state)))
+        """The tick of every step so far, starting with step 0."""
         self._clock.longest = dict(self._ticks[-1].longest)
         self._step_began = self._clock.working_s
 

@@ -112,9 +112,18 @@ def test_repeated_steps_keep_their_decisions_on_a_faster_machine(tmp_path, kill_
 
 
 def test_all_ranks_follow_the_first_ranks_clock(tmp_path):
-    first, second = train_on(
-        2, tmp_path, lambda one: with_clock(one, lambda _: 1 if one.trainer.rank else 60), **TIMED
-    )
+    def prepare(stage):
+        with_clock(stage)
+        take_step = stage.trainer.replica.step
+
+        def step(*args, learning_rate, accepts):
+            stage.now += 1 if stage.trainer.rank else 60
+            stage.trainer.rates.append(learning_rate)
+            return take_step(*args, learning_rate=learning_rate, accepts=accepts)
+
+        stage.trainer.replica.step = step
+
+    first, second = train_on(2, tmp_path, prepare, **TIMED)
     assert first.trainer.rates == second.trainer.rates
     assert len(second.trainer.rates) == 4
 

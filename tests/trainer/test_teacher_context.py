@@ -387,6 +387,35 @@ def test_a_column_with_a_chat_also_decides_the_tools(tree_with, tmp_path, form):
         assert list(shown.token_ids) == rendered(**value, enable_thinking=False)
 
 
+def exchange(question, reply):
+    return [user(question), {"role": "assistant", "content": reply}]
+
+
+LOST = exchange("go on", "a long story " * 90)
+KEPT = exchange("go on", "the end")
+PRIVATE = exchange("an example", "the end")
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        (LOST + KEPT, KEPT),
+        (LOST, []),
+        (PRIVATE + LOST + KEPT, PRIVATE + KEPT),
+        (exchange("go on", "its summary") + KEPT, KEPT),
+        (KEPT + KEPT, KEPT),
+    ],
+)
+def test_the_teacher_loses_the_turns_that_the_student_loses(tree_with, given, expected):
+    last = user("go on")
+    row = {"messages": [SYSTEM, *LOST, *KEPT, last], "teacher": [SYSTEM, *given, last]}
+    tree = tree_with(COLUMN, [row])
+    assert both_prompts(tree) == ([SYSTEM, *KEPT, last], [SYSTEM, *expected, last])
+    # Version 0.5 hashed the whole column, and its runs must still resume.
+    (hashed,) = pools_of(tree)["main"].train.hashed_prompts()
+    assert hashed.teacher_prompts["teacher"]["messages"] == row["teacher"]
+
+
 def test_a_column_applies_only_to_the_final_answer(tree_with):
     tree = tree_with(COLUMN, [{"messages": CHAT, "teacher": "ebb"}])
     tree["data"]["pools"]["main"]["turns"] = "all"
