@@ -40,6 +40,7 @@ from megadistill.rollout.sampler import Sampler
 from megadistill.rundir import RunDir
 from megadistill.trainer import loop
 from megadistill.trainer.collect import OnPolicyCollector
+from megadistill.trainer.deadline import Plan
 from megadistill.trainer.parts import TrainerParts
 from megadistill.trainer.rollout_log import open_rollout_log
 from megadistill.trainer.state import RunState
@@ -147,9 +148,9 @@ def _measure(num_steps: int, other_run: Connection, *, on_megatron: bool) -> tup
     meter = StepMeter(num_steps, other_run)
     log_step = loop.log_step
 
-    def log_and_measure(parts: TrainerParts, steps_taken: int, *arguments: Any) -> None:
-        log_step(parts, steps_taken, *arguments)
-        meter.after_step(steps_taken)
+    def log_and_measure(parts: TrainerParts, plan: Plan, *arguments: Any) -> None:
+        log_step(parts, plan, *arguments)
+        meter.after_step(plan.step)
 
     with (
         tempfile.TemporaryDirectory(prefix="megadistill-long-run-") as folder,
