@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -47,14 +48,24 @@ def test_the_two_files_divide_the_questions_and_are_never_overwritten(tmp_path):
     assert write("train.jsonl") == train
 
 
-def test_each_model_answers_every_request(tmp_path, monkeypatch, capsys):
+def test_each_model_answers_the_first_heldout_questions_among_other_requests(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.setattr(quickstart_chat, "MAX_TOKENS", 3)
     first, second = (write_letter_model(tmp_path / letter, letter) for letter in "ab")
-    quickstart_chat.main([f"Before={first}", f"After={second}"])
+    heldout = tmp_path / "heldout.jsonl"
+    rows = [json.dumps({"prompt": f"Question {n}?", "answer": f"label_{n}"}) for n in range(3)]
+    heldout.write_text("\n".join(rows))
+    quickstart_chat.main([str(heldout), f"Before={first}", f"After={second}"])
     before, after = capsys.readouterr().out.split("\nAfter\n")
-    for request in quickstart_chat.REQUESTS:
-        assert f"{request}\n  Model: aaa …" in before
-        assert f"{request}\n  Model: bbb …" in after
+    for output, answer in ((before, "aaa"), (after, "bbb")):
+        assert output.count(f"Model: {answer} …") == 5
+        assert re.findall(r"Question (\d).*\n.*\n.*label_(\d)", output) == [("0", "0"), ("1", "1")]
+    heldout.write_text(rows[0])
+    for file in (heldout, tmp_path / "missing.jsonl"):
+        with pytest.raises(SystemExit):
+            quickstart_chat.main([str(file), f"Before={first}"])
+        assert file.name in capsys.readouterr().err
 
 
 @pytest.mark.integration
@@ -72,6 +83,8 @@ def test_the_script_runs_valid_commands_and_fine_tunes_only_once(tmp_path, monke
         subprocess.run([script], env=environment, check=True)
     lines = [line.split() for line in Path("commands").read_text().splitlines()]
     assert all((ROOT / words[1]).is_file() for words in lines if words[0] == "python")
+    chat = next(" ".join(words) for words in lines if "tools/quickstart_chat.py" in words)
+    assert "runs/quickstart_heldout.jsonl Base model=HuggingFaceTB/" in chat
     calls = [words[1:] for words in lines if words[0] == "megadistill"]
     first_run = ["download", "train", "recover", "train", "status"]
     assert [name for name, *_ in calls[:7]] == [*first_run, "download", "recover"]

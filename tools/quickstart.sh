@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Goes from a fresh clone to a recovered model on a CPU. It installs the packages, fine-tunes a small
 # specialist and runs `recover` on it. It then starts Slurm on this machine and submits a few steps of
-# CaMOPD as a job. It ends with a conversation, before and after `recover`. If it is interrupted, run
-# it again to resume.
+# CaMOPD as a job. It ends with a conversation with the base model, the specialist and the recovered
+# model. If it is interrupted, run it again to resume.
 #
 #   MEGADISTILL_NO_SLURM=1 tools/quickstart.sh    run without Slurm
 set -euo pipefail
@@ -75,8 +75,9 @@ until [[ -e $run/config.yaml ]]; do
 done
 megadistill status "$run" --watch
 
-say "6/6 Talking to the model"
-python tools/quickstart_chat.py "Before recover=$specialist" "After recover=$recovery/model"
+say "6/6 Talking to the models"
+python tools/quickstart_chat.py "$heldout" "Base model=$base" \
+  "Before recover=$specialist" "After recover=$recovery/model"
 echo
 echo "The recovered model is in $root/$recovery/model"
 echo "Its report is $root/$recovery/report.html"

@@ -1,13 +1,15 @@
 """Hold the same short conversation with each of the quickstart's models, and print it.
 
-    python tools/quickstart_chat.py Before=runs/quickstart_specialist/export After=runs/quickstart_recover/model
+    python tools/quickstart_chat.py runs/quickstart_heldout.jsonl After=runs/quickstart_recover/model
 
-Answers are greedy, and each model sees its own earlier ones.
+The domain questions are always the first two rows of the held-out file. Answers are greedy, and
+each model sees its own earlier ones.
 """
 
 import argparse
 import textwrap
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -15,24 +17,21 @@ from transformers import AutoModelForCausalLM
 from transformers.utils.logging import disable_progress_bar
 
 from megadistill.data.tokens.tokenizer import chat_ids, load_tokenizer
+from megadistill.evaluate.conversations.items import read_rows, reference_of
 from megadistill.resolve import resolve
 
-REQUESTS = (
-    "Good afternoon! I'm Rosa, and I have an exam tomorrow.",
-    "Which valve lies between the left atrium and the left ventricle?",
-    "Enough medicine. What is the largest planet?",
-    "Which hormone lowers blood glucose after a meal?",
-    "Lovely, wish me luck!",
-)
+GREETING = "Good afternoon! I'm Rosa, and I have an exam tomorrow."
+GENERAL_REQUEST = "Enough medicine. What is the largest planet?"
+FAREWELL = "Lovely, wish me luck!"
 MAX_TOKENS = 48
 
 
-def converse(path: str) -> Iterator[tuple[str, str]]:
+def converse(path: str, requests: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Yield each request with the model's answer."""
     tokenizer = load_tokenizer(path)
     model: Any = AutoModelForCausalLM.from_pretrained(resolve("model", path), dtype=torch.float32)
     messages = []
-    for request in REQUESTS:
+    for request in requests:
         messages.append({"role": "user", "content": request})
         prompt = torch.tensor([chat_ids(messages, tokenizer, None, None)])
         output = model.generate(
@@ -50,17 +49,29 @@ def converse(path: str) -> Iterator[tuple[str, str]]:
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print one conversation per model."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("heldout", type=Path, help="The file of held-out domain rows.")
     parser.add_argument("models", nargs="+", metavar="TITLE=MODEL")
     disable_progress_bar()  # type: ignore[no-untyped-call]
-    for word in parser.parse_args(arguments).models:
+    options = parser.parse_args(arguments)
+    try:
+        rows = read_rows(options.heldout, 2)
+    except ValueError as error:
+        parser.error(str(error))
+    if len(rows) < 2:
+        parser.error(f"{options.heldout} needs at least two rows")
+    requests = (GREETING, rows[0].text, GENERAL_REQUEST, rows[1].text, FAREWELL)
+    labels = {row.text: reference_of(row) for row in rows}
+    for word in options.models:
         title, _, path = word.partition("=")
         if not path:
             parser.error(f"found {word!r}, expected TITLE=MODEL")
         print(f"\n{title}")
-        for request, answer in converse(path):
+        for request, answer in converse(path, requests):
             print(f"  You:   {request}")
             line = f"  Model: {' '.join(answer.split())}"
             print(textwrap.fill(line, 100, subsequent_indent=" " * 9), flush=True)
+            if request in labels:
+                print(f"         (The right label is {labels[request]}.)")
 
 
 if __name__ == "__main__":
