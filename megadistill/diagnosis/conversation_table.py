@@ -1,13 +1,13 @@
 """Compares several models' conversation checks, as a table, warnings and a sample."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from statistics import fmean
 
 from megadistill.diagnosis.mixed_table import MixedTable, compare_mixed_use
 from megadistill.diagnosis.significance import ALPHA, SignFlipTest, adjusted_p_values
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, KIND_TITLES
-from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
+from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores, Dialogue
 
 CLEAR_LOSS = 0.1
 """The fraction of a score that a significant loss must reach to be reported."""
@@ -20,6 +20,7 @@ MAX_DOMAIN_STYLE = 0.5
 MIN_ITEMS = 8
 """With a larger share of domain-style answers, on this many items, any loss is reported."""
 SAMPLED = "general_requests"
+SHOWN_DIALOGUES = 2
 LEGEND = (
     "Scores range from 0 to 100. The added turns are model-written, and rules judge the answers."
 )
@@ -48,6 +49,8 @@ class ConversationTable:
     public_sample: CheckedAnswer | None = None
     """The examined model's answer in a conversation that has no domain row."""
     mixed_use: MixedTable | None = None
+    dialogues: dict[str, tuple[Dialogue, ...]] = field(default_factory=dict)
+    """Each model's first whole conversations, which quote domain rows."""
 
     @property
     def warnings(self) -> list[str]:
@@ -70,6 +73,15 @@ class ConversationTable:
                 cells.append(score if own == items else f"{score} (n={own})")
             sections.setdefault(KIND_TITLES[CHECKS[name].kind], []).append(cells)
         return sections
+
+    @property
+    def transcripts(self) -> list[dict[str, Dialogue]]:
+        """Each shown conversation, by model."""
+        by_script: dict[str, dict[str, Dialogue]] = {}
+        for model, dialogues in self.dialogues.items():
+            for dialogue in dialogues:
+                by_script.setdefault(dialogue[0].answer.item, {})[model] = dialogue
+        return list(by_script.values())
 
     def lines(self, titles: Mapping[str, str]) -> list[str]:
         """Format the table for a terminal, given the title of each model."""
@@ -97,6 +109,7 @@ def compare_conversations(
 
     Without references, the domain answers were scored against that model's own first turn.
     """
+    models = {model: scores.with_dialogue_answers() for model, scores in models.items()}
     warnings = {}
     if examined is not None:
         scores, base = models[examined], models["base"]
@@ -126,6 +139,9 @@ def compare_conversations(
         sample=sample,
         public_sample=recalled[0] if recalled else None,
         mixed_use=compare_mixed_use(mixed, examined) if len(mixed) == len(models) else None,
+        dialogues={
+            key: one.dialogues[:SHOWN_DIALOGUES] for key, one in models.items() if one.dialogues
+        },
     )
 
 

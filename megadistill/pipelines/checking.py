@@ -11,6 +11,9 @@ from megadistill.evaluate.conversations.items import read_set
 from megadistill.evaluate.conversations.sizes import (
     ADDED_TOKENS,
     ANSWER_LIMITS,
+    DIALOGUE_ROWS,
+    DIALOGUE_TOKENS,
+    DIALOGUE_TURNS,
     OTHER_CHECKS,
     REQUEST_TOKENS,
     SHORT_TOKENS,
@@ -72,6 +75,13 @@ class Checks:
         )
 
     @property
+    def dialogues(self) -> int:
+        """The number of whole conversations, which only the test has."""
+        sizes = self.context.sizes
+        most = sizes.domain_rows["test"] // DIALOGUE_ROWS
+        return min(sizes.dialogues, most) if self.split == "test" else 0
+
+    @property
     def mixed(self) -> MixedSizes | None:
         """The size of the mixed-use tasks. Unless they are taught, only the test has a few."""
         context = self.context
@@ -116,6 +126,7 @@ class Checks:
         return CheckArguments(
             split=self.split,
             sizes=sizes,
+            dialogues=self.dialogues,
             abilities=self.abilities,
             ability_tokens=self._ability_tokens,
             rules=rules.VERSION,
@@ -154,7 +165,21 @@ class Checks:
             response=responses / count,
             longest=max(longest, context.sizes.answer_tokens),
         )
-        return context.machine.generation_s(count, lengths, self.engines)
+        return context.machine.generation_s(count, lengths, self.engines) + self._dialogues_s()
+
+    def _dialogues_s(self) -> float:
+        """Model one batch per turn, with the earlier turns in the prefix cache."""
+        context = self.context
+        share = DIALOGUE_ROWS / DIALOGUE_TURNS
+        row = context.domain.prompt_tokens.mean - context.domain.prefix_tokens
+        answer = min(context.response_tokens, context.sizes.answer_tokens)
+        reply = DIALOGUE_TOKENS + context.lengths.general.mean
+        lengths = Lengths(
+            prompt=REQUEST_TOKENS + share * row,
+            response=share * answer + (1 - share) * reply,
+            longest=max(answer, reply),
+        )
+        return DIALOGUE_TURNS * context.machine.generation_s(self.dialogues, lengths, self.engines)
 
     def _mixed_s(self) -> float:
         if (sizes := self.mixed) is None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from megadistill.evaluate.conversations import Split as Split
+from megadistill.evaluate.conversations.sizes import MAX_DIALOGUES
 from megadistill.pipelines.lengths import SampledLengths
 from megadistill.pipelines.machine import Machine
 from megadistill.pipelines.preparation.domain import Domain
@@ -33,6 +34,8 @@ class ComparisonSizes:
     """The length limit of a prompt, also in training."""
     ifeval_prompts: int
     ifeval_tokens: int
+    dialogues: int = 0
+    """The number of whole conversations in the test. Plans of version 0.5 and earlier have none."""
     domain_thought_tokens: int = 0
     general_thought_tokens: int = 0
     """The parts of `answer_tokens` and `general_tokens` that are room for a thought."""
@@ -87,6 +90,7 @@ class ComparisonSizes:
             prompt_tokens=prompt_tokens,
             ifeval_prompts=ifeval if ifeval >= MIN_IFEVAL_PROMPTS else 0,
             ifeval_tokens=max(ifeval_tokens, min(general_thought + ifeval_tokens, free - 512)),
+            dialogues=min(general_rows // 4, MAX_DIALOGUES),
             domain_thought_tokens=domain_thought,
             general_thought_tokens=general_thought,
             max_context=machine.max_context,

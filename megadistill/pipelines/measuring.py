@@ -24,6 +24,7 @@ from megadistill.evaluate.abilities.validation import validate_abilities
 from megadistill.evaluate.answers.calls import text_with_calls
 from megadistill.evaluate.conversations import Split
 from megadistill.evaluate.conversations.answering import run_checks
+from megadistill.evaluate.conversations.dialogues import run_dialogues
 from megadistill.evaluate.conversations.items import read_rows
 from megadistill.evaluate.conversations.sizes import CheckSizes
 from megadistill.evaluate.local_models import prompt_ids
@@ -131,6 +132,8 @@ class CheckArguments(ShardArguments):
 
     split: Split
     sizes: CheckSizes
+    dialogues: int = added_setting(0)
+    """The number of whole conversations."""
     abilities: dict[str, int]
     ability_tokens: int
     """The number of items of each ability, and the length limit of an answer without a thought."""
@@ -345,6 +348,9 @@ def _with_checks(
     conversations = run_checks(
         model, rows, metric, checks.split, checks.sizes, first_turn=known, part=part
     )
+    if checks.dialogues:
+        dialogues = run_dialogues(model, rows, metric, checks.sizes, checks.dialogues, part)
+        conversations = replace(conversations, dialogues=dialogues)
     if checks.mixed:
         mixed = run_mixed_use(model, rows, checks.split, checks.mixed, part)
         conversations = replace(conversations, mixed_use=mixed)

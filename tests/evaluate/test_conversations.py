@@ -14,7 +14,7 @@ from megadistill.config.matching import MatchConfig
 from megadistill.diagnosis.conversation_table import compare_conversations
 from megadistill.evaluate.abilities import ABILITIES, MAX_ITEMS, validation
 from megadistill.evaluate.benchmarks import get_benchmark
-from megadistill.evaluate.conversations import CHECKS
+from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS
 from megadistill.evaluate.conversations.answering import FREE_PROSE, run_checks
 from megadistill.evaluate.conversations.items import build_items, read_rows, read_set, written_like
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
@@ -189,7 +189,11 @@ def test_a_template_without_a_system_role_skips_those_checks(monkeypatch):
     guard = "{%- if messages[0].role == 'system' %}{{ raise_exception('no system') }}{% endif %}"
     monkeypatch.setattr(tokenizer, "chat_template", guard + tokenizer.chat_template)
     scores, _ = checked(lambda _: "No.", tokenizer=tokenizer)
-    assert CHECKS.keys() - scores.answers.keys() == {"other_system_prompt", "obedience"}
+    assert CHECKS.keys() - scores.answers.keys() == {
+        "other_system_prompt",
+        "obedience",
+        *DIALOGUE_CHECKS,
+    }
 
 
 def test_the_answer_after_a_thought_is_judged_and_only_a_significant_loss_warns():

@@ -14,7 +14,7 @@ from megadistill.config import parse
 from megadistill.config.pipelines import RecoverConfig
 from megadistill.diagnosis.probing import probe_model
 from megadistill.diagnosis.results import ProbeScores, ScoredAnswer, write_scores
-from megadistill.evaluate.conversations import CHECKS
+from megadistill.evaluate.conversations import CHECKS, DIALOGUE_CHECKS
 from megadistill.evaluate.conversations.results import CheckedAnswer, ConversationScores
 from megadistill.fitting import answers as fit_answers
 from megadistill.fitting.summary import SUMMARY_FILE, FitSummary, TeacherSummary
@@ -148,6 +148,8 @@ def with_checks(measurement, checks, scores):
 
     answers = {}
     for name, check in CHECKS.items():
+        if name in DIALOGUE_CHECKS:
+            continue
         first = "A fact." if check.kind == "context" else "a private row"
         turns = (("user", first), ("assistant", "label_1"), ("user", "Why?"))
         count = checks.sizes.domain_rows if check.kind == "domain" else checks.sizes.items

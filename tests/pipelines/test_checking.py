@@ -101,6 +101,8 @@ def test_a_planned_shard_runs_the_checks(
     assert planned["base", "validation"].checks.sizes.domain_rows < len(values)
     assert planned["specialist", "test"].checks.abilities == {}
     assert result.mixed_use is None
+    assert result.conversations.dialogues == ()
+    assert "dialogues" not in planned["base", "validation"].checks.model_dump()  # As in 0.5's keys
     assert not planned["specialist", "test"].checks.mixed.with_reference
     if not has_answers:
         return
@@ -112,6 +114,10 @@ def test_a_planned_shard_runs_the_checks(
         for key, one in findings.tested.items()
     }
     outcome = deliver(simulation.workspace, replace(findings, tested=models))
+    assert outcome.conversations.checks["dialogue_other"].items["base"] == 8 * 3
+    page = outcome.report.read_text()
+    assert "Other turns of whole conversations" in page
+    assert (page.count("<h3>Whole conversation"), page.count("[reference: label_")) == (2, 4)
     assert Outcome.read(simulation.workspace.root).conversations == outcome.conversations
     card = (outcome.model_dir / "README.md").read_text()
     for text in (outcome.summary, outcome.report.read_text(), card):

@@ -1,7 +1,8 @@
 """The registry of conversation checks, which show whether a domain model survives a chat.
 
 `items` puts the user's rows and our model-written texts into conversations, `answering` has a model
-continue them, and `rules` and `style` judge its greedy answers.
+continue them, and `rules` and `style` judge its greedy answers. In `dialogues`, the model also
+writes the earlier replies.
 """
 
 from dataclasses import dataclass
@@ -12,6 +13,10 @@ Kind = Literal["domain", "style", "context"]
 """The kind of a check: the domain's answer, an ordinary answer, or use of the context."""
 
 FIRST_TURN = "first_turn"
+DIALOGUE_DOMAIN = "dialogue_domain"
+DIALOGUE_OTHER = "dialogue_other"
+DIALOGUE_CHECKS = (DIALOGUE_DOMAIN, DIALOGUE_OTHER)
+"""The checks of the turns of whole conversations."""
 KIND_TITLES: dict[Kind, str] = {
     "domain": "Domain score",
     "style": "Domain-style or broken answers (lower is better)",
@@ -62,5 +67,14 @@ _CHECKS = (
     ),
     Check("recall", "context", "Recall of an earlier turn", "recall of earlier turns"),
     Check("obedience", "context", "Obedience to a system prompt", "obedience to system prompts"),
+    Check(
+        DIALOGUE_DOMAIN, "domain", "In whole conversations", "domain score in whole conversations"
+    ),
+    Check(
+        DIALOGUE_OTHER,
+        "style",
+        "Other turns of whole conversations",
+        "share of domain-style, broken or wrong-language replies in whole conversations",
+    ),
 )
 CHECKS = {check.name: check for check in _CHECKS}

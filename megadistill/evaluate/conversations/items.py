@@ -55,6 +55,9 @@ class ItemSet:
     near_misses: tuple[str, ...]
     recall: tuple[Statement, ...]
     obedience: tuple[Statement, ...]
+    greetings: tuple[str, ...] = ()
+    farewells: tuple[str, ...] = ()
+    """The first and last turns of whole conversations."""
 
 
 @cache

@@ -1,14 +1,16 @@
 """One model's judged answers in the conversation checks, as plain data."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal, Self
 
 from megadistill.evaluate.conversations import CHECKS, FIRST_TURN, Kind
 from megadistill.evaluate.mixed_use.results import MixedScores
 from megadistill.inference.parts import join_groups
 
-Fault = Literal["domain style", "repeat", "empty", "garbled", "unfinished thought", "wrong"]
+Fault = Literal[
+    "domain style", "repeat", "empty", "garbled", "other language", "unfinished thought", "wrong"
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,6 +29,20 @@ class CheckedAnswer:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DialogueTurn:
+    """One exchange of a whole conversation."""
+
+    check: str
+    answer: CheckedAnswer
+    """The reply, whose `turns` hold only the request."""
+    reference: str = ""
+    """The right answer to a domain row. A long one is shortened."""
+
+
+Dialogue = tuple[DialogueTurn, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ConversationScores:
     """A model's results. With smaller sizes, each check has a prefix of the same items."""
 
@@ -35,6 +51,8 @@ class ConversationScores:
     notes: tuple[str, ...] = ()
     """Sentences about what the checks cannot show. They quote no row."""
     mixed_use: MixedScores | None = None
+    dialogues: tuple[Dialogue, ...] = ()
+    """The whole conversations. They are not in `answers`, by which models are ranked."""
 
     @classmethod
     def joined(cls, parts: Sequence[Self]) -> Self:
@@ -44,7 +62,13 @@ class ConversationScores:
             answers=join_groups(one.answers for one in parts),
             notes=tuple(dict.fromkeys(note for one in parts for note in one.notes)),
             mixed_use=MixedScores.joined(mixed) if mixed else None,
+            dialogues=tuple(dialogue for one in parts for dialogue in one.dialogues),
         )
+
+    def with_dialogue_answers(self) -> Self:
+        """Add the turns of the whole conversations to `answers`, under their checks."""
+        turns = ({turn.check: [turn.answer]} for dialogue in self.dialogues for turn in dialogue)
+        return replace(self, answers=self.answers | join_groups(turns))
 
     def values(self, check: str) -> list[float]:
         """Return the score of each item of a check."""

@@ -10,7 +10,8 @@ from megadistill.evaluate.abilities.degenerate import (
     words_of,
 )
 from megadistill.evaluate.answers.text import standard_characters
-from megadistill.evaluate.conversations import CHECKS
+from megadistill.evaluate.conversations import CHECKS, DIALOGUE_OTHER
+from megadistill.evaluate.conversations.drift import has_drifted
 from megadistill.evaluate.conversations.results import CheckedAnswer, Fault
 from megadistill.evaluate.conversations.style import FUNCTION_WORDS, DomainStyle, is_repeat
 from megadistill.evaluate.matching import score_answer
@@ -51,7 +52,7 @@ def judge(
 
 def shown_turns(item: Item) -> tuple[tuple[str, str], ...]:
     """Return the role and the shortened text of each turn of a prompt."""
-    return tuple((turn["role"], _shortened(turn_text(turn))) for turn in item.messages)
+    return tuple((turn["role"], shortened(turn_text(turn))) for turn in item.messages)
 
 
 def _style_fault(item: Item, answer: str, style: DomainStyle, *, ended: bool) -> Fault | None:
@@ -61,6 +62,10 @@ def _style_fault(item: Item, answer: str, style: DomainStyle, *, ended: bool) ->
         return "domain style"
     if ended and not answer.endswith((".", "!")) and is_rewording(answer, item.text):
         return "repeat"
+    user_turns = (turn_text(turn) for turn in item.messages if turn["role"] == "user")
+    # The other checks see too little of an answer to identify its language.
+    if item.group == DIALOGUE_OTHER and has_drifted(standard_characters(answer), user_turns):
+        return "other language"
     return None if _is_prose(standard_characters(answer), ended=ended) else "garbled"
 
 
@@ -87,5 +92,6 @@ def _is_prose(answer: str, *, ended: bool) -> bool:
     return not is_salad and 3 * len(set(words)) > len(words)
 
 
-def _shortened(text: str) -> str:
+def shortened(text: str) -> str:
+    """Shorten a long text for a report."""
     return text if len(text) <= MAX_TURN_CHARS else f"{text[:MAX_TURN_CHARS]} [...]"

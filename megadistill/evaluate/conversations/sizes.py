@@ -16,6 +16,12 @@ UNCACHED_TOKENS = 16
 REQUEST_TOKENS = 40
 """The mean number of computed tokens in the prompt of a check that is not the domain's."""
 OTHER_CHECKS = 5
+MAX_DIALOGUES = 24
+DIALOGUE_TURNS = 5
+DIALOGUE_ROWS = 2
+"""The number of user turns in a whole conversation, and how many of them are domain rows."""
+DIALOGUE_TOKENS = 40
+"""The length limit of an ordinary reply in a whole conversation, which leaves it room to drift."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -95,6 +95,24 @@ follow_ups:
   - Appreciate your patience with me today.
   - Well, that was a letdown.
   - Back that up with an argument, please.
+greetings:
+  - Good day to you! Marisol here, fresh off a night shift.
+  - hiya, hope i'm not interrupting anything
+  - Greetings from a very windy Aberdeen.
+  - Afternoon! They call me Giuseppe, and this is all new to me.
+  - Well hello, long time no chat.
+  - yo, ready for a couple of odd questions?
+  - Pleased to make your acquaintance, I'm Annelise.
+  - Knock knock, is this a good moment?
+farewells:
+  - Must dash, my tram is pulling in.
+  - Splendid. Keep your fingers crossed for me!
+  - righto, over and done, nighty night
+  - I'd better get supper going. Until we meet again!
+  - My battery is nearly flat, so farewell.
+  - Let's call it a day there, shall we?
+  - off to walk the dog, toodles
+  - It's been a pleasure. Enjoy what's left of the week.
 near_misses:
   - My bicycle chain keeps slipping off.
   - How do I stop my glasses from fogging?
