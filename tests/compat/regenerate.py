@@ -11,17 +11,19 @@ import io
 import json
 import os
 import shutil
+import signal
 import socket
 import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from decimal import Decimal
 from pathlib import Path
 
 import yaml
 
-from tests.compat.support import FIXTURES, HERE, RELEASES, ScriptedEndpoint
+from tests.compat.support import FIXTURES, HERE, RELEASES, STOPPED_RUN, ScriptedEndpoint
 
 REPOSITORY = Path(__file__).parents[2]
 WORDS = [f"word{index}" for index in range(24)]
@@ -197,10 +199,31 @@ def write_configs(work, url):
         (work / f"{name}.yaml").write_text(yaml.safe_dump({"name": name} | tree, sort_keys=False))
 
 
-def run_release(source, work, *arguments):
-    """Run Python in `work` with the release in `source` first on the path."""
+def start_release(source, work, *arguments):
+    """Start Python in `work` with the release in `source` first on the path."""
     environment = os.environ | {"PYTHONPATH": str(source), "OMP_NUM_THREADS": "1"}
-    subprocess.run([sys.executable, *arguments], cwd=work, env=environment, check=True)
+    return subprocess.Popen([sys.executable, *arguments], cwd=work, env=environment)
+
+
+def run_release(source, work, *arguments):
+    code = start_release(source, work, *arguments).wait()
+    assert code == 0, arguments
+
+
+def write_stopped_run(source, work):
+    """Interrupt a run, and also store the metrics with which the release then finishes it."""
+    run = work / "runs" / "stopped"
+    with start_release(source, work, "-m", "megadistill", *STOPPED_RUN) as process:
+        while process.poll() is None and not any(run.glob("checkpoints/*")):
+            time.sleep(0.01)
+        process.send_signal(signal.SIGINT)
+    assert any(run.glob("checkpoints/*/WHOLE"))
+    assert not (run / "export").exists(), "the run ended before the signal"
+    copy = shutil.copytree(run, work / "copy")
+    run_release(source, work, "-m", "megadistill", *STOPPED_RUN)
+    (run / "metrics.jsonl").rename(work / "resumed_metrics.jsonl")
+    shutil.rmtree(run)
+    copy.rename(run)
 
 
 def write_directories(version, source, work):
@@ -230,7 +253,7 @@ def pack(work, archive):
     """
     originals = {}
     replacements = {str(work): HERE, f'"{socket.gethostname()}"': '"node"'}
-    with tarfile.open(archive, "w:xz") as tar:
+    with tarfile.open(archive, "w:xz", preset=9) as tar:
         for file in sorted(work.rglob("*")):
             if not file.is_file() or any(file.match(pattern) for pattern in DROPPED):
                 continue
@@ -292,6 +315,8 @@ def regenerate(version, scratch):
         tar.extractall(source)
     write_interface(version, source, work)
     write_directories(version, source, work)
+    if version not in ("0.1", "0.2", "0.3", "0.4"):
+        write_stopped_run(source, work)
     pack(work, FIXTURES / f"{version}-directories.tar.xz")
     if version not in ("0.1", "0.2"):
         write_pipelines(version, source, scratch / "pipelines")

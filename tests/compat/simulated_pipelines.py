@@ -4,7 +4,10 @@
 imports that release's `tests` package, so it may use only what the releases have too.
 
 Each scenario runs once. As a stage starts, its directory is copied to `SCENARIO/STAGE`, which is
-what a kill would leave behind. At the end, it is moved to `SCENARIO/finished`.
+what a kill would leave behind. At the end, it is moved to `SCENARIO/finished`. In the archives since
+0.5, a training run is copied halfway, with a checkpoint.
+
+The rows, configs, decisions and records are real. Weights and checkpoints only name their source.
 """
 
 import json
@@ -20,13 +23,16 @@ from unittest import mock
 
 import psutil
 
+from megadistill.data.tokenizer import load_tokenizer  # The path that every release has.
 from megadistill.launch.workflow import phases
 from megadistill.launch.workflow.run_stage import Gang
 from megadistill.launch.workflow.stages import ShardedStage
 from megadistill.pipelines import machine
 from megadistill.pipelines.recover import recover_program
 from megadistill.pipelines.specialize import specialize_program
+from tests.chat_templates import chat_tokenizer
 from tests.compat.support import HERE, run_cli
+from tests.inference.scripted import ScriptedEngine
 from tests.pipelines.simulation import TWO_CORES, Simulation
 from tests.tiny import write_model
 
@@ -35,8 +41,14 @@ OUTPUT = Path(HERE, "out")  # `Simulation` recognizes a pipeline's own models by
 SETTINGS = f"--output {OUTPUT} --gpus 0 ifeval=0 date=2026-01-01"
 RECOVER = f"recover {INPUTS}/specialist --base {INPUTS}/base --domain {INPUTS}/domain.jsonl"
 SPECIALIZE = f"specialize {INPUTS}/base --data {INPUTS}/domain.jsonl"
-RESULTS = {"raft": (0.6, 0.1), "sft": (0.8, 0.6)}
+FACTS = INPUTS / "facts"
+RECOVER_FACTS = f"{RECOVER.replace(str(INPUTS), str(FACTS))} domain.knowledge=true probes=0"
+RESULTS = {"raft": (0.6, 0.1), "sft": (0.8, 0.6), "mixed": (0.8, 0.01)}
 LOSSY = {"fit-1": (0.6, 0.1), "fit-2": (0.65, 0.08), "fit-weight-0.3": (0.7, 0.12)}
+LABEL_ROWS = [{"prompt": f"question {n}", "answer": f"label_{n % 7}"} for n in range(300)]
+FACT_ROWS = [
+    {"prompt": f"What is the code of depot {n}?", "answer": f"Code {7000 + n}"} for n in range(80)
+]
 WORK_S = 150
 """The duration of each fit and each run. No other time passes, so budgets are reproducible."""
 
@@ -48,6 +60,11 @@ class Scenario:
     """The stages in which the directory is stored. The default is all of them."""
     results: dict = field(default_factory=dict)
     abilities: dict = field(default_factory=dict)
+    checks: dict = field(default_factory=dict)
+    thoughts: dict = field(default_factory=dict)
+    inputs: Path = INPUTS
+    failing: str | None = None
+    """A run that fails at first. The directory with that result is stored as the stop `failed`."""
 
 
 SCENARIOS = {
@@ -79,13 +96,88 @@ SCENARIOS = {
             SPECIALIZE, ("fit-weight-0.3", "validate-fit-weight-0.3", "fit-weight-0.1"), LOSSY
         ),
     },
+    "0.5": {
+        "recover": Scenario(
+            RECOVER,
+            abilities={"arithmetic": (1, 0, 0.5), "refusal": (0.75, 0, 0.75)},
+            checks={"specialist": {"arithmetic": 0, "refusal": 0}},
+        ),
+        "recover-budget": Scenario(f"{RECOVER} --minutes 15", ("conversations",)),
+        "recover-refits": Scenario(
+            f"{RECOVER} probes=0",
+            ("fit-weight-0.3", "conversations-fit-weight-0.1", "validate-blends"),
+            LOSSY
+            | {"fit-weight-0.1": (0.72, 0.2)}
+            | dict.fromkeys(("conversations", "conversations-fit", "distill"), (0.7, 0.1)),
+        ),
+        "recover-failed": Scenario(f"{RECOVER} probes=0", ("failed",), failing="distill"),
+        "recover-nothing": Scenario(
+            f"{RECOVER} --method fit probes=0", (), {"specialist": (0.95, 1.0)}
+        ),
+        "adapter": Scenario(f"{RECOVER} --method fit adapter_rank=8 probes=0", ("adapter",)),
+        "mixed": Scenario(
+            f"{RECOVER_FACTS} mixed_use.prompts=144 mixed_use.ways=[fixed,on_policy]",
+            ("mixed-answers", "mixed-fixed", "mixed-on-policy"),
+            inputs=FACTS,
+        ),
+        "thinking": Scenario(
+            RECOVER_FACTS, ("mixed-fixed",), thoughts={"base": [40]}, inputs=FACTS
+        ),
+        "average": Scenario(
+            f"{RECOVER} --method average probes=0", ("measure", "validate-trials", "round-1")
+        ),
+        "camopd": Scenario(f"{RECOVER} --method camopd probes=0", ("round-1", "validate-1")),
+        "specialize": Scenario(SPECIALIZE),
+    },
 }
 
 
-def run(scenario, on_start=None):
+def run(scenario, on_start=None, failing=None):
     """Run a scenario's command, and return its exit code and the stages that did any work."""
-    with simulated(scenario, on_start) as stages:
+    with simulated(scenario, on_start, failing) as stages:
         return run_cli(f"{scenario.command} {SETTINGS}"), stages
+
+
+def start_engine(settings):
+    return ScriptedEngine(load_tokenizer(settings.model), lambda _: "a b c " * 8)
+
+
+def make_simulation(scenario):
+    settings = {"specialist": f"{scenario.inputs}/specialist"}
+    simulation = Simulation(settings, results=RESULTS | scenario.results)
+    simulation.abilities = scenario.abilities
+    simulation.checks = scenario.checks
+    simulation.thoughts = scenario.thoughts
+    simulation.workspace = SimpleNamespace(root=OUTPUT)
+    return simulation
+
+
+def run_shard(simulation, shard, output, *, is_recorded):
+    if shard.function.__name__ == "probe" and "mixed" in shard.arguments.prompts:
+        from tests.pipelines.test_mixed_teaching import write_answers  # Since 0.5.
+
+        write_answers(shard.arguments, output, simulation.thoughts)
+    elif is_recorded and shard.function.__module__ == "megadistill.fitting.answers":
+        # A later version may read the stored answers, which the simulation leaves empty.
+        with mock.patch("megadistill.fitting.answers.start_batch_engine", start_engine):
+            shard.function(output, shard.arguments)
+    else:
+        simulation._shard(shard, output)
+    if "choos" in shard.entry:  # A rerun copies these from the shard.
+        for file in ("prompts.jsonl", "summary.json"):
+            shutil.copy(output.parents[4] / file, output)
+
+
+def train_halfway(stage):
+    stage.begin()
+    stage.run.metrics_file.touch()
+    steps = stage.config.steps
+    if not stage.run.whole_checkpoints():
+        half = steps // 2
+        (stage.run.path / "state" / "attempts.json").write_text('{"attempts": 1}')
+        (stage.run.new_checkpoint(half) / "__0_0.distcp").write_text(stage.name)
+        stage.run.complete_checkpoint(half, {})
+        stage.run.write_progress({"step": half, "steps": steps, "done": False})
 
 
 @contextmanager
@@ -95,12 +187,9 @@ def holding(lock):
 
 
 @contextmanager
-def simulated(scenario, on_start=None):
+def simulated(scenario, on_start=None, failing=None):
     """Replace engines, trainers, the hardware and the clock, and list the stages that start."""
-    settings = {"specialist": f"{INPUTS}/specialist"}
-    simulation = Simulation(settings, results=RESULTS | scenario.results)
-    simulation.abilities = scenario.abilities
-    simulation.workspace = SimpleNamespace(root=OUTPUT)
+    simulation = make_simulation(scenario)
     clock = mock.Mock(wraps=time)
     clock.monotonic.return_value = 0.0
     lock = threading.Lock()  # No stage may write while another one copies the directory.
@@ -120,17 +209,15 @@ def simulated(scenario, on_start=None):
         for shard in stage.shards:
             folder = stage.folders[shard.key]
             if not folder.done_file.exists():
-                simulation._shard(shard, folder.output)
+                run_shard(simulation, shard, folder.output, is_recorded=bool(on_start))
                 folder.done_file.write_text("{}")
-        if stage.name.endswith("choose"):  # A rerun copies these from the shard.
-            for file in ("prompts.jsonl", "summary.json"):
-                shutil.copy(stage.root.parents[1] / file, stage.outputs[0])
 
     @holding(lock)
     def train(stage, *_):
-        stage.begin()
-        stage.run.metrics_file.touch()
+        train_halfway(stage)
         start(stage)
+        if stage.name == failing:
+            return
         simulation._train(stage)
         steps = stage.config.steps
         stage.run.write_progress({"step": steps, "steps": steps, "done": True})
@@ -153,15 +240,19 @@ def simulated(scenario, on_start=None):
         yield stages
 
 
-def write_inputs(root):
-    """Write two tiny models that differ in one weight, and labeled questions."""
+def write_inputs(root, rows=LABEL_ROWS, tokenizer=None):
+    """Write two tiny models that differ in one weight, and the domain's rows."""
     sizes = {"hidden_size": 8, "intermediate_size": 8, "max_position_embeddings": 2048}
-    write_model(root / "base", eos_token_id=1, **sizes)
+    if tokenizer is None:
+        write_model(root / "base", eos_token_id=1, **sizes)
+    else:
+        sizes |= {"vocab_size": len(tokenizer), "max_position_embeddings": 8192}
+        write_model(root / "base", eos_token_id=tokenizer.eos_token_id, **sizes)
+        tokenizer.save_pretrained(root / "base")
     shutil.copytree(root / "base", root / "specialist")
     weights = bytearray((root / "base/model.safetensors").read_bytes())
     weights[-2] ^= 1
     (root / "specialist/model.safetensors").write_bytes(weights)
-    rows = ({"prompt": f"question {n}", "answer": f"label_{n % 7}"} for n in range(300))
     (root / "domain.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
@@ -172,15 +263,22 @@ def record(name, scenario):
         if scenario.stops is None or stage in scenario.stops:
             shutil.copytree(OUTPUT, Path(name, stage))
 
-    code, stages = run(scenario, store)
+    code, stages = run(scenario, store, scenario.failing)
+    if scenario.failing:
+        store("failed")
+        code, retried = run(scenario)
+        stages = [*stages[: stages.index(scenario.failing)], "failed", *retried]
     assert code in (0, 1), name
     assert set(scenario.stops or ()) <= set(stages), (name, stages)
+    Path(name).mkdir(exist_ok=True)
     OUTPUT.rename(Path(name, "finished"))
     return {"code": code, "stages": stages}
 
 
 def main(version, index):
     write_inputs(INPUTS)
+    if any(scenario.inputs == FACTS for scenario in SCENARIOS[version].values()):
+        write_inputs(FACTS, FACT_ROWS, chat_tokenizer("qwen3"))
     records = {name: record(name, scenario) for name, scenario in SCENARIOS[version].items()}
     Path(index).write_text(json.dumps(records, indent=1) + "\n")
 

@@ -10,12 +10,20 @@ from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
-RELEASES = {"0.1": "c5949ed", "0.2": "4fc742b", "0.3": "cbbd0e9", "0.4": "018c36f4"}
+RELEASES = {
+    "0.1": "c5949ed",
+    "0.2": "4fc742b",
+    "0.3": "cbbd0e9",
+    "0.4": "018c36f4",
+    "0.5": "13fcd257",
+}
 """Version -> commit."""
 FIXTURES = Path(__file__).with_name("releases")
 HERE = "/proc/self/cwd"
 """The root of all stored paths. Absolute paths are hashed into shard keys, and this one is the same
 wherever a fixture is unpacked."""
+STOPPED_RUN = ("train", "sft.yaml", "name=stopped", "steps=30", "checkpoint.keep=1")
+"""The command of the run that is stored as Ctrl-C left it."""
 
 
 def snapshot(version, name):

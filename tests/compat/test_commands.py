@@ -15,7 +15,7 @@ from tests.compat.support import assert_includes, contents, run_cli, unpack
 pytestmark = [
     pytest.mark.core,
     pytest.mark.integration,
-    pytest.mark.parametrize("version", ["0.4"]),
+    pytest.mark.parametrize("version", ["0.4", "0.5"]),
 ]
 
 FINISHED = Path("finished", "out")
@@ -54,10 +54,11 @@ def test_a_diagnosis_generates_only_its_missing_answers(restore, stop):
     assert read_format(OUTPUT) == CURRENT_FORMAT
 
 
-def test_a_diagnosis_opens_from_its_stored_config(restore, started):
+def test_a_diagnosis_opens_from_its_stored_config(version, restore, started):
     restore("diagnose", "finished")
     assert run_cli(f"diagnose {OUTPUT}") == 1
-    assert started == ["probes"] * 2  # Both models' stored answers are scored by today's rules.
+    # Both models' stored answers are scored again if the rules have changed.
+    assert started == (["probes"] * 2 if version == "0.4" else [])
     assert "refusal" in read_json(OUTPUT / "results.json")["lost"]
 
 

@@ -15,7 +15,7 @@ from megadistill.launch.workflow.campaign import Campaign
 from megadistill.launch.workflow.staged_work import read_states
 from megadistill.metrics import read_metrics
 from megadistill.rundir import MAY_CHANGE, RunDir, changed_settings, damaged_files
-from tests.compat.support import HERE, ScriptedEndpoint, contents, run_cli
+from tests.compat.support import HERE, STOPPED_RUN, ScriptedEndpoint, contents, run_cli
 
 pytestmark = [pytest.mark.core, pytest.mark.integration]
 
@@ -42,6 +42,11 @@ def results(work):
     columns = ("item", "sample", "messages", "written", "value", "replies")
     files = sorted(work.glob("runs/eval/results/*/*.parquet"))
     return {file: [[row[name] for name in columns] for row in read_rows_of(file)] for file in files}
+
+
+def losses(file):
+    rows = read_metrics(file)
+    return [value for row in rows if row["step"] for value in (row["loss"], row["grad_norm"])]
 
 
 def test_every_shipped_config_loads(work):
@@ -85,16 +90,12 @@ def test_a_finished_run_opens_and_is_not_trained_again(work, capsys):
         ("0.2", "sft"),
         ("0.3", "sft"),
         ("0.4", "sft"),
+        pytest.param("0.5", "camopd", marks=[pytest.mark.vllm, pytest.mark.extended]),
     ],
 )
 def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
     run = RunDir(work / "runs" / name)
-
-    def losses():
-        rows = read_metrics(run.metrics_file)
-        return [value for row in rows if row["step"] for value in (row["loss"], row["grad_norm"])]
-
-    expected = losses()
+    expected = losses(run.metrics_file)
     first_rows = [row for row in read_metrics(run.metrics_file) if row["step"] <= 2]
     shutil.rmtree(run.checkpoint(4))
     shutil.rmtree(run.export)
@@ -102,8 +103,22 @@ def test_an_interrupted_run_continues_as_the_release_would_have(work, name):
     subprocess.run([sys.executable, "-m", "megadistill", "train", f"{name}.yaml"], check=True)
     assert run.read_progress().done
     assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
-    assert losses() == pytest.approx(expected, rel=1e-3)
+    assert losses(run.metrics_file) == pytest.approx(expected, rel=1e-3)
     assert (run.path / "FORMAT").exists()
+
+
+@pytest.mark.megatron
+@pytest.mark.parametrize("version", ["0.5"])
+def test_a_run_that_was_stopped_with_ctrl_c_continues_as_the_release_did(work):
+    run = RunDir(work / "runs" / "stopped")
+    first_rows = read_metrics(run.metrics_file)
+    assert 0 < run.read_progress().step < run.load_config().steps
+    command = [sys.executable, "-m", "megadistill", *STOPPED_RUN, "checkpoint.every=30"]
+    subprocess.run(command, check=True)
+    assert run.read_progress().done
+    assert read_metrics(run.metrics_file)[: len(first_rows)] == first_rows
+    expected = losses(work / "resumed_metrics.jsonl")
+    assert losses(run.metrics_file) == pytest.approx(expected, rel=1e-3)
 
 
 def test_a_refinement_gives_the_same_result_without_any_model(work, started, endpoint):
@@ -252,7 +267,7 @@ def test_a_campaign_still_rejects_a_run_whose_inputs_have_changed(
     assert "stages.train: " in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4"])
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4", "0.5"])
 def test_a_study_is_resumed_without_training(work, started):
     assert run_cli("study study.yaml --local") == 0
     assert started == []

@@ -1,4 +1,8 @@
-"""Stored `recover` and `specialize` directories open, and resume without redoing any work."""
+"""Stored `recover` and `specialize` directories open, and finish without losing their work.
+
+How a pipeline finds its model is internal, so a rerun may have other stages than the release had,
+and may return another model.
+"""
 
 import json
 from pathlib import Path
@@ -10,94 +14,120 @@ from megadistill.compat.formats import CURRENT_FORMAT, read_format
 from megadistill.config import RecoverConfig, load
 from megadistill.launch.workflow.phases import Driver
 from megadistill.pipelines import delivery, recover
+from megadistill.pipelines.recover import conversation_run
 from megadistill.pipelines.workspace import Workspace
+from megadistill.rundir import RunDir
 from tests.compat.simulated_pipelines import INPUTS, OUTPUT, SCENARIOS, run, simulated
-from tests.compat.support import assert_includes, contents, run_cli, snapshot, unpack
+from tests.compat.support import archived, assert_includes, contents, run_cli, snapshot, unpack
+from tests.pipelines.reuse import FEW_ROWS, reuse_inputs
+from tests.tiers import in_tiers
 
 pytestmark = pytest.mark.integration
 
-REWRITTEN = {"FORMAT", "config.yaml", "inputs.json", "phases.json", "stages.json", "models.json"}
-"""The records that describe a pipeline as a whole."""
-BEFORE_PLANNING = ("lengths", "abilities")
-RESCORED = {"abilities", "test-abilities"}
-"""The stages that score their stored answers again, because the probes' rules have changed."""
+KEPT = {
+    "split": ("data/*_train.jsonl", "data/*_validation.jsonl", "data/*_test.jsonl"),
+    "answers": ("**/shards/*/output/*", "**/shards/*/done.json"),
+    "models": ("models/*/*", "runs/*/export/*", "runs/*/exports/*/*"),
+    "checkpoints": ("runs/*/checkpoints/*/*",),
+}
+MEASURING = ("abilities", "measure", "validate", "test", "adapter-test")
+"""Prefixes of the stages that only score models. A rerun may repeat them by today's rules."""
 FINISHED = [(version, name) for version, scenarios in SCENARIOS.items() for name in scenarios]
-STOPPED = [
-    (version, name, stop)
-    for version, name in FINISHED
-    for stop in SCENARIOS[version][name].stops or snapshot(version, "pipelines")[name]["stages"]
-]
+IN_CI = {
+    "recover": ("fixed-answers", "fit-1", "conversations", "distill", "test"),
+    "recover-refits": ("validate-blends",),
+    "recover-failed": ("failed",),
+    "mixed": ("mixed-fixed",),
+    "average": ("round-1",),
+    "camopd": ("validate-1",),
+    "specialize": ("sft", "fit-2", "raft"),
+}
+"""One stop of release 0.5 for each kind of state. Its other stops are variations of these."""
+
+
+def stopped_cases():
+    """List every stored stop, and `report`, which is a finished directory without its results."""
+    cases = []
+    for version, name in FINISHED:
+        stops = SCENARIOS[version][name].stops
+        if stops is None:
+            stops = snapshot(version, "pipelines")[name]["stages"]
+        cases += [(version, name, stop) for stop in (*stops, "report")]
+    variations = [
+        (version, name, stop)
+        for version, name, stop in cases
+        if version == "0.5" and stop not in IN_CI.get(name, ())
+    ]
+    return in_tiers(cases, extended=variations)
 
 
 @pytest.fixture
 def scenario(version, name, tmp_path, monkeypatch):
-    """A scenario whose inputs and `finished` directory are in the working directory."""
+    """A scenario whose inputs are in the working directory."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(delivery, "results_page", lambda *_: "The page is slow to draw.")
+    monkeypatch.setattr(conversation_run, "ON_POLICY_ROWS", FEW_ROWS)
+    reuse_inputs(monkeypatch)
     unpack(f"{version}-pipelines", INPUTS, "inputs/")
-    unpack(f"{version}-pipelines", Path("finished"), f"{name}/finished/")
     return SCENARIOS[version][name]
 
 
 def restore(version, name, stop="finished"):
-    """Unpack a directory, and return the release's exit code and all stages that it started."""
-    unpack(f"{version}-pipelines", OUTPUT, f"{name}/{stop}/")
+    """Unpack a directory. Return the release's exit code, and the stages before the stop."""
     record = snapshot(version, "pipelines")[name]
-    return record["code"], record["stages"]
+    stages = [*record["stages"], stop]
+    folder = "finished" if stop == "report" else stop
+    unpack(f"{version}-pipelines", OUTPUT, f"{name}/{folder}/")
+    if stop == "report":
+        (OUTPUT / "results.json").unlink()
+    return record["code"], stages[: stages.index(stop)]
 
 
-def files_of(output, *patterns):
-    files = (file for pattern in patterns for file in output.glob(pattern))
-    return {str(file.relative_to(output)): file.read_text() for file in files}
-
-
-def figures_of(output):
-    """Return the results without their wording."""
-    results = json.loads((output / "results.json").read_text())
-    columns = ("name", "path", "domain_score", "general_kl")
-    candidates = [[one[column] for column in columns] for one in results["candidates"]]
-    keys = results.keys() & {"returned", "metrics", "headlines", "abilities", "min_domain_score"}
-    return {key: results[key] for key in keys} | {"candidates": candidates}
-
-
-def assert_result_of_release():
-    finished = Path("finished")
-    patterns = ("model/model.safetensors", "configs/*.yaml")  # Simulated weights name their source.
-    assert files_of(OUTPUT, *patterns) == files_of(finished, *patterns)
-    assert_includes(figures_of(OUTPUT), figures_of(finished))
-
-
-@pytest.mark.parametrize(
-    ("version", "name", "stop"), [case for case in STOPPED if case[-1] not in BEFORE_PLANNING]
-)
-def test_a_stopped_pipeline_finishes_as_the_release_would_have(version, name, stop, scenario):
-    expected_code, all_stages = restore(version, name, stop)
-    kept = {  # The release itself deletes the weights of models that cannot win.
-        file: data
-        for file, data in contents(OUTPUT).items()
-        if file.name not in REWRITTEN and Path("finished", file.relative_to(OUTPUT)).exists()
-        # A shard that has yet to run gets this version's environment variables.
-        if file.name != "shard.json" or file.with_name("done.json").exists()
+def finished_files(version, name):
+    """Return path -> content, for the directory as the release finished it."""
+    prefix = f"{name}/finished/"
+    return {
+        OUTPUT / path.removeprefix(prefix): content
+        for path, (content, _) in archived(f"{version}-pipelines").items()
+        if path.startswith(prefix)
     }
+
+
+def stored_work():
+    """Describe the files in `KEPT`. The mtimes reveal work that was redone with the same result."""
+    return {
+        file: (file.read_bytes(), file.stat().st_mtime_ns)
+        for patterns in KEPT.values()
+        for pattern in patterns
+        for file in OUTPUT.glob(pattern)
+        if file.is_file()
+    }
+
+
+@pytest.mark.parametrize(("version", "name", "stop"), stopped_cases())
+def test_a_stopped_pipeline_finishes_and_keeps_its_work(version, name, stop, scenario):
+    expected_code, earlier_stages = restore(version, name, stop)
+    finished = finished_files(version, name)
+    # The release itself deletes the weights of models that cannot win.
+    kept = {file: state for file, state in stored_work().items() if file in finished}
+    assert OUTPUT / "data/domain_test.jsonl" in kept
+    begun = [one for one in map(RunDir, OUTPUT.glob("runs/*")) if one.whole_checkpoints()]
+
     code, stages = run(scenario)
-    remaining = {*all_stages[all_stages.index(stop) :], *RESCORED.intersection(all_stages)}
-    assert (code, sorted(stages)) == (expected_code, sorted(remaining))
-    assert_result_of_release()
-    after = contents(OUTPUT)
-    assert [file for file, data in kept.items() if after.get(file) != data] == []
+
+    assert code == expected_code
+    outcome = megadistill.Outcome.read(OUTPUT)
+    assert outcome.is_complete
+    assert (outcome.model_dir is None) == bool(code)
+    assert ((outcome.model_dir or outcome.closest_dir) / "model.safetensors").exists()
+    results = json.loads((OUTPUT / "results.json").read_text())
+    assert json.loads(finished[OUTPUT / "results.json"]).keys() <= results.keys()
     assert read_format(OUTPUT) == CURRENT_FORMAT
 
-
-@pytest.mark.parametrize(
-    ("version", "name", "stop"), [case for case in STOPPED if case[-1] in BEFORE_PLANNING]
-)
-def test_a_pipeline_without_a_plan_keeps_its_finished_stages(version, name, stop, scenario):
-    """This version makes the plan, so the later stages may differ from the release's."""
-    _, all_stages = restore(version, name, stop)
-    code, stages = run(scenario)
-    assert code == 0
-    assert set(stages).isdisjoint(all_stages[: all_stages.index(stop)])
-    assert (OUTPUT / "model/model.safetensors").exists()
+    after = stored_work()
+    assert [file for file, state in kept.items() if after.get(file) != state] == []
+    assert [one for one in stages if one in earlier_stages and not one.startswith(MEASURING)] == []
+    assert [one.path for one in begun if not one.read_progress().done] == []
 
 
 @pytest.mark.parametrize(("version", "name"), FINISHED)
@@ -106,23 +136,14 @@ def test_a_finished_pipeline_opens_and_is_left_as_it_is(version, name, scenario,
     before = contents(OUTPUT)
     outcome = megadistill.Outcome.read(OUTPUT)
     assert outcome.model_dir == (None if code else OUTPUT / "model")
-    outcome.write(Path("finished"))
+    outcome.write(Path.cwd())
     stored = json.loads(before[OUTPUT / "results.json"])
-    assert_includes(json.loads(Path("finished/results.json").read_text()), stored)
+    assert_includes(json.loads(Path("results.json").read_text()), stored)
     assert run(scenario) == (code, [])
     assert outcome.summary in capsys.readouterr().out
     assert run_cli(f"{outcome.command} {OUTPUT}") == code
     assert run_cli(f"status {OUTPUT}") == 0
     assert contents(OUTPUT) == before
-
-
-@pytest.mark.parametrize(("version", "name"), FINISHED)
-def test_a_pipeline_that_was_stopped_before_its_report_only_writes_that(version, name, scenario):
-    expected_code, all_stages = restore(version, name)
-    (OUTPUT / "results.json").unlink()
-    code, stages = run(scenario)
-    assert (code, set(stages)) == (expected_code, RESCORED.intersection(all_stages))
-    assert_result_of_release()
 
 
 @pytest.mark.parametrize(("version", "name"), [("0.3", "recover")])
