@@ -5,6 +5,7 @@ Version 0.3 wrote format 3, which splits held-out data by content (see `config.s
 In format 4, `recover` and `specialize` fit models. Version 0.3 would take such a directory for one
 of its own, and would replace its phases.
 In format 5, they plan and select their candidates differently, so version 0.4 would do the same.
+Format 6 keeps version 0.5 from resuming work that a later version has planned or migrated.
 
 Raise `CURRENT_FORMAT` whenever this version would misread a directory that the next one writes.
 """
@@ -13,7 +14,7 @@ import os
 import secrets
 from pathlib import Path
 
-CURRENT_FORMAT = 5
+CURRENT_FORMAT = 6
 FORMAT_FILE = "FORMAT"
 """The file with a directory's format number. It has no suffix, so it is never read as data."""
 STORED_CONFIGS = ("config.yaml", "campaign.yaml", "study.yaml")
