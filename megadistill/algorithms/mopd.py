@@ -131,6 +131,7 @@ class Mopd:
     tokenizer: PreTrainedTokenizerBase | None = None
     """The student's tokenizer; set for custom algorithms."""
     _responses_per_prompt: int = field(default=1, init=False)
+    _progress_at: Callable[[int], float] | None = field(default=None, init=False)
 
     @classmethod
     def of(
@@ -204,6 +205,20 @@ class Mopd:
     def draws(self, step: int) -> Mapping[str, int]:
         """Return the number of prompts of each active branch at `step`, Eq. (5)."""
         return self.schedule.draws(step)
+
+    def follow_progress(self, progress_at: Callable[[int], float]) -> None:
+        """Take each step's finished fraction of the run from a deadline, not from `num_steps`."""
+        self._progress_at = progress_at
+
+    def is_in_first(self, fraction: float, step: int) -> bool:
+        """Return whether `step` belongs to the first `fraction` of the run."""
+        if self._progress_at is None:
+            return step < fraction * self.num_steps
+        return self._progress_at(step) < fraction
+
+    def is_warming_up(self, branch: str, step: int) -> bool:
+        """Return whether `step` is within the branch's `fixed.warmup`."""
+        return self.is_in_first(self.branches[branch].fixed_warmup, step)
 
     def teacher_spans(self, rollouts: Sequence[Rollout]) -> list[TokenSpan]:
         """Return the teacher's input for each rollout, whose prompt is already the teacher's."""
@@ -341,7 +356,7 @@ class Mopd:
         """Whether the run is in phase I of Relaxed OPD."""
         tokens = self.config.tokens
         fraction = tokens.explore if isinstance(tokens, EntropyTokens) else 0.0
-        return self.steps_taken < fraction * self.num_steps
+        return self.is_in_first(fraction, self.steps_taken)
 
     def _finite_score(self, branch: str, item: Scored) -> float:
         score = float(self.score(branch, item))

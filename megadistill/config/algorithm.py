@@ -315,7 +315,8 @@ class DistillationConfig(BaseAlgorithmConfig):
 
     @property
     def goes_by_steps(self) -> bool:
-        return isinstance(self.tokens, EntropyTokens) and self.tokens.explore > 0
+        explores = isinstance(self.tokens, EntropyTokens) and self.tokens.explore > 0
+        return explores or any(branch.fixed_warmup for branch in self.all_branches().values())
 
     @property
     def _needs_student_scores(self) -> bool:
@@ -496,11 +497,11 @@ class MopdConfig(DistillationConfig):
                 f"schedule: found counteraction, but every branch has the role {roles.pop()}. It "
                 "needs at least one branch with role recover and one with role preserve."
             )
-        unsampled = [name for name, branch in self.branches.items() if not branch.samples]
+        unsampled = [n for n, b in self.branches.items() if b.fixed_warmup or not b.samples]
         if unsampled and self.schedule.kind in ("gap", "velocity"):
             yield (
                 f"schedule: found {self.schedule.kind}, which follows the gaps of sampled "
-                f"responses, but branch {unsampled[0]!r} samples none. Use cycle or mixed."
+                f"responses, but branch {unsampled[0]!r} starts without any. Use cycle or mixed."
             )
         yield from self._reward_conflicts()
 

@@ -262,9 +262,13 @@ class FixedConfig(Config):
     They can be reference answers, or answers that the teacher wrote beforehand.
     """
 
-    share: Fraction = 1.0
+    share: Annotated[float, Field(ge=0, le=1)] = 1.0
     """Fraction of the branch's prompts that use their stored answer; 1 - lambda in GKD. The student
     samples responses to the others.
+    """
+    warmup: Annotated[float, Field(ge=0, lt=1)] = added_setting(0.0)
+    """Fraction of the run, in `steps` or `minutes`, during which every prompt uses its stored
+    answer. `share` applies after that, and may then be 0.
     """
     loss: Annotated[FixedLoss, Field(discriminator="kind")] | None = None
     """The loss on these answers. If unset, it is `algorithm.loss` in a branch with a teacher, and
@@ -285,6 +289,10 @@ class FixedConfig(Config):
     def contradictions(self) -> Iterator[str]:
         if isinstance(self.loss, DivergenceLoss) and self.loss.importance:
             yield "loss.importance: found true, but fixed answers have no importance weights"
+        if self.share == 0 and not self.warmup:
+            yield "share: found 0, which uses no stored answer. Set `warmup`, or remove `fixed`."
+        if self.share == 1 and self.warmup:
+            yield f"warmup: found {self.warmup} with share 1, so nothing changes. Lower `share`."
 
 
 class BranchConfig(Config):
@@ -340,8 +348,13 @@ class BranchConfig(Config):
 
     @property
     def fixed_share(self) -> float:
-        """The fraction of the prompts that use their stored answer."""
+        """The fraction of the prompts that use their stored answer, after any warmup."""
         return 0.0 if self.fixed is None else self.fixed.share
+
+    @property
+    def fixed_warmup(self) -> float:
+        """The fraction of the run in which every prompt uses its stored answer."""
+        return 0.0 if self.fixed is None else self.fixed.warmup
 
     @property
     def samples(self) -> bool:

@@ -162,11 +162,12 @@ def fixed_shares(config: RunConfig) -> dict[str, float]:
         turns = Counter(schedule.order)
     elif isinstance(schedule, ScheduleConfig):
         turns = schedule.model_dump()
-    return {
-        name: branch.fixed_share * turns[name] / sum(turns.values())
+    shares = {
+        name: branch.fixed_warmup + (1 - branch.fixed_warmup) * branch.fixed_share
         for name, branch in branches.items()
         if branch.fixed is not None
     }
+    return {name: share * turns[name] / sum(turns.values()) for name, share in shares.items()}
 
 
 def _fixed_s(job: PlannedJob, shares: Mapping[str, float]) -> tuple[float, float]:

@@ -14,7 +14,7 @@ from typing import Protocol, cast
 
 from transformers import PreTrainedTokenizerBase
 
-from megadistill.algorithms import OnPolicy, Selection, Sft, Supervised
+from megadistill.algorithms import Mopd, OnPolicy, Selection, Sft, Supervised
 from megadistill.algorithms.fixed import fixed_rollout, num_fixed
 from megadistill.algorithms.fp8_budget import score_errors
 from megadistill.algorithms.peers import merge, shared_errors
@@ -283,16 +283,22 @@ class OnPolicyCollector:
         return positions
 
     def _split(
-        self, positions: Mapping[str, range], step: int
+        self, positions: Mapping[str, range], step: int, *, is_aside: bool = False
     ) -> tuple[dict[str, range], dict[str, range]]:
-        """Divide each branch's positions into those to sample and those with fixed answers."""
+        """Divide each branch's positions into those to sample and those with fixed answers.
+
+        The share of prompts that are drawn aside is rounded the same way at every step.
+        """
         sampled: dict[str, range] = {}
         fixed: dict[str, range] = {}
         for name, drawn in positions.items():
             branch = self._branches[name]
             end = len(drawn)
-            if branch.fixed is not None:
-                end -= num_fixed(branch, name, end, seed=self._pools[branch.pool].seed, step=step)
+            if isinstance(self._algorithm, Mopd) and self._algorithm.is_warming_up(name, step):
+                end = 0
+            elif branch.fixed is not None:
+                seed = self._pools[branch.pool].seed
+                end -= num_fixed(branch, name, end, seed=seed, step=0 if is_aside else step)
             if end:
                 sampled[name] = drawn[:end]
             if end < len(drawn):
@@ -307,7 +313,7 @@ class OnPolicyCollector:
     def _is_late_first_sample(self, step: int, shard: Mapping[int, Scored]) -> bool:
         """Return whether only fixed answers came before `step`, whose responses are not stale."""
         has_fixed = any(branch.fixed for branch in self._branches.values())
-        if not (step and has_fixed) or any(self._sampled(earlier) for earlier in range(step)):
+        if not (step and has_fixed) or any(map(self._sampled, reversed(range(step)))):
             return False
         sampled = [item.rollout for item in shard.values() if not item.rollout.is_fixed]
         is_fresh = all(Ticket.of(rollout).versions == (step,) for rollout in sampled)
@@ -439,7 +445,8 @@ class OnPolicyCollector:
 
     def _rollouts_aside(self, step: int, count: int) -> dict[str, list[Rollout]]:
         """Return the unscored responses of `shard_aside` by branch, on every rank."""
-        positions, fixed = self._split(dict.fromkeys(self._branches, range(count)), 0)
+        first = dict.fromkeys(self._branches, range(count))
+        positions, fixed = self._split(first, step, is_aside=True)
 
         def sample() -> list[Rollout]:
             if self._sampler is None or not positions:

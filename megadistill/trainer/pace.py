@@ -13,6 +13,7 @@ from functools import partial
 from itertools import pairwise
 from statistics import median
 
+from megadistill.algorithms import Mopd
 from megadistill.config import RunConfig
 from megadistill.convert.families import read_spec
 from megadistill.preflight import CHECKPOINT_BYTES, export_bytes, num_trained
@@ -88,6 +89,8 @@ class TimedPace(Pace):
         """The tick of every step so far, starting with step 0."""
         self._clock.longest = dict(self._ticks[-1].longest)
         self._step_began = self._clock.working_s
+        if isinstance(parts.algorithm, Mopd):
+            parts.algorithm.follow_progress(self._reached_at)
 
     @property
     def progress(self) -> float:
@@ -100,6 +103,16 @@ class TimedPace(Pace):
 
     def close(self) -> None:
         from_first_rank(self._parts.engine, lambda: self._record(self._ticks[-1]))
+
+    def _reached_at(self, step: int) -> float:
+        """Return the progress that decides the algorithm's phase at `step`.
+
+        It lags, because the phase must be settled at the weight sync before the step's rollouts
+        begin. For steps beyond that, the latest progress stands in.
+        """
+        rollout = self._config.rollout
+        settled = max(step - 1 - (rollout.max_staleness if rollout else 0), 0)
+        return self._ticks[min(settled, len(self._ticks) - 1)].reached
 
     def _restore(self, state: RunState) -> list[Tick]:
         """Read the recorded ticks, set the clock, and return the ticks up to `state`."""

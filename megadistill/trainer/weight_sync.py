@@ -2,6 +2,7 @@
 
 import time
 
+from megadistill.algorithms import Mopd
 from megadistill.resolve import resolve
 from megadistill.rollout.protocol import FIRST_TEACHER_VERSION
 from megadistill.trainer.parts import TrainerParts, make_room
@@ -12,14 +13,26 @@ def sync_weights(parts: TrainerParts, steps_taken: int) -> dict[str, float]:
     """Send the student to the engines if a weight sync is due, and return its metrics.
 
     With asynchronous rollouts the engines sample `rollout.max_staleness` steps ahead, so they
-    need new weights only that often, unless they sample continuously.
+    need new weights only that often, unless they sample continuously. They need none while every
+    branch is in its warmup on fixed answers.
 
     Must be called on all ranks.
     """
     rollout = parts.config.rollout
-    if rollout is not None and steps_taken % rollout.sync_every:
+    if rollout is None or steps_taken % rollout.sync_every:
+        return {}
+    if _are_idle_through(parts, steps_taken + rollout.max_staleness):
         return {}
     return send_student(parts, steps_taken)
+
+
+def _are_idle_through(parts: TrainerParts, step: int) -> bool:
+    """Return whether the engines have nothing to sample for `step` or any step before it."""
+    algorithm = parts.algorithm
+    if not isinstance(algorithm, Mopd):
+        return False
+    sampling = (name for name, branch in algorithm.branches.items() if branch.samples)
+    return all(algorithm.is_warming_up(name, step) for name in sampling)
 
 
 def send_student(parts: TrainerParts, version: int) -> dict[str, float]:

@@ -48,6 +48,7 @@ def taught(share=1, **loss):
         ),
         ({"fixed": {"share": 0.5}}, {}, ROLLOUT, r"b\.teacher: missing"),
         ({"fixed": {"share": 0}}, {}, {}, r"fixed\.share"),
+        ({"fixed": {"warmup": 0.5}}, {}, {}, r"fixed\.warmup.*0\.5"),
         (taught(kind="jsd") | {"mass": 0.8}, {}, {}, r"b\.mass: found 0.8"),
         ({"fixed": {}, "rewards": REWARDS}, {}, {}, r"b\.rewards: found right"),
         ({"fixed": {}}, {"tokens": {"kind": "prefix"}}, {}, r"algorithm\.tokens: "),

@@ -157,6 +157,7 @@ def test_more_minutes_continue_a_finished_run(tmp_path):
     second = with_clock(attempt(tmp_path, **longer), lambda step: 40, startup_s=25).train()
     assert second.trainer.rates[0] == killed.trainer.rates[0] == pytest.approx(0.0055, abs=0.001)
     assert 550 <= first.now + second.now <= 600
+    assert not second.parts.algorithm.is_in_first(0.75, steps + 1)
     assert weight_of(run.export) == second.trainer.weights
     assert weight_of(run.step_export(steps)) == first.trainer.weights
 

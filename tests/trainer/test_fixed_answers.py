@@ -5,6 +5,7 @@ Only the sampled tokens are made up. Shape suffixes: R response tokens, V vocabu
 
 import json
 from contextlib import closing
+from dataclasses import replace
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -26,6 +27,7 @@ from megadistill.rundir import RunDir
 from megadistill.trainer import setup
 from megadistill.trainer.loop import train
 from megadistill.trainer.pools import read_pools
+from megadistill.trainer.timing import Clock
 from tests.test_methods import CONFIGS, HonestEngine
 from tests.tiers import in_tiers
 from tests.tiny import make_config, make_tokenizer
@@ -370,6 +372,53 @@ def test_the_engines_are_checked_at_the_first_step_that_samples(files, start, tm
     with closing(parts), pytest.raises(RuntimeError, match=r"'g'.*checks\.max_"):
         train(parts, state)
     assert read_metrics(parts.run.metrics_file)[-1]["step"] == 1
+
+
+@pytest.mark.parametrize(
+    ("limits", "max_staleness", "versions", "synced"),
+    [
+        ({"steps": 4}, 0, [-1, -1, 2, 3], [2, 3, 4]),
+        ({"steps": 99, "minutes": 6.5}, 1, [-1, -1, -1, -1, 3, 4], [3, 4, 5, 6]),
+    ],
+)
+def test_a_run_turns_on_policy_after_its_warmup(
+    limits, max_staleness, versions, synced, files, start, tmp_path
+):
+    """Each step takes a minute, and the run is interrupted just before it first trains on-policy."""
+    branch = GENERAL | {"fixed": {"warmup": 0.3, "share": 0}}
+    config = config_of(
+        files,
+        tmp_path,
+        {"branches": {"g": branch}, "loss": {"kind": "forward_kl"}},
+        batch={"size": 2},
+        rollout={"max_tokens": 8, "max_staleness": max_staleness},
+        checks={"max_mean_log_ratio": 9, "max_masked_fraction": 1},
+        **limits,
+    )
+    run = RunDir.of(config)
+
+    def attempt():
+        parts, state = start(config)
+
+        def now():
+            return 60 * parts.algorithm.steps_taken
+
+        observe = parts.algorithm.observe
+
+        def observe_and_stop(result):
+            if parts.algorithm.steps_taken + 1 == versions.count(-1):
+                run.request_stop("asked")
+            return observe(result)
+
+        parts.algorithm.observe = observe_and_stop
+        with closing(parts):
+            train(replace(parts, clock=Clock(now=now)), state)
+        return state.step
+
+    assert [attempt(), attempt()] == [0, versions.count(-1)]
+    found = [{one.policy_version for one in read_rollouts(file)} for file in run.rollout_files()]
+    assert found == [{version} for version in versions]
+    assert [row["step"] for row in read_metrics(run.metrics_file) if "publish/gb" in row] == synced
 
 
 def pools_of(files, folder, rows, branches):
