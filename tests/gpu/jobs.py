@@ -27,6 +27,7 @@ from tests.gpu import collectives, merges
 from tests.gpu.mistakes import error_of, plant_all
 from tests.megatron import resuming, sharded
 from tests.megatron.adapting import compare_adapted
+from tests.megatron.depths import models_for
 from tests.megatron.ranks import compare, masked_gradient_error, nll, run_config
 from tests.megatron.reference import random_samples, random_spans
 from tests.megatron.worlds import renew_world
@@ -36,15 +37,15 @@ def run_needed(directory, needed, fp32_cases, bf16_cases, fp8_cases, fp8_resumed
     """Run the needed jobs in one world, because starting it costs more than most of them."""
     unfused = {
         "fp32": lambda: compare(directory, fp32_cases),
-        "fp8": lambda: {name: measure(directory, *case) for name, case in fp8_cases.items()},
-        "fp8 matmuls": lambda: fp8_matmuls(directory),
-        "fp8 resumed": lambda: resuming.save_then_load_all(directory, fp8_resumed),
+        "fp8": lambda: measure_all(directory, fp8_cases),
+        "fp8 matmuls": lambda: fp8_matmuls(models_for(directory, SP)),
+        "fp8 resumed": lambda: resuming.save_then_load_all(models_for(directory, SP), fp8_resumed),
     }
     fused = {
-        "bf16": lambda: {name: measure(directory, *case) for name, case in bf16_cases.items()},
+        "bf16": lambda: measure_all(directory, bf16_cases),
         "adapters": lambda: compare_adapted(directory, {"tp2 sp": SP})["tp2 sp"],
         "merges": lambda: merges.on_host_and_gpu(directory / "qwen3_untied"),
-        "trajectories": lambda: train_on_trajectories(directory),
+        "trajectories": lambda: train_on_trajectories(models_for(directory, SP)),
         "attention": lambda: torch_attention_heads(directory),
         "blackwell": lambda: wide_heads_on_blackwell(directory),
         "waiting": lambda: waiting(directory),
@@ -84,6 +85,13 @@ def unfused_permutation():
     """Use Megatron's own expert permutation: the fused one is slow in Triton's interpreter."""
     settings = model.mixture_settings
     return patch.object(model, "mixture_settings", lambda *a, fused: settings(*a, fused=False))
+
+
+def measure_all(directory, cases):
+    return {
+        name: measure(models_for(directory, layout), model_name, layout, settings, samples)
+        for name, (model_name, layout, settings, samples) in cases.items()
+    }
 
 
 def measure(directory, name, layout, settings, samples):

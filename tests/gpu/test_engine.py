@@ -6,6 +6,7 @@ import torch
 from safetensors.torch import load_file
 
 from megadistill.convert.conversion import hf_to_megatron
+from megadistill.convert.families import read_spec
 from megadistill.megatron.engine import Engine
 from megadistill.verify.hugging_face import measure_oracle
 from megadistill.verify.layers import BF16_SHARE, gaps
@@ -17,6 +18,7 @@ from tests.gpu.conftest import emulated_gpus
 from tests.gpu.jobs import SP
 from tests.megatron import peft_oracle, resuming
 from tests.megatron.conftest import LENGTHS, write_references
+from tests.megatron.depths import models_for
 from tests.megatron.oracle import CASES
 from tests.megatron.ranks import read_reference, run_config
 from tests.megatron.reference import VOCAB_SIZE, random_samples
@@ -77,13 +79,16 @@ def measured(models, tmp_path_factory, request):
         {name: FP8[name] for name in names["fp8"]},
         [(model, "fp8_current", (FP8_RESUMED[model],)) for model in resumed],
     )
-    write_references(models, [*resumed, *(model for *_, model in cases[0])])
+    for _, layout, model in cases[0]:
+        write_references(models_for(models, layout), [model])
+    single_stage = models_for(models, SP)
+    write_references(single_stage, resumed)
     shape = {"vocab_size": VOCAB_SIZE, "num_hidden_layers": 1}
-    save_model(make_model("qwen3_moe", **shape), models / "one_moe_layer")
+    save_model(make_model("qwen3_moe", **shape), single_stage / "one_moe_layer")
     blocks = {"hidden_size": 256, "intermediate_size": 256, "head_dim": 64}
-    save_model(make_model("qwen3", **shape, **blocks), models / "whole_blocks")
+    save_model(make_model("qwen3", **shape, **blocks), single_stage / "whole_blocks")
     write_wide_heads(models)
-    peft_oracle.write_reference(models, "qwen2_tied", LENGTHS)
+    peft_oracle.write_reference(single_stage, "qwen2_tied", LENGTHS)
     for name in jobs.CONVERTED:
         hf_to_megatron(models / name, models / f"{name}.converted")
     engine = Engine(run_config(models / "qwen3_untied", {}))
@@ -113,8 +118,8 @@ def test_fp32_agrees_with_transformers(name, model, measured):
 @pytest.mark.parametrize("name", BF16)
 @pytest.mark.needs("bf16")
 def test_bf16_is_about_as_close_to_fp32_as_bf16_in_transformers(name, measured, models):
-    model, _, _, samples = BF16[name]
-    assert_close_in_bf16(measured["bf16"][name], models / model, samples)
+    model, layout, _, samples = BF16[name]
+    assert_close_in_bf16(measured["bf16"][name], models_for(models, layout) / model, samples)
 
 
 def assert_close_in_bf16(found, model_dir, samples):
@@ -131,9 +136,10 @@ def assert_close_in_bf16(found, model_dir, samples):
 @pytest.mark.needs("fp8")
 def test_fp8_is_about_as_far_from_fp32_as_rounding_in_plain_torch(name, measured, models):
     """The CPU's precisions round the same operands, except that they leave gradients in bf16."""
-    model, _, settings, samples = FP8[name]
-    exact = measure_oracle(models / model, samples, torch.float32, "cpu")
-    config = run_config(models / model, {}, precision=ON_CPU[settings["precision"]])
+    model, layout, settings, samples = FP8[name]
+    model_dir = models_for(models, layout) / model
+    exact = measure_oracle(model_dir, samples, torch.float32, "cpu")
+    config = run_config(model_dir, {}, precision=ON_CPU[settings["precision"]])
     expected = gaps(measure_engine(config, samples), exact, samples)
     ours = gaps(measured["fp8"][name], exact, samples)
     for what in ("log-probs", "gradient"):
@@ -158,12 +164,14 @@ def test_adapters_agree_with_peft(measured):
     [("fp8_current", "Float8Tensor"), ("fp8_blockwise", "Float8BlockwiseQTensor")],
 )
 @pytest.mark.needs("fp8 matmuls")
-def test_every_linear_layer_multiplies_in_fp8_unless_scores_are_bf16(precision, operand, measured):
+def test_every_linear_layer_multiplies_in_fp8_unless_scores_are_bf16(
+    precision, operand, measured, models
+):
     counts = {
         name: count for (own, name), count in measured["fp8 matmuls"].items() if own == precision
     }
-    # In each of 4 layers: 2 for attention, 2 for the shared expert, 2 for each of 2 local experts.
-    forward = 4 * (2 + 2 + 2 * 2)
+    # In each layer: 2 for attention, 2 for the shared expert, 2 for each of 2 local experts.
+    forward = read_spec(models_for(models, SP) / "qwen2_moe").num_layers * (2 + 2 + 2 * 2)
     assert counts["score"][operand] == forward
     assert counts["step"][operand] == 3 * forward
     assert operand not in counts["bf16 score"]

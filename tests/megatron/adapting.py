@@ -17,6 +17,7 @@ from megadistill.megatron.compat.megatron_call import calls_megatron
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.megatron.layers.adapters import Adapters
 from megadistill.types import FloatArray, Sample, TokenSpan
+from tests.megatron.depths import models_for
 from tests.megatron.ranks import (
     Layout,
     _largest_of,
@@ -59,10 +60,11 @@ def compare_adapted(
     directory: Path, layouts: Mapping[str, Layout], model: str = MODEL
 ) -> dict[str, dict[str, float]]:
     """Largest gaps from the reference over all ranks, by the layout's name."""
-    reference: Adapted = torch.load(directory / FILE.format(model=model), weights_only=False)
     found = {}
     for name, layout in layouts.items():
-        found[name] = worst(_gaps(directory, reference, layout))
+        models = models_for(directory, layout)
+        reference: Adapted = torch.load(models / FILE.format(model=model), weights_only=False)
+        found[name] = worst(_gaps(models, reference, layout))
         renew_world()
     return found
 

@@ -10,11 +10,12 @@ import torch
 from megadistill.support.atomic import atomic_directory
 from megadistill.support.locks import held_lock
 from tests.megatron import oracle
+from tests.megatron.depths import HALVED
 
 LENGTHS = (7, 30, 12, 33, 70, 5)
 """Tokens of the samples: several fit a micro-batch of 48, and one does not fit at all."""
 COMMON = ("qwen3_untied", "qwen2_tied", "llama3_untied", "llama_tied")
-"""The models whose references every test may read. Others need `write_references`."""
+"""The four-layer models whose references every test may read. Others need `write_references`."""
 
 
 @pytest.fixture(scope="session")
@@ -35,8 +36,10 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def write_models(directory: Path) -> None:
     for seed, case in enumerate(oracle.TEACHERS.values(), start=5):
         oracle.write_model(case, directory, seed=seed)
+        oracle.write_model(oracle.halved(case), directory / HALVED, seed=seed)
     for case in oracle.CASES:
         oracle.write_model(case, directory)
+        oracle.write_model(oracle.halved(case), directory / HALVED)
     write_references(directory, COMMON)
 
 

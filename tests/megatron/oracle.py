@@ -3,7 +3,7 @@
 import contextlib
 import copy
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -298,6 +298,24 @@ TEACHERS = {
     ),
 }
 """Of other families, depths and widths than the students."""
+
+_WHEN_HALVED = {
+    "smollm3_tied": {"no_rope_layer_interval": 2},
+    "olmo3_untied": {"layer_types": ["sliding_attention", "full_attention"]},
+}
+"""The settings that move a model's special fourth layer to the second place."""
+
+
+def halved(case: Case) -> Case:
+    """Return the case with half as many layers, if that leaves two or more, and one of each kind."""
+    count = (_SHAPE | case.settings)["num_hidden_layers"] // 2
+    if count < 2 or "num_kv_shared_layers" in case.settings:
+        return case
+    settings = case.settings | {"num_hidden_layers": count} | _WHEN_HALVED.get(case.name, {})
+    if kinds := settings.get("layer_types"):
+        assert set(kinds[:count]) == set(kinds), case.name
+        settings["layer_types"] = kinds[:count]
+    return replace(case, settings=settings)
 
 
 def write_model(

@@ -15,6 +15,7 @@ from megadistill.config.distillation import BranchConfig
 from megadistill.config.schema import ModelConfig
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import FloatArray, TokenScores
+from tests.megatron.depths import models_for
 from tests.megatron.ranks import Layout, read_reference, run_config, scored_by, worst
 from tests.megatron.worlds import renew_world
 
@@ -51,8 +52,9 @@ def compare_passes(directory: Path, layouts: Mapping[str, Layout]) -> dict[str, 
     }
     found = {}
     for name, layout in layouts.items():
+        models = models_for(directory, layout)
         for what, algorithms in pairs.items():
-            two, one = (_steps(directory, layout, algorithm) for algorithm in algorithms)
+            two, one = (_steps(models, layout, algorithm) for algorithm in algorithms)
             steps = list(zip(two, one, strict=True))
             assert all(a.selected == b.selected for a, b in steps)
             found[f"{name}, {what}"] = worst(

@@ -54,6 +54,7 @@ from megadistill.verify import parity
 from megadistill.verify.parity import Layout as Layout  # tests take these two from here
 from megadistill.verify.parity import nll as nll
 from tests.emulator.environment import NUM_GPUS
+from tests.megatron.depths import models_for
 from tests.megatron.reference import (
     TEMPERATURE,
     TOP_K,
@@ -91,10 +92,11 @@ def compare(
     """
     found = {}
     for layout_name, layout, model_name in cases:
-        model_dir = directory / model_name
-        reference = read_reference(directory, model_name)
+        models = models_for(directory, layout)
+        model_dir = models / model_name
+        reference = read_reference(models, model_name)
         names = {"same": model_name, "shallow": "shallow", "wide": "wide"}
-        teachers = {key: ModelConfig(path=str(directory / name)) for key, name in names.items()}
+        teachers = {key: ModelConfig(path=str(models / name)) for key, name in names.items()}
         engine = Engine(run_config(model_dir, layout, teachers=teachers, **settings))
         gaps = {
             **_scoring(engine, reference),

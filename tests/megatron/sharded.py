@@ -14,6 +14,7 @@ from megadistill.losses import full_vocabulary, top_k
 from megadistill.megatron import scoring, transport
 from megadistill.megatron.engine import STUDENT, Engine
 from megadistill.types import Sample, ScoreRequest
+from tests.megatron.depths import models_for
 from tests.megatron.ranks import run_config
 from tests.megatron.reference import random_spans
 from tests.megatron.worlds import renew_world
@@ -82,7 +83,7 @@ def compare_models(engine, num_spans, look):
 
 def host_growth(directory, layout):
     """Return each job's host bytes per scored token of the replica, on the rank with the most."""
-    engine = open_engine(directory, layout)
+    engine = open_engine(models_for(directory, layout), layout)
     jobs = {name: partial(distill, engine, name) for name in LOSSES}
     jobs["divergences"] = partial(compare_models, engine)
     (span,) = random_spans([LENGTH])

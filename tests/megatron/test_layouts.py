@@ -7,8 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.megatron import peft_oracle, sharded
+from tests.megatron import adapting, passes, peft_oracle, sharded
 from tests.megatron.conftest import LENGTHS, write_references
+from tests.megatron.depths import models_for
 from tests.megatron.jobs import (
     ADAPTED,
     ADAPTED_FAMILIES,
@@ -81,17 +82,28 @@ ADAPTED_LIMITS = {
 }
 
 
+def write_needed_references(models, needed):
+    def directory(name):
+        return models_for(models, LAYOUTS[name][0])
+
+    for one in needed.get("parity", ()):
+        write_references(directory(one["name"]), [one["model"]])
+    for one in needed.get("passes", ()):
+        write_references(directory(one["name"]), [passes.STUDENT_MODEL])
+    adapted = {(directory(one["name"]), adapting.MODEL) for one in needed.get("adapted", ())}
+    adapted |= {(directory("tp2 sp"), one["model"]) for one in needed.get("adapted families", ())}
+    if "adapted resuming" in needed:
+        adapted.add((models, adapting.MODEL))
+    for place, model in sorted(adapted):
+        peft_oracle.write_reference(place, model, LENGTHS)
+
+
 @pytest.fixture(scope="module")
 def measured(models: Path, request) -> Measured:
     """The selected tests' results by world size. Each world starts on first use."""
     found: dict[int, dict[str, Any]] = {}
     needed = needed_jobs(request)
-    write_references(models, [one["model"] for one in needed.get("parity", ())])
-    adapted = [one["model"] for one in needed.get("adapted families", ())]
-    if needed.keys() & {"adapted", "adapted resuming"}:
-        adapted.append("qwen2_tied")
-    for model in adapted:
-        peft_oracle.write_reference(models, model, LENGTHS)
+    write_needed_references(models, needed)
 
     def of_size(size: int) -> dict[str, Any]:
         if size not in found:

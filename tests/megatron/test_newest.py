@@ -6,8 +6,11 @@ import pytest
 
 from tests.megatron import stored_checkpoint
 from tests.megatron.conftest import write_references
+from tests.megatron.depths import models_for
 from tests.megatron.jobs import (
+    LAYOUTS,
     NEWEST,
+    NEWEST_RESUMING,
     run_newest,
 )
 from tests.megatron.test_layouts import LIMITS, LOOSER
@@ -27,7 +30,9 @@ def test_the_latest_megatron_passes_the_parity_and_resume_checks(
 ) -> None:
     # The emulated GPUs use this version too, and cover tensor and pipeline parallelism.
     parity = NEWEST if runs_all() else [("dp2 ep2", "qwen3_moe")]
-    write_references(models, [model for _, model in parity])
+    for name, model in parity:
+        write_references(models_for(models, LAYOUTS[name][0]), [model])
+    write_references(models, [model for model, *_ in NEWEST_RESUMING])
     stored_losses = stored_checkpoint.unpack(models / "stored")
     found = run_world(run_newest, 2, models, parity, timeout_s=1100, fresh=True)
     assert found["version"] == newest_megatron
