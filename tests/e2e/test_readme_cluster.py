@@ -20,7 +20,6 @@ from tests.prepare.published import UNKNOWN_COMMIT, VOCABULARY, Repository
 
 pytestmark = [
     pytest.mark.core,
-    pytest.mark.cold,
     pytest.mark.emulated,
     pytest.mark.megatron,
     pytest.mark.vllm,

@@ -79,6 +79,15 @@ def allocator(index):
     return Allocator(index)
 
 
+def release_context():
+    """Return to the state before CUDA was initialized, so that this process's forks can use it."""
+    global _context_owner
+    for index in range(len(devices.visible())):
+        assert not allocator(index).peak, f"cuda:{index} has already held tensors"
+    allocator.cache_clear()
+    _context_owner = None
+
+
 class Allocation:
     """The mark on a storage, which returns the storage's bytes when it is collected."""
 

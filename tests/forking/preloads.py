@@ -9,6 +9,8 @@ import warnings
 from importlib import import_module
 from pathlib import Path
 
+from tests.emulator.environment import NUM_GPUS
+
 MODULES = {
     "megadistill.trainer": "trainer",
     "megadistill.trainer.gradients": "megatron",
@@ -36,6 +38,9 @@ SHARDS = {
 
 def preload_for(command):
     """Name the function that prepares `python -m COMMAND`, or return None if there is none."""
+    if NUM_GPUS in os.environ:  # Each test needs its own server, which pays only for many ranks.
+        has_gpus = bool(os.environ.get("CUDA_VISIBLE_DEVICES"))
+        return "gpu_trainer" if has_gpus and command[0] == "megadistill.trainer" else None
     if command[:2] != ["megadistill", "shard"]:
         return MODULES.get(command[0])
     try:
@@ -70,6 +75,12 @@ def trainer():
         import_module("megadistill.trainer.setup")
         import_module("transformers.models.auto.tokenization_auto")
     import_module("megadistill.report.effect")  # For the model card of the export.
+
+
+def gpu_trainer():
+    trainer()
+    # Megatron-Core's import reads the GPU's properties, which initializes CUDA.
+    import_module("tests.emulator.memory").release_context()
 
 
 def megatron():

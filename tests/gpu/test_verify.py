@@ -15,6 +15,7 @@ from tests.gpu.conftest import emulated_gpus
 from tests.verify.conftest import with_warm_vllm_cache
 
 pytestmark = [
+    pytest.mark.cold,  # The imports must also work on a GPU, and with a read-only home directory.
     pytest.mark.emulated,
     pytest.mark.vllm,
     pytest.mark.megatron,

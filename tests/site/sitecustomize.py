@@ -170,7 +170,7 @@ class _Patcher:
 sys.meta_path.insert(0, _Patcher)
 
 
-def _hand_over_to_fork_server():
+def hand_over_to_fork_server():
     """Let `tests/forking` run this command, if it can. In that case, this does not return."""
     is_ours = " ".join(sys.orig_argv[1:3]).startswith(("-m megadistill", "-m tests.forking."))
     if not is_ours or "_MEGADISTILL_FORK_SOCKET" not in os.environ:
@@ -182,6 +182,6 @@ def _hand_over_to_fork_server():
     hand_over()
 
 
-# Another sitecustomize that imports this one, such as the emulator's, needs a cold start.
+# Another sitecustomize that imports this one decides for itself whether to hand over.
 if __name__ == "sitecustomize":
-    _hand_over_to_fork_server()
+    hand_over_to_fork_server()
